@@ -12,7 +12,7 @@ fn chaos_loses_nothing_and_everything_goes_on() {
         return;
     }
     // Always the same faults here, one of the first a storage node that stays away; fresh ones are for `cargo xtask chaos`.
-    let given = std::env::var("HOLDFAST_SEED").ok().and_then(|text| text.parse().ok());
+    let given = holdfast_tests::report::seed_given();
     let chaos = Chaos { seed: given.unwrap_or(9), time: Duration::from_secs(if long() { 3600 } else { 120 }) };
     note(&format!("chaos, seed {}: HOLDFAST_SEED chooses others", chaos.seed));
     let report = chaos.run().unwrap_or_else(|error| panic!("{error:#}"));

@@ -333,9 +333,7 @@ fn four_hosts_at_once_see_one_file_system_also_while_servers_die() {
     if !can_mount(name, &["setfacl", "getfacl", "tail"]) {
         return;
     }
-    let seed = std::env::var("HOLDFAST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or_else(|| {
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |now| now.as_secs())
-    });
+    let seed = report::seed();
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let numbers: Vec<usize> = (0..HOSTS).map(|_| cluster.mount().expect("mounted")).collect();
     let mounts: Vec<PathBuf> = numbers.iter().map(|number| cluster.mounted(*number).path().to_path_buf()).collect();

@@ -4,7 +4,7 @@
 
 use crate::memory::{MIB, metadata_pids, status};
 use holdfast_tests::report::long;
-use holdfast_tests::{Cluster, Options, can_mount, note, skip};
+use holdfast_tests::{Cluster, Ended, Options, can_mount, note, skip};
 use holdfast_types::prng::Prng;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use std::collections::BTreeSet;
@@ -73,15 +73,6 @@ fn list(at: &Path, count: u64) -> (Vec<u64>, BTreeSet<String>) {
         }
     }
     (inodes, others)
-}
-
-/// Says so when it goes, also by a panic: whoever waits for threads waits for those that wait for this.
-pub struct Ended<'a>(pub &'a AtomicBool);
-
-impl Drop for Ended<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]

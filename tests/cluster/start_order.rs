@@ -63,9 +63,7 @@ fn single_processes_start_in_random_orders() {
     if !can_mount("single_processes_start_in_random_orders", &["ip", "nsenter"]) {
         return;
     }
-    let seed = std::env::var("HOLDFAST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or_else(|| {
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |now| now.as_secs())
-    });
+    let seed = holdfast_tests::report::seed();
     println!("HOLDFAST_SEED={seed}");
     let mut prng = Prng::new(seed);
     let orders = [(); 6].map(|()| {

@@ -1,13 +1,12 @@
 //! A mount whose process is killed, or replaced by another release, under everything that programs do on it: they notice a pause.
 
-use crate::large_directory::Ended;
 use holdfast_tests::command::{quote, shell};
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
 use holdfast_tests::report::long;
-use holdfast_tests::{Cluster, Options, Told, can_mount, note, until};
+use holdfast_tests::{Cluster, Ended, Options, Told, can_mount, note, until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -187,7 +186,6 @@ fn a_database_and_files_that_check_themselves_outlive_the_process_of_their_mount
         std::fs::create_dir(folder).expect("made");
     }
     let local = tempfile::tempdir().expect("a folder");
-    std::fs::set_permissions(local.path(), std::fs::Permissions::from_mode(0o755)).expect("opened to others");
     let server = Postgres::create(&db, local.path());
     server.start();
     server.run(&["pgbench", "-i", "-q", "-s", "1"]).expect("pgbench -i");

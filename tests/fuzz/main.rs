@@ -199,7 +199,7 @@ fn decode(name: &str, bytes: &[u8]) -> bool {
 }
 
 fn seed() -> u64 {
-    std::env::var("HOLDFAST_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1)
+    holdfast_tests::report::seed_given().unwrap_or(1)
 }
 
 #[test]

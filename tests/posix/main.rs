@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use holdfast_tests::command::{repository, run, shell};
 use holdfast_tests::helpers::with_mount_helpers;
-use holdfast_tests::{Up, can_mount, note, report, skip};
+use holdfast_tests::{Ended, Up, can_mount, note, report, skip};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -186,15 +186,14 @@ fn pjdfstest_passes_while_another_mount_reads_the_tree() {
             }
             seen
         });
-        let cases = std::panic::AssertUnwindSafe(|| {
-            if report::long() {
-                return suite.run_others(&up, &[], SHARED_LIMIT);
-            }
+        let ended = Ended(&over);
+        let outcome = if report::long() {
+            suite.run_others(&up, &[], SHARED_LIMIT)
+        } else {
             suite.run_others(&up, &["unlink"], LIMIT).then(suite.run_others(&up, &["truncate"], LIMIT))
-        });
-        let outcome = std::panic::catch_unwind(cases);
-        over.store(true, Ordering::Relaxed);
-        (outcome.expect("it runs to its end"), reader.join().expect("it reads"))
+        };
+        drop(ended);
+        (outcome, reader.join().expect("it reads"))
     });
     note(&format!("pjdfstest beside a reader: {} passed, {seen} files and directories read", outcome.passed.len()));
     assert_eq!(outcome.failed, BTreeSet::new());

@@ -31,6 +31,7 @@ pub use report::{can_inject_faults, can_mount, note, skip};
 pub use told::Told;
 pub use up::Up;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Asks `condition` again and again until it gives a value, for at most `limit`.
@@ -49,5 +50,14 @@ pub fn until<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> anyh
             Err(_) => std::thread::sleep(pause),
         }
         pause = (pause * 2).min(Duration::from_millis(200));
+    }
+}
+
+/// Says so when it goes, also by a panic: whoever waits for threads waits for those that wait for this.
+pub struct Ended<'a>(pub &'a AtomicBool);
+
+impl Drop for Ended<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }

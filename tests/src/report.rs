@@ -15,6 +15,17 @@ pub fn note(text: &str) {
     let _ = writeln!(std::io::stdout(), "NOTE {text}");
 }
 
+/// What `HOLDFAST_SEED` says, if it is a number.
+pub fn seed_given() -> Option<u64> {
+    std::env::var("HOLDFAST_SEED").ok().and_then(|text| text.parse().ok())
+}
+
+/// That, or another one each time.
+pub fn seed() -> u64 {
+    let fresh = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |now| now.as_secs());
+    seed_given().unwrap_or_else(fresh)
+}
+
 /// Whether this machine can mount FUSE file systems and has the programs named; otherwise `name` is skipped.
 pub fn can_mount(name: &str, programs: &[&str]) -> bool {
     if !Path::new("/dev/fuse").exists() {
