@@ -43,6 +43,7 @@ impl Config {
             mount_point: self.mount_point.to_string_lossy().into_owned(),
             instance: self.options.instance.clone().unwrap_or_default(),
             instance_generation: self.options.generation,
+            exclusive: self.options.exclusive,
         }
     }
 }

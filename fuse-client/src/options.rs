@@ -40,6 +40,8 @@ pub struct Options {
     pub relatime: bool,
     /// Changes of names and attributes are durable when they are answered.
     pub dirsync: bool,
+    /// The volume is mounted nowhere else for as long as this mount lives.
+    pub exclusive: bool,
     /// Name that an orchestrator gives to what uses the mount. A mount of the same volume and instance with a greater generation ends this one.
     pub instance: Option<String>,
     /// Generation of that instance; counts for nothing without one.
@@ -89,6 +91,7 @@ impl Default for Options {
             execute: true,
             relatime: true,
             dirsync: false,
+            exclusive: false,
             instance: None,
             generation: InstanceGeneration(0),
             on_lost: OnLost::default(),
@@ -142,6 +145,8 @@ const KNOWN: &[&str] = &[
     "relatime",
     "noatime",
     "dirsync",
+    "exclusive",
+    "noexclusive",
     "instance=NAME",
     "generation=N",
     "on_lost=eio|block|kill",
@@ -204,6 +209,8 @@ impl Options {
             ("noexec", None) => self.execute = false,
             ("noatime", None) => self.relatime = false,
             ("dirsync", None) => self.dirsync = true,
+            ("exclusive", None) => self.exclusive = true,
+            ("noexclusive", None) => self.exclusive = false,
             // To set it with every read would be a change that is replicated for each: nobody asks for that and means it.
             ("relatime" | "atime" | "strictatime", None) => self.relatime = true,
             ("soft", value) => self.soft = Some(duration(name, value.unwrap_or(""))?),

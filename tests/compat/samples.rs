@@ -63,6 +63,7 @@ fn view() -> View {
 
 fn client() -> ClientRecord {
     ClientRecord {
+        exclusive: true,
         host: "host".into(),
         pid: 77,
         mount_point: "/mnt".into(),
@@ -518,6 +519,10 @@ fn errors() -> Named<MetadataError> {
         ("invalid", MetadataError::Invalid { reason: text() }),
         ("busy", MetadataError::Busy { name: text(), sessions: 2 }),
         ("forbidden", MetadataError::Forbidden),
+        (
+            "mounted-elsewhere",
+            MetadataError::MountedElsewhere { session: SessionId(4), at: "a:/mnt".into(), exclusive: true },
+        ),
         ("not-found", NamespaceError::NotFound.into()),
         ("exists", NamespaceError::Exists.into()),
         ("not-directory", NamespaceError::NotDirectory.into()),

@@ -123,6 +123,9 @@ pub struct Mount {
     /// Mount options, separated by commas.
     #[arg(short = 'o', value_name = "OPTIONS")]
     pub options: Vec<String>,
+    /// Have the volume alone: refused while it is mounted elsewhere, and others are refused meanwhile. The same as `-o exclusive`.
+    #[arg(long)]
+    pub exclusive: bool,
     /// Return when the mount is usable, and go on in the background.
     #[arg(long)]
     pub background: bool,

@@ -94,6 +94,7 @@ pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
         volume: volume.to_owned(),
         directory: helper.directory.clone(),
         options: sorted.options,
+        exclusive: false,
         background: true,
         worker: false,
     };

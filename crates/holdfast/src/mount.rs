@@ -42,7 +42,9 @@ pub fn worker(mount: Mount) -> Result<ExitCode> {
 }
 
 fn options(mount: &Mount) -> Result<holdfast_fuse_client::Options> {
-    Ok(holdfast_fuse_client::Options::parse(&mount.options)?)
+    let mut options = holdfast_fuse_client::Options::parse(&mount.options)?;
+    options.exclusive |= mount.exclusive;
+    Ok(options)
 }
 
 async fn serve(mount: Mount, keeper: Arc<Keeper>) -> Result<ExitCode> {
@@ -72,6 +74,7 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     for options in &mount.options {
         command.arg("-o").arg(options);
     }
+    command.args(mount.exclusive.then_some("--exclusive"));
     command.arg(&mount.volume).arg(std::path::absolute(&mount.directory)?);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
     // A group of its own: Ctrl-C at the terminal that started it is not meant for it.

@@ -190,6 +190,10 @@ impl<C: Cluster> Mounts<C> {
         let mut command = Command::new(&self.program);
         let cluster_file = how.cluster_file.as_ref().unwrap_or(&self.cluster_file);
         command.arg("mount").arg("--background").arg("--cluster").arg(cluster_file);
+        if attachment.access.is_single_node() {
+            // Before the user's, who may say `noexclusive` to look at the volume from elsewhere.
+            command.args(["-o", "exclusive"]);
+        }
         for options in &how.options {
             command.arg("-o").arg(options);
         }

@@ -304,6 +304,8 @@ pub struct ClientRecord {
     pub instance: String,
     /// Generation of that instance.
     pub instance_generation: InstanceGeneration,
+    /// It has the volume's lease for as long as it lives: it is attached beside nobody, and nobody beside it.
+    pub exclusive: bool,
 }
 
 /// A storage node's sign of life.
@@ -509,6 +511,20 @@ pub enum MetadataError {
     /// The certificate does not allow this.
     #[error("not allowed for this peer")]
     Forbidden,
+    /// Another session of the volume lives, and that one or the asker is exclusive.
+    #[error(
+        "it is mounted at {at} (session {session}), and {} mount is exclusive; unmount it there, or end it with `holdfast admin fence {}`",
+        if *.exclusive { "that" } else { "this" },
+        .session.0
+    )]
+    MountedElsewhere {
+        /// The other one.
+        session: SessionId,
+        /// `HOST:DIRECTORY` of its mount.
+        at: String,
+        /// Whether it is exclusive itself.
+        exclusive: bool,
+    },
 }
 
 /// An answer.

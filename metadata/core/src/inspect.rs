@@ -41,6 +41,8 @@ pub enum VolumesEntry {
         session: SessionId,
         /// It changes nothing.
         read_only: bool,
+        /// It is attached beside nobody.
+        exclusive: bool,
         /// Whose it is, as an orchestrator has it: the instance's name (empty: nobody's) and generation.
         instance: (String, InstanceGeneration),
     },
@@ -129,9 +131,12 @@ pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
         VolumesCommand::Abort { session, sequence, answered_below } => {
             VolumesEntry::Abort { session, sequence, answered_below }
         }
-        VolumesCommand::Attach { session, read_only, client, .. } => {
-            VolumesEntry::Attach { session, read_only, instance: (client.instance, client.instance_generation) }
-        }
+        VolumesCommand::Attach { session, read_only, client, .. } => VolumesEntry::Attach {
+            session,
+            read_only,
+            exclusive: client.exclusive,
+            instance: (client.instance, client.instance_generation),
+        },
         VolumesCommand::RaiseGeneration { instance, generation, .. } => {
             VolumesEntry::RaiseGeneration { instance, generation }
         }

@@ -16,7 +16,7 @@ use holdfast_types::prng::mix;
 use holdfast_types::size::KIB;
 use holdfast_types::{InodeId, Instant, Sequence, ServerId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
-use holdfast_wire::metadata::{Answer, ClientRecord, Request};
+use holdfast_wire::metadata::{Answer, ClientRecord, MetadataError, Request, Response};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -78,6 +78,11 @@ impl Mount {
         !self.config.client.instance.is_empty()
     }
 
+    /// Whether it wants the volume alone.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.config.client.exclusive
+    }
+
     /// Name of the next call.
     pub(super) fn next_call(&self) -> u64 {
         self.call_next
@@ -111,7 +116,8 @@ impl Sim {
         self.prng.shuffle(&mut servers);
         let (instance, instance_generation) = self.draw_instance(at);
         let host = format!("host-{at}");
-        let record = ClientRecord { host, instance, instance_generation, ..ClientRecord::default() };
+        let exclusive = self.draw_exclusive(at);
+        let record = ClientRecord { host, instance, instance_generation, exclusive, ..ClientRecord::default() };
         let config = Config {
             write_buffer_bytes: 256 * KIB,
             read_cache_bytes: 256 * KIB,
@@ -362,6 +368,9 @@ impl Sim {
         let actor = self.clients[at].actor;
         match notice {
             Notice::StopCaching { event } => {
+                if self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive) {
+                    return self.fail(format!("client {at} is exclusive, and is told to make way"));
+                }
                 self.stats.recalls += 1;
                 let delay = Latency::between(Duration::from_millis(1), Duration::from_millis(50));
                 self.world.after(actor, delay.sample(&mut self.prng), Local::Invalidated { event });
@@ -443,6 +452,14 @@ impl Sim {
         };
         if let Err(reason) = noted {
             return self.fail(reason);
+        }
+        let exclusive = self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive);
+        match answer.result {
+            Ok(Response::Attached { caching: false, .. }) if exclusive => {
+                return self.fail(format!("client {at} is exclusive, and was let in beside others"));
+            }
+            Err(MetadataError::MountedElsewhere { .. }) => self.stats.mounts_refused += 1,
+            _ => {}
         }
         let renewed = answer.result.is_ok();
         self.client_input(at, Input::MetadataAnswer { ticket: asked.ticket, result: Ok(answer) });

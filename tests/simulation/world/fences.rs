@@ -54,6 +54,12 @@ impl Sim {
         (INSTANCE.into(), InstanceGeneration(self.generation.saturating_sub(u64::from(late))))
     }
 
+    /// Whether a client that is about to mount wants the volume alone. Seldom where several are to work beside each other.
+    pub(super) fn draw_exclusive(&mut self, client: usize) -> bool {
+        let one_in = if self.setup.clients == 1 { 4 } else { 30 };
+        client != AUDITOR && self.setup.instances && self.prng.chance(1, one_in)
+    }
+
     /// An orchestrator moves the instance: whoever has the volume for it now is over.
     pub(super) fn raise_generation(&mut self) {
         let Some(volume) = self.record.volume else { return };

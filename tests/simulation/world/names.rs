@@ -257,7 +257,11 @@ impl Names {
                     self.first.insert((*session, *sequence), (index, Ok(Outcome::Aborted)));
                 }
             }
-            VolumesEntry::Attach { session, read_only, instance } => self.attach(*session, *read_only, instance),
+            VolumesEntry::Attach { session, read_only, exclusive, instance } => {
+                if !exclusive || self.sessions.is_empty() {
+                    self.attach(*session, *read_only, instance);
+                }
+            }
             VolumesEntry::RaiseGeneration { instance, generation } => {
                 let least = (instance.clone(), *generation);
                 self.sessions.values_mut().for_each(|row| row.ending |= is_lesser(&row.instance, &least));

@@ -297,7 +297,7 @@ pub(super) struct Setup {
     pub(super) storage_limits: storage::Limits,
     /// Clients that come and go from the beginning: three, or one that has the volume alone for long.
     pub(super) clients: usize,
-    /// An orchestrator may start clients as lives of one instance, each of which ends the one before.
+    /// An orchestrator may start clients as lives of one instance, each of which ends the one before, or as exclusive ones.
     pub(super) instances: bool,
     /// Calls that a client has under way.
     pub(super) slots: usize,

@@ -28,6 +28,8 @@ pub struct Stats {
     pub early_lost: u64,
     /// Mounts.
     pub mounts: u64,
+    /// Those refused because they, or others, were exclusive.
+    pub mounts_refused: u64,
     /// Clients that died.
     pub clients_died: u64,
     /// Cores whose process was killed and in whose place others went on.
@@ -166,6 +168,7 @@ impl Totals {
             (&mut mine.early, theirs.early),
             (&mut mine.early_lost, theirs.early_lost),
             (&mut mine.mounts, theirs.mounts),
+            (&mut mine.mounts_refused, theirs.mounts_refused),
             (&mut mine.clients_died, theirs.clients_died),
             (&mut mine.cores_killed, theirs.cores_killed),
             (&mut mine.cores_killed_young, theirs.cores_killed_young),
@@ -220,7 +223,7 @@ impl Totals {
     }
 
     /// What must have happened in enough seeds, and whether it did. In words for people.
-    pub fn coverage(&self) -> [(&'static str, u64); 53] {
+    pub fn coverage(&self) -> [(&'static str, u64); 54] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -261,6 +264,7 @@ impl Totals {
             ("sessions fenced by hand", self.stats.fenced_by_hand),
             ("writes that met a copy of their chunk", self.stats.copies_met),
             ("mounts", self.stats.mounts),
+            ("mounts refused because one was exclusive", self.stats.mounts_refused),
             ("ambushes", self.stats.ambushes),
             ("homes of groups moved", self.rehomed),
             ("disks found slow", self.slow),

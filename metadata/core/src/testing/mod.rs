@@ -6,6 +6,7 @@ mod delegations;
 mod disk;
 mod early;
 mod exactly_once;
+mod exclusive;
 mod fences;
 pub(crate) mod figures;
 mod generations;

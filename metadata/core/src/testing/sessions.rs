@@ -31,9 +31,13 @@ pub(super) fn renew(
 
 /// Begins to attach a second session at the leader; returns it and the request's number.
 fn begin_attach(world: &mut World, patience: Duration) -> (SessionId, u64) {
-    let (session, volume) = world.open(ClientRecord::default());
+    begin_attach_as(world, ClientRecord::default(), patience)
+}
+
+pub(super) fn begin_attach_as(world: &mut World, client: ClientRecord, patience: Duration) -> (SessionId, u64) {
+    let (session, volume) = world.open(client.clone());
     let leader = world.leader(VOLUMES).unwrap();
-    let request = envelope(VOLUMES, session, attach_request(&volume, ClientRecord::default()));
+    let request = envelope(VOLUMES, session, attach_request(&volume, client));
     (session, world.ask_until(leader, Caller::Client, request, patience))
 }
 

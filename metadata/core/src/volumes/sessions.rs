@@ -55,8 +55,10 @@ pub(super) fn attach(
     if let Some(by) = others.iter().filter_map(|(_, row)| superseding(&row.client, client)).max() {
         return Err(Fail::Unkept(MetadataError::Superseded { by }));
     }
-    let in_the_way =
-        |row: &SessionRow| row.caching || row.phase != Phase::Attached || superseding(client, &row.client).is_some();
+    // One that is exclusive caches for as long as it is there.
+    let in_the_way = |row: &SessionRow| {
+        client.exclusive || row.caching || row.phase != Phase::Attached || superseding(client, &row.client).is_some()
+    };
     if others.iter().any(|(_, row)| in_the_way(row)) {
         return Err(Fail::Wait);
     }
@@ -139,7 +141,7 @@ fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {
 
 pub(super) fn recall(txn: &mut Txn<'_>, session: SessionId) -> Applied<Response> {
     let mut row = live(txn, session)?;
-    if row.caching && row.told != Told::Stop {
+    if row.caching && row.told != Told::Stop && !row.client.exclusive {
         row.told = Told::Stop;
         row.event += 1;
         txn.put(session::key(session), &row);

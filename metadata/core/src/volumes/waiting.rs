@@ -11,22 +11,19 @@
 //! * A new leader starts every timer afresh.
 //! * A silent session that nobody waits for is parked: it loses nothing until somebody does, or a day has passed.
 
+mod attaching;
+
 use super::generations;
 use super::lead::Work;
-use super::lengths::PATIENCE_TICKS;
-use super::sessions::superseding;
-use super::takeovers::{FENCED, WANTED, superseded};
+use super::takeovers::{FENCED, WANTED};
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
 use crate::core::{MetadataCore, Waiter};
-use crate::error::Fail;
-use crate::replica::Outcome;
 use crate::tables::session::{Phase, SessionRow, Told};
-use crate::txn::Txn;
-use holdfast_store::Batch;
+use attaching::Attaching;
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InstanceGeneration, Instant, SessionId, ShardId, VolumeId};
-use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Response};
+use holdfast_types::{InstanceGeneration, SessionId, ShardId, VolumeId};
+use holdfast_wire::metadata::{Event, MetadataError, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -42,19 +39,6 @@ const UNATTACHED_TICKS_MAX: u64 = ticks(Duration::from_secs(60));
 const SILENT_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
 /// How often such sessions are looked for.
 const LOOK_TICKS: u64 = 20;
-
-/// Somebody waits to be attached.
-#[derive(Debug)]
-struct Attaching {
-    waiter: Waiter,
-    command: VolumesCommand,
-    volume: VolumeId,
-    client: ClientRecord,
-    /// Since when no other session is in its way, in ticks.
-    since: u64,
-    asked: Instant,
-    proposed: bool,
-}
 
 /// Somebody waits until a session is over, and all that it held is free.
 #[derive(Debug)]
@@ -169,40 +153,6 @@ impl MetadataCore {
         if self.config.mutations.margin_forgotten { ticks(DRIFT_MARGIN) } else { 0 }
     }
 
-    pub(super) fn attach_request(&mut self, waiter: Waiter, session: SessionId, command: VolumesCommand) {
-        let VolumesCommand::Attach { volume, client, .. } = &command else { return };
-        let (volume, client) = (volume.id, client.clone());
-        let (since, asked) = (self.ticks, self.now);
-        let attaching = Attaching { waiter, volume, client, since, asked, proposed: false, command };
-        self.volumes_lead.waiting.look = true;
-        if let Some(before) = self.volumes_lead.waiting.attaching.insert(session, attaching) {
-            let reason = "the session has asked again".into();
-            self.refuse(before.waiter.asker, SHARD, MetadataError::Unavailable { reason });
-        }
-    }
-
-    pub(super) fn attach_proposed(&mut self, session: SessionId, outcome: Outcome) {
-        let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
-        let asker = attaching.waiter.asker;
-        match outcome {
-            Outcome::Applied(output) => {
-                self.volumes_lead.waiting.attaching.remove(&session);
-                // It could say nothing while it waited: the next one that waits must not take it for silent.
-                self.volumes_lead.waiting.heard.insert(session, self.ticks);
-                self.answer(asker, SHARD, Some(output.at), output.result);
-            }
-            Outcome::Wait => {
-                attaching.proposed = false;
-                self.volumes_lead.waiting.look = true;
-            }
-            Outcome::Lost => {
-                self.volumes_lead.waiting.attaching.remove(&session);
-                let reason = "leadership was lost before the session was attached".into();
-                self.refuse(asker, SHARD, MetadataError::Unavailable { reason });
-            }
-        }
-    }
-
     /// A session is over; one that was before may have nothing left.
     pub(super) fn end_applied(&mut self, leaving: Leaving) {
         self.volumes_lead.waiting.leaving.push(leaving);
@@ -313,22 +263,7 @@ impl MetadataCore {
             let reason = "sessions of lesser generations are over, but not every storage node knows it yet".into();
             self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
         }
-        let late: Vec<SessionId> = self
-            .volumes_lead
-            .waiting
-            .attaching
-            .iter()
-            .filter(|(_, attaching)| {
-                !attaching.proposed && (attaching.waiter.is_due(now) || !self.is_open(attaching.waiter.asker))
-            })
-            .map(|(session, _)| *session)
-            .collect();
-        for session in late {
-            if let Some(attaching) = self.volumes_lead.waiting.attaching.remove(&session) {
-                let reason = "another session of the volume has not stopped caching yet".into();
-                self.refuse(attaching.waiter.asker, SHARD, MetadataError::Unavailable { reason });
-            }
-        }
+        self.tick_attaching();
         if self.ticks.is_multiple_of(LOOK_TICKS) && self.volumes.is_ready_to_lead() {
             self.look_at_silence();
             self.look_at_shard_0();
@@ -504,72 +439,6 @@ impl MetadataCore {
         // Of those not here any more nothing needs to be remembered.
         let rows = self.volumes.machine.sessions();
         waiting.fenced.retain(|session| rows.contains_key(session));
-    }
-
-    /// Lets a session in, or sees to those that are in its way.
-    fn drive_attaching(&mut self, session: SessionId, volumes: &BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>>) {
-        let Some(attaching) = self.volumes_lead.waiting.attaching.get(&session) else { return };
-        if attaching.proposed {
-            return;
-        }
-        let none = Vec::new();
-        let others = volumes.get(&attaching.volume).unwrap_or(&none);
-        let is_attached = others.iter().any(|(other, _)| *other == session);
-        let client = attaching.client.clone();
-        let (volume, since, asked) = (attaching.volume, attaching.since, attaching.asked);
-        let mut clear = true;
-        // One whose instance lives on in a greater generation takes nothing from anybody: `apply` refuses it.
-        let is_superseded = self.is_superseded(attaching.volume, &client);
-        for (other, row) in others.iter().filter(|(other, _)| *other != session && !is_attached && !is_superseded) {
-            match &row.phase {
-                Phase::Ending { .. } => clear = false,
-                Phase::Attached => clear &= self.make_way(*other, row, (session, &client, asked)),
-            }
-        }
-        let now = self.ticks;
-        // What has to be asked of groups that do not answer is waited for by those who want it.
-        let measuring = !is_attached && now < since + PATIENCE_TICKS && self.is_measuring(volume);
-        let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
-        if !clear {
-            attaching.since = now;
-        } else if !measuring {
-            attaching.proposed = true;
-            let command = attaching.command.clone();
-            self.propose_attach(session, command);
-        }
-    }
-
-    fn is_superseded(&self, volume: VolumeId, client: &ClientRecord) -> bool {
-        let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        matches!(generations::admits(&txn, volume, client), Err(Fail::Unkept(_)))
-    }
-
-    /// Asks a session that is in the way of another to stop caching, or ends it. Returns whether it is not in the way.
-    fn make_way(
-        &mut self,
-        session: SessionId,
-        row: &SessionRow,
-        (by, newcomer, asked): (SessionId, &ClientRecord, Instant),
-    ) -> bool {
-        if superseding(&row.client, newcomer).is_some() {
-            // The newcomer is the one to go; `apply` says so.
-            return true;
-        }
-        let greater = superseding(newcomer, &row.client);
-        if greater.is_none() && !row.caching {
-            return true;
-        }
-        self.wish(session, Some(by), asked);
-        if let Some(generation) = greater {
-            self.volumes_lead.waiting.to_end.insert(session, superseded(generation));
-        } else if self.is_session_silent(session, row) {
-            let reason = format!("silent {WANTED} the volume");
-            self.volumes_lead.waiting.to_end_silent.insert(session, reason);
-        } else if row.told != Told::Stop {
-            self.propose_own(Work::Recall(session), VolumesCommand::Recall { session });
-        }
-        false
     }
 }
 

@@ -1,0 +1,86 @@
+//! Exclusive sessions: attached beside nobody, and nobody beside them.
+
+use super::World;
+use super::sessions::{begin_attach_as, renew, two_sessions};
+use crate::api::ticks;
+use crate::command::VolumesCommand;
+use holdfast_types::limits::SESSION_TTL;
+use holdfast_types::{InstanceGeneration, SessionId, ShardId};
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn client(exclusive: bool) -> ClientRecord {
+    ClientRecord { host: "a".into(), mount_point: "/mnt".into(), exclusive, ..ClientRecord::default() }
+}
+
+/// What a newcomer is told while some sessions renew, who hear nothing of it.
+fn attach(world: &mut World, client: ClientRecord, living: &[SessionId]) -> Result<SessionId, MetadataError> {
+    let (session, request) = begin_attach_as(world, client, PATIENCE);
+    loop {
+        world.run(ticks(Duration::from_secs(1)));
+        if let Some(answer) = world.take(request) {
+            assert!(matches!(answer.result?, Response::Attached { caching: true, .. }));
+            return Ok(session);
+        }
+        living.iter().for_each(|session| assert_eq!(renew(world, *session, 0), Ok((vec![], true))));
+    }
+}
+
+#[test]
+fn a_newcomer_is_refused_where_either_is_exclusive_and_the_holder_notices_nothing() {
+    for (exclusive, newcomer) in [(true, false), (false, true), (true, true)] {
+        let mut world = World::formed(3, 3);
+        let session = attach(&mut world, client(exclusive), &[]).unwrap();
+        let refused = attach(&mut world, client(newcomer), &[session]);
+        assert_eq!(refused, Err(MetadataError::MountedElsewhere { session, at: "a:/mnt".into(), exclusive }));
+        world.run(ticks(Duration::from_secs(3)));
+        assert_eq!(world.status().sessions.len(), 1, "nothing is left of who was refused");
+        world.check();
+    }
+}
+
+#[test]
+fn silent_sessions_are_fenced_for_an_exclusive_one_and_so_is_that() {
+    let mut world = World::formed(3, 3);
+    let (first, second) = two_sessions(&mut world);
+    let third = attach(&mut world, client(true), &[]).unwrap();
+    renew(&mut world, third, 0).unwrap();
+    let begun = world.now;
+    attach(&mut world, client(false), &[]).unwrap();
+    assert!(world.now.since(begun) > SESSION_TTL);
+    for session in [first, second, third] {
+        assert!(matches!(renew(&mut world, session, 0), Err(MetadataError::SessionEnded { .. })));
+    }
+    world.check();
+}
+
+#[test]
+fn an_exclusive_session_that_is_leaving_is_waited_for_and_a_later_generation_waits_for_nobody() {
+    let mut world = World::formed(3, 3);
+    let life = |n| ClientRecord { instance: "db".into(), instance_generation: InstanceGeneration(n), ..client(true) };
+    let first = attach(&mut world, client(true), &[]).unwrap();
+    let (_, request) = begin_attach_as(&mut world, life(1), PATIENCE);
+    world.run(ticks(Duration::from_secs(1)));
+    renew(&mut world, first, 0).unwrap();
+    world.run(ticks(Duration::from_secs(1)));
+    world.call(ShardId::VOLUMES, first, Request::Detach).unwrap();
+    world.until("it is answered", |world| world.answer(request).is_some());
+    world.take(request).unwrap().result.unwrap();
+    let begun = world.now;
+    attach(&mut world, life(2), &[]).unwrap();
+    assert!(world.now.since(begun) < SESSION_TTL / 2);
+}
+
+/// Two newcomers are proposed at one moment, each of which has seen nobody.
+#[test]
+fn the_log_keeps_an_exclusive_session_apart_whatever_is_proposed() {
+    let mut world = World::formed(3, 3);
+    two_sessions(&mut world);
+    let (session, volume) = world.open(client(true));
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    world.command(leader, VolumesCommand::Attach { session, volume, client: client(true), read_only: false });
+    world.run(4);
+    assert!(!world.core(leader).volumes.machine.sessions().contains_key(&session));
+}

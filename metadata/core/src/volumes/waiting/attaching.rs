@@ -1,0 +1,194 @@
+//! Who waits to be let into a volume, and what becomes of those in the way.
+//!
+//! | the other one | lives | is silent for TTL and margin |
+//! | --- | --- | --- |
+//! | is an earlier life of the same instance | ended | ended |
+//! | is exclusive, or the newcomer is | the newcomer is refused | ended |
+//! | caches | told to stop | ended |
+//!
+//! `apply` looks again: nothing here is trusted with keeping two sessions apart.
+
+use super::SHARD;
+use crate::api::ticks;
+use crate::command::VolumesCommand;
+use crate::core::{MetadataCore, Waiter};
+use crate::error::Fail;
+use crate::replica::Outcome;
+use crate::tables::session::{Phase, SessionRow, Told};
+use crate::txn::Txn;
+use crate::volumes::generations;
+use crate::volumes::lead::Work;
+use crate::volumes::lengths::PATIENCE_TICKS;
+use crate::volumes::sessions::superseding;
+use crate::volumes::takeovers::{WANTED, superseded};
+use holdfast_store::Batch;
+use holdfast_types::{Instant, SessionId, VolumeId};
+use holdfast_wire::metadata::{ClientRecord, MetadataError};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a newcomer waits for a session that excludes it and lives: umount(8) returns before its mount has flushed and left. With the
+/// time between two renewals it is less than a client lets its request be held.
+const LEAVING_TICKS: u64 = ticks(Duration::from_secs(3));
+
+/// Somebody waits to be attached.
+#[derive(Debug)]
+pub(super) struct Attaching {
+    pub(super) waiter: Waiter,
+    command: VolumesCommand,
+    pub(super) volume: VolumeId,
+    client: ClientRecord,
+    /// Since when no other session is in its way, in ticks.
+    since: u64,
+    asked: Instant,
+    /// Whoever excludes it, and is heard from this tick on, is there to stay.
+    refused_from: u64,
+    pub(super) proposed: bool,
+}
+
+impl MetadataCore {
+    pub(in crate::volumes) fn attach_request(&mut self, waiter: Waiter, session: SessionId, command: VolumesCommand) {
+        let VolumesCommand::Attach { volume, client, .. } = &command else { return };
+        let (volume, client) = (volume.id, client.clone());
+        let (since, asked, refused_from) = (self.ticks, self.now, self.ticks + LEAVING_TICKS);
+        let attaching = Attaching { waiter, volume, client, since, asked, refused_from, proposed: false, command };
+        self.volumes_lead.waiting.look = true;
+        if let Some(before) = self.volumes_lead.waiting.attaching.insert(session, attaching) {
+            let reason = "the session has asked again".into();
+            self.refuse(before.waiter.asker, SHARD, MetadataError::Unavailable { reason });
+        }
+    }
+
+    pub(in crate::volumes) fn attach_proposed(&mut self, session: SessionId, outcome: Outcome) {
+        let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
+        let asker = attaching.waiter.asker;
+        match outcome {
+            Outcome::Applied(output) => {
+                self.volumes_lead.waiting.attaching.remove(&session);
+                // It could say nothing while it waited: the next one that waits must not take it for silent.
+                self.volumes_lead.waiting.heard.insert(session, self.ticks);
+                self.answer(asker, SHARD, Some(output.at), output.result);
+            }
+            Outcome::Wait => {
+                attaching.proposed = false;
+                self.volumes_lead.waiting.look = true;
+            }
+            Outcome::Lost => {
+                self.volumes_lead.waiting.attaching.remove(&session);
+                let reason = "leadership was lost before the session was attached".into();
+                self.refuse(asker, SHARD, MetadataError::Unavailable { reason });
+            }
+        }
+    }
+
+    /// Those who cannot be kept waiting any longer are told to ask again.
+    pub(super) fn tick_attaching(&mut self) {
+        let now = self.now;
+        let late: Vec<SessionId> = self
+            .volumes_lead
+            .waiting
+            .attaching
+            .iter()
+            .filter(|(_, attaching)| {
+                !attaching.proposed && (attaching.waiter.is_due(now) || !self.is_open(attaching.waiter.asker))
+            })
+            .map(|(session, _)| *session)
+            .collect();
+        for session in late {
+            if let Some(attaching) = self.volumes_lead.waiting.attaching.remove(&session) {
+                let reason = "another session of the volume has not stopped caching yet".into();
+                self.refuse(attaching.waiter.asker, SHARD, MetadataError::Unavailable { reason });
+            }
+        }
+    }
+
+    /// Lets a session in, or sees to those that are in its way.
+    pub(super) fn drive_attaching(
+        &mut self,
+        session: SessionId,
+        volumes: &BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>>,
+    ) {
+        let Some(attaching) = self.volumes_lead.waiting.attaching.get(&session) else { return };
+        if attaching.proposed {
+            return;
+        }
+        let none = Vec::new();
+        let others = volumes.get(&attaching.volume).unwrap_or(&none);
+        let is_attached = others.iter().any(|(other, _)| *other == session);
+        let client = attaching.client.clone();
+        let (volume, since, asked) = (attaching.volume, attaching.since, attaching.asked);
+        let mut clear = true;
+        // One whose instance lives on in a greater generation takes nothing from anybody: `apply` refuses it.
+        let is_superseded = self.is_superseded(attaching.volume, &client);
+        let others = if is_attached || is_superseded { &none } else { others };
+        if let Some(error) = others.iter().find_map(|(other, row)| self.excluded_by(*other, row, attaching)) {
+            let asker = attaching.waiter.asker;
+            self.volumes_lead.waiting.attaching.remove(&session);
+            self.volumes_lead.waiting.to_end.insert(session, error.to_string());
+            return self.refuse(asker, SHARD, error);
+        }
+        for (other, row) in others {
+            match &row.phase {
+                Phase::Ending { .. } => clear = false,
+                Phase::Attached => clear &= self.make_way(*other, row, (session, &client, asked)),
+            }
+        }
+        let now = self.ticks;
+        // What has to be asked of groups that do not answer is waited for by those who want it.
+        let measuring = !is_attached && now < since + PATIENCE_TICKS && self.is_measuring(volume);
+        let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
+        if !clear {
+            attaching.since = now;
+        } else if !measuring {
+            attaching.proposed = true;
+            let command = attaching.command.clone();
+            self.propose_attach(session, command);
+        }
+    }
+
+    /// Why a newcomer is refused, if this session is why.
+    fn excluded_by(&self, session: SessionId, row: &SessionRow, newcomer: &Attaching) -> Option<MetadataError> {
+        let ClientRecord { host, mount_point, exclusive, .. } = &row.client;
+        let heard = self.volumes_lead.waiting.heard.get(&session).is_some_and(|heard| *heard >= newcomer.refused_from);
+        let stays = heard && row.phase == Phase::Attached && superseding(&newcomer.client, &row.client).is_none();
+        (stays && (*exclusive || newcomer.client.exclusive)).then(|| MetadataError::MountedElsewhere {
+            session,
+            at: format!("{host}:{mount_point}"),
+            exclusive: *exclusive,
+        })
+    }
+
+    fn is_superseded(&self, volume: VolumeId, client: &ClientRecord) -> bool {
+        let nothing = Batch::new();
+        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
+        matches!(generations::admits(&txn, volume, client), Err(Fail::Unkept(_)))
+    }
+
+    /// Asks a session that is in the way of another to stop caching, or ends it. Returns whether it is not in the way.
+    fn make_way(
+        &mut self,
+        session: SessionId,
+        row: &SessionRow,
+        (by, newcomer, asked): (SessionId, &ClientRecord, Instant),
+    ) -> bool {
+        if superseding(&row.client, newcomer).is_some() {
+            // The newcomer is the one to go; `apply` says so.
+            return true;
+        }
+        let greater = superseding(newcomer, &row.client);
+        let exclusive = newcomer.exclusive || row.client.exclusive;
+        if greater.is_none() && !row.caching && !exclusive {
+            return true;
+        }
+        self.wish(session, Some(by), asked);
+        if let Some(generation) = greater {
+            self.volumes_lead.waiting.to_end.insert(session, superseded(generation));
+        } else if self.is_session_silent(session, row) {
+            let reason = format!("silent {WANTED} the volume");
+            self.volumes_lead.waiting.to_end_silent.insert(session, reason);
+        } else if row.told != Told::Stop && !exclusive {
+            self.propose_own(Work::Recall(session), VolumesCommand::Recall { session });
+        }
+        false
+    }
+}
