@@ -272,7 +272,7 @@ fn cluster_requests() -> Named<Request> {
         ("status", Request::Status),
         ("attach", Request::Attach { volume: volume(), client: client(), read_only: true }),
         ("detach", Request::Detach),
-        ("renew", Request::Renew { seen: 4, wait: true, recalled: 7 }),
+        ("renew", Request::Renew { seen: 4, wait: true, recalled: 7, unused: vec![InodeId(9)] }),
         ("stopped-caching", Request::StoppedCaching { event: 4, open: vec![(InodeId(500), Access::Write)] }),
     ]
 }

@@ -14,6 +14,7 @@
 //! The size is bounded: the least recently used inode goes first, with everything known of it.
 
 mod early;
+mod eviction;
 
 pub(crate) use early::{confirmed, early};
 
@@ -142,6 +143,8 @@ pub(crate) struct Names {
     floors: BTreeMap<InodeId, LogIndex>,
     recalled: VecDeque<InodeId>,
     quieted: u64,
+    /// Dropped to save room, and not given back yet.
+    evicted: Vec<InodeId>,
 }
 
 /// Names of a directory that are not there any more: so many are kept beside as many as there are.
@@ -161,6 +164,7 @@ impl Names {
             floors: BTreeMap::new(),
             recalled: VecDeque::new(),
             quieted: 0,
+            evicted: Vec::new(),
         }
     }
 
@@ -181,6 +185,7 @@ impl Names {
         self.floor = LogIndex(0);
         self.floors.clear();
         self.recalled.clear();
+        self.evicted.clear();
     }
 
     // ---- reading ----
@@ -327,11 +332,7 @@ impl Names {
             // A directory too large to be kept; the next lookup asks.
             self.drop_node(inode);
         }
-        while self.weight > self.limit {
-            let may_go = |inode: &&InodeId| self.nodes.get(inode).is_some_and(|node| node.early == LogIndex(0));
-            let Some(oldest) = self.by_use.values().find(may_go).copied() else { return };
-            self.drop_node(oldest);
-        }
+        self.evict();
     }
 
     /// As `change`, for what is right at `at`: not below what was dropped.

@@ -250,7 +250,7 @@ impl ClientCore {
             return;
         }
         // Events are for later: none is newer than this. What is called back is told at once.
-        let request = Request::Renew { seen: u64::MAX, wait: true, recalled: self.leases.recalled };
+        let request = Request::Renew { seen: u64::MAX, wait: true, recalled: self.leases.recalled, unused: Vec::new() };
         let number = self.control_start(ShardId::VOLUMES, request, Purpose::Unlease, Some(LEASE_RENEWAL));
         if let Some(past) = &mut self.past {
             past.unlease = Some(number);

@@ -222,7 +222,9 @@ impl ClientCore {
                 (self.session.lease_until.since(self.now), SESSION_RENEWAL)
             };
             let wait = left > hold + hold / 3;
-            let request = Request::Renew { seen: self.session.event_seen, wait, recalled: self.leases.recalled };
+            let unused = if self.shares() { self.names.take_unused() } else { Vec::new() };
+            let request =
+                Request::Renew { seen: self.session.event_seen, wait, recalled: self.leases.recalled, unused };
             self.control_start(ShardId::VOLUMES, request, Purpose::Renew, Some(hold));
         }
     }
@@ -275,7 +277,8 @@ impl ClientCore {
     pub(crate) fn ask_wanted(&mut self) {
         self.leases.asks_wanted = self.leases.renewal_held;
         if self.leases.renewal_held {
-            let request = Request::Renew { seen: self.session.event_seen, wait: false, recalled: 0 };
+            let request =
+                Request::Renew { seen: self.session.event_seen, wait: false, recalled: 0, unused: Vec::new() };
             self.control_start(ShardId::VOLUMES, request, Purpose::Wanted, None);
         }
     }

@@ -13,11 +13,16 @@
 //! * It holds while the session has renewed within [`holdfast_types::limits::LEASE_TTL`], counted from when the renewal was sent, and with a
 //!   leader of the same term.
 //! * Whatever is called back is given up before the change that needs it is proposed.
+//! * A session gives back what it has used least recently by asking for its recall. So a lease ends in one way only, and a grant that crosses
+//!   the request is not struck from the leader's record while it is believed.
 //! * A file that one session alone has open, for writing, is *delegated* to it ([`crate::metadata::Answer::delegated`]): that is in the log, and
 //!   others wait until it is returned.
 
 use holdfast_types::{FileName, InodeId};
 use serde::{Deserialize, Serialize};
+
+/// Leases given back with one renewal, at the most: a quarter of the recalls that a session may owe.
+pub const UNUSED_MAX: usize = 1024;
 
 /// What of an answer may be kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -255,6 +255,8 @@ pub enum Request {
         wait: bool,
         /// Everything that was called back up to this number, in the envelope's term, is forgotten.
         recalled: u64,
+        /// Inodes of which the session keeps nothing any more, [`crate::lease::UNUSED_MAX`] at the most: the leader is to call them back.
+        unused: Vec<InodeId>,
     },
     /// Answer to `Event::StopCaching`: everything is flushed, nothing is cached from now on. Answer: `Done`.
     StoppedCaching {

@@ -106,7 +106,7 @@ pub struct Limits {
     pub rows_per_command: usize,
     /// Groups that a storage node takes in at a time, and that it is the source of.
     pub moves_per_node: u32,
-    /// Inodes that one session may keep under shared leases; one that was granted more begins anew.
+    /// Inodes that one session may keep under shared leases: more than a client has room for. One that was granted more begins anew.
     pub leases_per_session: usize,
     /// The same of all sessions together.
     pub leases: usize,
@@ -131,7 +131,7 @@ impl Default for Limits {
             rows_per_command: 512,
             moves_per_node: 8,
             // About 50 bytes each.
-            leases_per_session: 250_000,
+            leases_per_session: 500_000,
             leases: 1_000_000,
             restless: Duration::from_secs(1),
         }

@@ -350,7 +350,10 @@ impl Sim {
                 self.record.queries.push(super::record::QueryRecord { session, query, invoked, returned: None });
                 What::Query(self.record.queries.len() - 1)
             }
-            Request::Renew { .. } => What::Renewal(now),
+            Request::Renew { unused, .. } => {
+                self.stats.given_back += unused.len() as u64;
+                What::Renewal(now)
+            }
             _ => What::Other,
         })
     }

@@ -16,6 +16,8 @@ pub struct Stats {
     pub maps: u64,
     /// Sessions told to stop caching.
     pub recalls: u64,
+    /// Leases that clients had no room for.
+    pub given_back: u64,
     /// Calls answered from memory while other sessions had the volume.
     pub served: u64,
     /// Calls that the kernel answered itself, beside other sessions.
@@ -165,6 +167,7 @@ impl Totals {
             (&mut mine.torn, theirs.torn),
             (&mut mine.maps, theirs.maps),
             (&mut mine.recalls, theirs.recalls),
+            (&mut mine.given_back, theirs.given_back),
             (&mut mine.early, theirs.early),
             (&mut mine.early_lost, theirs.early_lost),
             (&mut mine.mounts, theirs.mounts),
@@ -223,7 +226,7 @@ impl Totals {
     }
 
     /// What must have happened in enough seeds, and whether it did. In words for people.
-    pub fn coverage(&self) -> [(&'static str, u64); 54] {
+    pub fn coverage(&self) -> [(&'static str, u64); 55] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -244,6 +247,7 @@ impl Totals {
             ("files read from memory beside other sessions", self.stats.read),
             ("changes that were preceded by a recall", self.called_back),
             ("leases that ran out", self.lapsed),
+            ("leases given back", self.stats.given_back),
             ("files delegated", self.delegated),
             ("delegated files that others asked for", self.delegated_recalled),
             ("changes made after they were answered", self.stats.early),

@@ -59,6 +59,8 @@ pub struct Service {
     /// What is to be forgotten, and up to which number it is.
     pub recalls: Vec<Recall>,
     pub recalled: u64,
+    /// Leases that were given back.
+    pub unused: Vec<InodeId>,
     /// Mutations wait until so much is.
     pub change_waits: u64,
     pub detached: bool,
@@ -133,6 +135,7 @@ impl Service {
             term: 1,
             recalls: Vec::new(),
             recalled: 0,
+            unused: Vec::new(),
             change_waits: 0,
             detached: false,
             chunks: BTreeMap::new(),
@@ -429,7 +432,8 @@ impl Service {
                 now: self.now,
                 event: 0,
             },
-            Request::Renew { seen, wait, recalled } => {
+            Request::Renew { seen, wait, recalled, unused } => {
+                self.unused.extend(unused);
                 let events: Vec<_> = self.events.iter().filter(|(number, _)| number > seen).cloned().collect();
                 if term == Term(self.term) {
                     self.forgotten(*recalled);

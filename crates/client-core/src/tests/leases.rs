@@ -2,7 +2,7 @@
 
 use super::fake::Service;
 use super::world::{World, config, name};
-use crate::{Call, HandleId, OpenMode, Reply};
+use crate::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_wire::lease::{Recall, Recalled};
@@ -13,9 +13,13 @@ const ROOT: InodeId = InodeId::ROOT;
 
 /// A session that shares its volume, with a file `a` that it has closed.
 fn shared(seed: u64) -> (World, InodeId) {
+    shared_with(seed, config())
+}
+
+fn shared_with(seed: u64, config: Config) -> (World, InodeId) {
     let mut service = Service::new();
     (service.caching, service.leases) = (false, true);
-    let mut world = World::with(seed, config(), service);
+    let mut world = World::with(seed, config, service);
     world.mount();
     // It may keep what a leader says once it has renewed with it.
     world.run_for(Duration::from_millis(100));
@@ -307,4 +311,21 @@ fn a_quiet_files_views_are_confirmed_anew_each_time_that_it_falls_quiet() {
     // It is not asked all the time whether a file has fallen quiet.
     world.run_for(Duration::from_secs(2));
     assert_eq!(world.reads_alone(handle, &[800, 400]), [false, true], "somebody may have written meanwhile");
+}
+
+#[test]
+fn what_was_used_least_recently_is_given_back() {
+    let (mut world, hot) = shared_with(1, Config { metadata_cache_entries: 32, ..config() });
+    let mut cold = Vec::new();
+    for n in 0..100 {
+        let (inode, handle) = world.create(&format!("f{n}"));
+        world.ask(Call::Release { handle }).expect("closed");
+        world.run_for(Duration::from_millis(300));
+        world.ask(Call::GetAttributes { inode }).expect("there");
+        assert!(is_known(&mut world, Call::GetAttributes { inode: hot }) || n == 0);
+        cold.push(inode);
+    }
+    world.run_for(LEASE_TTL);
+    let given_back = |inode: &InodeId| world.service.unused.contains(inode);
+    assert!(cold[..50].iter().all(given_back) && !given_back(&hot) && !given_back(&cold[99]));
 }

@@ -52,7 +52,7 @@ fn look(world: &mut World, session: SessionId) -> u64 {
 }
 
 fn wanted(world: &mut World, session: SessionId) -> Vec<(InodeId, LogIndex)> {
-    let renewal = envelope(VOLUMES, session, Request::Renew { seen: 99, wait: false, recalled: 0 });
+    let renewal = envelope(VOLUMES, session, Request::Renew { seen: 99, wait: false, recalled: 0, unused: Vec::new() });
     match world.call_as(Caller::Client, Envelope { term: world.term(), ..renewal }).result {
         Ok(Response::Renewed { wanted, .. }) => wanted,
         other => panic!("{other:?}"),

@@ -34,7 +34,8 @@ fn a_fence_waits_for_every_storage_node() {
     assert!(matches!(world.take(again).unwrap().result, Ok(Response::Fenced { .. })));
     // And shard 1 learns of it by itself.
     world.run(60);
-    let over = world.call(ShardId::VOLUMES, session, Request::Renew { seen: 0, wait: false, recalled: 0 });
+    let over =
+        world.call(ShardId::VOLUMES, session, Request::Renew { seen: 0, wait: false, recalled: 0, unused: Vec::new() });
     assert!(matches!(over, Err(holdfast_wire::metadata::MetadataError::SessionEnded { .. })));
     world.check();
 }

@@ -34,7 +34,12 @@ impl World {
 
 /// A session renews with the leader it knows, has forgotten what was called back up to a number, and hears what else is.
 fn renew(world: &mut World, session: SessionId, recalled: u64) -> Vec<(u64, Recalled)> {
-    let request = Request::Renew { seen: 99, wait: false, recalled };
+    give_back(world, session, recalled, Vec::new())
+}
+
+/// The same, by one that has no use for some leases.
+fn give_back(world: &mut World, session: SessionId, recalled: u64, unused: Vec<InodeId>) -> Vec<(u64, Recalled)> {
+    let request = Request::Renew { seen: 99, wait: false, recalled, unused };
     let answer = world.call_as(Caller::Client, Envelope { term: world.term(), ..envelope(VOLUMES, session, request) });
     match answer.result {
         Ok(Response::Renewed { recalls, .. }) => {
@@ -88,7 +93,7 @@ fn what_another_session_keeps_is_forgotten_before_it_changes() {
     assert_eq!(lookup(&mut world, second, "d"), Some(vec![]), "that there is no such name is kept as well");
     // A renewal that waits is answered at once.
     let leader = world.leader(VOLUMES).unwrap();
-    let waits = Request::Renew { seen: 99, wait: true, recalled: 0 };
+    let waits = Request::Renew { seen: 99, wait: true, recalled: 0, unused: Vec::new() };
     let waits = Envelope { term: world.term(), ..envelope(VOLUMES, second, waits) };
     let waits = world.ask_until(leader, Caller::Client, waits, Duration::from_secs(60));
     let made = begin(&mut world, first, mkdir("d"), vec![ROOT]);
@@ -204,7 +209,7 @@ fn a_new_leader_changes_nothing_that_sessions_may_keep_from_the_last_one() {
     let made = begin(&mut world, first, mkdir("d"), vec![ROOT]);
     assert!(done(&mut world, made).is_none(), "the second may still show that there is none");
     // A renewal that names the old leader is none: the session has not forgotten what that one granted.
-    let request = Request::Renew { seen: 99, wait: true, recalled: 0 };
+    let request = Request::Renew { seen: 99, wait: true, recalled: 0, unused: Vec::new() };
     let late = Envelope { term: Term(1), ..envelope(VOLUMES, second, request) };
     assert!(matches!(world.call_as(Caller::Client, late).result, Ok(Response::Renewed { .. })), "answered at once");
     assert!(done(&mut world, made).is_none());
@@ -382,4 +387,25 @@ fn nothing_is_kept_by_who_has_not_renewed() {
     assert!(begin_and_end(&mut world, first, mkdir("d"), vec![]).is_none());
     let refused = world.mutate(first, mkdir("d"));
     assert!(matches!(refused, Err(MetadataError::Namespace(_))), "and errors are errors");
+}
+
+#[test]
+fn a_session_that_gives_leases_back_keeps_the_others_however_many_files_it_sees() {
+    let mut world = World::new(3, 3, |config| config.limits.leases_per_session = 3).when_formed();
+    let (first, second) = two_sessions(&mut world);
+    let files: Vec<InodeId> =
+        (0..10).map(|n| world.create(first, ROOT, &format!("f{n}"), NewNode::File).inode).collect();
+    assert!(renew(&mut world, second, 0).is_empty());
+    let granted = |world: &mut World, inode| ask(world, second, Query::GetAttributes { inode }).leased.is_some();
+    assert!(granted(&mut world, files[0]));
+    for inode in &files[1..] {
+        assert!(granted(&mut world, *inode));
+        let recalls = give_back(&mut world, second, 0, vec![*inode, InodeId(999)]);
+        let [(number, what)] = recalls.as_slice() else { panic!("{recalls:?}") };
+        assert_eq!(*what, Recalled::Inode(*inode));
+        assert!(!granted(&mut world, *inode), "it would be struck from the record when the recall is answered");
+        assert!(renew(&mut world, second, *number).is_empty());
+    }
+    let change = begin(&mut world, first, chmod(files[0], 0o600), vec![files[0]]);
+    assert!(done(&mut world, change).is_none(), "the first one is kept still");
 }

@@ -156,7 +156,7 @@ fn a_silent_holder_is_fenced_when_somebody_wants_its_lock() {
         let mut granted = false;
         for _ in 0..20 {
             world.run(crate::api::ticks(Duration::from_secs(1)));
-            world.call(VOLUMES, b, Request::Renew { seen: 9, wait: false, recalled: 0 }).unwrap();
+            world.call(VOLUMES, b, Request::Renew { seen: 9, wait: false, recalled: 0, unused: Vec::new() }).unwrap();
             granted = match asked {
                 Some(number) => world.answer(number).is_some(),
                 None => set(&mut world, b, f, whole(1, Exclusive)),
@@ -179,16 +179,16 @@ fn a_silent_host_whose_own_processes_contend_is_parked_and_comes_back() {
     wait(&mut world, a, f, whole(3, Exclusive));
     for _ in 0..30 {
         world.run(crate::api::ticks(Duration::from_secs(1)));
-        world.call(VOLUMES, b, Request::Renew { seen: 9, wait: false, recalled: 0 }).unwrap();
+        world.call(VOLUMES, b, Request::Renew { seen: 9, wait: false, recalled: 0, unused: Vec::new() }).unwrap();
     }
     assert!(
-        world.call(VOLUMES, a, Request::Renew { seen: 9, wait: false, recalled: 0 }).is_ok(),
+        world.call(VOLUMES, a, Request::Renew { seen: 9, wait: false, recalled: 0, unused: Vec::new() }).is_ok(),
         "it was ended, and nobody else wanted anything"
     );
     // Heard again, it is not taken for silent by who comes next.
     assert!(!set(&mut world, b, f, whole(1, Exclusive)));
     world.run(crate::api::ticks(Duration::from_secs(2)));
-    assert!(world.call(VOLUMES, a, Request::Renew { seen: 9, wait: false, recalled: 0 }).is_ok());
+    assert!(world.call(VOLUMES, a, Request::Renew { seen: 9, wait: false, recalled: 0, unused: Vec::new() }).is_ok());
     world.check();
 }
 

@@ -179,7 +179,7 @@ fn a_holder_that_lives_is_asked_for_a_sign_and_the_asker_is_refused_at_once() {
     assert!(is_open(world.mutate(first, open(f, Access::Write))));
     world.run(10);
     let leader = world.leader(VOLUMES).unwrap();
-    let renewal = envelope(VOLUMES, first, Request::Renew { seen: 1, wait: true, recalled: 0 });
+    let renewal = envelope(VOLUMES, first, Request::Renew { seen: 1, wait: true, recalled: 0, unused: Vec::new() });
     let renewal = Envelope { term: world.term(), ..renewal };
     let held = world.ask_until(leader, Caller::Client, renewal, PATIENCE);
     world.run(2);

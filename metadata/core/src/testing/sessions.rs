@@ -23,7 +23,7 @@ pub(super) fn renew(
     session: SessionId,
     seen: u64,
 ) -> Result<(Vec<(u64, Event)>, bool), MetadataError> {
-    match world.call(VOLUMES, session, Request::Renew { seen, wait: false, recalled: 0 })? {
+    match world.call(VOLUMES, session, Request::Renew { seen, wait: false, recalled: 0, unused: Vec::new() })? {
         Response::Renewed { events, caching, .. } => Ok((events, caching)),
         other => panic!("{other:?}"),
     }
@@ -49,7 +49,7 @@ fn a_second_session_waits_until_the_first_has_stopped_caching() {
     let f = world.create(first, ROOT, "f", NewNode::File).inode;
     // A renewal waits for news.
     let leader = world.leader(VOLUMES).unwrap();
-    let waiting = envelope(VOLUMES, first, Request::Renew { seen: 0, wait: true, recalled: 0 });
+    let waiting = envelope(VOLUMES, first, Request::Renew { seen: 0, wait: true, recalled: 0, unused: Vec::new() });
     let waiting = Envelope { term: world.term(), ..waiting };
     let waiting = world.ask_until(leader, Caller::Client, waiting, Duration::from_secs(60));
     let (second, request) = begin_attach(&mut world, Duration::from_secs(120));
@@ -413,7 +413,8 @@ fn two_that_are_silent_together_lose_nothing() {
     // Both come back, one a little later than the other.
     for session in [first, second] {
         let leader = world.leader(VOLUMES).unwrap();
-        let request = envelope(VOLUMES, session, Request::Renew { seen: 1, wait: false, recalled: 0 });
+        let request =
+            envelope(VOLUMES, session, Request::Renew { seen: 1, wait: false, recalled: 0, unused: Vec::new() });
         world.ask_as(leader, Caller::Client, request);
         world.run(ticks(SESSION_TTL) / 2);
     }

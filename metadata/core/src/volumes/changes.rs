@@ -330,11 +330,14 @@ impl MetadataCore {
     }
 
     /// A session renews. Whether it knows this leader; else it is to be told of it at once, and forgets what others granted.
-    pub(super) fn renew_leases(&mut self, session: SessionId, term: Term, recalled: u64) -> bool {
+    pub(super) fn renew_leases(&mut self, session: SessionId, term: Term, recalled: u64, unused: &[InodeId]) -> bool {
         if term != self.volumes.term() || self.volumes_lead.since.is_none() {
             return false;
         }
         self.volumes_lead.leases.renewed(session, recalled, self.ticks);
+        if let Some(row) = self.volumes.machine.sessions().get(&session) {
+            self.volumes_lead.leases.give_back(session, row.volume, unused, self.ticks);
+        }
         self.decide_changes();
         true
     }

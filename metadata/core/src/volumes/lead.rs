@@ -145,9 +145,9 @@ impl MetadataCore {
                 self.mutate(waiter, Asked { session, sequence, command, aside });
             }
             Request::Query(query) => self.volumes_read(ReadFor::Query(waiter, session, query)),
-            Request::Renew { seen, wait, recalled } => {
+            Request::Renew { seen, wait, recalled, unused } => {
                 // Who does not know this leader is to hear of it at once: others may wait for that.
-                let wait = self.renew_leases(session, term, recalled) && wait;
+                let wait = self.renew_leases(session, term, recalled, &unused) && wait;
                 let parked = self.volumes.machine.sessions().get(&session).is_some_and(|row| row.parked.is_some());
                 if parked {
                     let command = VolumesCommand::Park { sessions: vec![(session, false)] };

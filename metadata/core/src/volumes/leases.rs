@@ -9,7 +9,7 @@
 use crate::api::{Limits, ticks};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
-use holdfast_wire::lease::{Recall, Recalled};
+use holdfast_wire::lease::{Recall, Recalled, UNUSED_MAX};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -21,7 +21,7 @@ const LEASE_TICKS: u64 = ticks(LEASE_TTL) + ticks(DRIFT_MARGIN);
 /// Sessions that may keep the same thing; more would make a change of it slow. By eye.
 const HOLDERS_MAX: usize = 1000;
 /// Recalls that one session may owe an answer to; with more it is told to forget everything. By eye.
-const RECALLS_MAX: usize = 4096;
+const RECALLS_MAX: usize = 4 * UNUSED_MAX;
 /// Records looked at in one tick for those that are void.
 const SWEPT_PER_TICK: usize = 5000;
 
@@ -326,6 +326,17 @@ impl Leases {
         self.forgotten(session, recalled.min(self.recall_last));
     }
 
+    /// A session has no use for these any more: they are called back, while that leaves room for recalls that somebody waits for.
+    pub(super) fn give_back(&mut self, session: SessionId, volume: VolumeId, unused: &[InodeId], now: u64) {
+        let has_room = |holder: &&Holder| !holder.is_clearing() && holder.recalls.len() < UNUSED_MAX;
+        let Some(life) = self.sessions.get(&session).filter(has_room).map(|holder| holder.life) else { return };
+        for inode in unused.iter().take(UNUSED_MAX) {
+            if self.held.get(&(volume, *inode, session)).is_some_and(|grant| grant.life == life) {
+                self.owe(session, Recalled::Inode(*inode), Some((volume, *inode)), now);
+            }
+        }
+    }
+
     /// A session keeps nothing any more of what was called back up to a number.
     fn forgotten(&mut self, session: SessionId, recalled: u64) {
         let Some(holder) = self.sessions.get_mut(&session) else { return };
@@ -440,7 +451,7 @@ impl Leases {
             return true;
         }
         if holder.count >= limits.leases_per_session {
-            // It keeps the most recently used of what it was ever granted; which, only it knows.
+            // It does not give back what it has no room for; which that is, only it knows.
             self.clear(session, now);
             return false;
         }
