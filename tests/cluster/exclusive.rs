@@ -1,0 +1,28 @@
+//! `mount --exclusive`: a volume that is mounted on one host and nowhere else.
+
+use holdfast_tests::{Cluster, Options, can_mount};
+
+#[test]
+fn an_exclusive_mount_keeps_others_out_until_it_is_unmounted_or_fenced() {
+    if !can_mount("an_exclusive_mount_keeps_others_out_until_it_is_unmounted_or_fenced", &[]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let [first, second] = [(); 2].map(|()| cluster.prepare_mount().expect("a folder"));
+    let [here, there] = [first, second].map(|mount| cluster.mounted(mount).path().to_path_buf());
+    cluster.mounted(first).process().add_words(&["--exclusive"]);
+    cluster.mounted(first).restart().expect("mounted");
+
+    let refused = format!("{:#}", cluster.mounted(second).restart().expect_err("it is not let in"));
+    assert!(refused.contains("that mount is exclusive") && refused.contains(&*here.to_string_lossy()), "{refused}");
+    std::fs::write(here.join("f"), "one").expect("the holder goes on");
+    cluster.mounted(first).unmount().expect("unmounted");
+    cluster.mounted(second).restart().expect("it is let in now");
+    assert_eq!(std::fs::read_to_string(there.join("f")).expect("there"), "one");
+
+    let refused = format!("{:#}", cluster.mounted(first).restart().expect_err("it would not be alone"));
+    let advice = refused.split("`holdfast admin ").nth(1).and_then(|rest| rest.split('`').next());
+    let advice: Vec<&str> = advice.unwrap_or_else(|| panic!("no advice in {refused}")).split(' ').collect();
+    cluster.admin(&advice).expect("what it advises can be done");
+    cluster.mounted(first).restart().expect("and helps");
+}
