@@ -174,7 +174,7 @@ fn mutations(options: &Options) -> bool {
         let started = Instant::now();
         let mut found: Option<(u64, String)> = None;
         // Which seed finds a bug moves with every change of the code; until then the one of the last time is as good as any.
-        let last_time = (mutation.found_at(), options.threads as u64);
+        let last_time = (mutation.found_at(), 1);
         for range in [last_time, (options.from, CAUGHT_WITHIN)] {
             if found.is_none() {
                 run_all(options, range, Some(mutation), |seed, result| match result {

@@ -87,6 +87,24 @@ pub fn tools(target: &Path) -> PathBuf {
     target.join("tools")
 }
 
+/// Takes conda-forge's build of a program unless it is there already, which saves compiling it. Returns the program.
+///
+/// # Errors
+/// When there is no micromamba on this machine, or no such build.
+pub fn prebuilt_tool(context: &Context<'_>, (name, version): (&str, &str)) -> Result<PathBuf> {
+    let root = std::path::absolute(tools(context.target).join(format!("{name}-{version}")))?;
+    let program = root.join("bin").join(name);
+    if !program.exists() {
+        let mut create = Command::new("micromamba");
+        create.args(["create", "--yes", "--channel", "conda-forge", "--prefix"]).arg(&root);
+        let said = create.arg(format!("{name}={version}")).output().context("cannot run micromamba")?;
+        if !said.status.success() {
+            bail!("micromamba has no {name} {version}: {}", String::from_utf8_lossy(&said.stderr));
+        }
+    }
+    Ok(program)
+}
+
 /// Builds `krate` at exactly `version` unless it is there already. Returns its program.
 ///
 /// # Errors

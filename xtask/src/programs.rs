@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
 use crate::step::command;
@@ -29,12 +29,17 @@ struct Artifact {
     executable: Option<PathBuf>,
     manifest_path: Option<PathBuf>,
     target: Option<Target>,
+    profile: Option<Profile>,
 }
 
 #[derive(Deserialize)]
 struct Target {
     name: String,
-    kind: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Profile {
+    test: bool,
 }
 
 impl Programs {
@@ -43,7 +48,20 @@ impl Programs {
     /// # Errors
     /// When they do not build.
     pub fn build(&self, names: &[&str], yields: bool) -> Result<()> {
-        let chosen = names.iter().flat_map(|name| ["--test", name]);
+        self.build_targets(&names.iter().flat_map(|name| ["--test", name]).collect::<Vec<_>>(), yields)
+    }
+
+    /// Builds every one, and says their names; a crate's unit tests have its own.
+    ///
+    /// # Errors
+    /// When they do not build.
+    pub fn all(&self, yields: bool) -> Result<Vec<String>> {
+        self.build_targets(&["--tests"], yields)?;
+        Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect())
+    }
+
+    /// Always with the features of the whole workspace: with those of some packages their dependencies would be compiled again.
+    fn build_targets(&self, chosen: &[&str], yields: bool) -> Result<()> {
         let built = command("cargo", yields)
             .args(["test", "--release", "--workspace", "--no-run", "--message-format=json"])
             .args(chosen)
@@ -52,10 +70,13 @@ impl Programs {
             .output()
             .context("cannot start cargo")?;
         if !built.status.success() {
-            bail!("{} did not build; `cargo test --release --workspace --no-run` says why", names.join(", "));
+            bail!("{} did not build; `cargo test --release --workspace --no-run` says why", chosen.join(" "));
         }
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.extend(String::from_utf8_lossy(&built.stdout).lines().filter_map(program));
+        for (name, program) in String::from_utf8_lossy(&built.stdout).lines().filter_map(program) {
+            let first = known.entry(name.clone()).or_insert_with(|| program.clone());
+            ensure!(first.path == program.path, "two test programs are called {name}: one would not be run");
+        }
         Ok(())
     }
 
@@ -73,28 +94,10 @@ impl Programs {
     }
 }
 
-/// The names of all packages of the workspace.
-///
-/// # Errors
-/// When cargo does not say.
-pub fn packages() -> Result<Vec<String>> {
-    #[derive(Deserialize)]
-    struct Workspace {
-        packages: Vec<Package>,
-    }
-    #[derive(Deserialize)]
-    struct Package {
-        name: String,
-    }
-    let said = Command::new("cargo").args(["metadata", "--no-deps", "--format-version=1"]).output();
-    let workspace: Workspace = serde_json::from_slice(&said.context("cannot start cargo")?.stdout)?;
-    Ok(workspace.packages.into_iter().map(|package| package.name).collect())
-}
-
 /// The test program that a line tells of.
 fn program(line: &str) -> Option<(String, Program)> {
     let artifact: Artifact = serde_json::from_str(line).ok()?;
-    let target = artifact.target.filter(|target| target.kind.iter().any(|kind| kind == "test"))?;
+    let target = artifact.profile.filter(|profile| profile.test).and(artifact.target)?;
     let package = artifact.manifest_path.as_deref().and_then(Path::parent)?.to_path_buf();
     Some((target.name, Program { path: artifact.executable?, package }))
 }
@@ -105,16 +108,16 @@ mod tests {
 
     #[test]
     fn a_test_program_is_told_from_whatever_else_is_built() {
-        let line = |kind: &str, executable: &str| {
+        let line = |test: bool, executable: &str| {
             format!(
-                r#"{{"reason":"compiler-artifact","manifest_path":"/r/tests/Cargo.toml","target":{{"kind":["{kind}"],"name":"posix"}},"executable":{executable}}}"#
+                r#"{{"reason":"compiler-artifact","manifest_path":"/r/tests/Cargo.toml","target":{{"name":"posix"}},"profile":{{"test":{test}}},"executable":{executable}}}"#
             )
         };
-        let (name, found) = program(&line("test", r#""/r/target/release/deps/posix-1""#)).expect("a test program");
+        let (name, found) = program(&line(true, r#""/r/target/release/deps/posix-1""#)).expect("a test program");
         assert_eq!(name, "posix");
         assert_eq!((found.path, found.package), ("/r/target/release/deps/posix-1".into(), "/r/tests".into()));
-        assert!(program(&line("bin", r#""/r/target/release/holdfast""#)).is_none());
-        assert!(program(&line("test", "null")).is_none());
+        assert!(program(&line(false, r#""/r/target/release/holdfast""#)).is_none());
+        assert!(program(&line(true, "null")).is_none());
         assert!(program(r#"{"reason":"build-finished","success":true}"#).is_none());
     }
 }

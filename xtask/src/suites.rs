@@ -8,11 +8,11 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::needs;
-use crate::programs::{Programs, packages};
+use crate::programs::Programs;
 use crate::step::Step;
 
 /// Checks licences and sources; the version that `deny.toml` is written for.
-const CARGO_DENY: (&str, &str) = ("cargo-deny", "0.20.2");
+const CARGO_DENY: (&str, &str) = ("cargo-deny", "0.19.0");
 /// The POSIX suite, at the version whose failures `docs/posix.md` lists.
 const PJDFSTEST: (&str, &str) = ("pjdfstest", "0.2.2");
 /// The file system exerciser.
@@ -81,13 +81,13 @@ pub const SUITES: &[Suite] = &[
 /// Clippy uses the release profile, so that build scripts (one compiles a C library) run once for it and the build.
 ///
 /// # Errors
-/// Never today; a missing cargo-deny becomes a skip.
+/// When the tidy test does not build; a missing cargo-deny becomes a skip.
 pub fn check(context: &Context<'_>) -> Result<Vec<Step>> {
     if context.yields {
         // Their suite's turn comes later, and says so if they are not there.
         let _ = [PJDFSTEST, FSX].map(|tool| needs::cargo_tool(context, tool));
     }
-    let deny = match needs::cargo_tool(context, CARGO_DENY) {
+    let deny = match needs::prebuilt_tool(context, CARGO_DENY).or_else(|_| needs::cargo_tool(context, CARGO_DENY)) {
         Ok(program) => {
             Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
         }
@@ -116,10 +116,7 @@ pub fn check(context: &Context<'_>) -> Result<Vec<Step>> {
             ],
         ),
         Step::exits("clippy, with faults", &CLIPPY_FAULTS),
-        Step::tests(
-            "tidy",
-            &["cargo", "test", "--release", "--quiet", "--package", "holdfast-tests", "--test", "tidy"],
-        ),
+        small_tests("tidy", context)?,
         deny,
         Step::tests("doc tests", &["cargo", "test", "--release", "--workspace", "--doc", "--no-fail-fast"]),
     ])
@@ -158,45 +155,33 @@ fn build(_: &Context<'_>) -> Result<Vec<Step>> {
 /// Test programs that start servers.
 pub const PROCESS_SUITES: &[&str] = &["cluster", "csi", "deploy", "applications", "docker", "posix"];
 
-/// Crates that read no clock, nor wait for anything: their tests may be as slow as they like.
+/// Test programs that the suites `check` and `simulation` run.
+const RUN_ELSEWHERE: &[&str] = &["tidy", "simulation", "orders"];
+
+/// Test programs that read no clock, nor wait for anything: they may be as slow as they like.
 const CORES: &[&str] = &[
-    "holdfast-types",
-    "holdfast-wire",
-    "holdfast-store",
-    "holdfast-sim",
-    "holdfast-client-core",
-    "holdfast-metadata-core",
-    "holdfast-storage-core",
+    "holdfast_types",
+    "holdfast_wire",
+    "holdfast_store",
+    "holdfast_sim",
+    "holdfast_client_core",
+    "holdfast_metadata_core",
+    "holdfast_storage_core",
+    "fuzz",
+    "reference",
+    "compat",
 ];
 
 fn cores(context: &Context<'_>) -> Result<Vec<Step>> {
-    let mut cores = vec!["cargo", "test", "--release", "--workspace", "--tests", "--no-fail-fast"];
-    let others = packages()?;
-    for other in others.iter().filter(|name| !CORES.contains(&name.as_str())) {
-        cores.extend(["--exclude", other]);
-    }
-    let cores = Step::tests("pure crates", &cores);
-    let rest = ["cargo", "test", "--release", "--workspace", "--tests", "--no-run"];
-    Ok(vec![
-        sized(cores, context),
-        suite_of("fuzz", context)?,
-        suite_of("reference", context)?,
-        // Their turn comes last.
-        Step::exits("build the other crates' tests", &rest),
-    ])
+    context.programs.all(context.yields)?;
+    CORES.iter().map(|name| small_tests(name, context)).collect()
 }
 
-/// Tests of crates that have sockets, disks and clocks.
+/// Tests of crates that have sockets, disks and clocks: every test program that no other suite has.
 fn unit(context: &Context<'_>) -> Result<Vec<Step>> {
-    let mut every = vec!["cargo", "test", "--release", "--workspace", "--tests", "--no-fail-fast"];
-    every.extend(["--exclude", "holdfast-tests", "--exclude", "holdfast-simulation"]);
-    every.extend(CORES.iter().flat_map(|name| ["--exclude", name]));
-    let helpers = ["cargo", "test", "--release", "--package", "holdfast-tests", "--lib", "--no-fail-fast"];
-    Ok(vec![
-        sized(Step::tests("crates with sockets, disks and clocks", &every), context),
-        sized(Step::tests("test helpers", &helpers), context),
-        suite_of("compat", context)?,
-    ])
+    let others = [PROCESS_SUITES, RUN_ELSEWHERE, CORES].concat();
+    let all = context.programs.all(context.yields)?;
+    all.iter().filter(|name| !others.contains(&name.as_str())).map(|name| small_tests(name, context)).collect()
 }
 
 /// The whole-cluster simulator: that its runs are determined by their seeds, fixed seeds, deliberate bugs.
@@ -248,19 +233,19 @@ fn posix(context: &Context<'_>) -> Result<Vec<Step>> {
     Ok(vec![step])
 }
 
-/// One test program, with the features of the whole workspace.
-///
-/// It is started without cargo, which would wait for what is compiled beside it. One test at a time: each has a cluster and two cores to itself,
-/// and its output (stalls, rates) goes to the log as it comes.
+/// A test program that runs one test at a time: each has a cluster and two cores to itself, and its output (stalls, rates) goes to the log
+/// as it comes.
 fn suite_of(name: &str, context: &Context<'_>) -> Result<Step> {
-    let program = context.programs.find(name, context.yields)?;
-    let mut step = Step::tests(name, &[&program.path.to_string_lossy(), "--test-threads=1", "--nocapture"]);
-    step = step.with("CARGO_MANIFEST_DIR", &program.package.to_string_lossy());
-    step.directory = Some(program.package);
-    Ok(sized(step, context))
+    let mut step = small_tests(name, context)?;
+    step.command.extend(["--test-threads=1", "--nocapture"].map(str::to_string));
+    Ok(Step { paced: true, ..step })
 }
 
-/// Tests in their full size, if this is a long run.
-fn sized(step: Step, context: &Context<'_>) -> Step {
-    if context.long { step.with("HOLDFAST_TEST_LONG", "1") } else { step }
+/// A test program, in its full size if this is a long run. It is started without cargo, which would wait for what is compiled beside it.
+fn small_tests(name: &str, context: &Context<'_>) -> Result<Step> {
+    let program = context.programs.find(name, context.yields)?;
+    let step = Step::tests(name, &[&program.path.to_string_lossy()]);
+    let step = step.with("CARGO_MANIFEST_DIR", &program.package.to_string_lossy());
+    let step = Step { directory: Some(program.package), paced: false, ..step };
+    Ok(if context.long { step.with("HOLDFAST_TEST_LONG", "1") } else { step })
 }

@@ -63,6 +63,10 @@ use std::fmt::Debug;
 use std::time::Duration;
 use truth::Truth;
 
+/// The servers' own. With the C library's an eighth of a seed's time goes to allocating.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// The volume.
 const VOLUME: &str = "main";
 /// The client that comes last.
