@@ -46,7 +46,7 @@ impl Sim {
     /// What an orchestrator says of a client that is about to mount: mostly nothing. Else it is the instance's next life, or an earlier one that
     /// comes late.
     pub(super) fn draw_instance(&mut self, client: usize) -> (String, InstanceGeneration) {
-        if client == AUDITOR || !self.setup.instances || self.setup.clients == 1 || !self.prng.chance(1, 6) {
+        if client == AUDITOR || self.setup.directed || self.setup.clients == 1 || !self.prng.chance(1, 6) {
             return Default::default();
         }
         let late = self.prng.chance(1, 5);
@@ -57,7 +57,7 @@ impl Sim {
     /// Whether a client that is about to mount wants the volume alone. Seldom where several are to work beside each other.
     pub(super) fn draw_exclusive(&mut self, client: usize) -> bool {
         let one_in = if self.setup.clients == 1 { 4 } else { 30 };
-        client != AUDITOR && self.setup.instances && self.prng.chance(1, one_in)
+        client != AUDITOR && !self.setup.directed && self.prng.chance(1, one_in)
     }
 
     /// An orchestrator moves the instance: whoever has the volume for it now is over.

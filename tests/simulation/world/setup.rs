@@ -297,8 +297,8 @@ pub(super) struct Setup {
     pub(super) storage_limits: storage::Limits,
     /// Clients that come and go from the beginning: three, or one that has the volume alone for long.
     pub(super) clients: usize,
-    /// An orchestrator may start clients as lives of one instance, each of which ends the one before, or as exclusive ones.
-    pub(super) instances: bool,
+    /// Clients meet nothing but what the run itself arranges: no ambush, no later life of their instance, no exclusive mount.
+    pub(super) directed: bool,
     /// Calls that a client has under way.
     pub(super) slots: usize,
     /// One in so many calls ends with the client unmounting, or dying.
@@ -353,7 +353,7 @@ impl Setup {
             metadata_limits,
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },
-            instances: true,
+            directed: false,
             slots: slots as usize,
             leave_one_in: prng.between(60, 300),
             away_ms_max: prng.between(100, 8_000),

@@ -51,7 +51,8 @@ pub(crate) struct Written {
 
 impl Sim {
     fn may_waylay(&self) -> bool {
-        self.phase == Phase::Hostile && self.world.now() > self.waylay_after && self.setup.clients > 1
+        let hostile = self.phase == Phase::Hostile && !self.setup.directed;
+        hostile && self.world.now() > self.waylay_after && self.setup.clients > 1
     }
 
     fn waylay(&mut self, ambush: Waylaid) {
@@ -112,6 +113,7 @@ impl Sim {
         let lasts = self.world.now() + FENCED_AFTER < WorldTime::after_start(self.setup.hostile);
         if name == OPEN_XATTR
             && lasts
+            && !self.setup.directed
             && let Some(client) = (0..AUDITOR).find(has)
         {
             self.waylay(Waylaid::Holding { client, other, inode: *inode });

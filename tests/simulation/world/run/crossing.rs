@@ -44,7 +44,7 @@ pub(super) fn run_told(
         leave_one_in,
         nodes: 4,
         clients: 3,
-        instances: false,
+        directed: true,
         ..Setup::of(seed, None)
     };
     judged(Sim::new(seed, setup, 0), |sim| {

@@ -84,6 +84,7 @@ pub fn run_with_one_slow(seed: u64, what: SlowIn) -> Result<Outcome, Failure> {
         nodes,
         groups,
         clients,
+        directed: true,
         ..Setup::of(seed, None)
     };
     judged(Sim::new(seed, setup, 0), |sim| {
