@@ -123,6 +123,12 @@ fn the_same_seed_gives_the_same_trace() {
     assert_ne!(a.trace, world(2, Mutations::default()).trace);
 }
 
+/// The last block of a chunk is damaged on the only other member in sync, and a reconciliation replaces it.
+#[test]
+fn a_seed_that_once_failed() {
+    world(947, Mutations::default());
+}
+
 #[expect(clippy::disallowed_methods, reason = "seeds to replay by hand")]
 fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)

@@ -37,10 +37,10 @@ pub(crate) struct FakeStore {
     pub(crate) mended: usize,
 }
 
-/// Blocks that a change of a chunk writes: whole, or as a part.
-fn written(change: &Change) -> Vec<(u32, bool)> {
-    // What lies beyond the end of a copy is nothing that a block keeps.
-    let end = if let Change::Copy { length, .. } = change { *length as usize } else { usize::MAX };
+/// Blocks that a change of a chunk of so many bytes writes: whole, or as a part.
+fn written(change: &Change, before: usize) -> Vec<(u32, bool)> {
+    // What lies beyond the end is nothing that a block keeps: the real store does not read it either.
+    let end = if let Change::Copy { length, .. } = change { *length as usize } else { before };
     let blocks = |offset: u32, length: usize| {
         let (from, to, block) = (offset as usize, offset as usize + length, BLOCK);
         let whole = move |at: usize| from <= at * block && to >= end.min((at + 1) * block);
@@ -224,7 +224,7 @@ impl FakeStore {
             Change::Cut { length, .. } => Some((length / BLOCK as u32, length.is_multiple_of(BLOCK as u32))),
             _ => None,
         };
-        let touched: Vec<(u32, bool)> = written(&op.change).into_iter().chain(cut).collect();
+        let touched: Vec<(u32, bool)> = written(&op.change, length).into_iter().chain(cut).collect();
         let bad = |block: u32| touched.iter().any(|touched| touched.0 == block && !whole(*touched));
         self.damaged_in(op.group, chunk).any(bad)
     }
@@ -238,7 +238,7 @@ impl FakeStore {
             }
         }
         let Some(keys) = op.change.keys() else { return };
-        let touched = written(&op.change);
+        let touched = written(&op.change, usize::MAX);
         let contents = self.groups.get(&op.group).map(|stored| &stored.chunks);
         self.damaged.retain(|(group, chunk, block)| {
             let gone = || contents.and_then(|all| all.get(chunk)).is_none_or(|c| c.len() <= *block as usize * BLOCK);
