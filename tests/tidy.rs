@@ -540,19 +540,13 @@ fn a_promise_is_held_against_its_test() {
     assert!(rows["P9"].1.is_empty());
 }
 
+/// Whatever is built as a test is run: the suite `unit` has all programs that no other one has.
 #[test]
 fn every_test_is_run_by_a_suite() {
-    let suites = std::fs::read_to_string(repository().join("xtask/src/suites.rs")).expect("read");
     let mut idle = Vec::new();
-    for (package, description) in packages() {
+    for (_, description) in packages() {
         for target in description["targets"].as_array().into_iter().flatten() {
-            let (name, path) = (target["name"].as_str().unwrap_or(""), target["src_path"].as_str().unwrap_or(""));
-            // The tests of all other packages run in one step.
-            let alone = ["tests", "simulation"].contains(&package.as_str()) && target["kind"][0] == "test";
-            let named = ["suite_of(", "\"--test\", "].iter().any(|how| suites.contains(&format!("{how}\"{name}\"")));
-            if alone && !named {
-                idle.push(format!("{path}: a program that nobody runs; name it in xtask/src/suites.rs"));
-            }
+            let path = target["src_path"].as_str().unwrap_or("");
             // What its manifest calls untested is not built as a test.
             let source = std::fs::read_to_string(path).unwrap_or_default();
             if target["test"] == false && source.contains("#[cfg(test)]") {

@@ -25,7 +25,7 @@ fn options() -> Options {
 }
 
 fn content(number: usize) -> Vec<u8> {
-    (0..FILE_BYTES).map(|at| (at / 512 * 7 + number) as u8).collect()
+    (0..FILE_BYTES / 512).map(|sector| [(sector * 7 + number) as u8; 512]).collect::<Vec<_>>().concat()
 }
 
 fn write_files(at: &Path) {

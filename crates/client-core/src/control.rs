@@ -471,6 +471,7 @@ impl ClientCore {
             Purpose::StoppedCaching { event } => self.stopped_caching(event, result),
             Purpose::Map { subscription } => self.map_answered(subscription, result),
             _ => {
+                let leased = leased.filter(|_| !self.is_given_back(&operation, &result));
                 let kept = self.may_keep(&operation, term, leased);
                 let opened = delegated.and_then(|since| opened(&operation, &result, since));
                 self.namespace_done(operation, applied, result, kept);

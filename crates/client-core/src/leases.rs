@@ -16,8 +16,8 @@ use crate::session::{Caching, State};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{InodeId, Instant, LogIndex, Term};
 use holdfast_wire::lease::{Leased, Recall, Recalled};
-use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Attributes, Mutation};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -46,6 +46,11 @@ pub(crate) struct Leases {
     pub returning: BTreeSet<InodeId>,
     /// When it has confirmed one last.
     pub returned_at: Instant,
+    /// Inodes whose recall the last renewal has asked for.
+    unused: BTreeSet<InodeId>,
+    /// Those that were last called back for that reason, and when: an answer that was under way then says nothing of them that may be kept.
+    /// No change follows such a recall, so an index of the log could not tell earlier answers from later ones.
+    given_back: (BTreeSet<InodeId>, Instant),
     /// Inodes that mutations under way change: by how many of them.
     aside: BTreeMap<InodeId, u32>,
     /// Calls answered from memory under them, and how many of them were reads of files.
@@ -164,6 +169,31 @@ impl ClientCore {
         leased.filter(|_| self.holds_leases() && of_leader && operation.sent_at > self.leases.since)
     }
 
+    /// Whether an answer may be about something that was given back while it was under way.
+    pub(crate) fn is_given_back(&self, operation: &Operation, result: &Result<Response, MetadataError>) -> bool {
+        let (inodes, at) = &self.leases.given_back;
+        if operation.sent_at > *at || inodes.is_empty() {
+            return false;
+        }
+        let Request::Query(
+            Query::Lookup { parent: asked, .. }
+            | Query::GetAttributes { inode: asked }
+            | Query::ReadDirectory { inode: asked, .. },
+        ) = &operation.request
+        else {
+            return true;
+        };
+        let shows = |outcome: &Outcome| outcome.attributes().any(|shown| inodes.contains(&shown.inode));
+        inodes.contains(asked) || matches!(result, Ok(Response::Outcome(outcome)) if shows(outcome))
+    }
+
+    /// Leases to give back with the next renewal.
+    pub(crate) fn unused_leases(&mut self) -> Vec<InodeId> {
+        let unused = if self.shares() { self.names.take_unused() } else { Vec::new() };
+        self.leases.unused = unused.iter().copied().collect();
+        unused
+    }
+
     /// A renewal is answered. Returns whether another should follow at once: the service waits for it.
     pub(crate) fn lease_renewed(
         &mut self,
@@ -187,7 +217,7 @@ impl ClientCore {
         }
         self.leases.term = term;
         let mut news = another;
-        let recalled = self.leases.recalled;
+        let (recalled, mut given_back) = (self.leases.recalled, BTreeSet::new());
         for recall in recalls.into_iter().filter(|recall| recall.number > recalled) {
             self.leases.recalled = recall.number;
             self.expire(expired_by(&recall.what));
@@ -196,11 +226,20 @@ impl ClientCore {
                 Recalled::Everything => self.forget_leased(),
                 Recalled::Inode(inode) => {
                     self.owe_open(inode);
-                    self.names.forget(inode, at.next());
+                    if self.leases.unused.remove(&inode) {
+                        self.names.forget(inode, at);
+                        given_back.insert(inode);
+                    } else {
+                        self.names.forget(inode, at.next());
+                    }
                 }
                 Recalled::Entry { directory, name } => self.names.forget_entry(directory, &name, at.next()),
             }
             news = true;
+        }
+        if !given_back.is_empty() {
+            let (_, before) = std::mem::replace(&mut self.leases.given_back, (given_back, self.now));
+            self.leases.since = self.leases.since.max(before);
         }
         self.leases.until = self.leases.until.max(self.lease_begins(sent_at) + LEASE_TTL);
         news

@@ -222,7 +222,7 @@ impl ClientCore {
                 (self.session.lease_until.since(self.now), SESSION_RENEWAL)
             };
             let wait = left > hold + hold / 3;
-            let unused = if self.shares() { self.names.take_unused() } else { Vec::new() };
+            let unused = self.unused_leases();
             let request =
                 Request::Renew { seen: self.session.event_seen, wait, recalled: self.leases.recalled, unused };
             self.control_start(ShardId::VOLUMES, request, Purpose::Renew, Some(hold));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::time::Instant;
 
 /// Seconds from the start of the writers to the moment when the server comes back, and to the end.
-const TIMES: (u32, u32) = (14, 24);
+const TIMES: (u32, u32) = (10, 15);
 const WRITERS: [&str; 2] = ["append", "create"];
 
 /// A case: its name, what happens, the longest stall that we allow ourselves, and what others showed on a machine of this kind.

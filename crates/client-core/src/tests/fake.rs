@@ -433,7 +433,11 @@ impl Service {
                 event: 0,
             },
             Request::Renew { seen, wait, recalled, unused } => {
-                self.unused.extend(unused);
+                for inode in unused {
+                    self.unused.push(*inode);
+                    let number = self.recalls.last().map_or(self.recalled, |last| last.number) + 1;
+                    self.recalls.push(Recall { number, what: holdfast_wire::lease::Recalled::Inode(*inode) });
+                }
                 let events: Vec<_> = self.events.iter().filter(|(number, _)| number > seen).cloned().collect();
                 if term == Term(self.term) {
                     self.forgotten(*recalled);

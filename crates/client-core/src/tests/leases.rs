@@ -328,4 +328,10 @@ fn what_was_used_least_recently_is_given_back() {
     world.run_for(LEASE_TTL);
     let given_back = |inode: &InodeId| world.service.unused.contains(inode);
     assert!(cold[..50].iter().all(given_back) && !given_back(&hot) && !given_back(&cold[99]));
+    // Nobody changes anything any more, so the log stands still: what was given back can be kept again all the same.
+    for inode in cold.iter().chain(&cold).copied() {
+        world.run_for(Duration::from_millis(300));
+        world.ask(Call::GetAttributes { inode }).expect("there");
+        assert!(is_known(&mut world, Call::GetAttributes { inode }), "{inode}");
+    }
 }

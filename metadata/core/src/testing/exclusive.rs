@@ -84,3 +84,20 @@ fn the_log_keeps_an_exclusive_session_apart_whatever_is_proposed() {
     world.run(4);
     assert!(!world.core(leader).volumes.machine.sessions().contains_key(&session));
 }
+
+#[test]
+fn nobody_is_fenced_for_a_newcomer_that_is_refused() {
+    let mut world = World::formed(3, 3);
+    let (living, silent) = two_sessions(&mut world);
+    let go_on = |world: &mut World| {
+        for _ in 0..4 {
+            world.run(ticks(SESSION_TTL) / 3);
+            renew(world, living, 1).unwrap();
+        }
+    };
+    go_on(&mut world);
+    let (_, request) = begin_attach_as(&mut world, client(true), PATIENCE);
+    go_on(&mut world);
+    assert!(matches!(world.take(request).unwrap().result, Err(MetadataError::MountedElsewhere { .. })));
+    renew(&mut world, silent, 0).expect("it has lost nothing");
+}

@@ -127,6 +127,13 @@ impl MetadataCore {
             self.volumes_lead.waiting.to_end.insert(session, error.to_string());
             return self.refuse(asker, SHARD, error);
         }
+        let may_stay =
+            |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !self.is_session_silent(*other, row);
+        if others.iter().any(may_stay) {
+            // Nobody is ended for a newcomer that may still be refused.
+            self.volumes_lead.waiting.attaching.entry(session).and_modify(|attaching| attaching.since = self.ticks);
+            return;
+        }
         for (other, row) in others {
             match &row.phase {
                 Phase::Ending { .. } => clear = false,
@@ -150,8 +157,7 @@ impl MetadataCore {
     fn excluded_by(&self, session: SessionId, row: &SessionRow, newcomer: &Attaching) -> Option<MetadataError> {
         let ClientRecord { host, mount_point, exclusive, .. } = &row.client;
         let heard = self.volumes_lead.waiting.heard.get(&session).is_some_and(|heard| *heard >= newcomer.refused_from);
-        let stays = heard && row.phase == Phase::Attached && superseding(&newcomer.client, &row.client).is_none();
-        (stays && (*exclusive || newcomer.client.exclusive)).then(|| MetadataError::MountedElsewhere {
+        (heard && excludes(row, &newcomer.client)).then(|| MetadataError::MountedElsewhere {
             session,
             at: format!("{host}:{mount_point}"),
             exclusive: *exclusive,
@@ -176,8 +182,7 @@ impl MetadataCore {
             return true;
         }
         let greater = superseding(newcomer, &row.client);
-        let exclusive = newcomer.exclusive || row.client.exclusive;
-        if greater.is_none() && !row.caching && !exclusive {
+        if greater.is_none() && !row.caching && !newcomer.exclusive {
             return true;
         }
         self.wish(session, Some(by), asked);
@@ -186,9 +191,15 @@ impl MetadataCore {
         } else if self.is_session_silent(session, row) {
             let reason = format!("silent {WANTED} the volume");
             self.volumes_lead.waiting.to_end_silent.insert(session, reason);
-        } else if row.told != Told::Stop && !exclusive {
+        } else if row.told != Told::Stop {
             self.propose_own(Work::Recall(session), VolumesCommand::Recall { session });
         }
         false
     }
+}
+
+/// Whether a session keeps a newcomer out for as long as it lives.
+fn excludes(row: &SessionRow, newcomer: &ClientRecord) -> bool {
+    let stays = row.phase == Phase::Attached && superseding(newcomer, &row.client).is_none();
+    stays && (row.client.exclusive || newcomer.exclusive)
 }
