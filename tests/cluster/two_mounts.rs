@@ -285,6 +285,29 @@ assert new(paths[0])[8192:] == b'.' * 4096
 }
 
 #[test]
+fn sendfile_sees_what_another_host_wrote_after_fstat_or_open() {
+    if !can_mount("two_mounts::sendfile_sees_what_another_host_wrote_after_fstat_or_open", &[]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let [here, there] = mounts(&mut cluster).map(|mount| mount.join("f"));
+    let sent = |file: &File| {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        rustix::fs::sendfile(writer, file, Some(&mut 0), 100).expect("sent");
+        std::io::read_to_string(reader).expect("text")
+    };
+    let writer = File::create(there).expect("made");
+    let held = File::open(&here).expect("opened");
+    for (first, second) in [("one", "two"), ("six", "longer")] {
+        writer.write_all_at(first.as_bytes(), 0).expect("written");
+        assert_eq!(sent(&File::open(&here).expect("opened")), first);
+        writer.write_all_at(second.as_bytes(), 0).expect("written");
+        held.metadata().expect("looked at");
+        assert_eq!(sent(&held), second);
+    }
+}
+
+#[test]
 fn watches_tell_of_changes_through_their_own_mount_only() {
     use rustix::fs::inotify;
     if !can_mount("two_mounts::watches_tell_of_changes_through_their_own_mount_only", &[]) {
