@@ -73,10 +73,10 @@ impl Program {
         command
     }
 
-    /// Workers are from now on what is there now.
-    fn upgrade(&mut self) -> std::io::Result<()> {
+    /// Workers are from now on what is there now. `soon`: the one that makes way has not lived for long.
+    fn upgrade(&mut self, soon: bool) -> std::io::Result<()> {
         let program = File::open(&self.path)?;
-        if self.on_trial {
+        if self.on_trial && soon {
             // What has not shown yet that it can go on is nothing to go back to.
             self.newer.pop();
         }
@@ -280,7 +280,7 @@ impl Signals {
         program: &mut Program,
         begin: &mut Begin,
     ) -> std::io::Result<(ExitStatus, bool)> {
-        let mut upgraded = false;
+        let (begun, mut upgraded) = (Instant::now(), false);
         let (mut look, mut ended) = (tokio::time::interval(LOOK), false);
         loop {
             let told = tokio::select! {
@@ -295,7 +295,7 @@ impl Signals {
                 }
                 // That one is about to end as fast as it can.
                 () = self.end.told(), if !begin.gives_up => Signal::TERM,
-                _ = self.upgrade.recv(), if !begin.gives_up => match program.upgrade() {
+                _ = self.upgrade.recv(), if !begin.gives_up => match program.upgrade(upgraded || begun.elapsed() < SOON) {
                     // What it has under way is on record, as it is whenever it is killed.
                     Ok(()) => Signal::KILL,
                     Err(error) => {
@@ -360,24 +360,28 @@ mod tests {
     fn a_newer_program_that_cannot_go_on_leaves_the_mount_to_the_one_before() {
         let path = std::env::current_exe().expect("a test runs");
         let mut program = Program { path, newer: Vec::new(), on_trial: false };
-        (0..3).for_each(|_| program.upgrade().expect("it is there"));
+        (0..3).for_each(|_| program.upgrade(true).expect("it is there"));
         program.judge(End::Unable, true);
         assert_eq!(program.newer.len(), 0, "none of them had worked");
         for _ in 0..3 {
-            program.upgrade().expect("it is there");
+            program.upgrade(true).expect("it is there");
             program.judge(End::Killed, false);
         }
         assert_eq!(program.newer.len(), 2, "only the newest two are kept");
-        program.upgrade().expect("it is there");
+        program.upgrade(true).expect("it is there");
         program.judge(End::Killed, true);
         program.judge(End::Unable, true);
         assert_eq!(program.newer.len(), 1);
         program.judge(End::Unable, true);
         assert_eq!(program.newer.len(), 1, "that one had worked");
-        program.upgrade().expect("it is there");
+        program.upgrade(true).expect("it is there");
         program.judge(End::Killed, false);
         program.judge(End::Fault, true);
         assert_eq!(program.newer.len(), 2, "and so had this one");
+        program.newer.clear();
+        (0..2).for_each(|_| program.upgrade(false).expect("it is there"));
+        program.judge(End::Unable, true);
+        assert_eq!(program.newer.len(), 1, "and one whose only worker served until the next upgrade");
     }
 
     #[test]
