@@ -1,6 +1,7 @@
 //! What the driver is told at its start.
 
 use holdfast_client::{ClusterFile, ClusterFileError};
+use holdfast_volume::Outlive;
 use std::path::{Path, PathBuf};
 
 /// What the driver calls itself, unless it is told otherwise.
@@ -42,6 +43,8 @@ pub struct Config {
     pub cluster_file: PathBuf,
     /// `holdfast`, for mounts.
     pub program: PathBuf,
+    /// What of it may end without its mounts.
+    pub mounts_outlive: Outlive,
     /// What the orchestrator calls this node.
     pub node_id: String,
     /// Where it keeps which inline volumes there are on this node. Must stay when the machine starts again.
@@ -100,6 +103,7 @@ impl Config {
             cluster: ClusterFile::load(cluster)?,
             cluster_file: absolute(cluster)?,
             program,
+            mounts_outlive: Outlive::default(),
             node_id: node_id.unwrap_or_else(holdfast_volume::host_name),
             state_dir: STATE_DIR.into(),
             name: DRIVER_NAME.into(),

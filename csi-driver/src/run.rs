@@ -13,7 +13,7 @@ use crate::status::status;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
-use holdfast_volume::{ListenError, Mounts, VolumeError, Volumes, listen};
+use holdfast_volume::{Launcher, ListenError, Mounts, OutliveError, VolumeError, Volumes, listen};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -47,6 +47,9 @@ pub enum Error {
     /// The telemetry address.
     #[error(transparent)]
     Telemetry(#[from] http::ListenError),
+    /// Its mounts would not outlive what they are to.
+    #[error(transparent)]
+    Outlive(#[from] OutliveError),
     /// The node's id.
     #[error("--node-id: {0}")]
     Node(VolumeError),
@@ -137,6 +140,8 @@ async fn serve(
     let metrics = Metrics::register(&mut registry);
     let endpoint = http::serve(&config.telemetry, registry, std::sync::Arc::new(readiness.clone())).await?;
     let listener = listen(&config.socket).await?;
+    let launcher =
+        Launcher::start(config.program.clone(), config.mounts_outlive, &config.state_dir, config.cluster.cluster)?;
     let kept = Kept::new(&config.state_dir, Path::new(RUN_DIR), config.cluster.clone(), &config.node_id);
     if config.role.mounts() {
         let registering = tokio::spawn(register(volumes.clone(), config.node_id.clone(), kept.clone(), written));
@@ -157,8 +162,7 @@ async fn serve(
     });
     let node = config.role.mounts().then(|| {
         let node = config.node_id.clone();
-        let (program, file) = (config.program.clone(), config.cluster_file.clone());
-        let mounts = Mounts::new(volumes.clone(), program, file, node.clone());
+        let mounts = Mounts::new(volumes.clone(), launcher, config.cluster_file.clone(), node.clone());
         NodeServer::new(NodeService {
             volumes: volumes.clone(),
             mounts,

@@ -8,7 +8,7 @@ use crate::options::{Access, Wanted};
 use crate::volumes::{Created, Failure, Usage, Used, User, Volume, Volumes};
 use holdfast_mounts::{Mounted, TYPE, place_of};
 use holdfast_volume::{
-    Attachment, Capacity, Cluster, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, volume_name,
+    Attachment, Capacity, Cluster, Launcher, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, volume_name,
 };
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::open::OpenPolicy;
@@ -38,10 +38,10 @@ pub struct ClusterVolumes<C> {
 }
 
 impl<C: Cluster> ClusterVolumes<C> {
-    /// Volumes of `cluster`, mounted below `directory` by `program` (which is `holdfast`) with the description of the cluster in `file`.
-    pub fn new(cluster: C, program: PathBuf, file: PathBuf, node: String, directory: PathBuf) -> Self {
+    /// Volumes of `cluster`, mounted below `directory` with the description of the cluster in `file`.
+    pub fn new(cluster: C, launcher: Launcher, file: PathBuf, node: String, directory: PathBuf) -> Self {
         let volumes = holdfast_volume::Volumes::new(cluster, DRIVER);
-        let mounts = Mounts::new(volumes.clone(), program, file, node.clone());
+        let mounts = Mounts::new(volumes.clone(), launcher, file, node.clone());
         // As the kernel's table has it.
         let directory = holdfast_mounts::absolute(&directory).unwrap_or(directory);
         Self { volumes, mounts, node, directory }

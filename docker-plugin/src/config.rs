@@ -1,6 +1,7 @@
 //! What the plugin is told at its start.
 
 use holdfast_client::ClusterFile;
+use holdfast_volume::Outlive;
 use std::path::PathBuf;
 
 pub use holdfast_telemetry::http::ADDRESS_DEFAULT as TELEMETRY_DEFAULT;
@@ -24,4 +25,6 @@ pub struct Config {
     pub telemetry: String,
     /// The program `holdfast`, which mounts.
     pub program: PathBuf,
+    /// What of it may end without its mounts.
+    pub mounts_outlive: Outlive,
 }

@@ -10,7 +10,7 @@ use crate::server;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_telemetry::http::{self, Health};
 use holdfast_telemetry::metrics::Registry;
-use holdfast_volume::{ListenError, listen};
+use holdfast_volume::{Launcher, ListenError, OutliveError, listen};
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -49,6 +49,9 @@ pub enum RunError {
     /// It cannot listen for whoever watches.
     #[error(transparent)]
     Telemetry(#[from] http::ListenError),
+    /// Its mounts would not outlive what they are to.
+    #[error(transparent)]
+    Outlive(#[from] OutliveError),
 }
 
 /// As long as it runs it serves; what it serves from may be away, and each call says so.
@@ -97,11 +100,12 @@ async fn serve(
     let requests = Requests::open(&config.state_dir)?;
     let node = host::node_id(config.node_id, &config.state_dir, &mount_dir, &requests)
         .map_err(|source| RunError::Host { path: config.state_dir.clone(), source })?;
-    let volumes = ClusterVolumes::new(cluster, config.program, config.cluster_file, node, mount_dir);
+    let listener = listen(&config.socket).await?;
+    let launcher = Launcher::start(config.program, config.mounts_outlive, &config.state_dir, config.cluster.cluster)?;
+    let volumes = ClusterVolumes::new(cluster, launcher, config.cluster_file, node, mount_dir);
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
     let plugin = Arc::new(Plugin::new(volumes, requests, metrics));
-    let listener = listen(&config.socket).await?;
     let telemetry = http::serve(&config.telemetry, registry, Arc::new(Runs)).await?;
     ready(&config.socket, telemetry.as_ref().map(http::Endpoint::address));
     // Beside serving: a mount that does not go at once keeps only its own volume waiting.

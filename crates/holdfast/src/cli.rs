@@ -2,6 +2,7 @@
 
 use clap::{Args, Parser, Subcommand};
 use holdfast_config::{Size, Span};
+use holdfast_volume::Outlive;
 use holdfast_wire::open::{OpenPolicy, OpenRule};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -129,6 +130,33 @@ pub struct Mount {
     /// Serve the mount for the process that has started this one.
     #[arg(long, hide = true)]
     pub worker: bool,
+    /// For plugins: go on in the cgroup of the host's mounts.
+    #[arg(long, hide = true, requires = "background")]
+    pub leave_cgroup: bool,
+    /// For plugins, in a namespace of mounts made for it: go on in a root of its own, with the program that is in DIR.
+    #[arg(long, hide = true, requires = "leave_cgroup", value_name = "DIR")]
+    pub leave_root: Option<PathBuf>,
+}
+
+/// What a plugin's mounts outlive.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum MountsOutlive {
+    /// Its process.
+    Process,
+    /// Its cgroup as well: for a unit of systemd.
+    Cgroup,
+    /// All of its container, which must share the host's processes; --state-dir must be the host's.
+    Container,
+}
+
+impl From<MountsOutlive> for Outlive {
+    fn from(said: MountsOutlive) -> Self {
+        match said {
+            MountsOutlive::Process => Self::Process,
+            MountsOutlive::Cgroup => Self::Cgroup,
+            MountsOutlive::Container => Self::Container,
+        }
+    }
 }
 
 /// `holdfast docker-plugin`
@@ -146,6 +174,9 @@ pub struct DockerPlugin {
     /// Mount volumes below this directory; `mounts` in the state's if not given.
     #[arg(long, value_name = "DIR")]
     pub mount_dir: Option<PathBuf>,
+    /// What of this plugin may end without its mounts.
+    #[arg(long, value_enum, default_value_t = MountsOutlive::Process, value_name = "WHAT")]
+    pub mounts_outlive: MountsOutlive,
     /// What this host is called on the cluster's record, unlike every other one. If not given: its name, and a digest that no other host has.
     #[arg(long, env = "HOLDFAST_NODE_ID", value_name = "NAME")]
     pub node_id: Option<String>,
@@ -172,6 +203,9 @@ pub struct Csi {
     /// Where a node keeps which inline volumes it has made; must stay when the machine starts again.
     #[arg(long, default_value = holdfast_csi_driver::STATE_DIR, value_name = "DIR")]
     pub state_dir: PathBuf,
+    /// What of this plugin may end without its mounts.
+    #[arg(long, value_enum, default_value_t = MountsOutlive::Process, value_name = "WHAT")]
+    pub mounts_outlive: MountsOutlive,
     /// What the driver calls itself: the `provisioner` of storage classes.
     #[arg(long, default_value = holdfast_csi_driver::DRIVER_NAME, value_name = "NAME")]
     pub driver_name: String,

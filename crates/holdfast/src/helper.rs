@@ -96,6 +96,8 @@ pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
         options: sorted.options,
         background: true,
         worker: false,
+        leave_cgroup: false,
+        leave_root: None,
     };
     mount::background(&mount, helper.verbose).with_context(|| format!("cannot mount {volume:?}"))
 }

@@ -65,14 +65,25 @@ async fn serve(mount: Mount, keeper: Arc<Keeper>) -> Result<ExitCode> {
 
 /// Starts this program again without a terminal, waits until the mount is usable, says so if `verbose`, and returns.
 pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
+    if mount.leave_cgroup {
+        holdfast_volume::leave_cgroup()?;
+    }
     let log = log_file(&mount.directory)?;
     let errors = std::fs::File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
-    let mut command = Command::new(std::env::current_exe()?);
-    command.arg("mount").arg("--cluster").arg(std::path::absolute(&mount.cluster)?);
+    // Now: in another root it has no name.
+    let logged = std::fs::File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
+    let (cluster, point) = (std::path::absolute(&mount.cluster)?, std::path::absolute(&mount.directory)?);
+    let (mut command, cluster) = match &mount.leave_root {
+        Some(home) => {
+            holdfast_volume::leave_root(home, &cluster, &point, options(mount)?.quarantine.folder().as_deref())?
+        }
+        None => (Command::new(std::env::current_exe()?), cluster),
+    };
+    command.arg("mount").arg("--cluster").arg(cluster);
     for options in &mount.options {
         command.arg("-o").arg(options);
     }
-    command.arg(&mount.volume).arg(std::path::absolute(&mount.directory)?);
+    command.arg(&mount.volume).arg(point);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
     // A group of its own: Ctrl-C at the terminal that started it is not meant for it.
     command.process_group(0);
@@ -81,7 +92,7 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     BufReader::new(child.stdout.take().context("the child has no output")?).read_line(&mut line)?;
     if line.is_empty() {
         let status = child.wait()?;
-        let said = std::fs::read_to_string(&log).unwrap_or_default();
+        let said = std::io::read_to_string(logged).unwrap_or_default();
         bail!("the mount did not start ({status}): {}", said.lines().last().unwrap_or("it said nothing").trim());
     }
     if verbose {

@@ -51,7 +51,7 @@ pub async fn storage(path: &Path) -> Result<ExitCode> {
 
 /// Runs a Docker volume plugin.
 pub async fn docker_plugin(plugin: cli::DockerPlugin) -> Result<ExitCode> {
-    let cli::DockerPlugin { cluster: path, socket, state_dir, mount_dir, node_id, telemetry } = plugin;
+    let cli::DockerPlugin { cluster: path, socket, state_dir, mount_dir, mounts_outlive, node_id, telemetry } = plugin;
     // A managed plugin has the variable whether or not anybody has set it.
     let node_id = node_id.filter(|id| !id.is_empty());
     let mut cluster = ClusterFile::load(&path)?;
@@ -68,6 +68,7 @@ pub async fn docker_plugin(plugin: cli::DockerPlugin) -> Result<ExitCode> {
         node_id,
         telemetry,
         program,
+        mounts_outlive: mounts_outlive.into(),
     };
     let (_stop, stopped) = signals::shutdown()?;
     let ready = |socket: &Path, telemetry: Option<SocketAddr>| {
@@ -92,6 +93,7 @@ pub async fn csi(csi: &Csi) -> Result<ExitCode> {
     admin::prefer_admin_certificate(&mut config.cluster);
     config.name.clone_from(&csi.driver_name);
     config.state_dir = std::path::absolute(&csi.state_dir)?;
+    config.mounts_outlive = csi.mounts_outlive.into();
     config.telemetry.clone_from(&csi.telemetry);
     let (_stop, stopped) = signals::shutdown()?;
     let ready = |at: &Ready| {

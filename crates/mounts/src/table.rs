@@ -23,6 +23,8 @@ pub struct Mounted {
     pub source: String,
     /// Options of the mount and of the file system, separated by commas.
     pub options: String,
+    /// What is mounted in it appears in its copies, those of other namespaces included.
+    pub shared: bool,
 }
 
 /// What is mounted on exactly this (absolute) path; of several, the topmost.
@@ -90,12 +92,13 @@ fn parse(table: &[u8]) -> impl Iterator<Item = Mounted> + '_ {
         let mut path = || Some(PathBuf::from(OsString::from_vec(unescape(fields.next()?))));
         let (root, point) = (path()?, path()?);
         let of_mount = String::from_utf8_lossy(fields.next()?).into_owned();
-        fields.find(|field| *field == b"-")?;
+        let tags: Vec<_> = fields.by_ref().take_while(|field| *field != b"-").collect();
+        let shared = tags.iter().any(|tag| tag.starts_with(b"shared:"));
         let kind = String::from_utf8(fields.next()?.to_vec()).ok()?;
         let source = String::from_utf8_lossy(&unescape(fields.next()?)).into_owned();
         let of_file_system = String::from_utf8_lossy(fields.next()?).into_owned();
         let options = format!("{of_mount},{of_file_system}");
-        Some(Mounted { id, parent, device, root, point, kind, source, options })
+        Some(Mounted { id, parent, device, root, point, kind, source, options, shared })
     })
 }
 
@@ -140,6 +143,7 @@ mod tests {
                 kind: "ext4".into(),
                 source: "/dev/root".into(),
                 options: "rw,noatime,rw".into(),
+                shared: true,
             },
             Mounted {
                 id: 40,
@@ -150,6 +154,7 @@ mod tests {
                 kind: "fuse.holdfast".into(),
                 source: "holdfast:main".into(),
                 options: "rw,rw,user_id=0".into(),
+                shared: false,
             },
         ];
         assert_eq!(mounts, expected);

@@ -2,7 +2,8 @@
 //!
 //! * [`Volumes`] creates, finds, expands and deletes volumes, and attaches them to nodes: [`Volumes::attach`] gives a node the right to
 //!   mount, [`Volumes::detach`] takes it away and *fences* what is left of it.
-//! * [`Mounts`] mounts on this host: a process of its own for each mount, which outlives whoever started it.
+//! * [`Mounts`] mounts on this host: a process of its own for each mount, which outlives whoever started it; by
+//!   [`Launcher`] also that one's cgroup or container.
 //! * [`listen`] is where orchestrators reach a plugin.
 //! * [`Cluster`] is what both need of the cluster: [`holdfast_client::Cluster`] in earnest, [`fake::FakeCluster`] in tests.
 //!
@@ -26,6 +27,7 @@ mod lifecycle;
 mod lost;
 mod mount;
 mod nodes;
+mod outlive;
 mod publish;
 mod socket;
 mod spec;
@@ -40,6 +42,7 @@ pub use holdfast_wire::namespace::{Limits, VolumeFacts};
 pub use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
 pub use lifecycle::{Condition, Managed, Volumes};
 pub use mount::{MountHow, Mounts, PathUsage};
+pub use outlive::{Launcher, Outlive, OutliveError, leave_cgroup, leave_root};
 pub use socket::{ListenError, listen};
 pub use spec::{BYTES_MAX, Capacity, VolumeSpec, volume_name};
 pub use turns::Turn;

@@ -15,6 +15,7 @@ use crate::cluster::Cluster;
 use crate::errands::Errands;
 use crate::error::VolumeError;
 use crate::lifecycle::Volumes;
+use crate::outlive::Launcher;
 use crate::publish::remove_aside;
 use crate::turns::{Turn, Turns};
 use holdfast_mounts::{Mounted, TYPE, source_of};
@@ -28,7 +29,6 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
-use tokio::process::Command;
 
 /// How long a mount may take to become usable before the caller is told to ask again; it goes on meanwhile. Longer than a silent
 /// predecessor is waited for.
@@ -70,7 +70,7 @@ pub struct PathUsage {
 pub struct Mounts<C> {
     volumes: Volumes<C>,
     turns: Turns,
-    program: PathBuf,
+    launcher: Launcher,
     cluster_file: PathBuf,
     /// What the orchestrator calls this host.
     node: String,
@@ -81,12 +81,12 @@ pub struct Mounts<C> {
 }
 
 impl<C: Cluster> Mounts<C> {
-    /// `program` is `holdfast`, `cluster_file` the cluster's `cluster.toml`, `node` what volumes are [attached](Volumes::attach) to here.
-    pub fn new(volumes: Volumes<C>, program: PathBuf, cluster_file: PathBuf, node: String) -> Self {
+    /// `cluster_file` is the cluster's `cluster.toml`, `node` what volumes are [attached](Volumes::attach) to here.
+    pub fn new(volumes: Volumes<C>, launcher: Launcher, cluster_file: PathBuf, node: String) -> Self {
         Self {
             volumes,
             turns: Turns::default(),
-            program,
+            launcher,
             cluster_file,
             node,
             deaths: Errands::new("is-it-dead"),
@@ -187,9 +187,9 @@ impl<C: Cluster> Mounts<C> {
         (read_only, how): (bool, &MountHow),
         lock: File,
     ) -> Result<(), VolumeError> {
-        let mut command = Command::new(&self.program);
+        let mut command = self.launcher.command();
         let cluster_file = how.cluster_file.as_ref().unwrap_or(&self.cluster_file);
-        command.arg("mount").arg("--background").arg("--cluster").arg(cluster_file);
+        command.arg("--cluster").arg(cluster_file);
         for options in &how.options {
             command.arg("-o").arg(options);
         }
@@ -199,7 +199,9 @@ impl<C: Cluster> Mounts<C> {
         // It has the lock with us: if we are killed it keeps it, until it is done.
         command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0);
         let failed = |reason: String| VolumeError::Mount { point: point.into(), reason };
-        let child = command.spawn().map_err(|error| failed(format!("{} mount: {error}", self.program.display())))?;
+        let child = command.spawn().map_err(|error| {
+            failed(format!("{} cannot be started: {error}", command.as_std().get_program().display()))
+        })?;
         let Ok(ended) = tokio::time::timeout(MOUNT_PATIENCE, child.wait_with_output()).await else {
             return Err(VolumeError::Pending { what: format!("the mount of volume {name:?} on {}", point.display()) });
         };

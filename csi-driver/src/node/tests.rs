@@ -38,7 +38,12 @@ impl World {
         register(volumes.clone(), node.clone(), kept.clone(), written).await.expect("written down");
         let real = Volumes::new(holdfast_client::Cluster::connect(&file).expect("usable"), DRIVER);
         NodeService {
-            mounts: Mounts::new(volumes.clone(), program.into(), folder.join("cluster.toml"), node.clone()),
+            mounts: Mounts::new(
+                volumes.clone(),
+                holdfast_volume::Launcher::new(program.into()),
+                folder.join("cluster.toml"),
+                node.clone(),
+            ),
             volumes,
             kept,
             node,

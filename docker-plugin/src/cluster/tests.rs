@@ -8,7 +8,7 @@ use holdfast_wire::open::OpenRule;
 
 fn host(cluster: &FakeCluster, node: &str) -> ClusterVolumes<FakeCluster> {
     let nowhere = || PathBuf::from("/nonexistent");
-    ClusterVolumes::new(cluster.clone(), nowhere(), nowhere(), node.into(), nowhere())
+    ClusterVolumes::new(cluster.clone(), Launcher::new(nowhere()), nowhere(), node.into(), nowhere())
 }
 
 async fn made(host: &ClusterVolumes<FakeCluster>, access: Access) -> Volume {
@@ -140,7 +140,7 @@ async fn a_takeover_that_is_cut_off_at_any_request_is_finished_by_the_next() {
 /// One mount of a table.
 fn seen((id, parent): (u32, u32), device: &str, root: &str, point: &str) -> Mounted {
     let (device, kind, source, options) = (device.into(), String::new(), String::new(), String::new());
-    Mounted { id, parent, device, root: root.into(), point: point.into(), kind, source, options }
+    Mounted { id, parent, device, root: root.into(), point: point.into(), kind, source, options, shared: true }
 }
 
 #[test]

@@ -1,0 +1,100 @@
+//! The copy of the program that mounts run, on the host's disk.
+//!
+//! ```text
+//! HOME/holdfast            always at this place: there supervisors look for a newer one
+//! HOME/libraries           a link to ...
+//! HOME/libraries-DIGEST/   the loader and the libraries of the plugin's image, which fit together only as a whole
+//! ```
+//! Invariants:
+//! * Libraries come before the program that needs them.
+//! * The program is another file than before only if something differs: a plugin that merely starts again disturbs no mount.
+//! * Nothing is synced, and nothing believed: no mount outlives the machine, and each plugin that starts compares every byte.
+
+use super::{OutliveError, cannot, make, replace};
+use crate::book::digest;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+pub(super) const PROGRAM: &str = "holdfast";
+pub(super) const LIBRARIES: &str = "libraries";
+
+/// What a program is loaded with, the loader included, as glibc's loader itself tells it. Nothing for one that is linked statically.
+pub(super) fn libraries(program: &Path) -> Result<Vec<PathBuf>, OutliveError> {
+    let asked = Command::new(program).arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").output();
+    let said = asked.map_err(cannot("run", program))?;
+    if !said.status.success() {
+        return Err(cannot("list the libraries of", program)(io::Error::other(said.status.to_string())));
+    }
+    let text = String::from_utf8_lossy(&said.stdout);
+    // `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)`
+    let paths = text.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));
+    Ok(paths.map(PathBuf::from).collect())
+}
+
+/// Makes `home` hold this program with its libraries, and nothing older. Processes keep what they run.
+pub(super) fn install(program: &Path, home: &Path) -> Result<(), OutliveError> {
+    let libraries = libraries(program)?;
+    let contents = libraries.iter().map(|library| content(library).map_err(cannot("read", library)));
+    let name = format!("{LIBRARIES}-{}", digest(&contents.collect::<Result<String, _>>()?));
+    let (directory, link) = (home.join(&name), home.join(LIBRARIES));
+    make(&directory)?;
+    for library in &libraries {
+        copy(library, &directory.join(library.file_name().unwrap_or_default()), false)?;
+    }
+    let other_libraries = !std::fs::read_link(&link).is_ok_and(|to| to == Path::new(&name));
+    if other_libraries {
+        replace(&link, |new| std::os::unix::fs::symlink(&name, new))?;
+    }
+    copy(program, &home.join(PROGRAM), other_libraries)?;
+    for entry in std::fs::read_dir(home).map_err(cannot("list", home))?.flatten() {
+        if entry.path() != directory && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            std::fs::remove_dir_all(entry.path()).map_err(cannot("remove", entry.path()))?;
+        }
+    }
+    Ok(())
+}
+
+/// A digest of what is in a file.
+fn content(file: &Path) -> io::Result<String> {
+    Ok(blake3::Hasher::new().update_reader(File::open(file)?)?.finalize().to_string())
+}
+
+/// Copies what differs, or `anyway`.
+fn copy(from: &Path, to: &Path, anyway: bool) -> Result<(), OutliveError> {
+    if !anyway && content(to).is_ok_and(|has| content(from).is_ok_and(|wanted| has == wanted)) {
+        return Ok(());
+    }
+    replace(to, |new| std::fs::copy(from, new).map(drop))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn a_copy_stays_while_it_is_the_same_and_is_replaced_whole_when_it_is_not() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (home, copy) = (folder.path(), folder.path().join(PROGRAM));
+        let installed = |program: &str| {
+            install(Path::new(program), home).expect("installed");
+            assert_eq!(content(&copy).expect("there"), content(Path::new(program)).expect("there"));
+            for library in libraries(Path::new(program)).expect("listed") {
+                let kept = home.join(LIBRARIES).join(library.file_name().expect("a name"));
+                assert_eq!(content(&kept).expect("there"), content(&library).expect("there"));
+            }
+            assert_eq!(std::fs::read_dir(home).expect("listed").count(), 3, "nothing older is left");
+            copy.metadata().expect("there").ino()
+        };
+        let first = installed("/bin/true");
+        assert_eq!(installed("/bin/true"), first);
+        // As a loss of power may leave them.
+        for file in [&copy, &home.join(LIBRARIES).join("libc.so.6")] {
+            std::fs::write(file, "").expect("emptied");
+        }
+        let mended = installed("/bin/true");
+        assert_ne!(installed("/bin/bash"), mended);
+    }
+}
