@@ -1,4 +1,4 @@
-# A cluster of three nodes on one machine, to try Holdfast with: each node is a metadata server and a storage node at one address.
+# A cluster of three nodes on one machine, to try Holdfast with: three metadata servers and three storage nodes.
 # On machines of their own use the units in deploy/systemd instead; docs/docker.md says how either is used.
 #
 #   docker compose --file deploy/docker/compose.yaml up --detach --build
@@ -31,11 +31,13 @@ services:
       context: ../..
       dockerfile: deploy/docker/Dockerfile
     image: holdfast
-    entrypoint: ["/bin/sh", "-c"]
+    entrypoint: ["/bin/sh", "-ec"]
     command:
       - |
         test -e /etc/holdfast/cluster.toml ||
-        exec holdfast init /etc/holdfast --address 172.29.0.11 --address 172.29.0.12 --address 172.29.0.13
+          holdfast init /etc/holdfast --address 172.29.0.11 --address 172.29.0.12 --address 172.29.0.13
+        # The first address in a server's file is its own.
+        sed -i '1,/^address = /s/"172.29.0.1/"172.29.0.2/' /etc/holdfast/storage-*/config.toml
     volumes:
       - config:/etc/holdfast
 
@@ -52,19 +54,19 @@ services:
     command: [metadata, --config, /etc/holdfast/metadata-3/config.toml]
     networks: { nodes: { ipv4_address: 172.29.0.13 } }
 
-  # Each at the address of the metadata server of its node.
+  # Each with a network of its own: who shares another container's is left without one when that starts again.
   storage-1:
     <<: *server
     command: [storage, --config, /etc/holdfast/storage-1/config.toml]
-    network_mode: "service:metadata-1"
+    networks: { nodes: { ipv4_address: 172.29.0.21 } }
   storage-2:
     <<: *server
     command: [storage, --config, /etc/holdfast/storage-2/config.toml]
-    network_mode: "service:metadata-2"
+    networks: { nodes: { ipv4_address: 172.29.0.22 } }
   storage-3:
     <<: *server
     command: [storage, --config, /etc/holdfast/storage-3/config.toml]
-    network_mode: "service:metadata-3"
+    networks: { nodes: { ipv4_address: 172.29.0.23 } }
 
 networks:
   nodes:

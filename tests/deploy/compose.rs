@@ -2,9 +2,8 @@
 
 use crate::assert_taken;
 use holdfast_tests::chart::{can_render, render};
-use holdfast_tests::command::{holdfast, must, repository};
+use holdfast_tests::command::{holdfast, quote, repository, shell};
 use serde_json::Value;
-use std::process::Command;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -48,22 +47,20 @@ fn the_compose_file_makes_the_cluster_that_its_servers_look_for() {
     // What `init` is told there is done here.
     let folder = tempfile::tempdir().expect("a folder");
     let script = services["init"]["command"][0].as_str().expect("a script");
-    let (_, call) = script.split_once("exec holdfast ").expect("it calls the program");
-    let mut words: Vec<&str> = call.split_whitespace().collect();
-    assert_eq!(words[1], "/etc/holdfast");
     let directory = folder.path().to_string_lossy().into_owned();
-    words[1] = &directory;
-    must(Command::new(holdfast().expect("built")).args(&words), LIMIT).expect("a cluster is made");
+    let program = quote(holdfast().expect("built"));
+    let script = script.replace("/etc/holdfast", &directory).replace("holdfast init", &format!("{program} init"));
+    // It runs at each `up`.
+    shell(&script.repeat(2), LIMIT).expect("a cluster is made");
     let mut servers = 0;
     for (name, service) in services.iter().filter(|(name, _)| *name != "init") {
         let words: Vec<String> = serde_json::from_value(service["command"].clone()).expect("words");
         assert_taken(&words);
         let config = words.last().expect("a path").replace("/etc/holdfast", &directory);
         let config = std::fs::read_to_string(&config).unwrap_or_else(|error| panic!("{name}: {config}: {error}"));
-        // Of a storage node the address is that of the metadata server whose network it shares.
-        let host = service["network_mode"].as_str().and_then(|mode| mode.strip_prefix("service:")).unwrap_or(name);
-        let address = services[host]["networks"]["nodes"]["ipv4_address"].as_str().expect("an address");
-        assert!(config.contains(&format!("\naddress = \"{address}:")), "{name} is at {address}: {config}");
+        let address = service["networks"]["nodes"]["ipv4_address"].as_str().expect("an address of its own");
+        let own = after(&config, "address = ")[0];
+        assert!(own.starts_with(&format!("\"{address}:")), "{name} is at {address}: {config}");
         servers += 1;
     }
     assert_eq!(servers, 6);
