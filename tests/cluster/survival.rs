@@ -57,6 +57,19 @@ fn signal_worker(cluster: &mut Cluster, mount: usize, signal: Signal) -> i32 {
     worker
 }
 
+/// Has the worker replaced as for a newer release.
+fn upgrade(cluster: &mut Cluster, mount: usize) {
+    let supervisor = cluster.mounted(mount).process().pid().and_then(Pid::from_raw).expect("runs");
+    let before = cluster.mounted(mount).process().worker().expect("runs");
+    kill_process(supervisor, Signal::USR2).expect("told to take up another release");
+    until("another worker", LIMIT, || {
+        let now = cluster.mounted(mount).process().worker()?;
+        anyhow::ensure!(now != before, "still {before}");
+        Ok(())
+    })
+    .expect("replaced");
+}
+
 /// Writes blocks and reads them back until it is told to stop. Says how long the longest call took.
 fn work(at: &Path, stop: &AtomicBool, longest: &AtomicU64) {
     const BLOCKS: u64 = 64;
@@ -118,15 +131,7 @@ fn survives(cluster: &mut Cluster, mount: usize, what: &str) {
         std::thread::sleep(Duration::from_millis(300));
         longest.store(0, Ordering::Relaxed);
         if round == KILLS {
-            let supervisor = cluster.mounted(mount).process().pid().and_then(Pid::from_raw).expect("runs");
-            let before = cluster.mounted(mount).process().worker().expect("runs");
-            kill_process(supervisor, Signal::USR2).expect("told to take up another release");
-            until("another worker", LIMIT, || {
-                let now = cluster.mounted(mount).process().worker()?;
-                anyhow::ensure!(now != before, "still {before}");
-                Ok(())
-            })
-            .expect("replaced");
+            upgrade(cluster, mount);
         } else {
             signal_worker(cluster, mount, Signal::KILL);
         }
@@ -195,7 +200,7 @@ fn a_database_and_files_that_check_themselves_outlive_the_process_of_their_mount
         quote(&files)
     );
     let (stop, rounds) = (AtomicBool::new(false), [AtomicU64::new(0), AtomicU64::new(0)]);
-    let begun = Instant::now();
+    let (begun, mut pauses) = (Instant::now(), Vec::new());
     std::thread::scope(|scope| {
         // Before anything that may fail: the scope ends when all of its threads have.
         let _ended = Ended(&stop);
@@ -209,11 +214,17 @@ fn a_database_and_files_that_check_themselves_outlive_the_process_of_their_mount
         scope.spawn(|| {
             again_and_again(&stop, &rounds[1], || drop(shell(&verify, LIMIT).expect("every block verified")));
         });
-        for kill in 0..=kills {
+        for kill in 0..=kills + 1 {
             let before = [&rounds[0], &rounds[1]].map(|rounds| rounds.load(Ordering::Relaxed));
-            if kill > 0 {
+            let ended = Instant::now();
+            if kill > kills {
+                upgrade(&mut cluster, mount);
+            } else if kill > 0 {
                 signal_worker(&mut cluster, mount, Signal::KILL);
             }
+            // The kernel cannot answer this by itself.
+            std::fs::create_dir(files.join(kill.to_string())).expect("made");
+            pauses.extend((kill > 0).then(|| ended.elapsed().as_millis()));
             // What was under way is done by then, and more.
             let both = until("both to go on", LIMIT, || {
                 let is = |n: usize| rounds[n].load(Ordering::Relaxed) > before[n];
@@ -226,7 +237,7 @@ fn a_database_and_files_that_check_themselves_outlive_the_process_of_their_mount
         }
     });
     note(&format!(
-        "PostgreSQL under pgbench and fio with verification: {kills} kills of their mount's process, {rounds:?} runs in {:.0?}",
+        "PostgreSQL under pgbench and fio with verification: {kills} kills and an upgrade of their mount's process, pauses in ms {pauses:?}, {rounds:?} runs in {:.0?}",
         begun.elapsed()
     ));
     server.check();

@@ -1,7 +1,7 @@
 //! A database in a pod: publications that are repeated do not disturb it, and when its node is given up in the middle of its work another one
 //! goes on with sound data.
 
-use crate::orchestrator::{MIB, OnNode, create, gone, unpublish};
+use crate::orchestrator::{MIB, OnNode, create, gone, publish, unpublish};
 use crate::world::{LIMIT, World, world};
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
@@ -64,6 +64,8 @@ impl Drop for Frozen {
 async fn publish_again_and_again(world: &mut World, on_a: &OnNode) {
     for round in 0..100 {
         let mut driver = world.connect("a");
+        let again = driver.controller.controller_publish_volume(publish(&on_a.volume, "a", on_a.mode)).await;
+        assert_eq!(again.expect("attached").into_inner().publish_context, on_a.context, "the same generation");
         driver.node.node_stage_volume(on_a.stage()).await.expect("staged");
         driver.node.node_publish_volume(on_a.publish(false)).await.expect("published");
         if round % 10 == 5 {
