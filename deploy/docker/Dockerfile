@@ -10,5 +10,5 @@ RUN cargo build --locked --release --package holdfast
 
 FROM debian:bookworm-slim
 COPY --from=build /source/target/release/holdfast /usr/bin/holdfast
-# Mounts are made with mount(2), by root: fuse3's helper is not needed.
+# Mounts are made with mount(2), by root: fuse3's helper is not needed. They leave a plugin's container by nsenter and unshare, which this image has.
 ENTRYPOINT ["/usr/bin/holdfast"]

@@ -4,6 +4,7 @@
 //! Run by `cargo xtask test --only plugins`, one test at a time; as root, since volumes are mounted. All tests share one cluster.
 
 mod access;
+mod container;
 mod crashes;
 mod database;
 mod errors;

@@ -133,13 +133,7 @@ impl World {
 
     /// A connection to the driver of a node, which finds it again after it was started anew.
     pub fn connect(&self, node: &str) -> Driver {
-        let endpoint = Endpoint::from_shared(format!("unix:{}", self.socket(node).display())).expect("an address");
-        let channel = endpoint.timeout(LIMIT).connect_lazy();
-        Driver {
-            identity: IdentityClient::new(channel.clone()),
-            controller: ControllerClient::new(channel.clone()),
-            node: NodeClient::new(channel),
-        }
+        Driver::at(&self.socket(node))
     }
 
     /// A place of a node's: where it stages, or has a pod's volume.
@@ -214,4 +208,17 @@ pub struct Driver {
     pub identity: IdentityClient<Channel>,
     pub controller: ControllerClient<Channel>,
     pub node: NodeClient<Channel>,
+}
+
+impl Driver {
+    /// The one that serves on a socket, now or later.
+    pub fn at(socket: &Path) -> Self {
+        let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).expect("an address");
+        let channel = endpoint.timeout(LIMIT).connect_lazy();
+        Self {
+            identity: IdentityClient::new(channel.clone()),
+            controller: ControllerClient::new(channel.clone()),
+            node: NodeClient::new(channel),
+        }
+    }
 }

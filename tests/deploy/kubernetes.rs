@@ -1,9 +1,8 @@
 //! The chart and the plain manifests: one source, sound objects, and words that the program understands.
 
 use crate::assert_taken;
-use holdfast_tests::can_mount;
-use holdfast_tests::chart::{LIMIT, can_render, objects, render};
-use holdfast_tests::command::{quote, repository, shell};
+use holdfast_tests::chart::{can_render, objects, render};
+use holdfast_tests::command::repository;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Service, ServiceAccount};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -65,20 +64,11 @@ fn every_object_is_one_that_kubernetes_knows() {
     }
 }
 
-/// All words of all containers that run the program, `sh -c` taken apart.
+/// All words of all containers that run the program.
 fn commands(objects: &[Value]) -> Vec<Vec<String>> {
     let pods = objects.iter().filter_map(|object| object["spec"]["template"]["spec"]["containers"].as_array());
     let ours = pods.flatten().filter(|container| container["name"] == "holdfast");
-    let words = |container: &Value| -> Vec<String> {
-        let args: Vec<String> = serde_json::from_value(container["args"].clone()).expect("words");
-        if container["command"].is_null() {
-            return args;
-        }
-        let line = args.concat().replace("\\\n", " ");
-        let (_, call) = line.split_once("holdfast ").expect("the shell calls it");
-        call.split_whitespace().take_while(|word| *word != "&").map(str::to_owned).collect()
-    };
-    ours.map(words).collect()
+    ours.map(|container| serde_json::from_value(container["args"].clone()).expect("words")).collect()
 }
 
 #[test]
@@ -90,47 +80,6 @@ fn containers_call_the_program_as_it_is() {
     assert_eq!(commands.len(), 4, "two kinds of servers, two parts of the driver: {commands:?}");
     for words in &commands {
         assert_taken(words);
-    }
-}
-
-/// In the place of the program: a driver that has started a mount, and is told to end while it starts another. Each is nobody's child, and needs a moment
-/// to send what was written.
-const DRIVER: &str = "#!/bin/sh
-mount() {
-    (at=$1 sh -c 'trap \"sleep 0.5; touch flushed-$at; exit\" TERM; touch mounted-$at; while :; do sleep 0.1; done' &)
-    until [ -e mounted-$1 ]; do sleep 0.05; done
-}
-trap 'sleep 0.3; mount late; exit' TERM
-mount early
-touch mounted
-while :; do sleep 0.1; done
-";
-
-#[test]
-fn who_stops_a_nodes_pod_waits_for_its_mounts() {
-    let name = "kubernetes::who_stops_a_nodes_pod_waits_for_its_mounts";
-    if !can_mount(name, &["unshare"]) || !can_render(name) {
-        return;
-    }
-    let objects = objects(&[]);
-    let set = objects.iter().find(|object| object["kind"] == "DaemonSet").expect("there");
-    let pod = &set["spec"]["template"]["spec"];
-    let grace = pod["terminationGracePeriodSeconds"].as_u64().expect("a number");
-    assert!(grace > 2 * holdfast_fuse_client::FLUSH_DEADLINE.as_secs(), "{grace} s, then all are killed");
-    let folder = tempfile::tempdir().expect("a folder");
-    std::fs::write(folder.path().join("holdfast"), DRIVER).expect("written");
-    // As in a container: its first process takes all others along.
-    let script = quote(pod["containers"][0]["args"][0].as_str().expect("a script"));
-    let line = format!(
-        "cd {}; chmod +x holdfast
-         PATH=$PWD:$PATH unshare --pid --fork --mount-proc --kill-child sh -c {script} & pod=$!
-         until [ -e mounted ]; do sleep 0.05; done
-         kill -TERM $(cat /proc/$pod/task/$pod/children); wait $pod",
-        quote(folder.path())
-    );
-    shell(&line, LIMIT).expect("it ends by itself");
-    for mount in ["early", "late"] {
-        assert!(folder.path().join(format!("flushed-{mount}")).exists(), "the {mount} mount was killed");
     }
 }
 

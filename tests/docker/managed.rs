@@ -29,6 +29,42 @@ fn an_engine_that_is_killed_leaves_nothing_counted(host: &mut DockerHost) {
     .expect("what the killed one had asked for is not counted");
 }
 
+/// A container writes on through one open file while the plugin's container is killed, and while it is switched off.
+fn mounts_outlive_the_plugins_container(host: &DockerHost) {
+    let line = "exec 3> /data/lines; while echo line >&3 && sync /data/lines; do echo synced; sleep 0.05; done";
+    run(host, &["--detach", "--name", "writer"], line).expect("runs");
+    let writes_on = |after: &str| {
+        let synced = || host.docker(&["logs", "writer"]).expect("there").lines().count();
+        let before = synced();
+        until("more lines", LIMIT, || {
+            anyhow::ensure!(synced() > before + 1, "still {before}");
+            Ok(())
+        })
+        .expect(after);
+    };
+    let worker = host.machine.worker().expect("one");
+    let plugin = || host.machine.shell("pgrep --full '^/usr/bin/holdfast docker-plugin'");
+    let first = plugin().expect("it runs");
+    host.machine.shell(&format!("kill -9 {first}")).expect("killed");
+    until("the engine to start another", LIMIT, || {
+        anyhow::ensure!(plugin()? != first, "still {first}");
+        host.inspect_volume("db")
+    })
+    .expect("it does");
+    assert_eq!(run(host, &["--rm"], "cat /data/file").expect("the same mount"), "kept");
+    assert_eq!(host.machine.worker().expect("one"), worker, "the same program again disturbs nobody");
+    writes_on("after the plugin was killed");
+    host.docker(&["plugin", "disable", "--force", "managed"]).expect("disabled");
+    writes_on("without a plugin");
+    host.docker(&["plugin", "enable", "managed"]).expect("enabled");
+    // The engine has taken the mount out of everybody's sight but its users'.
+    assert_eq!(run(host, &["--rm"], "cat /data/file").expect("a second mount"), "kept");
+    host.machine.shell(&format!("kill -9 {worker}")).expect("killed");
+    writes_on("with another worker, beside a container that came later");
+    host.docker(&["rm", "--force", "writer"]).expect("removed");
+    until("the mount's end", LIMIT, || host.machine.shell("! pgrep --full '^[^ ]*holdfast mount'")).expect("ended");
+}
+
 #[test]
 fn the_engine_runs_the_plugin_itself() {
     if !can_run("docker::managed::the_engine_runs_the_plugin_itself") {
@@ -53,6 +89,7 @@ fn the_engine_runs_the_plugin_itself() {
     assert_eq!(run(&host, &["--rm"], "cat /data/file").expect("read"), "kept");
     assert!(cluster.admin(&["volume", "list"]).expect("listed").contains("db"), "it is the cluster's");
     assert_eq!(host.mounted().expect("a host"), Vec::<String>::new(), "unmounted after the last container");
+    mounts_outlive_the_plugins_container(&host);
     an_engine_that_is_killed_leaves_nothing_counted(&mut host);
     host.docker(&["volume", "rm", "db"]).expect("removed");
     host.docker(&["plugin", "disable", "managed"]).expect("disabled");

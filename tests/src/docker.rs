@@ -1,9 +1,6 @@
 //! Hosts with a Docker engine each, on one machine: an engine, a plugin and their containers in namespaces of their own.
 //!
-//! * A host has its own network (that of [`Network`]), mounts, name and processes: its end is the end of everything in it, containers
-//!   included, as when a machine loses power.
-//! * Files are everybody's, so that engines are talked to from outside, over a socket in their folder. A host's own are `/run`, where
-//!   engines look for plugins, `/var/lib` and `/var/log`.
+//! Each is a [`Host`]. Engines are talked to from outside, over a socket in their folder.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,10 +12,11 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::command::{Said, find, holdfast, must, quote, run, shell};
+use crate::host::{Host, child_of};
 use crate::process::Process;
 
 /// What the suite needs besides what mounts need.
-pub const PROGRAMS: [&str; 4] = ["dockerd", "docker", "busybox", "nsenter"];
+pub const PROGRAMS: [&str; 5] = ["pgrep", "dockerd", "docker", "busybox", "nsenter"];
 /// The image that every engine has: busybox and nothing else.
 pub const IMAGE: &str = "small";
 /// Programs of busybox that the image has.
@@ -32,8 +30,8 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(130);
 #[derive(Debug)]
 pub struct DockerHost {
     folder: PathBuf,
-    /// First in its namespaces, and the last.
-    keeper: Process,
+    /// What it all runs on.
+    pub machine: Host,
     engine: Process,
     plugin: Process,
 }
@@ -46,32 +44,13 @@ impl DockerHost {
     pub fn start(cluster: &Cluster, name: &str) -> Result<Self> {
         let janitor = cluster.janitor();
         let folder = cluster.folder().join(format!("docker-{name}"));
-        std::fs::create_dir_all(&folder)?;
-        let network = cluster.network().context("the cluster has hosts")?;
         let log = |what: &str| folder.join(format!("{what}.log"));
-        // What mounts log and keep is the host's own, too. Bash reaps whoever loses its parent.
-        let script = "hostname \"$1\"; mount --make-rprivate /; mount -t tmpfs tmpfs /run; mkdir -p /run/docker/plugins
-            for kept in lib log; do mkdir -p \"$2/$kept\"; mount --bind \"$2/$kept\" /var/$kept; done
-            echo ready \"host=$1\"; while true; do sleep 1000 & wait $!; done";
-        let mut words = network.on(name)?;
-        words.extend(
-            ["unshare", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"].map(str::to_owned),
-        );
-        words.extend(["bash", "-euc", script, "-", name, &folder.to_string_lossy()].map(str::to_owned));
-        let mut keeper = Process::new(&format!("{name}-host"), words, &log("host"), janitor);
-        keeper.start()?;
-        keeper.wait_ready(START_LIMIT)?;
-        let inside = |command: Vec<String>| -> Result<Vec<String>> {
-            let mut words = vec!["nsenter".to_owned(), "--target".to_owned(), child_of(&keeper)?.to_string()];
-            words.extend(["--mount", "--uts", "--pid", "--net", "--"].map(str::to_owned));
-            words.extend(command);
-            Ok(words)
-        };
-        let plugin = inside(Self::plugin_command(cluster, &folder)?)?;
-        let engine = inside(Self::engine_command(&folder)?)?;
+        let machine = Host::start(cluster, name, &folder)?;
+        let plugin = machine.inside(&Self::plugin_command(cluster, &folder)?)?;
+        let engine = machine.inside(&Self::engine_command(&folder)?)?;
         let plugin = Process::new(&format!("{name}-plugin"), plugin, &log("plugin"), janitor);
         let engine = Process::new(&format!("{name}-engine"), engine, &log("engine"), janitor);
-        let mut host = Self { folder, keeper, engine, plugin };
+        let mut host = Self { folder, machine, engine, plugin };
         host.start_plugin()?;
         host.start_engine()?;
         host.import()?;
@@ -80,6 +59,8 @@ impl DockerHost {
 
     fn plugin_command(cluster: &Cluster, folder: &Path) -> Result<Vec<String>> {
         let mut words = vec![holdfast()?.to_string_lossy().into_owned(), "docker-plugin".to_owned()];
+        // As its unit has it.
+        words.push("--mounts-outlive=cgroup".to_owned());
         for (key, value) in [("--cluster", cluster.file()), ("--state-dir", folder.join("state"))] {
             words.extend([key.to_owned(), value.to_string_lossy().into_owned()]);
         }
@@ -242,10 +223,9 @@ impl DockerHost {
     /// # Errors
     /// When there is none.
     pub fn kill_group_of(&self, pid: i64) -> Result<()> {
-        let target = child_of(&self.keeper)?;
         // The fifth word of a process's `stat` (proc(5)).
         let line = format!("read -r _ _ _ _ group _ < /proc/{pid}/stat && kill -9 -$group");
-        shell(&format!("nsenter --target {target} --mount --pid -- sh -c {}", quote(&line)), START_LIMIT)?;
+        self.machine.shell(&line)?;
         Ok(())
     }
 
@@ -254,7 +234,7 @@ impl DockerHost {
     /// # Errors
     /// When the host is gone.
     pub fn mounted(&self) -> Result<Vec<String>> {
-        let table = std::fs::read_to_string(format!("/proc/{}/mountinfo", child_of(&self.keeper)?))?;
+        let table = std::fs::read_to_string(format!("/proc/{}/mountinfo", self.machine.first()?))?;
         let of = |line: &str| line.split_once(" - fuse.holdfast holdfast:").map(|(_, rest)| rest.to_owned());
         let first = |rest: String| rest.split(' ').next().map(str::to_owned);
         // Not what else this machine has mounted: its mounts were copied when the host was made.
@@ -275,19 +255,9 @@ impl Drop for DockerHost {
         if std::thread::panicking() {
             println!("{}", self.log_tails());
         }
-        // Everything in its namespaces goes with it; the janitor's way is the same, and later.
-        let _ = self.keeper.kill();
+        self.machine.end();
         let _ = (self.engine.wait_ended(START_LIMIT), self.plugin.wait_ended(START_LIMIT));
     }
-}
-
-/// The one child of a process: `unshare` and `nsenter` fork to enter a namespace of processes, and only wait then.
-fn child_of(process: &Process) -> Result<i32> {
-    let pid = process.pid().with_context(|| format!("{} does not run", process.name()))?;
-    crate::until("its child", START_LIMIT, || {
-        let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"))?;
-        Ok(children.split_whitespace().next().with_context(|| format!("{} has no child", process.name()))?.parse()?)
-    })
 }
 
 /// Signals what a process waits for, and waits until both have ended.

@@ -12,6 +12,7 @@ pub mod command;
 pub mod docker;
 pub mod facts;
 pub mod helpers;
+pub mod host;
 pub mod janitor;
 pub mod load;
 pub mod metrics;

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes the directory that `docker plugin create` takes: config.json, and a root file system with the program and the libraries it needs.
+# Makes the directory that `docker plugin create` takes: config.json, and a root file system with the programs and the libraries they need.
 #   deploy/docker/plugin/build.sh PROGRAM DIRECTORY && docker plugin create holdfast DIRECTORY
 set -eu
 program=$1
@@ -10,8 +10,10 @@ mkdir -p "$root/usr/bin" "$root/run/docker/plugins" "$root/etc/holdfast" "$root/
     "$root/dev" "$root/proc" "$root/sys" "$root/tmp"
 cp "$here/config.json" "$directory/config.json"
 cp "$program" "$root/usr/bin/holdfast"
+# By which mounts leave the plugin's container.
+cp "$(command -v nsenter)" "$(command -v unshare)" "$root/usr/bin"
 # Each at the place where the program looks for it, which is that of this machine.
-ldd "$program" | sed -n 's|.*[[:space:]]\(/[^ ]*\) (0x.*|\1|p' | while read -r library; do
+ldd "$root"/usr/bin/* | sed -n 's|.*[[:space:]]\(/[^ ]*\) (0x.*|\1|p' | sort -u | while read -r library; do
     mkdir -p "$root$(dirname "$library")"
     cp -L "$library" "$root$library"
 done

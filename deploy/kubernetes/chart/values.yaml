@@ -41,8 +41,11 @@ csi:
   controller:
     replicas: 2
   node:
-    # With the host's network mounts do not depend on that of pods; the host must reach the pods' addresses then.
+    # Of the plugin itself, so that it does not wait for the network of pods. Its mounts have the host's in any case.
     hostNetwork: false
+    # For probes and metrics. With the host's network it must be free there.
+    telemetryPort: 9841
+    # Of the plugin itself: its mounts are in the host's cgroup `holdfast-mounts`.
     resources:
       requests: { cpu: 100m, memory: 256Mi }
   sidecars:

@@ -13,8 +13,11 @@ spec:
   selector:
     matchLabels:
       {{- include "holdfast.selector" $about | nindent 6 }}
-  # Mounts end with this pod: it is exchanged when somebody deletes it, after the node was drained.
-  updateStrategy: { type: OnDelete }
+  # Mounts outlive this pod, and take up the program of the next (docs/decisions/0033).
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: { maxUnavailable: 1 }
+  minReadySeconds: 10
   template:
     metadata:
       labels:
@@ -22,9 +25,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      # The driver has ten seconds to end its calls. Then a mount has a minute to unmount and a minute to send what was written; what nobody takes by then
-      # it keeps in files.
-      terminationGracePeriodSeconds: 150
+      # The one namespace that no process can leave: a mount's would be killed with the pod's.
+      hostPID: true
       {{- if .Values.csi.node.hostNetwork }}
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
@@ -35,23 +37,26 @@ spec:
         - name: holdfast
           image: {{ include "holdfast.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          # The mounts' processes live in this container and end with its first one, killed: so that is a shell, a driver that ends is started again,
-          # and who stops the pod has the driver end first, which may still be starting a mount, and then the mounts by themselves. For the same reason there
-          # is no liveness probe.
-          command: [/bin/sh, -c]
           args:
-            - |
-              trap 'kill $!; wait $!; kill -TERM -1; while kill -0 -1 2>/dev/null; do sleep 0.2; done; exit 0' TERM INT
-              while :; do
-                holdfast csi --role=node --endpoint=unix:///csi/csi.sock --cluster=/etc/holdfast/cluster.toml \
-                  --driver-name={{ .Values.csi.driverName }} --telemetry=127.0.0.1:0 &
-                wait $!
-                sleep 1
-              done
+            - csi
+            - --role=node
+            - --endpoint=unix:///csi/csi.sock
+            - --cluster=/etc/holdfast/cluster.toml
+            - --driver-name={{ .Values.csi.driverName }}
+            - --mounts-outlive=container
+            - --telemetry=[::]:{{ .Values.csi.node.telemetryPort }}
           env:
             - name: NODE_ID
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+          ports:
+            - { name: telemetry, containerPort: {{ .Values.csi.node.telemetryPort }} }
+          livenessProbe:
+            httpGet: { path: /healthz, port: telemetry }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: telemetry }
           resources:
             {{- toYaml .Values.csi.node.resources | nindent 12 }}
           securityContext:
@@ -62,7 +67,7 @@ spec:
             - { name: plugin, mountPath: /csi }
             # Under the same path as on the host: the kubelet says where, in its own words.
             - { name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional }
-            # What a mount that was fenced had not sent is kept there, and the logs of mounts.
+            # The program that mounts run, what one that was fenced had not sent, and their logs.
             - { name: state, mountPath: /var/lib/holdfast }
             - { name: logs, mountPath: /var/log/holdfast }
             # Credentials of single mounts, in the host's memory for as long as the mount.

@@ -1,0 +1,252 @@
+//! The node plugin in a real container (runc), with the words and volumes that the chart gives it: all of it is destroyed under a writer, and a newer
+//! one takes over.
+
+use crate::orchestrator::{OnNode, gone, made};
+use crate::world::{Driver, LIMIT};
+use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
+use holdfast_tests::chart::{can_render, objects};
+use holdfast_tests::command::{holdfast, quote, repository};
+use holdfast_tests::host::Host;
+use holdfast_tests::namespaces::Network;
+use holdfast_tests::process::Process;
+use holdfast_tests::{Cluster, Options, Told, can_mount, note, until};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The cluster's DNS, which the host does not know of: `metadata.holdfast.svc` is at an address.
+const NAMES: &str = r"
+import socket, sys
+s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+s.bind((sys.argv[1], 53))
+print('ready now', flush=True)
+while True:
+    query, who = s.recvfrom(512)
+    asked = query[12:query.index(0, 12) + 5]
+    known = asked == b'\x08metadata\x08holdfast\x03svc\0\0\1\0\1'
+    answer = b'\xc0\x0c\0\1\0\1\0\0\0\0\0\4' + socket.inet_aton(sys.argv[2])
+    s.sendto(query[:2] + bytes([0x85, 0x80, 0, 1, 0, known, 0, 0, 0, 0]) + asked + answer * known, who)
+";
+
+/// Writes and syncs numbers through one open file, without a pause. Asked, it says after one more how many there are, and the longest wait in ms.
+const WRITER: &str = r"
+import os, select, sys, time
+file, count, longest = os.open(sys.argv[1], os.O_CREAT | os.O_WRONLY), 0, 0
+while True:
+    asked = select.select([sys.stdin], [], [], 0.01)[0] and sys.stdin.readline()
+    begun, count = time.monotonic(), count + 1
+    os.write(file, b'%d\n' % count)
+    os.fsync(file)
+    longest = max(longest, time.monotonic() - begun)
+    if asked == 'end\n': os.close(file)
+    if asked: print(count, round(longest * 1000), flush=True)
+    if asked == 'end\n': break
+";
+
+/// A node, and what its kubelet knows.
+struct Node {
+    host: Host,
+    folder: PathBuf,
+    /// The plugin's pod, as the chart has it.
+    pod: Value,
+    cluster: Cluster,
+}
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().expect("a list")
+}
+
+impl Node {
+    fn start() -> Self {
+        let options =
+            Options { metadata: 1, storage: 2, replicas: 2, namespaces: true, more_hosts: 1, ..Options::default() };
+        let cluster = Cluster::start(&options).expect("a healthy cluster");
+        let folder = cluster.folder().join("node");
+        let host = Host::start(&cluster, "client", &folder).expect("a host");
+        host.shell("mount --make-shared /var/lib; mount -o remount,bind,noexec /var/lib").expect("as hosts have it");
+        let set = objects(&[]).into_iter().find(|object| object["kind"] == "DaemonSet").expect("there");
+        Self { host, folder, pod: set["spec"]["template"]["spec"].clone(), cluster }
+    }
+
+    fn network(&self) -> &Network {
+        self.cluster.network().expect("hosts")
+    }
+
+    fn address(&self, host: &str) -> String {
+        self.network().address(host).expect("a host")
+    }
+
+    fn run(&self, line: &str) -> String {
+        self.host.shell(line).unwrap_or_else(|error| panic!("{error:#}"))
+    }
+
+    /// Starts a server with the network of that name.
+    fn serve(&self, name: &str, network: &str, words: &[&str]) -> Process {
+        let words = self.host.inside_with(&self.network().on(network).expect("a host"), words).expect("it runs");
+        let mut process = Process::new(name, words, &self.folder.join(format!("{name}.log")), self.cluster.janitor());
+        process.start().expect("started");
+        process.wait_ready(LIMIT).expect("ready");
+        process
+    }
+
+    /// What runc is told.
+    fn specification(&self, name: &str, secret: &Path) -> Value {
+        let container = &self.pod["containers"][0];
+        let kernel = [("proc", "/proc"), ("tmpfs", "/dev"), ("sysfs", "/sys")];
+        let mut mounts = kernel.map(|(kind, at)| json!({"type": kind, "source": kind, "destination": at})).to_vec();
+        for mount in list(&container["volumeMounts"]) {
+            let volume = list(&self.pod["volumes"]).iter().find(|volume| volume["name"] == mount["name"]);
+            let source = volume.expect("there")["hostPath"]["path"].as_str().map_or(secret, Path::new);
+            self.run(&format!("mkdir -p {}", quote(source)));
+            let how = if mount["mountPropagation"] == "Bidirectional" { "rshared" } else { "rprivate" };
+            mounts.push(
+                json!({"type": "bind", "source": source, "destination": mount["mountPath"], "options": ["rbind", how]}),
+            );
+        }
+        let own = ["mount", "uts", "ipc", "cgroup"].into_iter().chain((self.pod["hostPID"] != true).then_some("pid"));
+        let rights = ["CAP_SYS_ADMIN", "CAP_SYS_PTRACE", "CAP_DAC_OVERRIDE"];
+        let words = [&[json!("holdfast")], list(&container["args"])].concat();
+        json!({
+            "ociVersion": "1.0.2",
+            "root": {"path": "rootfs"},
+            "mounts": mounts,
+            "process": {
+                "args": words, "cwd": "/", "env": ["PATH=/usr/bin", "NODE_ID=node"],
+                "capabilities": {"bounding": rights, "effective": rights, "permitted": rights},
+            },
+            "linux": {
+                "namespaces": own.map(|kind| json!({"type": kind})).collect::<Vec<_>>(),
+                "cgroupsPath": format!("/pod-{name}"),
+                "resources": {"devices": [{"allow": true, "access": "rwm"}]},
+                "rootfsPropagation": "rshared",
+                "devices": [{"path": "/dev/fuse", "type": "c", "major": 10, "minor": 229}],
+            },
+        })
+    }
+
+    /// Starts the plugin with the network of that name. Its program and its certificate end with the name, so that each is another.
+    fn start_pod(&self, name: &str) -> Process {
+        let bundle = self.folder.join(name);
+        self.run(&format!(
+            "{build} {program} {bundle}; cd {bundle}; mkdir secret; cp -r {cluster}/{{cluster.toml,client,admin}} secret
+             echo {name} | tee -a rootfs/usr/bin/holdfast secret/client/cert.pem
+             sed -i s/{metadata}:/metadata:/ secret/cluster.toml
+             printf 'nameserver {names}\\nsearch holdfast.svc\\n' > rootfs/etc/resolv.conf",
+            build = quote(repository().join("deploy/docker/plugin/build.sh")),
+            program = quote(holdfast().expect("built")),
+            bundle = quote(&bundle),
+            cluster = quote(self.cluster.folder().join("cluster")),
+            metadata = self.address("metadata-1"),
+            names = self.address("admin"),
+        ));
+        let specification = self.specification(name, &bundle.join("secret"));
+        std::fs::write(bundle.join("config.json"), specification.to_string()).expect("written");
+        let pod = self.serve(name, name, &["runc", "run", "--bundle", &bundle.to_string_lossy(), name]);
+        let container = &self.pod["containers"][0];
+        let path = container["livenessProbe"]["httpGet"]["path"].as_str().expect("a probe");
+        let (address, port) = (self.address(name), &container["ports"][0]["containerPort"]);
+        let ask =
+            format!("exec 3<>/dev/tcp/{address}/{port}; printf 'GET {path} HTTP/1.0\\r\\n\\r\\n' >&3; head -1 <&3");
+        assert!(self.run(&ask).contains(" 200 "), "it would be killed");
+        pod
+    }
+
+    /// Its processes, cgroups, network, image and Secret.
+    fn destroy_pod(&self, mut pod: Process) {
+        let name = pod.name().to_owned();
+        self.run(&format!("runc kill --all {name} KILL"));
+        pod.wait_ended(LIMIT).expect("killed");
+        self.network().plug(&name, false).expect("unplugged");
+        std::fs::remove_dir_all(self.folder.join(&name)).expect("removed");
+        assert_eq!(self.run("find /sys/fs/cgroup -name 'pod-*'"), "");
+    }
+
+    /// The worker has nothing of a pod's, and no library of the host's.
+    fn assert_apart(&self, worker: u32) {
+        let there = |line: &str| self.run(&format!("cd /proc/{worker}; {line}"));
+        assert_eq!(there("cut -d: -f3 cgroup | sort -u"), "/holdfast-mounts");
+        assert_eq!(there("readlink ns/{net,uts,ipc,cgroup}"), there("readlink ../1/ns/{net,uts,ipc,cgroup}"));
+        assert_eq!(there("grep -E 'rootfs|secret' mountinfo || true"), "");
+        assert_eq!(there("grep ' r-xp .* /' maps | grep -v ' /.holdfast/' || true"), "");
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let logs = format!("tail -n 20 {}/{{.,log/holdfast}}/*.log || true", quote(&self.folder));
+            println!("{}", self.host.shell(&logs).unwrap_or_default());
+        }
+        self.host.end();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mount_outlives_the_container_of_its_plugin_and_gets_the_program_of_the_next() {
+    let name = "container::a_mount_outlives_the_container_of_its_plugin_and_gets_the_program_of_the_next";
+    if !can_mount(name, &["runc", "nsenter", "unshare", "pgrep", "python3"]) || !can_render(name) {
+        return;
+    }
+    let node = Node::start();
+    let _names =
+        node.serve("names", "admin", &["python3", "-c", NAMES, &node.address("admin"), &node.address("metadata-1")]);
+    let socket = node.folder.join("controller.sock");
+    let [program, file, at] =
+        [holdfast().expect("built"), node.cluster.file(), socket.clone()].map(|path| path.display().to_string());
+    let _controller = node.serve(
+        "controller",
+        "admin",
+        &[&program, "csi", "--role=controller", "--cluster", &file, "--endpoint", &at],
+    );
+    let plugin = node.folder.join("lib/kubelet/plugins/csi.holdfast.io/csi.sock");
+    let connect = || Driver { node: Driver::at(&plugin).node, ..Driver::at(&socket) };
+    let (first, mut driver) = (node.start_pod("client-2"), connect());
+    let mut volume = OnNode {
+        volume: made(&mut driver, "kept").await.volume_id,
+        node: "node".into(),
+        mode: Mode::SingleNodeWriter,
+        context: [].into(),
+        staging: "/var/lib/kubelet/plugins/kept/globalmount".into(),
+        target: "/var/lib/kubelet/pods/writer/mount".into(),
+    };
+    // Another's volume, which who leaves a container must neither hold nor take away.
+    node.run("mount --mkdir -t tmpfs secret /var/lib/kubelet/pods/other");
+    volume.up(&mut driver).await;
+    let numbers = volume.target.join("numbers").display().to_string();
+    let words = node.host.inside(&["python3", "-c", WRITER, &numbers]).expect("it runs");
+    let mut writer = Told::start(Command::new(&words[0]).args(&words[1..]));
+    writer.ask("begun");
+
+    node.destroy_pod(first);
+    writer.ask("without a plugin");
+    node.run(&format!("kill -9 {}", node.host.worker().expect("one")));
+    writer.ask("with a worker that has never seen one");
+    node.assert_apart(node.host.worker().expect("another"));
+
+    let (_second, mut driver) = (node.start_pod("client-3"), connect());
+    until("the newer program and certificate", LIMIT, || {
+        let ends = format!("cd /proc/{}; tail -qc 9 exe root/etc/holdfast/cert.pem", node.host.worker()?);
+        anyhow::ensure!(node.host.shell(&ends)? == "client-3\nclient-3", "still the former");
+        Ok(())
+    })
+    .expect("taken up");
+    volume.up(&mut driver).await;
+    let last = writer.ask("end");
+    let (count, longest) = last.split_once(' ').expect("two numbers");
+    note(&format!("plugin's container destroyed, worker killed and upgraded: longest of {count} fsyncs {longest} ms"));
+    volume.down(&mut driver).await;
+    volume.up(&mut driver).await;
+    node.run(&format!("seq {count} | cmp - {numbers}; mountpoint /var/lib/kubelet/pods/other"));
+    volume.down(&mut driver).await;
+
+    // A place that is not shared with the host is refused, and not mounted for nobody to see.
+    let attach = crate::orchestrator::publish("kept", "node", volume.mode);
+    driver.controller.controller_publish_volume(attach).await.expect("attached");
+    let unseen = OnNode { staging: "/var/lib/holdfast/unseen".into(), context: [].into(), ..volume.clone() };
+    let refused = driver.node.node_stage_volume(unseen.stage()).await.expect_err("refused");
+    assert!(refused.message().contains("Bidirectional"), "{refused}");
+    volume.down(&mut driver).await;
+    gone(&mut driver, "kept").await;
+    let nothing = "! pgrep --full '^[^ ]*holdfast mount' && ! grep holdfast:kept /proc/mounts";
+    until("no process and no mount", LIMIT, || node.host.shell(nothing)).expect("nothing is left");
+}
