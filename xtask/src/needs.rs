@@ -31,6 +31,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("dockerd", "docker.io"),
     ("busybox", "busybox-static"),
     ("strace", "strace"),
+    ("pgrep", "procps"),
+    ("runc", "runc"),
     // The chart's renderer.
     ("go", "golang-go"),
     ("/usr/share/gocode/src/github.com/Masterminds/sprig/doc.go", "golang-github-masterminds-sprig-dev"),
