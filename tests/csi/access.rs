@@ -8,6 +8,7 @@ use holdfast_csi_driver::proto::{
     CreateVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, VolumeCapability,
 };
 use holdfast_tests::chart::{can_render, objects};
+use holdfast_tests::command::{holdfast, run};
 use holdfast_tests::note;
 use rustix::process::{Signal, kill_process_group};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -35,6 +36,23 @@ async fn a_shared_volume_is_one_on_all_nodes_and_leaves_one_without_the_others_n
     held.sync_all().expect("synced");
     drop(held);
     on_b.down(&mut b).await;
+    gone(&mut a, &id).await;
+    world.assert_nothing_left(&[]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_volume_for_one_node_cannot_be_mounted_by_hand_beside_it() {
+    let Some(world) = world("a_volume_for_one_node_cannot_be_mounted_by_hand_beside_it") else { return };
+    let mut a = world.connect("a");
+    let id = made(&mut a, "alone").await.volume_id;
+    let mut on_a = OnNode::new(&world, &id, "a", Mode::SingleNodeWriter);
+    on_a.up(&mut a).await;
+    let place = tempfile::tempdir().expect("a folder");
+    let mut mount = std::process::Command::new(holdfast().expect("built"));
+    mount.args(["mount", "--cluster"]).arg(world.cluster.file()).arg(&id).arg(place.path());
+    let said = run(&mut mount, Duration::from_secs(60)).expect("it ends");
+    assert!(!said.success && said.stderr.contains("that mount is exclusive"), "{said:?}");
+    on_a.down(&mut a).await;
     gone(&mut a, &id).await;
     world.assert_nothing_left(&[]);
 }

@@ -14,7 +14,7 @@
 
 use super::program::{LIBRARIES, PROGRAM, libraries};
 use super::{OutliveError, below, cannot, check_own_mounts, make, replace};
-use holdfast_client::{ClusterFile, TlsFiles};
+use holdfast_client::{Cluster, ClusterFile, TlsFiles};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount};
 use std::io;
 use std::os::unix::fs::symlink;
@@ -112,8 +112,8 @@ fn bring_program(root: &Path, home: &Path) -> Result<(), OutliveError> {
     Ok(())
 }
 
-/// Makes the copies in a mount's root what their originals are now, as this process sees them. Credentials stay as they are unless all can be read,
-/// and are of the same cluster.
+/// Makes the copies in a mount's root what their originals are now, as this process sees them. Credentials stay as they are unless a worker could
+/// start with the new ones, in the same cluster. But for the first time, within a runtime.
 pub(super) fn furnish(root: &Path) -> Result<(), OutliveError> {
     for file in NAMES {
         match std::fs::read(file) {
@@ -123,8 +123,12 @@ pub(super) fn furnish(root: &Path) -> Result<(), OutliveError> {
     }
     let origin = std::fs::read_link(below(root, ORIGIN)).map_err(cannot("read", ORIGIN))?;
     let cluster = ClusterFile::load(&origin)?;
-    if ClusterFile::load(&below(root, CLUSTER_FILE)).is_ok_and(|before| before.cluster != cluster.cluster) {
-        return Err(cannot("go on with", origin)(io::Error::other("it describes another cluster now")));
+    if let Ok(before) = ClusterFile::load(&below(root, CLUSTER_FILE)) {
+        if before.cluster != cluster.cluster {
+            return Err(cannot("go on with", origin)(io::Error::other("it describes another cluster now")));
+        }
+        // The plugin has a certificate of its own, and would not notice. Nothing is sent.
+        Cluster::connect(&cluster).map_err(io::Error::other).map_err(cannot("go on with", origin))?;
     }
     let read = |file: &Path| std::fs::read(file).map_err(cannot("read", file));
     let tls = TlsFiles { authority: "ca.pem".into(), certificate: "cert.pem".into(), key: "key.pem".into() };
@@ -143,5 +147,26 @@ fn put(file: &Path, text: &[u8]) -> Result<(), OutliveError> {
         Ok(())
     } else {
         replace(file, |new| std::fs::write(new, text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_mount_keeps_its_key_when_no_worker_could_start_with_the_new_one() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [root, origin, pem] = ["root", "cluster.toml", "pem"].map(|name| folder.path().join(name));
+        let tls = "tls = { authority = 'pem', certificate = 'pem', key = 'pem' }";
+        let description = format!("cluster = '{:032x}'\n{tls}\nmetadata = [{{ id = 1, address = 'a:1' }}]", 255);
+        std::fs::write(&origin, description).expect("written");
+        make(&below(&root, CONFIG)).expect("made");
+        symlink(&origin, below(&root, ORIGIN)).expect("made");
+        std::fs::write(&pem, "first").expect("written");
+        furnish(&root).expect("the first worker says what is wrong with these");
+        std::fs::write(&pem, "broken").expect("written");
+        furnish(&root).expect_err("refused");
+        assert_eq!(std::fs::read_to_string(below(&root, CONFIG).join("key.pem")).expect("there"), "first");
     }
 }

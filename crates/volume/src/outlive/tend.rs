@@ -27,13 +27,18 @@ pub(super) async fn tend(home: PathBuf) {
     loop {
         let members = cgroup::members();
         told.retain(|supervisor| members.contains(supervisor));
-        for worker in members.iter().filter_map(|process| Worker::of(*process, &home)) {
-            let supervisor = worker.supervisor;
-            if let Err(error) = furnish(&through(&worker.root)) {
-                tracing::warn!(supervisor, %error, "a mount keeps the credentials that it has");
+        let processes: Vec<Process> = members.iter().filter_map(|process| Process::of(*process, &home)).collect();
+        // Through supervisors: a mount that needs other credentials may have no worker.
+        for process in processes.iter().filter(|process| !process.is_worker) {
+            if let Err(error) = furnish(&through(&process.root)) {
+                tracing::warn!(supervisor = process.id, %error, "a mount keeps the credentials that it has");
             }
+        }
+        // Through workers: a supervisor that has one heeds the signal, which would end it before.
+        for worker in processes.iter().filter(|process| process.is_worker && process.is_outdated) {
+            let supervisor = worker.parent;
             // Of one whose supervisor has just been killed, the parent is somebody else.
-            if worker.is_outdated && members.contains(&supervisor) && told.insert(supervisor) {
+            if members.contains(&supervisor) && told.insert(supervisor) {
                 tracing::info!(supervisor, "a mount is told to take up this plugin's program");
                 // Gone by itself is gone.
                 let _ = Pid::from_raw(supervisor).map(|process| kill_process(process, Signal::USR2));
@@ -44,21 +49,23 @@ pub(super) async fn tend(home: PathBuf) {
     }
 }
 
-/// Mounts are found by their workers: a supervisor that has one heeds the signal, which would end it before.
-struct Worker {
-    supervisor: i32,
+/// A supervisor or a worker.
+struct Process {
+    id: i32,
+    parent: i32,
+    is_worker: bool,
     /// Stays the one that was looked at, whoever gets the number of the process.
     root: File,
     is_outdated: bool,
 }
 
-impl Worker {
-    /// `None`: it is no worker, another plugin's, or has ended.
-    fn of(process: i32, home: &Path) -> Option<Self> {
-        let process = File::open(format!("/proc/{process}")).ok()?;
+impl Process {
+    /// `None`: it is another plugin's, or has ended.
+    fn of(id: i32, home: &Path) -> Option<Self> {
+        let process = File::open(format!("/proc/{id}")).ok()?;
         let about = through(&process);
         let line = std::fs::read(about.join("cmdline")).ok()?;
-        line.split(|byte| *byte == 0).nth(2).filter(|word| *word == b"--worker")?;
+        let is_worker = line.split(|byte| *byte == 0).nth(2)? == b"--worker";
         let root = File::open(about.join("root")).ok()?;
         // A link there would be followed from our own root.
         if !is_same(&below(&through(&root), HOME).symlink_metadata().ok()?, &home.metadata().ok()?) {
@@ -66,8 +73,8 @@ impl Worker {
         }
         let is_outdated = !is_same(&about.join("exe").metadata().ok()?, &home.join(PROGRAM).metadata().ok()?);
         let status = std::fs::read_to_string(about.join("status")).ok()?;
-        let supervisor = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
-        Some(Self { supervisor, root, is_outdated })
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
+        Some(Self { id, parent, is_worker, root, is_outdated })
     }
 }
 
