@@ -143,16 +143,19 @@ impl Mutation {
     /// long: it only decides where to look first.
     pub fn found_at(self) -> u64 {
         match self {
-            Self::ServedAfterLease => 77,
+            Self::OldEpochAccepted => 176,
+            Self::PeersNotAwaited => 147,
+            Self::CopyNotHeld => 112,
             Self::ReadIndexSkipped => 75,
-            Self::OldEpochAccepted => 66,
-            Self::OverwriteBeforeDurable => 38,
-            Self::AcknowledgeBeforeDurable => 35,
-            Self::BytesForgottenEarly | Self::PromotionNotCounted => 34,
-            Self::BytesOutliveRecall => 28,
-            Self::PeersNotAwaited => 27,
-            Self::MarginForgotten => 23,
-            Self::EarlyNotAwaited => 21,
+            Self::PromotionNotCounted => 34,
+            Self::EarlyNotAwaited | Self::MarginForgotten => 24,
+            Self::BytesOutliveRecall | Self::LeaseFromReceipt => 23,
+            Self::AcknowledgeBeforeDurable | Self::GrantedWhileChanging => 20,
+            Self::ReturnedBeforeFlush => 14,
+            Self::OverwriteBeforeDurable => 12,
+            Self::ReconciledFromWrongMember | Self::MapMinForgotten => 7,
+            Self::SyncingForgotten | Self::ServedAfterLease => 4,
+            Self::CountsReused | Self::PromotedEarly => 3,
             _ => 1,
         }
     }
