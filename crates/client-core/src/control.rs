@@ -503,6 +503,11 @@ impl ClientCore {
         {
             return self.control_again_after_early(operation);
         }
+        if let (Request::Mutate(_), Ok(outcome)) = (&operation.request, &result)
+            && self.caching()
+        {
+            outcome.attributes().for_each(|attributes| self.catch_up_with(attributes.ctime));
+        }
         self.control.answered_at = applied;
         self.learn(&operation, applied, &result, kept.as_ref());
         let created = matches!(operation.purpose, Purpose::Create(..) | Purpose::OpenCreated(..));

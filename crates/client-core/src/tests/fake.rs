@@ -398,6 +398,15 @@ impl Service {
         self.recalls.retain(|recall| recall.number > recalled);
     }
 
+    /// Leases that the session has no use for.
+    fn call_back(&mut self, unused: &[InodeId]) {
+        for inode in unused {
+            self.unused.push(*inode);
+            let number = self.recalls.last().map_or(self.recalled, |last| last.number) + 1;
+            self.recalls.push(Recall { number, what: holdfast_wire::lease::Recalled::Inode(*inode) });
+        }
+    }
+
     fn plain(&mut self, term: Term, request: &Request) -> Option<Result<Response, MetadataError>> {
         let volume = VolumeRecord {
             id: VolumeId(3),
@@ -417,15 +426,11 @@ impl Service {
                 return Some(Err(MetadataError::NoVolume { name: name.clone() }));
             }
             Request::OpenSession { .. } => Response::SessionOpened { session: SESSION, volume, map_min: MapVersion(1) },
-            Request::GetMap { have, wait } => {
-                if *have < self.map.version {
-                    Response::Map(MapUpdate::Full(Box::new(self.map.clone())))
-                } else if *wait {
-                    return None;
-                } else {
-                    Response::Map(MapUpdate::Unchanged)
-                }
+            Request::GetMap { have, .. } if *have < self.map.version => {
+                Response::Map(MapUpdate::Full(Box::new(self.map.clone())))
             }
+            Request::GetMap { wait: true, .. } => return None,
+            Request::GetMap { .. } => Response::Map(MapUpdate::Unchanged),
             Request::Attach { .. } => Response::Attached {
                 root: self.attributes(InodeId::ROOT).expect("the root"),
                 caching: self.caching,
@@ -433,11 +438,7 @@ impl Service {
                 event: 0,
             },
             Request::Renew { seen, wait, recalled, unused } => {
-                for inode in unused {
-                    self.unused.push(*inode);
-                    let number = self.recalls.last().map_or(self.recalled, |last| last.number) + 1;
-                    self.recalls.push(Recall { number, what: holdfast_wire::lease::Recalled::Inode(*inode) });
-                }
+                self.call_back(unused);
                 let events: Vec<_> = self.events.iter().filter(|(number, _)| number > seen).cloned().collect();
                 if term == Term(self.term) {
                     self.forgotten(*recalled);
