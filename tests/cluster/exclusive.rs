@@ -1,6 +1,15 @@
 //! `mount --exclusive`: a volume that is mounted on one host and nowhere else.
 
 use holdfast_tests::{Cluster, Options, can_mount};
+use std::time::Duration;
+
+/// What a mount says that is not let in.
+fn refusal(cluster: &mut Cluster, mount: usize) -> String {
+    let said = cluster.mounted(mount).restart().expect_err("it is not let in");
+    let status = cluster.mounted(mount).process().wait_ended(Duration::from_secs(60)).expect("it ends");
+    assert!(!status.success());
+    format!("{said:#}")
+}
 
 #[test]
 fn an_exclusive_mount_keeps_others_out_until_it_is_unmounted_or_fenced() {
@@ -13,14 +22,14 @@ fn an_exclusive_mount_keeps_others_out_until_it_is_unmounted_or_fenced() {
     cluster.mounted(first).process().add_words(&["--exclusive"]);
     cluster.mounted(first).restart().expect("mounted");
 
-    let refused = format!("{:#}", cluster.mounted(second).restart().expect_err("it is not let in"));
+    let refused = refusal(&mut cluster, second);
     assert!(refused.contains("that mount is exclusive") && refused.contains(&*here.to_string_lossy()), "{refused}");
     std::fs::write(here.join("f"), "one").expect("the holder goes on");
     cluster.mounted(first).unmount().expect("unmounted");
     cluster.mounted(second).restart().expect("it is let in now");
     assert_eq!(std::fs::read_to_string(there.join("f")).expect("there"), "one");
 
-    let refused = format!("{:#}", cluster.mounted(first).restart().expect_err("it would not be alone"));
+    let refused = refusal(&mut cluster, first);
     let advice = refused.split("`holdfast admin ").nth(1).and_then(|rest| rest.split('`').next());
     let advice: Vec<&str> = advice.unwrap_or_else(|| panic!("no advice in {refused}")).split(' ').collect();
     cluster.admin(&advice).expect("what it advises can be done");
