@@ -77,3 +77,9 @@ fn a_slow_disk_or_node_is_set_aside_and_comes_back() {
     }
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
+
+/// A zombie renews before the leader has swept its leases away, and a file that it had kept is removed: the leader panicked.
+#[test]
+fn a_seed_that_once_failed() {
+    run(1037, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}

@@ -334,8 +334,9 @@ impl MetadataCore {
         if term != self.volumes.term() || self.volumes_lead.since.is_none() {
             return false;
         }
-        self.volumes_lead.leases.renewed(session, recalled, self.ticks);
+        // Not a zombie's: it would be a holder anew, to whom the records of its former leases belonged without being counted.
         if let Some(row) = self.volumes.machine.sessions().get(&session) {
+            self.volumes_lead.leases.renewed(session, recalled, self.ticks);
             self.volumes_lead.leases.give_back(session, row.volume, unused, self.ticks);
         }
         self.decide_changes();
