@@ -21,6 +21,8 @@ use tokio::runtime::Handle;
 const STORAGE_LANES: usize = 3;
 /// Bytes under way on one of them.
 const STORAGE_LANE_BYTES: u64 = 32 << 20;
+/// Longest pause before a metadata server is dialled again. A request sits it out before another server is asked; how often it is the core's to say.
+const METADATA_PAUSE: Duration = Duration::from_millis(50);
 /// How long a request that failed on the spot waits before it says so: nobody is to try again in a tight loop.
 const FAILURE_PAUSE: Duration = Duration::from_millis(5);
 
@@ -121,7 +123,7 @@ impl Sockets {
         }
         let parsed: Address = address.parse().map_err(|e: holdfast_rpc::ConnectError| e.to_string())?;
         let expected = Expect::Exactly(PeerIdentity { role: Role::Metadata, id: server.0 });
-        let options = PeerOptions { local: true, ..PeerOptions::default() };
+        let options = PeerOptions { local: true, pause_most: METADATA_PAUSE, ..PeerOptions::default() };
         let _guard = self.runtime.enter();
         let peer = Peer::new(self.identity.clone(), holdfast_rpc::Transport::Quic, vec![parsed], expected, options);
         metadata.insert(server, peer);

@@ -5,17 +5,20 @@ use crate::identity::{Expect, Identity, PeerIdentity};
 use crate::stream::{Address, Stream, Transport};
 use quinn::crypto::rustls::QuicClientConfig;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::BufReader;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::io::{BufReader, Interest};
+use tokio::net::{TcpStream, UdpSocket, UnixStream};
 use tokio_rustls::TlsConnector;
 
 /// rustls reads 4 KiB at a time; this makes one system call of many such reads.
 pub(crate) const TLS_READ_BYTES: usize = 128 << 10;
 /// rustls takes this much clear text before it wants to write records.
 pub(crate) const TLS_WRITE_BYTES: usize = 256 << 10;
+/// What a round trip is taken to be until one was measured. With the 333 ms that RFC 9002 has for the internet, a first packet that finds no server
+/// yet is sent again after a second.
+const ROUND_TRIP_FIRST: Duration = Duration::from_millis(10);
 
 /// Connects to one address.
 pub(crate) async fn dial(
@@ -139,9 +142,32 @@ async fn quic(
     config.transport_config(transport_config());
     let name = expected.server_name(identity.cluster());
     let connecting = endpoint.connect_with(config, address, &name.to_str()).map_err(|e| failed(e.to_string()))?;
-    let connection = connecting.await.map_err(|error| quic_refused(remote.into(), &error))?;
+    let connection = tokio::select! {
+        connected = connecting => connected.map_err(|error| quic_refused(remote.into(), &error))?,
+        Ok(source) = port_closed(address) => return Err(ConnectError::Io { address: remote.into(), source }),
+    };
     let streams = connection.open_bi().await.map_err(|error| quic_refused(remote.into(), &error))?;
     quic_stream(identity, connection, streams, remote.into())
+}
+
+/// Returns when a host says that nobody listens at a port (ICMP, RFC 1122 section 4.1.3.1); never, where it does not say so.
+///
+/// Only a connected socket hears of that, which quinn's is not: who dials a server that has ended would wait until his time is up. A server
+/// drops the one byte that is sent, which is no packet of QUIC.
+async fn port_closed(address: SocketAddr) -> io::Result<io::Error> {
+    let any: IpAddr = if address.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(address).await?;
+    // Again and again: a server that is ending has its port a moment longer than it answers.
+    let mut pause = ROUND_TRIP_FIRST;
+    loop {
+        socket.send(&[0]).await?;
+        if tokio::time::timeout(pause, socket.ready(Interest::ERROR)).await.is_ok() {
+            let refused = socket.take_error()?.filter(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+            return refused.ok_or_else(|| io::ErrorKind::HostUnreachable.into());
+        }
+        pause *= 2;
+    }
 }
 
 /// Tells a refused identity from other failures: TLS alerts travel as codes of their own.
@@ -220,6 +246,7 @@ pub(crate) fn transport_config() -> Arc<quinn::TransportConfig> {
     mtu.upper_bound(6000);
     let idle = Duration::from_secs(5).try_into().expect("five seconds fit into a QUIC timeout");
     config
+        .initial_rtt(ROUND_TRIP_FIRST)
         .mtu_discovery_config(Some(mtu))
         .max_concurrent_bidi_streams(1u32.into())
         .max_concurrent_uni_streams(0u32.into())

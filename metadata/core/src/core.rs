@@ -96,6 +96,8 @@ pub struct MetadataCore {
     hand_over: (u64, u64),
     /// It is about to stop, and leads nothing for longer than it must.
     leaving: bool,
+    /// Who has asked meanwhile, and is told where to go as soon as that is known: whoever has to search pauses, and tries this server again.
+    to_redirect: Vec<(Asker, ShardId)>,
     pub(crate) room: Room,
     pub(crate) space: Space,
     /// It was said that this server must end.
@@ -133,6 +135,7 @@ impl MetadataCore {
             forward_next,
             hand_over: (0, HAND_OVER_TICKS),
             leaving: false,
+            to_redirect: Vec::new(),
             room: Room::default(),
             space: Space::default(),
             stopped: false,
@@ -182,6 +185,9 @@ impl MetadataCore {
             Input::ChunkDone { job, result } => self.chunk_done(job, result),
         }
         self.run();
+        for (asker, shard) in std::mem::take(&mut self.to_redirect) {
+            self.refuse(asker, shard, MetadataError::NotLeader { hint: self.other_leader(shard) });
+        }
         self.tell_servers();
         self.address_lives();
         effects.append(&mut self.out);
@@ -210,6 +216,12 @@ impl MetadataCore {
     /// Whether this server leads a shard, as far as it knows.
     pub fn leads(&self, shard: ShardId) -> bool {
         if shard == ShardId::CLUSTER { self.cluster.is_leader() } else { self.volumes.is_leader() }
+    }
+
+    /// Who leads a shard, if that is known and another server. One that leaves stays until it is: its successor may need its vote.
+    pub fn other_leader(&self, shard: ShardId) -> Option<ServerId> {
+        let leader = if shard == ShardId::CLUSTER { self.cluster.leader() } else { self.volumes.leader() };
+        leader.filter(|leader| *leader != self.config.id)
     }
 
     /// Why a shard has stopped applying, if one has.
@@ -348,6 +360,9 @@ impl MetadataCore {
 
     /// Answers with an error that holds as of now.
     pub(crate) fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {
+        if self.leaving && matches!(error, MetadataError::NotLeader { .. }) && self.other_leader(shard).is_none() {
+            return self.to_redirect.push((asker, shard));
+        }
         self.answer(asker, shard, None, Err(error));
     }
 

@@ -100,8 +100,8 @@ pub struct Node {
     inbox: Mutex<Inbox>,
     machine: Mutex<Machine>,
     dead: watch::Sender<bool>,
-    /// Whether this server leads a shard.
-    leads: watch::Sender<bool>,
+    /// Whether other servers are known to lead all shards.
+    follows: watch::Sender<bool>,
     me: Weak<Node>,
     runtime: tokio::runtime::Handle,
 }
@@ -161,7 +161,7 @@ impl Node {
             inbox: Mutex::default(),
             machine: Mutex::new(machine),
             dead: watch::channel(false).0,
-            leads: watch::channel(false).0,
+            follows: watch::channel(false).0,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
         });
@@ -218,8 +218,9 @@ impl Node {
             done += batch.len();
             batch.drain(..).for_each(|arrival| machine.take(arrival));
             machine.start_effects();
-            let leads = [ShardId::CLUSTER, ShardId::VOLUMES].iter().any(|shard| machine.core.leads(*shard));
-            self.leads.send_if_modified(|known| std::mem::replace(known, leads) != leads);
+            let follows =
+                [ShardId::CLUSTER, ShardId::VOLUMES].iter().all(|shard| machine.core.other_leader(*shard).is_some());
+            self.follows.send_if_modified(|known| std::mem::replace(known, follows) != follows);
             if machine.expelled.is_some() {
                 return;
             }
@@ -234,10 +235,10 @@ impl Node {
 
     /// Has others lead what this server leads. Returns when they do; the caller knows how long to wait.
     pub async fn leave(&self) {
-        let mut leads = self.leads.subscribe();
+        let mut follows = self.follows.subscribe();
         self.submit(Arrival::Input(Input::Leave));
         // The channel ends with the node.
-        let _ = leads.wait_for(|leads| !leads).await;
+        let _ = follows.wait_for(|follows| *follows).await;
     }
 
     /// Becomes true when the core's life has ended before it was closed.

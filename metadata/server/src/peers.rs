@@ -60,7 +60,7 @@ impl Peers {
         let options = PeerOptions {
             keep_connected,
             local: true,
-            pause_most: Duration::from_millis(250),
+            pause_most: Duration::from_millis(50),
             ..PeerOptions::default()
         };
         let expected = Some(PeerIdentity { role: Role::Metadata, id: id.0 });

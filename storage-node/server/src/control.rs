@@ -125,7 +125,7 @@ fn connect(identity: &Identity, id: ServerId, address: &str) -> Result<Known, Co
     let options = PeerOptions {
         local: true,
         connect_timeout: Duration::from_secs(1),
-        pause_most: Duration::from_millis(250),
+        pause_most: PAUSE,
         ..PeerOptions::default()
     };
     let expected = Some(PeerIdentity { role: Role::Metadata, id: id.0 });

@@ -62,6 +62,20 @@ fn a_server_that_leaves_hands_over_and_nobody_waits_for_an_election() {
 }
 
 #[test]
+fn whoever_asks_a_leader_that_is_leaving_is_sent_to_its_successor() {
+    let mut world = World::formed(3, 3);
+    let (s, _) = world.attach();
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    world.step(leader, Input::Leave);
+    let mutation = world.mutation(s, create(ROOT, "d", NewNode::Directory, false));
+    let asked = world.ask_as(leader, Caller::Client, mutation);
+    world.run(2);
+    let hint = world.leader(ShardId::VOLUMES).filter(|next| *next != leader).map(holdfast_types::ServerId);
+    assert!(hint.is_some());
+    assert_eq!(world.answer(asked).expect("told").result, Err(MetadataError::NotLeader { hint }));
+}
+
+#[test]
 fn everything_may_stop_at_once() {
     let mut world = World::formed(3, 3);
     let (s, _) = world.attach();
