@@ -483,8 +483,15 @@ fn outcomes() -> Named<Outcome> {
         cookie: 3,
         attributes: Some(attributes()),
     };
-    let usage =
-        VolumeUsage { bytes_used: 1, inodes_used: 2, bytes_max: 3, bytes_free: 5, bytes_available: 6, inodes_max: 4 };
+    let usage = VolumeUsage {
+        bytes_used: 1,
+        inodes_used: 2,
+        bytes_max: 3,
+        bytes_free: 5,
+        bytes_available: 6,
+        inodes_max: 4,
+        pool_share: 7,
+    };
     vec![
         ("outcome-done", Outcome::Done),
         ("outcome-entry", Outcome::Entry { attributes: attributes() }),

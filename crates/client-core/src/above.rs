@@ -1,4 +1,4 @@
-//! What the kernel may believe without asking, beside other sessions: attributes of inodes.
+//! What the kernel may believe without asking, beside other sessions: attributes of inodes, and with them pages of files.
 //!
 //! ```text
 //! answer ──ClientCore::leased_for──▶ believed above for as long as the lease lasts that it rests on
@@ -22,7 +22,29 @@ pub enum Expired {
     All,
 }
 
+/// Why pages of a file that are filled now may be kept above.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageLease {
+    /// They may not: another host can write without a word to this one.
+    None,
+    /// No write elsewhere returns before an [`Effect::Expire`] here, or before the lease has run out.
+    Shared,
+    /// Nobody else has the file; whatever expires meanwhile does so for a change of this host's own.
+    Exclusive,
+}
+
 impl ClientCore {
+    /// Why pages of a file that are filled now may be kept above.
+    pub fn page_lease(&self, now: Instant, inode: InodeId) -> PageLease {
+        if self.session.caching == Caching::On || self.delegated(inode).is_some() {
+            PageLease::Exclusive
+        } else if self.keeps(now, inode) {
+            PageLease::Shared
+        } else {
+            PageLease::None
+        }
+    }
+
     /// Beside other sessions: for how long attributes told now may be believed above without asking. Zero: not at all.
     ///
     /// Whoever tells them does so before it does what an [`Effect::Expire`] asks that is given later.

@@ -5,7 +5,7 @@
 //! given; but while the session has its volume alone, they are after the next [`Call::Fsync`] ([`holdfast_wire::early`]).
 
 use bytes::{Bytes, BytesMut};
-use holdfast_types::{FileName, InodeId, SessionId};
+use holdfast_types::{FileName, InodeId, SessionId, Timestamp};
 use holdfast_wire::lock::{HeldLock, Lock};
 use holdfast_wire::namespace::{
     Attributes, DirectoryEntry, NewNode, RenameMode, SetAttributes, VolumeRecord, VolumeUsage, XattrMode,
@@ -211,6 +211,14 @@ pub enum Call {
         /// The writer lacks the privilege to keep set-id bits.
         clear_set_ids: bool,
     },
+    /// Says when an open file was written to last ([`crate::Config::times_above`]). It is published as the time of a write is. Reply: `Done`, on the
+    /// spot.
+    SetWriteTime {
+        /// The file.
+        inode: InodeId,
+        /// When.
+        mtime: Timestamp,
+    },
     /// Makes every byte that was written to the file before durable, and publishes its size (and, unless `data_only`, its times).
     /// Names and attributes that were changed before, of whatever inode, are durable then, too. Reply: `Done`.
     Fsync {
@@ -350,7 +358,7 @@ pub enum Reply {
         handle: HandleId,
         /// Attributes at that time.
         attributes: Attributes,
-        /// Pages that a kernel kept from before are still right.
+        /// Pages that a kernel has kept under [`crate::PageLease`] are of use: beside other sessions, if nobody has the file open for writing.
         keep_cache: bool,
     },
     /// Bytes of a file.

@@ -49,6 +49,8 @@ pub struct Config {
     pub remember: bool,
     /// Beside other sessions, too, answers are believed above for a while: [`crate::Effect::Expire`] is carried out.
     pub told_above: bool,
+    /// Writes come from a cache above, a while after they were made: they set no time, [`crate::Call::SetWriteTime`] does.
+    pub times_above: bool,
     /// Reading a file sets its `atime` as mount(8) says for `relatime`. Else it never does (`noatime`).
     pub relatime: bool,
     /// Deliberate bugs. Test only; all false otherwise.
@@ -76,6 +78,8 @@ pub struct Mutations {
     pub end_not_told: bool,
     /// A file that others want is returned before all that was written to it is.
     pub returned_before_flush: bool,
+    /// A file, or the volume, is given up when all is sent, and not when all is answered.
+    pub released_unanswered: bool,
     /// Leases count from when their renewal was answered, and not from when it was sent.
     pub lease_from_receipt: bool,
     /// Whoever appends beside others goes by the end of the file that he knows, and asks for no room there.
@@ -107,6 +111,7 @@ impl Config {
             block_when_over: false,
             remember: false,
             told_above: false,
+            times_above: false,
             relatime: true,
             mutations: Mutations::default(),
         }

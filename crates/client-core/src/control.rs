@@ -101,6 +101,8 @@ pub(crate) enum Purpose {
     Early,
     /// Numbers for inodes.
     Numbers,
+    /// How much room there is.
+    Room,
     /// What an earlier life of this client had sent, and for whom.
     Past(Option<Origin>),
 }
@@ -471,8 +473,7 @@ impl ClientCore {
             Purpose::StoppedCaching { event } => self.stopped_caching(event, result),
             Purpose::Map { subscription } => self.map_answered(subscription, result),
             _ => {
-                let leased = leased.filter(|_| !self.is_given_back(&operation, &result));
-                let kept = self.may_keep(&operation, term, leased);
+                let kept = self.may_keep(&operation, term, &result, leased);
                 let opened = delegated.and_then(|since| opened(&operation, &result, since));
                 self.namespace_done(operation, applied, result, kept);
                 opened.into_iter().for_each(|opened| self.take_delegation(opened, applied));
@@ -567,6 +568,7 @@ impl ClientCore {
             Purpose::Lock(asked) => self.lock_answered(asked, result),
             Purpose::AwaitLock(asked) => self.lock_awaited(asked, result),
             Purpose::Early => self.early_made(self.control.answered_at, result),
+            Purpose::Room => self.room_told(result),
             Purpose::Numbers => self.numbers_given(span, result),
             Purpose::OpenSession
             | Purpose::Attach

@@ -17,8 +17,10 @@ use crate::notes::Notes;
 use crate::open::OpenWait;
 use crate::pages::Pages;
 use crate::read::Reads;
+use crate::reclaim::Reclaim;
 use crate::resume::Past;
 use crate::retry::{Retries, Service};
+use crate::room::Room;
 use crate::seek::Seeks;
 use crate::session::{Caching, Session, State};
 use crate::write::Buffer;
@@ -76,6 +78,8 @@ pub struct ClientCore {
     pub(crate) handles: BTreeMap<HandleId, Handle>,
     handle_next: u64,
     pub(crate) buffer: Buffer,
+    pub(crate) room: Room,
+    pub(crate) reclaim: Reclaim,
     pub(crate) reads: Reads,
     pub(crate) seeks: Seeks,
     pub(crate) accesses: Accesses,
@@ -137,6 +141,8 @@ impl ClientCore {
             handles: BTreeMap::new(),
             handle_next: 1,
             buffer: Buffer::new(),
+            room: Room::default(),
+            reclaim: Reclaim::default(),
             reads: Reads::new(),
             seeks: Seeks::default(),
             accesses: Accesses::default(),
@@ -218,7 +224,7 @@ impl ClientCore {
 
     /// What would be lost if the session ended now.
     pub fn unflushed(&mut self) -> Vec<LostFile> {
-        self.lost_files()
+        self.lost_files(false)
     }
 
     /// Bytes that were written and are not known to be durable yet, with what keeping them costs.
@@ -237,8 +243,11 @@ impl ClientCore {
                 self.touched.insert(inode);
                 continue;
             }
+            self.room_made();
+            self.check_reclaimed();
             self.settle_locks();
             self.send_early();
+            self.ask_for_room();
             self.check_stopping();
             if self.touched.is_empty() {
                 return;
@@ -435,6 +444,7 @@ impl ClientCore {
                 Some(_) => self.sync_files(id),
                 None => {}
             },
+            Call::SetWriteTime { inode, mtime } => self.set_write_time(id, inode, mtime),
             Call::Zero { .. } => self.zero(id, call),
             Call::SetAttributes { inode, set } => self.set_attributes(id, inode, set),
             Call::SetLock { inode, lock, wait } => self.set_lock(Asked { id, inode, lock, wait }),

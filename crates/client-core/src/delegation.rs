@@ -10,6 +10,7 @@
 //! * An answer that was asked for before something was returned may say that the file is delegated though it is not any more: it does not count.
 //!   The service then believes what is not so, and is told when it wants the file.
 
+use crate::above::Expired;
 use crate::control::{Operation, Purpose};
 use crate::core::ClientCore;
 use crate::file::File;
@@ -109,10 +110,22 @@ impl ClientCore {
         self.files.get(&inode).is_some_and(|file| file.wanted)
     }
 
+    /// Whether others may have a file: the service knows all of it, and every request about it is answered.
+    pub(crate) fn may_give_up(&self, file: &File) -> bool {
+        file.is_settled()
+            || (self.config.mutations.released_unanswered && file.dirty.is_empty() && !file.sending.is_empty())
+    }
+
+    /// A file is delegated no longer: nobody would call back what is kept of its bytes, here or above.
+    pub(crate) fn delegation_ended(&mut self, inode: InodeId) {
+        self.pages.remove_file(inode);
+        self.expire(Expired::Inodes(vec![inode]));
+    }
+
     /// Returns a file that others wait for, when nothing of it is left to say.
     pub(crate) fn return_wanted(&mut self, inode: InodeId) {
         let early = self.config.mutations.returned_before_flush;
-        let ready = |file: &&File| file.wanted && file.delegated.is_some() && (file.is_settled() || early);
+        let ready = |file: &&File| file.wanted && file.delegated.is_some() && (self.may_give_up(file) || early);
         if self.files.get(&inode).filter(ready).is_none() {
             return;
         }
@@ -124,7 +137,7 @@ impl ClientCore {
             file.quiet_pause = QUIET_PAUSE;
         }
         file.quiet_asked = self.now;
-        self.pages.remove_file(inode);
+        self.delegation_ended(inode);
         self.tell_returned(inode, since);
     }
 

@@ -7,6 +7,7 @@ use crate::core::ClientCore;
 use crate::data::{DataPurpose, chunk_key};
 use crate::error::ClientError;
 use crate::file::{Change, File, Lane, Sending};
+use crate::room::{Need, blocks};
 use crate::session::Caching;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
@@ -87,7 +88,7 @@ impl ClientCore {
         let (end, limit) = (file.dirty.end(), file.limit());
         if self.publish_due(inode) {
             self.publish(inode);
-        } else if end > limit || self.reserve_ahead(inode) {
+        } else if (end > limit && !self.reclaim.refused.contains(&inode)) || self.reserve_ahead(inode) {
             self.reserve(inode, end);
         } else if stale {
             self.ask_again(inode);
@@ -182,7 +183,7 @@ impl ClientCore {
         }
         // Who tells the service that he has closed the file gives back the room with that.
         let closes = self.tells_closing(file) && !file.wanted;
-        if !self.has_alone(inode) || file.wanted {
+        if !self.has_alone(inode) || file.wanted || self.reclaims() {
             return file.needs_publish(false) || (file.bound_held && !closes);
         }
         let idle = !file.is_open() && file.closed_at + delay <= self.now;
@@ -199,7 +200,7 @@ impl ClientCore {
     fn publish(&mut self, inode: InodeId) {
         let keep = self.has_alone(inode);
         let Some(file) = self.files.get(&inode) else { return };
-        let done = !file.is_open() || file.is_done_writing();
+        let done = !file.is_open() || file.is_done_writing() || self.reclaims();
         let release = file.bound_held && (!keep || done || file.wanted) && self.may_release(file);
         self.publish_with(inode, release);
     }
@@ -321,19 +322,32 @@ impl ClientCore {
         let file = &self.files[&inode];
         let (end, known) = (file.dirty.end(), file.limit().max(file.asked_bound));
         self.has_alone(inode)
+            && !self.reclaims()
             && file.bound_held
             && end > file.base.size
             && end + (RESERVE_BYTES / 4).min(known / 2) > known
+            && end + self.ahead(inode, end) / 2 > known
             && file.limit() < FILE_BYTES_MAX
     }
 
+    /// Bytes that a file asks for beyond its end. As much again: what is reserved has to be cleaned up with a file that goes, and most files stay
+    /// small. A chunk at the least, but where it counts in a limit: many small files would leave no room for the next.
+    fn ahead(&self, inode: InodeId, end: u64) -> u64 {
+        if !self.has_alone(inode) || self.reclaims() || self.files.get(&inode).is_none_or(|file| file.writers == 0) {
+            return 0;
+        }
+        let least = if self.is_limited() { blocks(end) - end } else { CHUNK_BYTES };
+        end.clamp(least, RESERVE_BYTES).min(self.room_to_spare())
+    }
+
     fn reserve(&mut self, inode: InodeId, end: u64) {
-        // As much again: what is reserved has to be cleaned up with a file that goes, and most files stay small.
-        let ahead = if self.has_alone(inode) { end.clamp(CHUNK_BYTES, RESERVE_BYTES) } else { 0 };
+        let bound = (end + self.ahead(inode, end)).min(FILE_BYTES_MAX);
+        if self.config.client.exclusive {
+            self.pay(Need { inode, end: bound, stored: 0 });
+        }
         let Some(file) = self.files.get_mut(&inode) else { return };
         file.lane = Some(Lane::Reserve);
         file.freshening = file.wants_fresh;
-        let bound = (end + ahead).min(FILE_BYTES_MAX);
         (file.asked_bound, file.asked_least) = (bound, end);
         let mutation = Mutation::Reserve { inode, generation: file.base.generation, bound, least: end };
         let purpose = Purpose::Reserve(inode);
@@ -342,7 +356,7 @@ impl ClientCore {
 
     pub(crate) fn reserved(&mut self, inode: InodeId, result: Result<Outcome, ClientError>) {
         self.touched.insert(inode);
-        let shares = self.shares_file(inode);
+        let (shares, stands) = (self.shares_file(inode), self.reclaim.asking_again.remove(&inode));
         let Some(file) = self.files.get_mut(&inode) else { return };
         file.lane = None;
         let short = file.base.size_bound < file.asked_least;
@@ -367,7 +381,10 @@ impl ClientCore {
             }
             Err(error) => {
                 file.standing = 0;
-                self.no_room(inode, error);
+                if error != NamespaceError::Quota.into() || shares || stands {
+                    return self.no_room(inode, error);
+                }
+                self.reclaim_for(inode);
             }
         }
     }
@@ -378,6 +395,7 @@ impl ClientCore {
         let (limit, number) = (file.limit(), file.oldest_unsafe());
         if file.dirty.end() > limit {
             file.dirty.cut(limit, u64::MAX);
+            self.room_refused(inode);
             self.recount(inode);
             self.lost(inode, number, error);
             self.room_made();
@@ -464,6 +482,9 @@ impl ClientCore {
         if set.size.is_none() && self.may_set_early(inode) {
             return self.run_set(id, inode, set, false);
         }
+        if !self.take_room(id, Call::SetAttributes { inode, set: set.clone() }) {
+            return;
+        }
         match self.files.get_mut(&inode) {
             Some(file) => {
                 file.changes.push_back(Change::Set { id, set, quiet: false });
@@ -517,6 +538,7 @@ impl ClientCore {
                 self.reads.overwritten(inode, size, u64::MAX);
             }
             self.recount(inode);
+            self.room_cut(inode, size);
             self.room_made();
         }
         self.mutate(Mutation::SetAttributes { inode, set }, Purpose::Set { id, inode, quiet });
@@ -544,6 +566,9 @@ impl ClientCore {
                     file.hold_bound();
                 }
             }
+        }
+        if result.is_err() {
+            self.room_refused(inode);
         }
         self.call_answered(id, if quiet { result.map(|_| Outcome::Done) } else { result });
     }

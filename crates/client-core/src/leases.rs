@@ -158,7 +158,13 @@ impl ClientCore {
     /// What of an answer may be kept. `None`: nothing.
     ///
     /// `leased`: what the service says.
-    pub(crate) fn may_keep(&self, operation: &Operation, term: Term, leased: Option<Leased>) -> Option<Leased> {
+    pub(crate) fn may_keep(
+        &self,
+        operation: &Operation,
+        term: Term,
+        result: &Result<Response, MetadataError>,
+        leased: Option<Leased>,
+    ) -> Option<Leased> {
         if operation.span != self.session.span {
             return None;
         }
@@ -166,11 +172,12 @@ impl ClientCore {
             return Some(Leased::default());
         }
         let of_leader = term == self.leases.term || self.config.mutations.deposed_leader_believed;
-        leased.filter(|_| self.holds_leases() && of_leader && operation.sent_at > self.leases.since)
+        let is_new = operation.sent_at > self.leases.since && !self.is_given_back(operation, result);
+        leased.filter(|_| self.holds_leases() && of_leader && is_new)
     }
 
     /// Whether an answer may be about something that was given back while it was under way.
-    pub(crate) fn is_given_back(&self, operation: &Operation, result: &Result<Response, MetadataError>) -> bool {
+    fn is_given_back(&self, operation: &Operation, result: &Result<Response, MetadataError>) -> bool {
         let (inodes, at) = &self.leases.given_back;
         if operation.sent_at > *at || inodes.is_empty() {
             return false;

@@ -100,8 +100,8 @@ impl fmt::Debug for LostFile {
 }
 
 impl File {
-    fn lost(&mut self) -> Option<LostFile> {
-        if self.gone || self.unsafe_bytes() == 0 {
+    fn lost(&mut self, all_written: bool) -> Option<LostFile> {
+        if self.gone || (self.unsafe_bytes() == 0 && !(all_written && self.writers > 0)) {
             return None;
         }
         let mut pieces = Vec::new();
@@ -118,9 +118,9 @@ impl File {
 }
 
 impl ClientCore {
-    /// Of every file what would be lost now, by inode.
-    pub(crate) fn lost_files(&mut self) -> Vec<LostFile> {
-        let mut lost: Vec<LostFile> = self.files.values_mut().filter_map(File::lost).collect();
+    /// Of every file what would be lost now, by inode. `all_written`: also of those that are open for writing and lose nothing here.
+    pub(crate) fn lost_files(&mut self, all_written: bool) -> Vec<LostFile> {
+        let mut lost: Vec<LostFile> = self.files.values_mut().filter_map(|file| file.lost(all_written)).collect();
         let paths = paths(&self.names, &lost.iter().map(|file| file.inode).collect());
         for file in &mut lost {
             file.path = paths.get(&file.inode).cloned();

@@ -266,9 +266,12 @@ impl ClientCore {
             FileKind::Directory => return self.complete(id, Err(NamespaceError::IsDirectory.into())),
             _ => return self.complete(id, Err(NamespaceError::Invalid.into())),
         }
-        // Pages from before caching started may be older than what others wrote then.
-        let keep_cache = self.caching() && self.names.open(attributes.inode);
-        let handle = self.add_handle(&mut attributes, at, mode);
+        let (inode, handle) = (attributes.inode, self.add_handle(&mut attributes, at, mode));
+        let keep_cache = match self.caching() {
+            // Pages from before caching started may be older than what others wrote then.
+            true => self.names.open(inode),
+            false => self.names.quiet(inode).is_some() && self.files[&inode].writers == 0,
+        };
         self.complete(id, Ok(Reply::Opened { handle, attributes, keep_cache }));
     }
 
@@ -340,7 +343,7 @@ impl ClientCore {
             // Another host may be waiting to write. Whoever opens it here meanwhile waits for the answer.
             (file.closing, file.recorded_writes) = (true, false);
             if file.delegated.take().is_some() {
-                self.pages.remove_file(inode);
+                self.delegation_ended(inode);
             }
             self.control.closing(inode);
             return self.mutate(Mutation::Close { inode, keep_reading: true }, Purpose::Close(inode));
@@ -359,10 +362,10 @@ impl ClientCore {
             // While the service is being told who is open, a closing might overtake the list that names it.
             (file.closing, file.bound_held, file.base.size_bound) = (true, false, 0);
             self.names.put_bound(inode, 0);
-            if file.delegated.take().is_some() {
-                self.pages.remove_file(inode);
-            }
             (file.opener, file.recorded, file.recorded_writes) = (false, false, false);
+            if file.delegated.take().is_some() {
+                self.delegation_ended(inode);
+            }
             self.control.closing(inode);
             self.mutate(Mutation::Close { inode, keep_reading: false }, Purpose::Close(inode));
         }

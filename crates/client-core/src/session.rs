@@ -222,6 +222,7 @@ impl ClientCore {
                 (self.session.lease_until.since(self.now), SESSION_RENEWAL)
             };
             let wait = left > hold + hold / 3;
+            self.room.is_due = self.config.client.exclusive && !self.config.read_only;
             let unused = self.unused_leases();
             let request =
                 Request::Renew { seen: self.session.event_seen, wait, recalled: self.leases.recalled, unused };
@@ -376,7 +377,7 @@ impl ClientCore {
             || (stopping.is_some() && !self.locks.all_recorded())
             || !self.early.is_empty()
             || self.control.opening(self.session.span)
-            || !self.files.values().all(|f| f.is_settled())
+            || !self.files.values().all(|file| self.may_give_up(file))
         {
             return;
         }
@@ -449,7 +450,8 @@ impl ClientCore {
             self.end_past();
         }
         let lost_bytes = self.files.values().map(|f| f.unsafe_bytes()).sum();
-        let lost = self.lost_files();
+        // The cache above may have bytes of them, and knows no paths.
+        let lost = self.lost_files(self.config.times_above);
         let unmounted = self.session.detaching;
         self.note_over(&OverNote { session: self.session.id, reason: reason.clone(), unmounted }, &lost);
         if self.session.detaching {

@@ -12,6 +12,7 @@ mod locks;
 mod opens;
 mod races;
 mod retries;
+mod room;
 mod seek;
 mod sharing;
 mod survival;

@@ -10,11 +10,11 @@ use crate::core::{ClientCore, Timer};
 use crate::data::DataPurpose;
 use crate::effect::Notice;
 use crate::error::ClientError;
-use crate::file::{Lane, Sending, Sync, Waiter, has_set_ids};
+use crate::file::{File, Lane, Sending, Sync, Waiter, has_set_ids};
 use crate::open::RECORD_AFTER;
 use crate::session::State;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{ChunkIndex, InodeId};
+use holdfast_types::{ChunkIndex, InodeId, Timestamp};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::namespace::NamespaceError;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,13 +32,13 @@ pub(crate) struct Buffer {
     waiting: BTreeSet<InodeId>,
     /// Of `waiting`, who went last.
     cursor: InodeId,
-    /// Writes that wait for room in the buffer.
+    /// Calls that wait for room in the buffer, or until it is empty (see `room.rs`).
     queue: VecDeque<(CallId, Call)>,
     /// `SyncAll` calls: files to go, first error.
     all: BTreeMap<CallId, (usize, Option<ClientError>)>,
     /// Files with dirty bytes.
     dirty: BTreeSet<InodeId>,
-    /// More than half full: every file has been told to send what it has.
+    /// More than half full, or waited for: every file has been told to send what it has.
     pressed: bool,
 }
 
@@ -88,7 +88,7 @@ impl ClientCore {
     }
 
     fn pressed(&self) -> bool {
-        self.buffer.bytes > self.config.write_buffer_bytes / 2
+        self.buffer.bytes > self.config.write_buffer_bytes / 2 || !self.buffer.queue.is_empty()
     }
 
     /// Whether dirty bytes of a file are sent without delay.
@@ -99,10 +99,9 @@ impl ClientCore {
     // ---- calls ----
 
     pub(crate) fn write(&mut self, id: CallId, call: Call) {
-        let Call::Write { handle, ref data, .. } = call else { return };
+        let Call::Write { handle, .. } = call else { return };
         let Some(open) = self.handles.get(&handle) else { return self.complete(id, Err(ClientError::BadHandle)) };
         let (inode, mode, append) = (open.inode, open.mode, open.mode.append);
-        let length = data.len() as u64;
         if self.wrote_before(id, inode, mode) {
             return;
         }
@@ -119,10 +118,8 @@ impl ClientCore {
         if file.is_changing() {
             return file.parked.push((id, call));
         }
-        let room = self.buffer.bytes == 0 || self.buffer.bytes + length <= self.config.write_buffer_bytes;
-        if !room || !self.buffer.queue.is_empty() {
-            self.buffer.queue.push_back((id, call));
-            return;
+        if !self.fits(&call) || !self.buffer.queue.is_empty() {
+            return self.wait_for_room(id, call);
         }
         if append && self.write_through(inode) {
             self.touched.insert(inode);
@@ -131,7 +128,37 @@ impl ClientCore {
         self.write_now(id, call);
     }
 
+    /// Whether a call need not wait for what is buffered: there is room for both, here and in the cluster.
+    fn fits(&self, call: &Call) -> bool {
+        let is_full = matches!(call, Call::Write { data, .. } if self.buffer.bytes + data.len() as u64 > self.config.write_buffer_bytes);
+        self.buffer.bytes == 0 || (!is_full && self.need(call).is_none_or(|need| self.is_covered(need)))
+    }
+
+    fn wait_for_room(&mut self, id: CallId, call: Call) {
+        self.buffer.queue.push_back((id, call));
+        self.press();
+    }
+
+    /// Takes the room for a call that may make a file longer without writing. False: it waits, and begins anew.
+    pub(crate) fn take_room(&mut self, id: CallId, call: Call) -> bool {
+        let fits = self.fits(&call);
+        match self.need(&call) {
+            Some(need) if fits => _ = self.pay(need),
+            Some(_) => self.wait_for_room(id, call),
+            None => {}
+        }
+        fits
+    }
+
+    /// Has every file send what it has, if room is short.
+    fn press(&mut self) {
+        if self.pressed() && !std::mem::replace(&mut self.buffer.pressed, true) {
+            self.touched.extend(self.buffer.dirty.iter().copied());
+        }
+    }
+
     pub(crate) fn write_now(&mut self, id: CallId, call: Call) {
+        let need = self.need(&call);
         let Call::Write { handle, offset, data, clear_set_ids } = call else { return };
         let Some(open) = self.handles.get(&handle) else { return self.complete(id, Err(ClientError::BadHandle)) };
         let (inode, mode) = (open.inode, open.mode);
@@ -152,6 +179,8 @@ impl ClientCore {
         if file.gone {
             return self.complete(id, Err(ClientError::Stale));
         }
+        let covered = need.is_none_or(|need| self.pay(need));
+        let file = self.files.get_mut(&inode).expect("as above");
         let number = file.number_next;
         file.number_next += 1;
         let content = Content::Bytes(offset, data.clone());
@@ -162,7 +191,7 @@ impl ClientCore {
         file.dirty.insert(offset, data, number, now);
         // What is believed above of the file's times is over with the first write; the later ones change nothing of that.
         let first = !through && file.mtime.is_none();
-        file.mtime = Some(stamp);
+        file.mtime = Some(if self.config.times_above { file.mtime.unwrap_or(file.base.mtime) } else { stamp });
         file.written_at = now;
         file.clear_set_ids |= clear_set_ids && has_set_ids(&file.base);
         if through && !mode.append {
@@ -173,8 +202,8 @@ impl ClientCore {
             self.notes.wrote(id, offset, length as u32);
         }
         match (through, mode.durable) {
-            (false, Durability::Buffered) => self.complete(id, Ok(reply)),
-            (false, Durability::Data) => file.await_sync(number, true, Waiter::Call(id, reply)),
+            (false, Durability::Buffered) if covered => self.complete(id, Ok(reply)),
+            (false, Durability::Buffered | Durability::Data) => file.await_sync(number, true, Waiter::Call(id, reply)),
             (true, _) | (false, Durability::Full) => file.await_sync(number, false, Waiter::Call(id, reply)),
         }
         if shares {
@@ -190,9 +219,18 @@ impl ClientCore {
         }
         self.recount(inode);
         self.touched.insert(inode);
-        if self.pressed() && !std::mem::replace(&mut self.buffer.pressed, true) {
-            self.touched.extend(self.buffer.dirty.iter().copied());
+        self.press();
+    }
+
+    pub(crate) fn set_write_time(&mut self, id: CallId, inode: InodeId, mtime: Timestamp) {
+        let is_news = |file: &&mut File| !file.gone && file.mtime.unwrap_or(file.base.mtime) != mtime;
+        if let Some(file) = self.files.get_mut(&inode).filter(is_news) {
+            // A number of its own, for whoever synchronizes to wait for.
+            file.number_next += 1;
+            (file.mtime, file.written_at) = (Some(mtime), self.now);
+            self.touched.insert(inode);
         }
+        self.complete(id, Ok(Reply::Done));
     }
 
     pub(crate) fn fsync_file(&mut self, id: CallId, inode: InodeId, data_only: bool) {
@@ -238,7 +276,7 @@ impl ClientCore {
     fn next_run(&mut self, inode: InodeId) -> Option<(u64, u64)> {
         let (through, now, delay) = (self.write_through(inode), self.now, self.config.writeback_delay);
         let file = self.files.get(&inode)?;
-        let all = through || file.wanted || self.pressed();
+        let all = through || file.wanted || self.pressed() || self.reclaims();
         if file.holds_back() || file.gone || file.refresh {
             return None;
         }
@@ -374,13 +412,7 @@ impl ClientCore {
 
     /// There is room in the buffer for writers that wait.
     pub(crate) fn room_made(&mut self) {
-        self.buffer.pressed &= self.pressed();
-        while let Some((_, Call::Write { data, .. })) = self.buffer.queue.front() {
-            let room =
-                self.buffer.bytes == 0 || self.buffer.bytes + data.len() as u64 <= self.config.write_buffer_bytes;
-            if !room {
-                return;
-            }
+        while self.buffer.queue.front().is_some_and(|(_, call)| self.fits(call)) {
             let rest = std::mem::take(&mut self.buffer.queue);
             let mut rest = rest.into_iter();
             if let Some((id, call)) = rest.next() {
@@ -388,6 +420,7 @@ impl ClientCore {
             }
             self.buffer.queue.extend(rest);
         }
+        self.buffer.pressed &= self.pressed();
     }
 
     /// Bytes of a file cannot be stored: whoever waits for them learns it, or the next write, fsync or close does.

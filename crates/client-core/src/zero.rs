@@ -24,7 +24,7 @@ impl ClientCore {
         if offset.checked_add(length).is_none_or(|end| end > FILE_BYTES_MAX) {
             return self.complete(id, Err(NamespaceError::TooLarge.into()));
         }
-        if self.zeroed_before(id, inode) {
+        if self.zeroed_before(id, inode) || !self.take_room(id, call) {
             return;
         }
         let through = self.write_through(inode);

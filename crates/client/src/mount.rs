@@ -4,23 +4,26 @@
 //! itself. A core that panicked is used further: its tables are valid at every step as far as types can say, and what it could get wrong
 //! is bounded by what the servers check; to end the mount would cost every call for one.
 
+mod expiries;
+
 use crate::cluster_file::ClusterFile;
 use crate::metered::Metered;
 use crate::metrics::Metrics;
 use crate::transport::Transport;
+use expiries::Expiries;
 use holdfast_client_core::memory::Change;
 use holdfast_client_core::{
-    Call, CallId, ClientCore, ClientError, Config, Effect, Expired, Failure, Input, LostFile, Memory, Notice, Reopened,
-    Reply, Ticket,
+    Call, CallId, ClientCore, ClientError, Config, Effect, Expired, Failure, Input, LostFile, Memory, Notice,
+    PageLease, Reopened, Reply, Ticket,
 };
-use holdfast_types::{Instant, SessionId};
+use holdfast_types::{InodeId, Instant, SessionId};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request, Response};
 use holdfast_wire::namespace::{Attributes, Query};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -48,6 +51,8 @@ pub struct MountOptions {
     pub relatime: bool,
     /// Changes of names and attributes are durable when they are answered, also while no other host has the volume.
     pub dirsync: bool,
+    /// See [`Config::times_above`].
+    pub times_above: bool,
     /// Where calls and messages are counted.
     pub metrics: Arc<Metrics>,
     /// Who remembers what another process needs to go on with the mount. `None`: the mount ends with this one.
@@ -83,6 +88,7 @@ impl MountOptions {
             block_when_over: false,
             relatime: true,
             dirsync: false,
+            times_above: false,
             metrics: Arc::new(Metrics::unseen()),
             remembers: None,
             believes: None,
@@ -291,6 +297,11 @@ impl Client {
         self.shared.lock().core.leased_for(now(), attributes)
     }
 
+    /// Why pages of a file that are filled now may be kept above.
+    pub fn page_lease(&self, inode: InodeId) -> PageLease {
+        self.shared.lock().core.page_lease(now(), inode)
+    }
+
     /// Says that nothing is cached above any more: the answer to `Notice::StopCaching`.
     pub fn invalidated(&self, event: u64) {
         let state = self.shared.lock();
@@ -460,41 +471,6 @@ impl Shared {
     }
 }
 
-/// What the kernel is being told to forget, while others go on.
-#[derive(Default)]
-struct Expiries {
-    /// Number of the next, and those that are not done.
-    open: Mutex<(u64, BTreeSet<u64>)>,
-    ended: Condvar,
-}
-
-impl Expiries {
-    fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn begin(&self) -> u64 {
-        let mut open = self.lock();
-        open.0 += 1;
-        let number = open.0;
-        open.1.insert(number);
-        number
-    }
-
-    fn end(&self, number: u64) {
-        self.lock().1.remove(&number);
-        self.ended.notify_all();
-    }
-
-    /// Until all are done that have begun.
-    fn wait(&self) {
-        let open = self.lock();
-        let newest = open.0;
-        let earlier = |open: &mut (u64, BTreeSet<u64>)| open.1.first().is_some_and(|number| *number <= newest);
-        drop(self.ended.wait_while(open, earlier).unwrap_or_else(PoisonError::into_inner));
-    }
-}
-
 /// One step of the core. After a panic the call whose step it was fails, and what had been decided before is carried out all the same.
 fn step_contained(state: &mut State, input: Input, effects: &mut Vec<Effect>) {
     let call = if let Input::Call { id, .. } | Input::Request { id, .. } = &input { Some(*id) } else { None };
@@ -577,6 +553,7 @@ fn prepare(cluster: &ClusterFile, options: &MountOptions) -> Result<(Config, Box
     if options.dirsync {
         config.early_changes = 0;
     }
+    config.times_above = options.times_above;
     config.relatime = options.relatime;
     config.block_when_over = options.block_when_over;
     config.remember = options.remembers.is_some();

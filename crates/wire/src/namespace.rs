@@ -469,6 +469,9 @@ pub struct VolumeUsage {
     pub bytes_available: u64,
     /// Inodes at the most.
     pub inodes_max: u64,
+    /// Bytes of the pool's room that whoever asks may count on, though all other sessions do the same. Of what storage nodes had said up to two
+    /// seconds before.
+    pub pool_share: u64,
 }
 
 /// Results of queries and mutations.

@@ -88,11 +88,13 @@ pub enum Mutation {
     MapMinForgotten,
     /// See `storage::Mutations::copy_not_held`.
     CopyNotHeld,
+    /// See `client::Mutations::released_unanswered`.
+    ReleasedUnanswered,
 }
 
 impl Mutation {
     /// All of them, with the names that `--mutation` takes.
-    pub const ALL: [(Self, &'static str); 39] = [
+    pub const ALL: [(Self, &'static str); 40] = [
         (Self::SkipLogFsync, "skip-log-fsync"),
         (Self::VoteNotPersisted, "vote-not-persisted"),
         (Self::AnswerBeforeCommit, "answer-before-commit"),
@@ -132,6 +134,7 @@ impl Mutation {
         (Self::SizeAheadOfBytes, "size-ahead-of-bytes"),
         (Self::MapMinForgotten, "map-min-forgotten"),
         (Self::CopyNotHeld, "copy-not-held"),
+        (Self::ReleasedUnanswered, "released-unanswered"),
     ];
 
     /// The one with a name.
@@ -204,6 +207,7 @@ impl Mutation {
             // Whose bytes are missed had sent several pieces at once just before: the client core's own tests plant it.
             end_not_told: false,
             returned_before_flush: is(Self::ReturnedBeforeFlush),
+            released_unanswered: is(Self::ReleasedUnanswered),
             lease_from_receipt: is(Self::LeaseFromReceipt),
             append_unreserved: is(Self::AppendUnreserved),
             size_ahead_of_bytes: is(Self::SizeAheadOfBytes),

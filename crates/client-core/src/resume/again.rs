@@ -77,7 +77,9 @@ impl ClientCore {
         let Some((offset, length)) = past.wrote.remove(request) else { return false };
         let reply = Reply::Written { offset, length };
         let through = self.write_through(inode);
-        let Some(file) = self.files.get_mut(&inode).filter(|_| through || mode.durable != Durability::Buffered) else {
+        // Whether an exclusive mount had known of room for it is not on record.
+        let waits = through || mode.durable != Durability::Buffered || self.config.client.exclusive;
+        let Some(file) = self.files.get_mut(&inode).filter(|_| waits) else {
             self.complete(id, Ok(reply));
             return true;
         };

@@ -102,3 +102,22 @@ fn a_worker_that_goes_on_still_has_it() {
     assert_eq!(world.service.content(inode), [1; 100], "with what the earlier one had been given");
     world.write(handle, 100, vec![2; 10]).expect("its handle is still good");
 }
+
+/// Else the write would land on what the next host has written meanwhile.
+#[test]
+fn a_write_that_a_node_has_not_read_yet_keeps_its_file_though_its_caller_has_given_up() {
+    let (mut world, inode, handle) = delegated(5);
+    world.hold_chunks = true;
+    world.at_once(write(handle, 0, 1)).expect("buffered");
+    let id = world.start(Call::Fsync { inode, data_only: true });
+    world.run_until("it lies in the node's socket", World::are_reads_held);
+    world.step(crate::Input::Cancel { id });
+    assert_eq!(world.wait(id), Err(crate::ClientError::Interrupted));
+    world.ask(Call::Release { handle }).expect("closed");
+    world.service.wants_back = true;
+    world.run_for(Duration::from_secs(30));
+    assert!(world.service.delegated.contains_key(&inode) && world.service.chunks.is_empty());
+    world.release_reads();
+    world.run_until("it is returned", |world| !world.service.delegated.contains_key(&inode));
+    assert_eq!(world.service.content(inode), [1; 100]);
+}

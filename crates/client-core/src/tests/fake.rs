@@ -15,7 +15,8 @@ use holdfast_wire::lock::Lock;
 use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, SetTime, VolumeRecord,
+    Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, SetTime,
+    VolumeRecord, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,9 @@ pub struct Service {
     /// The newest floor that each group was told.
     pub floors: BTreeMap<GroupId, Sequence>,
     pub full: bool,
+    /// The volume's limit, and bytes that storage takes yet.
+    pub bytes_max: u64,
+    pub pool: u64,
     /// Reads answered with a wrong byte.
     pub damaged: u32,
     pub now: Timestamp,
@@ -147,6 +151,8 @@ impl Service {
             uninformed: false,
             floors: BTreeMap::new(),
             full: false,
+            bytes_max: u64::MAX,
+            pool: u64::MAX,
             damaged: 0,
             now: Timestamp { seconds: 1000, nanos: 0 },
             queries: 0,
@@ -415,7 +421,7 @@ impl Service {
             placement_version: 1,
             snapshot: SnapshotNumber(0),
             origin: None,
-            bytes_max: None,
+            bytes_max: (self.bytes_max < u64::MAX).then_some(self.bytes_max),
             inodes_max: None,
             open: OpenPolicy::default(),
             limits_version: 0,
@@ -518,8 +524,32 @@ impl Service {
                 .get(&(*inode, name.clone()))
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
+            Query::StatVolume => {
+                let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|row| row.attributes.size));
+                let bytes_free = bytes_max - bytes_used;
+                Ok(Outcome::Usage(VolumeUsage {
+                    bytes_max,
+                    bytes_used,
+                    bytes_free,
+                    pool_share: self.pool / 2,
+                    ..VolumeUsage::default()
+                }))
+            }
             other => panic!("not asked in these tests: {other:?}"),
         }
+    }
+
+    /// Bytes of all files, each counted as so long.
+    fn charged(&self, length: impl Fn(&Row) -> u64) -> u64 {
+        let files = self.inodes.values().filter(|row| row.attributes.kind == FileKind::File);
+        files.map(|row| length(row).next_multiple_of(BLOCK_BYTES)).sum()
+    }
+
+    /// Whether the limit lets a file be so long.
+    fn affords(&self, inode: InodeId, end: u64) -> bool {
+        let length =
+            |row: &Row| row.attributes.size.max(row.bound).max(if row.attributes.inode == inode { end } else { 0 });
+        self.bytes_max == u64::MAX || self.charged(length) <= self.bytes_max
     }
 
     // tidy: long because it is one table, a few lines for each mutation
@@ -527,6 +557,12 @@ impl Service {
         let attributes = |attributes| Ok(Outcome::Attributes { attributes });
         match mutation {
             Mutation::SetLock { inode, .. } if !self.inodes.contains_key(inode) => Err(NamespaceError::Stale),
+            Mutation::Reserve { inode, least: end, .. }
+            | Mutation::SetAttributes { inode, set: SetAttributes { size: Some(end), .. } }
+                if !self.affords(*inode, *end) =>
+            {
+                Err(NamespaceError::Quota)
+            }
             Mutation::SetLock { lock, .. } => {
                 let in_the_way = (self.locked_elsewhere && lock.kind.is_some()).then_some(SessionId(99));
                 let replaced = self.locks.last().is_some_and(|last| last.kind.is_some());
@@ -547,7 +583,9 @@ impl Service {
                 let inode = self.make(kind, *parent);
                 if open.is_some() {
                     let row = self.inodes.get_mut(&inode).expect("just made");
-                    row.bound = if self.making.is_some() { BOUND_FIRST } else { 64 << 20 };
+                    if self.bytes_max == u64::MAX {
+                        row.bound = if self.making.is_some() { BOUND_FIRST } else { 64 << 20 };
+                    }
                     row.opener = !self.caching;
                 }
                 self.entries.insert((*parent, name.clone()), (inode, self.index));
@@ -606,7 +644,8 @@ impl Service {
                 row.attributes.ctime = now;
                 attributes(self.attributes(*inode)?)
             }
-            Mutation::Reserve { inode, generation, bound, .. } => {
+            Mutation::Reserve { inode, generation, bound, least } => {
+                let bound = if self.affords(*inode, *bound) { bound } else { least };
                 let row = self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?;
                 if row.attributes.generation != *generation {
                     return Err(NamespaceError::Stale);
@@ -671,7 +710,7 @@ impl Service {
                     refused.extend(self.mutate(&early.mutation).err().map(|error| (place, error)));
                 }
                 (self.now, self.making) = (now, None);
-                Ok(Outcome::Early { refused, limited: false })
+                Ok(Outcome::Early { refused, limited: self.bytes_max < u64::MAX })
             }
             Mutation::TakeNumbers { count } => {
                 let first = InodeId(self.inode_next);
@@ -737,6 +776,8 @@ impl Service {
         match &request.op {
             ChunkOp::Write { chunk, offset, sums } => {
                 assert_eq!(*sums, holdfast_types::checksum::piece_sums(*offset, payload), "sums fit the bytes");
+                self.full |= self.pool < payload.len() as u64;
+                self.pool = self.pool.saturating_sub(payload.len() as u64);
                 if self.full {
                     return (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new());
                 }

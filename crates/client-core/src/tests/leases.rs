@@ -250,6 +250,22 @@ fn what_another_leader_granted_is_void() {
 }
 
 #[test]
+fn a_grant_that_arrives_after_an_election_is_void() {
+    for election in [false, true] {
+        let (mut world, _) = shared(4);
+        world.hold_reads = true;
+        let delayed = world.start(lookup("z"));
+        world.run_until("it is granted", World::are_reads_held);
+        world.service.term += u64::from(election);
+        // It renews meanwhile.
+        world.run_for(Duration::from_secs(2));
+        world.release_reads();
+        assert!(world.wait(delayed).is_err(), "there was none when it was asked for");
+        assert_eq!(is_known(&mut world, lookup("z")), !election, "a new leader would not call it back");
+    }
+}
+
+#[test]
 fn what_is_being_changed_here_is_asked_for() {
     let (mut world, inode) = shared(5);
     assert!(is_known(&mut world, Call::GetAttributes { inode }) && is_known(&mut world, lookup("a")));

@@ -45,6 +45,8 @@ pub struct World {
     pub cut: bool,
     /// Answers to reads, of data and of metadata, stay on their way until `release_reads`.
     pub hold_reads: bool,
+    /// Storage reads no request until then.
+    pub hold_chunks: bool,
     held: Vec<Event>,
     /// A metadata server that does not answer any more, not even that it does not lead.
     pub dead: Option<ServerId>,
@@ -116,6 +118,7 @@ impl World {
             loss: 0,
             cut: false,
             hold_reads: false,
+            hold_chunks: false,
             held: Vec::new(),
             dead: None,
             completed: BTreeMap::new(),
@@ -249,7 +252,7 @@ impl World {
 
     /// What was held arrives, before anything else does.
     pub fn release_reads(&mut self) {
-        self.hold_reads = false;
+        (self.hold_reads, self.hold_chunks) = (false, false);
         for event in std::mem::take(&mut self.held) {
             self.arrive(event);
         }
@@ -315,6 +318,7 @@ impl World {
                     }
                 }
             }
+            Event::Chunk(..) if self.hold_chunks => self.held.push(event),
             Event::Chunk(ticket, call, deadline) => {
                 if self.lost() {
                     return self.post_at(deadline, Event::ChunkAnswer(ticket, Err(Failure::TimedOut)));

@@ -37,6 +37,13 @@ impl MetadataCore {
         })
     }
 
+    /// What of that each session may count on. Half of it is for those who write without having asked, and for disks that fill unevenly. Nothing
+    /// while it is a guess.
+    pub(crate) fn pool_share(&self) -> u64 {
+        let sessions = self.volumes.machine.sessions().len().max(1) as u64;
+        self.look_for_space().or(self.space.known).map_or(0, |space| space.available / 2 / sessions)
+    }
+
     /// The leader of shard 0 says how much room there is.
     pub(crate) fn space_told(&mut self, space: PoolSpace) {
         self.space.known = Some(space);

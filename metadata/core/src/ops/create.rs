@@ -91,16 +91,10 @@ impl Op<'_, '_> {
         Ok(Outcome::Created { attributes: self.attributes(inode, &row), new: true, inherited })
     }
 
-    /// Room for the first writes of a new file, as far as the volume's limit allows. Early changes get all of it, or nothing where there is a
-    /// limit: their session does not hear how much.
+    /// Room for the first writes of a new file. None where the volume has a limit: a second's worth of small files would take all that is left.
     fn bind_first(&mut self, inode: InodeId, row: &mut InodeRow) -> Applied<()> {
-        let bound = match self.given {
-            Some(_) if self.volume_row()?.record.bytes_max.is_some() => 0,
-            Some(_) => BOUND_FIRST,
-            None => self.affordable(row, BOUND_FIRST, 0)?,
-        };
-        if bound > 0 {
-            self.bind(inode, row, bound);
+        if self.volume_row()?.record.bytes_max.is_none() {
+            self.bind(inode, row, BOUND_FIRST);
             self.charge(Charges::default(), row.charges(), 0)?;
         }
         Ok(())

@@ -24,7 +24,7 @@ pub(crate) fn answer(
     volume: VolumeId,
     session: SessionId,
     query: &Query,
-    pool: PoolSpace,
+    (pool, pool_share): (PoolSpace, u64),
 ) -> Applied<Outcome> {
     match query {
         Query::Lookup { parent, name } => {
@@ -98,6 +98,7 @@ pub(crate) fn answer(
                 bytes_free,
                 bytes_available: bytes_free.min(pool.available),
                 inodes_max: row.record.inodes_max.unwrap_or(INODES_MAX),
+                pool_share,
             }))
         }
     }

@@ -474,7 +474,11 @@ impl MetadataCore {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
         let row = live(&txn, session)?;
-        let pool = if *query == Query::StatVolume { self.pool_space() } else { PoolSpace::default() };
+        let pool = if *query == Query::StatVolume {
+            (self.pool_space(), self.pool_share())
+        } else {
+            (PoolSpace::default(), 0)
+        };
         let mut outcome = crate::ops::query(&txn, row.volume, session, query, pool)?;
         self.hide_unmeasured(row.volume, &mut outcome)?;
         Ok(Response::Outcome(outcome))

@@ -143,6 +143,10 @@ impl MetadataCore {
             }
             return Ok(());
         }
+        if let Outcome::Usage(usage) = outcome {
+            // What is used is about to grow by who knows how much: nothing can be promised.
+            usage.pool_share = 0;
+        }
         let mut shown = outcome.attributes().map(|attributes| attributes.inode);
         let known = shown.try_for_each(|inode| self.is_measured((volume, inode)));
         match outcome {

@@ -1,0 +1,115 @@
+//! Volumes and pools that run full.
+
+use super::fake::Service;
+use super::world::{World, config};
+use crate::{Call, Config};
+use holdfast_types::prng::Prng;
+use holdfast_types::size::MIB;
+use holdfast_wire::namespace::{NamespaceError, SetAttributes};
+use std::time::Duration;
+
+fn mounted(seed: u64, exclusive: bool, (bytes_max, pool): (u64, u64)) -> World {
+    let (mut config, mut service) = (Config { early_changes: 100, remember: true, ..config() }, Service::new());
+    (config.client.exclusive, service.bytes_max, service.pool) = (exclusive, bytes_max, pool);
+    service.xattrs_unknown = false;
+    let mut world = World::with(seed, config, service);
+    world.mount();
+    world
+        .ask(Call::ReadDirectory { inode: holdfast_types::InodeId::ROOT, after: 0, limit: 1, plus: true })
+        .expect("listed");
+    world.run_for(Duration::from_millis(100));
+    world
+}
+
+/// Appends to some files, and makes them longer and shorter, far beyond what there is room for. Returns whether all that was acknowledged is there.
+fn overfill(world: &mut World, seed: u64) -> bool {
+    let (mut prng, mut refused) = (Prng::new(seed), 0);
+    let mut files: Vec<_> = (0..5).map(|n| (world.create(&format!("f{n}")), Vec::new())).collect();
+    for number in 1..=200 {
+        let ((inode, handle), content) = &mut files[prng.below(5) as usize];
+        let end = content.len() as u64;
+        let done = match prng.below(20) {
+            0 => {
+                world.run_for(Duration::from_millis(prng.below(1500)));
+                Ok(())
+            }
+            1 | 2 => {
+                let size = prng.below(end + MIB);
+                let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+                world.ask(Call::SetAttributes { inode: *inode, set }).map(|_| content.resize(size as usize, 0))
+            }
+            _ => {
+                let data = vec![number; prng.between(1, 100_000) as usize];
+                world.write(*handle, end, data.clone()).map(|_| content.extend(data))
+            }
+        };
+        refused += u32::from(done.is_err());
+    }
+    world.run_for(Duration::from_secs(5));
+    // A write that was refused may have left a part of itself, also where the file was made longer since.
+    let is_there = |found: Vec<u8>, content: &[u8]| {
+        found.len() >= content.len() && found.iter().zip(content).all(|(found, byte)| found == byte || *byte == 0)
+    };
+    refused > 0 && files.iter().all(|((inode, _), content)| is_there(world.service.content(*inode), content))
+}
+
+#[test]
+fn what_an_exclusive_mount_has_acknowledged_is_not_refused_later() {
+    for room in [(3 * MIB, u64::MAX), (u64::MAX, 3 * MIB)] {
+        for seed in 0..15 {
+            assert!(overfill(&mut mounted(seed, true, room), seed), "seed {seed}, {room:?}");
+        }
+        assert!(
+            (0..5).any(|seed| !overfill(&mut mounted(seed, false, room), seed)),
+            "the control: other mounts tell of it later"
+        );
+    }
+}
+
+#[test]
+fn small_files_far_below_a_limit_wait_for_nothing_and_lose_nothing() {
+    for exclusive in [false, true] {
+        let mut world = mounted(1, exclusive, (16 * MIB, u64::MAX));
+        let mut write = |number: u8| {
+            let (inode, handle) = world.create(&format!("f{number}"));
+            let data = vec![number; 10_000].into();
+            world.at_once(Call::Write { handle, offset: 0, data, clear_set_ids: false }).expect("buffered");
+            world.run_for(Duration::from_millis(2));
+            world.ask(Call::Release { handle }).expect("closed");
+            inode
+        };
+        let files: Vec<_> = (0..=255).map(|number| (write(number), number)).collect();
+        let granted: u64 = world.service.inodes.values().map(|row| row.bound).sum();
+        assert!(granted <= 10 * MIB, "{granted} bytes are kept from others");
+        world.run_for(Duration::from_secs(5));
+        assert!(files.into_iter().all(|(inode, number)| world.service.content(inode) == [number; 10_000]));
+    }
+}
+
+#[test]
+fn no_file_is_refused_for_room_that_others_have_reserved_and_not_used() {
+    for exclusive in [false, true] {
+        let mut world = mounted(2, exclusive, (4 * MIB, u64::MAX));
+        let mut write = |number: u8| {
+            let (inode, handle) = world.create(&format!("f{number}"));
+            world.write(handle, 0, vec![number; 16_384]).expect("it fits, to the last block");
+            world.run_for(Duration::from_millis(2));
+            inode
+        };
+        let files: Vec<_> = (0..=255).map(|number| (write(number), number)).collect();
+        world.ask(Call::SyncAll).expect("durable");
+        assert!(files.into_iter().all(|(inode, number)| world.service.content(inode) == [number; 16_384]));
+    }
+}
+
+#[test]
+fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
+    let mut world = mounted(3, false, (MIB, u64::MAX));
+    let handles = ["a", "b"].map(|name| world.create(name).1);
+    world.run_for(Duration::from_millis(100));
+    for handle in handles {
+        let write = Call::Write { handle, offset: 8 * MIB, data: vec![1; 100].into(), clear_set_ids: false };
+        world.at_once(write).expect("buffered");
+    }
+    assert_eq!(world.ask(Call::SyncAll).err(), Some(NamespaceError::Quota.into()));
+}

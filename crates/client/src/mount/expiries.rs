@@ -1,0 +1,38 @@
+//! What the kernel is being told to forget, while others go on.
+
+use std::collections::BTreeSet;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+#[derive(Default)]
+pub(super) struct Expiries {
+    /// Number of the next, and those that are not done.
+    open: Mutex<(u64, BTreeSet<u64>)>,
+    ended: Condvar,
+}
+
+impl Expiries {
+    fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn begin(&self) -> u64 {
+        let mut open = self.lock();
+        open.0 += 1;
+        let number = open.0;
+        open.1.insert(number);
+        number
+    }
+
+    pub(super) fn end(&self, number: u64) {
+        self.lock().1.remove(&number);
+        self.ended.notify_all();
+    }
+
+    /// Until all are done that have begun.
+    pub(super) fn wait(&self) {
+        let open = self.lock();
+        let newest = open.0;
+        let earlier = |open: &mut (u64, BTreeSet<u64>)| open.1.first().is_some_and(|number| *number <= newest);
+        drop(self.ended.wait_while(open, earlier).unwrap_or_else(PoisonError::into_inner));
+    }
+}
