@@ -1,6 +1,7 @@
 //! What is done when a session was ended by others, or when nobody can go on with a mount.
 
 use crate::device::{Channel, is_cut_off};
+use crate::fs::{FileSystem, Volume};
 use crate::lost::{self, Ended, OnLost};
 use crate::mount::{self, MountError};
 use crate::options::Options;
@@ -29,8 +30,8 @@ pub(crate) struct Aftermath {
 }
 
 impl Aftermath {
-    /// Stops those who would go on first; then keeps what was lost. Blocks for as long as the disk takes.
-    pub fn of(&self, reason: &str, lost_bytes: u64, files: &[LostFile]) {
+    /// Stops those who would go on first; then keeps what was lost, in the client and in the kernel. Blocks for as long as the disk takes.
+    pub fn of<V: Volume>(&self, fs: &FileSystem<V>, reason: &str, lost_bytes: u64, mut files: Vec<LostFile>) {
         let calls = match self.on_lost {
             OnLost::Error => "every call fails until it is mounted again".to_owned(),
             OnLost::Block => "every call waits until it is unmounted or its caller killed".to_owned(),
@@ -42,11 +43,12 @@ impl Aftermath {
             }
         };
         self.health.is_over(reason.to_owned());
+        let lost_bytes = lost_bytes + fs.add_dirty_pages(&mut files);
         tracing::error!(reason, lost_bytes, "session is over: {calls}");
         if lost_bytes == 0 {
             return;
         }
-        let where_to = self.keep(reason, files);
+        let where_to = self.keep(reason, &files);
         self.health.is_over(format!("{reason}; {lost_bytes} bytes had not reached the cluster, {where_to}"));
         tracing::error!(lost_bytes, "bytes had not reached the cluster when the session ended; {where_to}");
     }

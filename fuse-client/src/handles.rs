@@ -44,6 +44,8 @@ struct Table {
     files: HashMap<u64, OpenFile>,
     /// How many open files of an inode may have pages mapped shared that are written to.
     mappable: HashMap<InodeId, usize>,
+    /// How many open files an inode has.
+    open: HashMap<InodeId, usize>,
     /// Where they are on record, if anybody goes on after us.
     store: Option<Arc<Store>>,
 }
@@ -55,14 +57,29 @@ impl Table {
         }
     }
 
-    fn count_mappable(&mut self, file: &OpenFile) {
+    fn count(&mut self, file: &OpenFile) {
+        *self.open.entry(file.inode).or_default() += 1;
         if file.may_map {
             *self.mappable.entry(file.inode).or_default() += 1;
         }
     }
 }
 
+fn count_down(counts: &mut HashMap<InodeId, usize>, inode: InodeId) {
+    if let Entry::Occupied(mut count) = counts.entry(inode) {
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
+    }
+}
+
 impl Handles {
+    /// Whether a file is open.
+    pub fn is_open(&self, inode: InodeId) -> bool {
+        lock(&self.0).open.contains_key(&inode)
+    }
+
     /// From now on they are on record.
     pub fn remember(&self, store: Arc<Store>) {
         lock(&self.0).store = Some(store);
@@ -79,18 +96,18 @@ impl Handles {
                 let mode = OpenMode { append: !file.mode.append, ..file.mode };
                 Reopened { handle, inode: file.inode, mode }
             }));
-            table.count_mappable(&file);
+            table.count(&file);
             table.files.insert(*number, file);
         }
         handles
     }
 
     /// `request` has opened a file; returns the kernel's number for it. `may_map`: for reading and writing, which shared writable mappings
-    /// need.
+    /// need; with the kernel's write-back cache for writing at all.
     pub fn opened(&self, handle: HandleId, inode: InodeId, mode: OpenMode, may_map: bool, request: u64) -> u64 {
         let mut table = lock(&self.0);
         let file = OpenFile { inode, mode, other: None, may_map, request };
-        table.count_mappable(&file);
+        table.count(&file);
         table.files.insert(handle.0, file);
         table.note(handle.0);
         handle.0
@@ -100,6 +117,11 @@ impl Handles {
     /// its open file, so this is true until the last one is gone.
     pub fn may_be_mapped(&self, inode: InodeId) -> bool {
         lock(&self.0).mappable.contains_key(&inode)
+    }
+
+    /// All such files.
+    pub fn mappable(&self) -> Vec<InodeId> {
+        lock(&self.0).mappable.keys().copied().collect()
     }
 
     /// The client's handle for a write that appends or not.
@@ -133,13 +155,9 @@ impl Handles {
         if let Some(store) = &table.store {
             store.remove(Key(Kind::Handle, number, 0));
         }
-        if file.may_map
-            && let Entry::Occupied(mut count) = table.mappable.entry(file.inode)
-        {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
+        count_down(&mut table.open, file.inode);
+        if file.may_map {
+            count_down(&mut table.mappable, file.inode);
         }
         [Some(HandleId(number)), file.other].into_iter().flatten().collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! * An inode is known from the answer that named it first until the kernel has forgotten as many lookups as it was answered.
-//! * Every name, and every inode's attributes or pages, that the kernel may still believe without asking is in these tables: an
+//! * Every name, and every inode's attributes, that the kernel may still believe without asking is in these tables: an
 //!   answer is recorded before it is sent. So [`Known::take_cached`] misses nothing.
 //! * Names are bounded: when the table is full, a name is answered with timeout 0 and need not be recorded.
 
@@ -25,8 +25,6 @@ struct Inode {
     kind: FileKind,
     /// The kernel may believe its attributes until then.
     attributes_until: Option<Instant>,
-    /// Which stretch of caching its pages were cached in; `None`: it has none.
-    pages_of: Option<u64>,
     /// The kernel may believe that it has set-id bits.
     set_ids: bool,
     /// Of a directory that other hosts may remove: how it was told last. Whoever has just opened it looks at it (opendir(3)).
@@ -35,7 +33,7 @@ struct Inode {
 
 /// One of which the kernel knows what an earlier process has told it.
 const UNKNOWN: Inode =
-    Inode { lookups: 0, kind: FileKind::File, attributes_until: None, pages_of: None, set_ids: false, directory: None };
+    Inode { lookups: 0, kind: FileKind::File, attributes_until: None, set_ids: false, directory: None };
 
 /// A name within a directory.
 pub type Name = (InodeId, Box<[u8]>);
@@ -92,10 +90,10 @@ impl Known {
         lock(&self.inodes).get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.set_ids))
     }
 
-    /// The kernel forgot lookups.
-    pub fn forgotten(&self, inode: InodeId, count: u64) {
+    /// The kernel forgot lookups. Returns whether they were the last.
+    pub fn forgotten(&self, inode: InodeId, count: u64) -> bool {
         if inode == InodeId::ROOT {
-            return;
+            return false;
         }
         let mut inodes = lock(&self.inodes);
         if let Some(known) = inodes.get_mut(&inode) {
@@ -106,6 +104,7 @@ impl Known {
                 lock(&self.gone).remove(&inode);
             }
         }
+        !inodes.contains_key(&inode)
     }
 
     /// An inode lost its last name and nobody keeps it: it is as it was last until the kernel forgets it.
@@ -131,14 +130,6 @@ impl Known {
     /// What an inode is; `None` if the kernel should not know it.
     pub fn kind(&self, inode: InodeId) -> Option<FileKind> {
         lock(&self.inodes).get(&inode).map(|known| known.kind)
-    }
-
-    /// An open through the page cache is about to be answered, in stretch of caching `stretch`: from now on the kernel may have
-    /// pages. True if all it has were cached in the same stretch.
-    pub fn opened_cached(&self, inode: InodeId, stretch: u64) -> bool {
-        let mut inodes = lock(&self.inodes);
-        let known = inodes.entry(inode).or_insert(UNKNOWN);
-        known.pages_of.replace(stretch) == Some(stretch)
     }
 
     /// A name, present or absent, is about to be answered with this timeout. False: the table is full, answer with timeout 0.
@@ -183,14 +174,13 @@ impl Known {
         }
     }
 
-    /// As above, of all inodes: those that the kernel may believe something of, or has open.
+    /// As above, of all inodes: those that the kernel may believe something of.
     pub fn expire_all(&self) -> Vec<InodeId> {
         let now = Instant::now();
         let mut inodes = lock(&self.inodes);
         let told = inodes.iter_mut().filter_map(|(inode, known)| {
             let told = known.attributes_until.take().is_some_and(|until| until > now);
-            // Files opened before and still open go on through the page cache, so `pages_of` stays set.
-            (told || known.pages_of.is_some()).then_some(*inode)
+            told.then_some(*inode)
         });
         told.collect()
     }
@@ -286,23 +276,11 @@ mod tests {
         let known = Known::default();
         known.looked_up(&file(A, 0o644), TTL, false);
         known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false);
-        known.looked_up(&file(InodeId(9), 0o644), Duration::ZERO, false);
-        known.opened_cached(InodeId(9), 1);
         assert!(known.told_name(InodeId::ROOT, b"a", TTL));
         assert!(known.told_name(InodeId::ROOT, b"b", Duration::ZERO));
         let (inodes, names) = known.take_cached();
-        assert_eq!(inodes, [A, InodeId(9)]);
+        assert_eq!(inodes, [A]);
         assert_eq!(names, [(InodeId::ROOT, (*b"a").into())]);
-        let (inodes, names) = known.take_cached();
-        assert_eq!((inodes, names.len()), (vec![InodeId(9)], 0), "pages may come back through handles opened before");
-    }
-
-    #[test]
-    fn pages_are_kept_only_within_one_stretch_of_caching() {
-        let known = Known::default();
-        known.looked_up(&file(A, 0o644), TTL, false);
-        assert!(!known.opened_cached(A, 1));
-        assert!(known.opened_cached(A, 1));
-        assert!(!known.opened_cached(A, 2), "pages of an earlier stretch may be stale");
+        assert_eq!(known.take_cached(), (Vec::new(), Vec::new()));
     }
 }

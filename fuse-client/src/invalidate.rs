@@ -1,4 +1,4 @@
-//! Telling the kernel to forget what it caches, when another host wants the volume.
+//! Telling the kernel to forget what it caches, when another host wants the volume, or a file.
 //!
 //! Invariants:
 //! * It is done by threads that serve no request: forgetting an inode may wait for its pages (a read that we have yet to answer),
@@ -21,14 +21,11 @@ const NAME_PATIENCE: Duration = Duration::from_millis(20);
 /// Threads. More than one, so that one that waits does not hold up the rest.
 const THREADS: usize = 4;
 
-enum Job {
-    Inode(InodeId),
-    Name(Name),
-}
+type Job = Box<dyn FnOnce(&dyn KernelCache) + Send>;
 
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<(Job, Arc<Batch>)>,
+    jobs: VecDeque<Job>,
     closed: bool,
 }
 
@@ -64,8 +61,8 @@ impl Invalidator {
 
     /// Makes the kernel forget these inodes' attributes and pages (dirty mapped ones are written first) and these names. Blocks.
     pub fn run(&self, inodes: Vec<InodeId>, names: Vec<Name>) {
-        let names = self.submit(names.into_iter().map(Job::Name));
-        let inodes = self.submit(inodes.into_iter().map(Job::Inode));
+        let names = self.submit(names, |kernel, (parent, name)| kernel.forget_name(parent, &name));
+        let inodes = self.submit(inodes, |kernel, inode| kernel.forget_inode(inode));
         if names.stalls(NAME_PATIENCE) {
             if self.0.kernel.forget_all_names() {
                 tracing::debug!("a directory is locked: all names were expired at once");
@@ -76,12 +73,26 @@ impl Invalidator {
         inodes.wait();
     }
 
-    fn submit(&self, jobs: impl ExactSizeIterator<Item = Job>) -> Arc<Batch> {
-        let batch = Arc::new(Batch { left: Mutex::new(jobs.len()), changed: Condvar::new() });
-        let mut queue = lock(&self.0.queue);
-        queue.jobs.extend(jobs.map(|job| (job, batch.clone())));
-        drop(queue);
-        self.0.arrived.notify_all();
+    /// The kernel, for what does not wait.
+    pub(crate) fn kernel(&self) -> &dyn KernelCache {
+        &*self.0.kernel
+    }
+
+    /// Has one of the threads do something that may wait for the kernel.
+    pub(crate) fn start(&self, job: impl FnOnce(&dyn KernelCache) + Send + 'static) {
+        lock(&self.0.queue).jobs.push_back(Box::new(job));
+        self.0.arrived.notify_one();
+    }
+
+    fn submit<T: Send + 'static>(&self, all: Vec<T>, forget: fn(&dyn KernelCache, T)) -> Arc<Batch> {
+        let batch = Arc::new(Batch { left: Mutex::new(all.len()), changed: Condvar::new() });
+        for one in all {
+            let batch = batch.clone();
+            self.start(move |kernel| {
+                forget(kernel, one);
+                batch.finished_one();
+            });
+        }
         batch
     }
 }
@@ -125,7 +136,7 @@ impl Batch {
 fn work_on(work: &Work) {
     loop {
         let mut queue = lock(&work.queue);
-        let (job, batch) = loop {
+        let job = loop {
             if let Some(job) = queue.jobs.pop_front() {
                 break job;
             }
@@ -135,11 +146,7 @@ fn work_on(work: &Work) {
             queue = work.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
         };
         drop(queue);
-        match job {
-            Job::Inode(inode) => work.kernel.forget_inode(inode),
-            Job::Name((parent, name)) => work.kernel.forget_name(parent, &name),
-        }
-        batch.finished_one();
+        job(&*work.kernel);
     }
 }
 

@@ -4,8 +4,8 @@
 //! without FUSE → `holdfast_client` the cluster as one object. A callback answers from memory on the spot or enqueues; it never
 //! blocks.
 //!
-//! `run` a mount from beginning to end · `config` · `options` the text after `-o` · `mount` · `device/` · `fs/` · `inodes` what the
-//! kernel knows · `handles` open files · `attrs` · `invalidate` making the kernel forget · `memfd` the
+//! `run` a mount from beginning to end · `config` · `options` the text after `-o` · `mount` · `device/` · `fs/` · `inodes`, `pages` what the
+//! kernel knows · `handles` open files · `attrs` · `invalidate` making the kernel forget · `syncfs` making it write · `memfd` the
 //! write buffer's memory · `errno` the one table · `sync` locks ·
 //! `supervisor`, `survival/` what outlives this process · `aftermath`, `lost` what becomes of bytes that cannot be sent any more.
 
@@ -22,10 +22,12 @@ mod lost;
 mod memfd;
 pub mod mount;
 pub mod options;
+mod pages;
 mod run;
 mod supervisor;
 mod survival;
 mod sync;
+mod syncfs;
 
 pub use aftermath::give_up;
 pub use config::Config;
@@ -35,3 +37,4 @@ pub use mount::{MountError, repair};
 pub use options::{OptionError, Options, Quarantine};
 pub use run::{Error, FLUSH_DEADLINE, Mounted, Ready, Running, run, run_supervised};
 pub use supervisor::{Keeper, supervise};
+pub use syncfs::{SYNCFS_SUBCOMMAND, syncfs};

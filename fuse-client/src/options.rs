@@ -6,6 +6,7 @@
 
 use crate::lost::{self, OnLost};
 use holdfast_types::InstanceGeneration;
+use holdfast_types::limits::WRITEBACK_DELAY;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ pub struct Options {
     pub dirsync: bool,
     /// The volume is mounted nowhere else for as long as this mount lives.
     pub exclusive: bool,
+    /// The kernel keeps what is written, too. On exclusive mounts only.
+    pub writeback_cache: bool,
     /// Name that an orchestrator gives to what uses the mount. A mount of the same volume and instance with a greater generation ends this one.
     pub instance: Option<String>,
     /// Generation of that instance; counts for nothing without one.
@@ -92,6 +95,7 @@ impl Default for Options {
             relatime: true,
             dirsync: false,
             exclusive: false,
+            writeback_cache: false,
             instance: None,
             generation: InstanceGeneration(0),
             on_lost: OnLost::default(),
@@ -111,6 +115,14 @@ pub enum OptionError {
         /// The known option most like it.
         nearest: &'static str,
     },
+    /// `writeback_cache` does not go with another option.
+    #[error("mount option writeback_cache does not go with {other}: {reason}. Leave one of them out")]
+    NoWriteBack {
+        /// Which.
+        other: &'static str,
+        /// Why.
+        reason: &'static str,
+    },
     /// The value is missing or wrong.
     #[error("mount option {name}: {value:?} is not {wanted}")]
     Value {
@@ -124,7 +136,7 @@ pub enum OptionError {
 }
 
 /// Options that change something, as they are written.
-const KNOWN: &[&str] = &[
+pub const KNOWN: &[&str] = &[
     "ro",
     "rw",
     "allow_other",
@@ -147,6 +159,7 @@ const KNOWN: &[&str] = &[
     "dirsync",
     "exclusive",
     "noexclusive",
+    "writeback_cache",
     "instance=NAME",
     "generation=N",
     "on_lost=eio|block|kill",
@@ -189,7 +202,22 @@ impl Options {
                 wanted: "of use without instance=NAME, which it is the generation of",
             });
         }
-        Ok(options)
+        match options {
+            Self { writeback_cache: true, exclusive: false, .. } => Err(OptionError::NoWriteBack {
+                other: "noexclusive",
+                reason: "the kernel would ignore what other hosts make of a file's size",
+            }),
+            Self { writeback_cache: true, on_lost: OnLost::Block, .. } => Err(OptionError::NoWriteBack {
+                other: "on_lost=block",
+                reason: "programs with pages that nobody takes any more could not be killed",
+            }),
+            _ => Ok(options),
+        }
+    }
+
+    /// How long a written byte may wait in the client, and in the kernel if that keeps it first: together `writeback_delay`.
+    pub(crate) fn delay_of_each_cache(&self) -> Duration {
+        self.writeback_delay.unwrap_or(WRITEBACK_DELAY) / if self.writeback_cache { 2 } else { 1 }
     }
 
     fn apply(&mut self, given: &str) -> Result<(), OptionError> {
@@ -211,6 +239,7 @@ impl Options {
             ("dirsync", None) => self.dirsync = true,
             ("exclusive", None) => self.exclusive = true,
             ("noexclusive", None) => self.exclusive = false,
+            ("writeback_cache", None) => (self.writeback_cache, self.exclusive) = (true, true),
             // To set it with every read would be a change that is replicated for each: nobody asks for that and means it.
             ("relatime" | "atime" | "strictatime", None) => self.relatime = true,
             ("soft", value) => self.soft = Some(duration(name, value.unwrap_or(""))?),
@@ -349,6 +378,15 @@ mod tests {
         let lost = parse("on_lost=kill,quarantine=/q").map(|options| (options.on_lost, options.quarantine));
         assert_eq!(lost, Ok((OnLost::Kill, Quarantine::At("/q".into()))));
         assert_eq!(Options::parse(&[]), Ok(Options::default()));
+    }
+
+    #[test]
+    fn the_write_back_cache_makes_a_mount_exclusive_and_shares_the_delay() {
+        let options = parse("writeback_cache,writeback_delay=4").expect("good");
+        assert_eq!((options.exclusive, options.delay_of_each_cache()), (true, Duration::from_secs(2)));
+        for text in ["writeback_cache,noexclusive", "on_lost=block,writeback_cache"] {
+            assert!(matches!(parse(text), Err(OptionError::NoWriteBack { .. })), "{text}");
+        }
     }
 
     #[test]

@@ -20,7 +20,9 @@ use crate::supervisor::Keeper;
 use crate::survival::{Earlier, LogError, Store, Surviving};
 use crate::sync::lock;
 use bytes::Bytes;
-use holdfast_client::{Client, ClientError, Metrics, MountError as ConnectError, MountOptions, Notice, Notices};
+use holdfast_client::{
+    Client, ClientError, Expired, Metrics, MountError as ConnectError, MountOptions, Notice, Notices,
+};
 use holdfast_telemetry::http::{self, ListenError};
 use holdfast_telemetry::metrics::Registry;
 use std::net::SocketAddr;
@@ -203,6 +205,10 @@ async fn go_on(
     let (served, calls) = (fs.clone(), client.clone());
     // Until it serves, another process can still try: the session goes on.
     let mounted = apart(move || Mounted::resume(earlier, served, move || calls.all_called())).await??;
+    if client.is_attached() && client.cache_ttl().is_zero() {
+        // The client says so itself, but may have before there was a kernel to be told.
+        fs.expire(&Expired::All);
+    }
     tracing::warn!(requests, files, took = ?begun.elapsed(), "went on for an earlier process");
     let endpoint = http::serve(&address, registry, health.clone()).await;
     if let Err(error) = &endpoint {
@@ -306,7 +312,8 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<Belief>) {
     options.soft = config.options.soft;
     options.write_buffer_bytes = config.options.write_buffer_bytes;
     options.read_cache_bytes = config.options.cache_bytes;
-    options.writeback_delay = config.options.writeback_delay;
+    options.writeback_delay = Some(config.options.delay_of_each_cache());
+    options.times_above = config.options.writeback_cache;
     options.relatime = config.options.relatime;
     options.dirsync = config.options.dirsync;
     options.block_when_over = config.options.on_lost == OnLost::Block;
@@ -336,15 +343,17 @@ async fn serve(
         health: health.clone(),
     });
     let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), aftermath.clone()));
-    let sweep = tokio::spawn(sweep(fs));
+    let sync =
+        tokio::spawn(crate::syncfs::every(config.options.delay_of_each_cache(), fs.clone(), mounted.mount.clone()));
+    let sweep = tokio::spawn(sweep(fs.clone()));
     let ended = mounted.ended.clone();
     tokio::select! {
         () = ended.notified() => tracing::info!("unmounted"),
         // Another volume may be mounted in its place by now.
         _ = stopped.wait_for(|stop| *stop), if !is_cut_off(mounted.session.channel().descriptor()) => {
-            let mount = mounted.mount.clone();
+            let (mount, fs) = (mounted.mount.clone(), fs.clone());
             // Unmounting writes back dirty mapped pages, so it may wait for the cluster.
-            match timeout(FLUSH_DEADLINE, apart(move || take_down(&mount))).await {
+            match timeout(FLUSH_DEADLINE, apart(move || take_down(&mount, &fs))).await {
                 Ok(result) => {
                     if let Err(error) = result.and_then(|done| Ok(done?)) {
                         tracing::error!(%error, "the mount is left behind: `umount -l` takes it away");
@@ -359,6 +368,7 @@ async fn serve(
         tracing::warn!("files are still open in the mount: they are cut off when this process ends");
     }
     sweep.abort();
+    sync.abort();
     Ok(Served { heed, aftermath })
 }
 
@@ -391,8 +401,8 @@ impl Mounted {
         let (mount, channel) = Mount::new(point, volume, options)?;
         let ended = Arc::new(Notify::new());
         let signal = ended.clone();
-        let served = Session::negotiate(channel).and_then(|mut session| {
-            fs.set_kernel(Notifier::new(session.channel(), session.negotiated()));
+        let served = Session::negotiate(channel, options.writeback_cache).and_then(|mut session| {
+            fs.set_kernel(Notifier::new(session.channel(), session.negotiated())).map_err(SessionError::Thread)?;
             let Some(surviving) = surviving else {
                 session.serve(Arc::new(Server(fs)), keep(options), move || signal.notify_one())?;
                 return Ok(session);
@@ -422,7 +432,7 @@ impl Mounted {
         let Earlier { store, mount, mut session, left, .. } = earlier;
         let ended = Arc::new(Notify::new());
         let signal = ended.clone();
-        fs.set_kernel(Notifier::new(session.channel(), session.negotiated()));
+        fs.set_kernel(Notifier::new(session.channel(), session.negotiated()))?;
         fs.take_over(&store);
         let (keep, witness) = (keep_in(store.arena()), Some(store.clone() as _));
         session.serve_all(Arc::new(Server(fs)), keep, witness, (left, called), move || signal.notify_one())?;
@@ -466,19 +476,20 @@ fn keep(options: &Options) -> Keep {
 }
 
 /// Does what may block in a thread of its own. Not in the runtime's pool: what hangs there would keep the process from ending.
-async fn apart<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+pub(crate) async fn apart<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     let (sender, done) = oneshot::channel();
     std::thread::Builder::new().name("mount".into()).spawn(move || drop(sender.send(work())))?;
     done.await.map_err(|_| Error::Panicked)
 }
 
 /// Unmounts, with force if it stays in use.
-fn take_down(mount: &Mount) -> Result<(), MountError> {
+fn take_down(mount: &Mount, fs: &Shared<Client>) -> Result<(), MountError> {
     let begun = std::time::Instant::now();
     loop {
         match mount.unmount() {
             Err(MountError::InUse { point }) if begun.elapsed() >= BUSY_PATIENCE => {
                 tracing::warn!(point = %point.display(), "still in use: unmounted by force, open files are cut off");
+                fs.stop_writers();
                 return mount.unmount_by_force();
             }
             Err(MountError::InUse { .. }) => std::thread::sleep(Duration::from_millis(50)),
@@ -532,7 +543,7 @@ async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier
                 if lost_changes > 0 {
                     tracing::warn!(lost_changes, "changes of names and attributes, not synced, were not made any more");
                 }
-                if let Err(error) = apart(move || aftermath.of(&reason, lost_bytes, &lost)).await {
+                if let Err(error) = apart(move || aftermath.of(&fs, &reason, lost_bytes, lost)).await {
                     tracing::error!(%error, "the end of the session could not be seen to");
                 }
                 return;
@@ -549,11 +560,12 @@ async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier
     }
 }
 
-/// Lets interrupted calls go.
+/// Lets interrupted calls go, and pages without a lease.
 async fn sweep<V: Volume>(fs: Shared<V>) {
     let mut interval = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         interval.tick().await;
         fs.sweep_interrupted();
+        fs.sweep_pages();
     }
 }

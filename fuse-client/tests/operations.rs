@@ -186,14 +186,15 @@ fn appending_is_by_the_writes_own_flag_and_mapped_pages_never_append() {
         let mut write = |offset, data: &'static [u8], flags: i32, from_cache| {
             let data = bytes::Bytes::from_static(data);
             let flags = flags.cast_unsigned();
-            let write = Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids: false };
+            let write = Operation::Write { fills: false, handle, offset, data, flags, from_cache, kill_set_ids: false };
             assert!(matches!(asker.ask(inode, write), Ok(Answer::Written(_))));
         };
         write(0, b"one", append, false);
         write(0, b"two", append, false);
         write(1, b"X", append, true);
         write(2, b"Y", libc::O_WRONLY, false);
-        let Ok(Answer::Data(pieces)) = asker.ask(inode, Operation::Read { handle, offset: 0, size: 99, flags: 0 })
+        let Ok(Answer::Data(pieces)) =
+            asker.ask(inode, Operation::Read { fills: false, handle, offset: 0, size: 99, flags: 0 })
         else {
             panic!("reads")
         };
@@ -202,6 +203,7 @@ fn appending_is_by_the_writes_own_flag_and_mapped_pages_never_append() {
         assert!(matches!(asker.ask(inode, Operation::Release { handle }), Ok(Answer::Done)));
         assert_eq!(asker.volume.open_handles(), 0, "the second handle too");
         let gone = Operation::Write {
+            fills: false,
             handle,
             offset: 0,
             data: bytes::Bytes::new(),
@@ -235,9 +237,10 @@ fn set_id_bits_are_cleared_by_a_change_of_owner_but_of_directories() {
 fn the_kernel_is_told_when_a_write_took_set_id_bits() {
     let mut asker = Asker::new(Pace::AtOnce, LONG);
     let (told, heard) = mpsc::channel();
-    asker.fs.set_kernel(Kernel(told));
+    asker.fs.set_kernel(Kernel(told)).expect("threads start");
     let (inode, handle, _) = asker.create(b"f", libc::O_RDWR);
     let write = |kill_set_ids| Operation::Write {
+        fills: false,
         handle,
         offset: 0,
         data: bytes::Bytes::from_static(b"x"),
@@ -284,7 +287,15 @@ fn only_what_can_be_done_right_is_allocated() {
     everywhere(|mut asker, _| {
         let (inode, handle, _) = asker.create(b"f", libc::O_RDWR);
         let data = bytes::Bytes::from_static(&[7; 100]);
-        let write = Operation::Write { handle, offset: 0, data, flags: 0, from_cache: false, kill_set_ids: false };
+        let write = Operation::Write {
+            fills: false,
+            handle,
+            offset: 0,
+            data,
+            flags: 0,
+            from_cache: false,
+            kill_set_ids: false,
+        };
         asker.ask(inode, write).expect("writes");
         let mut allocate = |offset, length, mode: i32| {
             let mode = mode.cast_unsigned();
@@ -298,7 +309,8 @@ fn only_what_can_be_done_right_is_allocated() {
         assert_eq!(allocate(10, 10, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE), Ok(()));
         assert_eq!(allocate(90, 20, libc::FALLOC_FL_ZERO_RANGE), Ok(()));
         assert_eq!(allocate(0, 200, 0), Ok(()));
-        let Ok(Answer::Data(pieces)) = asker.ask(inode, Operation::Read { handle, offset: 0, size: 999, flags: 0 })
+        let Ok(Answer::Data(pieces)) =
+            asker.ask(inode, Operation::Read { fills: false, handle, offset: 0, size: 999, flags: 0 })
         else {
             panic!("reads")
         };
@@ -386,7 +398,7 @@ fn a_request_whose_end_panics_is_answered_and_forgotten() {
 fn beside_other_hosts_the_kernel_believes_leased_attributes_until_they_are_called_back() {
     let mut asker = Asker::new(Pace::AtOnce, Duration::ZERO);
     let (told, heard) = mpsc::channel();
-    asker.fs.set_kernel(Kernel(told));
+    asker.fs.set_kernel(Kernel(told)).expect("threads start");
     asker.volume.set_leased(LONG);
     let (f, _, hints) = asker.create(b"f", libc::O_RDWR);
     assert!(hints.direct, "its bytes are another matter");

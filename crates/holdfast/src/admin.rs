@@ -369,6 +369,10 @@ fn report(known: &[ServerRecord], servers: &[Option<ServerStatus>], whole: Resul
             .filter(|s| s.state != "up")
             .map(|s| format!("metadata server {} ({}) is {}", s.id, s.address, s.state)),
     );
+    // One that has just started answers before it takes part: whoever restarts one after the other must not go on yet.
+    let astray =
+        servers.iter().flatten().filter(|s| s.halted.is_none() && s.shards.iter().any(|shard| shard.leader.is_none()));
+    reasons.extend(astray.map(|server| format!("metadata server {} knows of no leader", server.id.0)));
     let mut report = Report {
         healthy: false,
         reasons,

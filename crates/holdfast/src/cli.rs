@@ -41,6 +41,12 @@ pub enum Command {
     Csi(Csi),
     /// Look at and change a running cluster.
     Admin(Admin),
+    /// Have the kernel hand a mount what it keeps of written bytes: for the mount's own use.
+    #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]
+    Syncfs {
+        /// Where it is mounted.
+        directory: PathBuf,
+    },
 }
 
 /// Sizes of a cluster.
@@ -123,6 +129,7 @@ pub struct Mount {
     pub directory: PathBuf,
     /// Mount options, separated by commas.
     #[arg(short = 'o', value_name = "OPTIONS")]
+    #[arg(long_help = format!("Mount options, separated by commas:\n{}", holdfast_fuse_client::options::KNOWN.join("\n")))]
     pub options: Vec<String>,
     /// Have the volume alone: refused while it is mounted elsewhere, and others are refused meanwhile. The same as `-o exclusive`.
     #[arg(long)]

@@ -19,7 +19,7 @@ mod signals;
 mod storage;
 mod up;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Parser;
 use cli::{Cli, Command};
 use std::ffi::OsString;
@@ -80,6 +80,10 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::Mount(_) => mount::foreground(arguments),
         Command::DockerPlugin(plugin) => runtime(Some("docker-plugin"))?.block_on(role::docker_plugin(plugin)),
         Command::Csi(csi) => runtime(Some("csi"))?.block_on(role::csi(&csi)),
+        Command::Syncfs { directory } => {
+            holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Admin(admin) => runtime(None)?.block_on(admin::run(admin)),
     }
 }
@@ -108,7 +112,6 @@ fn init_cluster(init: &cli::Init) -> Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use anyhow::Context;
 
     #[test]
     fn causes_are_said_once() {

@@ -46,7 +46,7 @@ pub mod op {
 pub mod init {
     numbers!(u64:
         ASYNC_READ = 1, POSIX_LOCKS = 1 << 1, BIG_WRITES = 1 << 5, DONT_MASK = 1 << 6, FLOCK_LOCKS = 1 << 10, AUTO_INVAL_DATA = 1 << 12,
-        DO_READDIRPLUS = 1 << 13, READDIRPLUS_AUTO = 1 << 14, ASYNC_DIO = 1 << 15, PARALLEL_DIROPS = 1 << 18,
+        DO_READDIRPLUS = 1 << 13, READDIRPLUS_AUTO = 1 << 14, ASYNC_DIO = 1 << 15, WRITEBACK_CACHE = 1 << 16, PARALLEL_DIROPS = 1 << 18,
         POSIX_ACL = 1 << 20,
         MAX_PAGES = 1 << 22, CACHE_SYMLINKS = 1 << 23, HANDLE_KILLPRIV_V2 = 1 << 28, SETXATTR_EXT = 1 << 29, INIT_EXT = 1 << 30,
         HAS_EXPIRE_ONLY = 1 << 35, DIRECT_IO_ALLOW_MMAP = 1 << 36,
@@ -65,6 +65,8 @@ pub mod set {
 pub const GETATTR_HANDLE: u32 = 1;
 /// WRITE: from the page cache (a mapping), not from `write(2)`.
 pub const WRITE_FROM_CACHE: u32 = 1;
+/// READ, WRITE: the request names who owns locks, which only direct I/O does.
+pub const IO_LOCK_OWNER: u32 = 1 << 1;
 /// WRITE: set-id bits are to be cleared.
 pub const WRITE_KILL_SET_IDS: u32 = 1 << 2;
 /// SETXATTR of an access list: the caller may not keep the set-group-id bit.

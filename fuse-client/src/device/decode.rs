@@ -183,10 +183,10 @@ fn file_operation<'a>(
             Operation::GetAllAttributes
         }
         op::READ | op::READDIR | op::READDIRPLUS => {
-            let (handle, offset, size, _) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
+            let (handle, offset, size, how) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
             let (_owner, flags) = (body.u64()?, body.u32()?);
             match opcode {
-                op::READ => Operation::Read { handle, offset, size, flags },
+                op::READ => Operation::Read { handle, offset, size, flags, fills: how & abi::IO_LOCK_OWNER == 0 },
                 _ => Operation::ReadDirectory { handle, offset, size, plus: opcode == op::READDIRPLUS },
             }
         }
@@ -196,7 +196,8 @@ fn file_operation<'a>(
             let data = payload(body.take(size as usize)?);
             let from_cache = how & abi::WRITE_FROM_CACHE != 0;
             let kill_set_ids = how & abi::WRITE_KILL_SET_IDS != 0;
-            Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids }
+            let fills = how & (abi::IO_LOCK_OWNER | abi::WRITE_FROM_CACHE) == 0;
+            Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills }
         }
         op::RELEASE => Operation::Release { handle: body.u64()? },
         op::RELEASEDIR => Operation::ReleaseDirectory { handle: body.u64()? },

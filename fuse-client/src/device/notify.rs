@@ -18,6 +18,10 @@ pub trait KernelCache: Send + Sync + 'static {
     fn forget_inode(&self, inode: InodeId);
     /// Forgets the attributes of an inode. Does not wait, so any thread may call it.
     fn forget_attributes(&self, inode: InodeId);
+    /// Whether it keeps what is written, and with that the sizes and times of files, which it takes from nobody else.
+    fn writes_back(&self) -> bool {
+        false
+    }
     /// Lets a name be looked up again before its next use. May wait.
     fn forget_name(&self, parent: InodeId, name: &[u8]);
     /// Forgets all names without waiting; false if this kernel cannot.
@@ -64,6 +68,10 @@ impl<T: Transport> KernelCache for Notifier<T> {
         if let Err(errno) = self.notify(NOTIFY_INVAL_INODE, &encode::inval_inode(inode.0, -1)) {
             tracing::warn!(%inode, %errno, "kernel did not invalidate attributes");
         }
+    }
+
+    fn writes_back(&self) -> bool {
+        self.negotiated.has(abi::init::WRITEBACK_CACHE)
     }
 
     fn forget_name(&self, parent: InodeId, name: &[u8]) {

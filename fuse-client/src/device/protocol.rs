@@ -126,6 +126,8 @@ pub enum Operation<'a> {
         offset: u64,
         size: u32,
         flags: u32,
+        /// The bytes go to the page cache.
+        fills: bool,
     },
     Write {
         handle: u64,
@@ -134,6 +136,8 @@ pub enum Operation<'a> {
         flags: u32,
         from_cache: bool,
         kill_set_ids: bool,
+        /// The bytes have just gone to the page cache, too.
+        fills: bool,
     },
     StatFs,
     /// `syncfs(2)`, where the kernel passes it on.

@@ -33,7 +33,7 @@ pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
 /// * `DIRECT_IO_ALLOW_MMAP`: files opened while another host has the volume bypass the page cache and can be mapped all the same.
 ///
 /// Not wanted: `ATOMIC_O_TRUNC` (with it, `O_RDONLY|O_TRUNC` of a running program truncates it and only then fails with `ETXTBSY`; without
-/// it, a truncating open is one more request, and its truncation tells the new mode); the write-back cache (with it, the kernel ignores size changes made elsewhere), `EXPORT_SUPPORT`, `CREATE_SUPP_GROUP` (the
+/// it, a truncating open is one more request, and its truncation tells the new mode); the write-back cache, unless asked for (with it, the kernel ignores size changes made elsewhere), `EXPORT_SUPPORT`, `CREATE_SUPP_GROUP` (the
 /// kernel clears the set-group-id bit of what is created by itself).
 const WANTED: u64 = init::ASYNC_READ
     | init::POSIX_LOCKS
@@ -155,11 +155,12 @@ pub struct Session<T = Channel> {
 }
 
 impl<T: Transport> Session<T> {
-    /// Negotiates with the kernel over a freshly mounted transport. Requests wait until [`Session::serve`].
+    /// Negotiates with the kernel over a freshly mounted transport. Requests wait until [`Session::serve`]. `write_back`: it may keep what
+    /// is written.
     ///
     /// # Errors
     /// [`SessionError`] when there is no agreement.
-    pub fn negotiate(channel: T) -> Result<Self, SessionError> {
+    pub fn negotiate(channel: T, write_back: bool) -> Result<Self, SessionError> {
         let mut buffer = vec![0; BUFFER_BYTES];
         let length = channel.receive(&mut buffer)?.ok_or(SessionError::NoInit)?;
         let bytes = &buffer[..length];
@@ -170,7 +171,8 @@ impl<T: Transport> Session<T> {
             let _ = channel.send_message(header.unique, -Errno::PROTO.raw_os_error(), &[], &[]);
             return Err(SessionError::Protocol { major: asked.major, minor: asked.minor });
         }
-        let negotiated = Negotiated { minor: asked.minor, flags: asked.offered & WANTED };
+        let wanted = if write_back { WANTED | init::WRITEBACK_CACHE } else { WANTED };
+        let negotiated = Negotiated { minor: asked.minor, flags: asked.offered & wanted };
         let answer = InitAnswer {
             flags: negotiated.flags,
             readahead: asked.readahead.max(REQUEST_BYTES_MAX),

@@ -20,8 +20,11 @@ impl<V: Volume> FileSystem<V> {
             return self.answer_attributes(reply, last);
         }
         let patience = if inode == InodeId::ROOT { Patience::LongUnlessUnmounting } else { Patience::Long };
+        let look = self.look(inode);
         self.ask_patiently(reply, Call::GetAttributes { inode }, patience, move |fs, reply, answered| match answered {
-            Ok(Answered::Attributes(attributes)) => fs.answer_attributes(reply, attributes),
+            Ok(Answered::Attributes(attributes)) => {
+                fs.after_pages(look, attributes, |fs, attributes| fs.answer_attributes(reply, attributes))
+            }
             Ok(_) => unexpected(reply),
             Err(error) => match fs.last_of_removed(inode, &error) {
                 Some(last) => fs.answer_attributes(reply, last),
@@ -35,12 +38,13 @@ impl<V: Volume> FileSystem<V> {
         if let Some(last) = self.known.last_of(inode) {
             return reply.finish(Ok(Answer::AllAttributes(last, Duration::ZERO)));
         }
+        let look = self.look(inode);
         self.ask_all(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
-            Ok(Answered::Attributes(attributes)) => {
+            Ok(Answered::Attributes(attributes)) => fs.after_pages(look, attributes, |fs, attributes| {
                 let pass = fs.pass();
                 let valid = fs.tell_attributes(&pass, &attributes);
                 reply.finish(Ok(Answer::AllAttributes(attributes, valid)));
-            }
+            }),
             Ok(_) => unexpected(reply),
             Err(error) => match fs.last_of_removed(inode, &error) {
                 Some(last) => reply.finish(Ok(Answer::AllAttributes(last, Duration::ZERO))),
@@ -55,6 +59,7 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn set_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
+        let Some(reply) = self.take_times(reply, inode, new) else { return };
         if is_empty(new) {
             return self.change_no_owner(reply, caller, inode);
         }

@@ -7,10 +7,11 @@
 
 use super::{FileSystem, Pass, TIMEOUT_MAX, Volume};
 use crate::sync::write;
-use holdfast_client::{Believes, Client, Expired};
+use holdfast_client::{Believes, Client, Expired, PageLease};
+use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
-use std::sync::{OnceLock, Weak};
-use std::time::Duration;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
 /// The kernel behind a mount, for the client that serves it: known only once there is a client.
 #[derive(Default)]
@@ -19,7 +20,7 @@ pub struct Belief(OnceLock<Weak<FileSystem<Client>>>);
 impl Belief {
     /// Whose kernel it is.
     pub fn set(&self, fs: &super::Shared<Client>) {
-        if self.0.set(std::sync::Arc::downgrade(fs)).is_err() {
+        if self.0.set(Arc::downgrade(fs)).is_err() {
             tracing::error!("a client serves one file system");
         }
     }
@@ -42,17 +43,27 @@ impl Believes for Belief {
 impl<V: Volume> FileSystem<V> {
     /// For how long attributes may be believed that are about to be told.
     pub(super) fn attributes_valid(&self, pass: &Pass<'_>, attributes: &Attributes) -> Duration {
+        // Whoever reads is to ask for as long as its pages are in doubt.
+        if self.pages.told(attributes, Instant::now()) {
+            return Duration::ZERO;
+        }
         if !pass.valid.is_zero() {
             return pass.valid;
         }
         // An inode that is new to the kernel cannot be taken back before the kernel has it; without a kernel, in tests, nothing can.
-        let known = self.kernel.get().is_some() && self.known.is_known(attributes.inode);
+        let known = self.kernel().is_some() && self.known.is_known(attributes.inode);
         if known { self.volume.leased_for(attributes).min(TIMEOUT_MAX) } else { Duration::ZERO }
     }
 
     /// The kernel believes nothing of this any longer when it returns, whatever is being told at the same time.
-    pub fn expire(&self, expired: &Expired) {
-        let Some(kernel) = self.kernel.get() else { return };
+    pub fn expire(self: &Arc<Self>, expired: &Expired) {
+        let Some(kernel) = self.kernel() else { return };
+        let lost = |inode: &InodeId| self.pages.knows(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive;
+        let paged = match expired {
+            Expired::Inodes(inodes) => inodes.iter().copied().filter(lost).collect(),
+            Expired::All => self.pages.all(),
+        };
+        paged.iter().for_each(|inode| self.recall_pages(*inode));
         // What is being told is told first.
         drop(write(&self.gate));
         match expired {
@@ -63,7 +74,9 @@ impl<V: Volume> FileSystem<V> {
             }
             // What an earlier process has told comes anew with its name, and with those files that are open. Whoever has a directory open may
             // see its attributes as they were for as long as that one's lease lasts.
-            Expired::All => self.known.expire_all().into_iter().for_each(|inode| kernel.forget_attributes(inode)),
+            Expired::All => {
+                self.known.expire_all().into_iter().chain(paged).for_each(|inode| kernel.forget_attributes(inode))
+            }
         }
     }
 }

@@ -1,31 +1,34 @@
 //! Open files: open, create, read, write, close, allocate.
 
 use super::names::permissions;
+use super::page_cache::Busy;
 use super::{FileSystem, Volume, name_of, unexpected};
-use crate::device::{Answer, Caller, Entry, OpenHints, Reply};
+use crate::device::{Answer, Caller, Entry, Reply};
 use crate::errno;
 use crate::handles::ForWrite;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, OpenMode, Reply as Answered, Seek, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_types::limits::FILE_BYTES_MAX;
-use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, SetAttributes, SetTime};
+use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode, SetAttributes, SetTime};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// `open(2)`: writes go to the end.
-pub(super) const O_APPEND: u32 = libc::O_APPEND.cast_unsigned();
+const O_APPEND: u32 = libc::O_APPEND.cast_unsigned();
 const O_EXCL: u32 = libc::O_EXCL.cast_unsigned();
 const O_SYNC: u32 = libc::O_SYNC.cast_unsigned();
 const O_DSYNC: u32 = libc::O_DSYNC.cast_unsigned();
 
 /// What a write request says, its handle apart.
-pub(super) struct Write {
+pub(super) struct Write<V: Volume> {
     pub inode: InodeId,
     pub offset: u64,
     pub data: Bytes,
-    pub clear_set_ids: bool,
+    pub from_cache: bool,
+    pub kill_set_ids: bool,
+    pub fill: Option<Busy<V>>,
 }
 
 fn open_mode(flags: u32) -> OpenMode {
@@ -39,43 +42,41 @@ fn open_mode(flags: u32) -> OpenMode {
     OpenMode { write, append: flags & O_APPEND != 0, durable }
 }
 
-/// Whether a file that is opened so may be mapped shared and writable.
-fn may_map(flags: u32) -> bool {
-    flags & libc::O_ACCMODE.cast_unsigned() == libc::O_RDWR.cast_unsigned()
-}
-
 impl<V: Volume> FileSystem<V> {
+    fn open_mode(&self, flags: u32) -> OpenMode {
+        // A kernel that keeps what is written knows best where a file ends, and follows a synchronous write with an `fsync`.
+        open_mode(if self.writes_back() { flags & !(O_APPEND | O_SYNC) } else { flags })
+    }
+
+    /// Whether the kernel may come to have dirty pages of a file that is opened so.
+    fn may_map(&self, flags: u32) -> bool {
+        let access = (flags & libc::O_ACCMODE.cast_unsigned()).cast_signed();
+        access == libc::O_RDWR || (access == libc::O_WRONLY && self.writes_back())
+    }
+
     pub(super) fn open(self: &Arc<Self>, reply: Reply, inode: InodeId, flags: u32) {
-        let mode = open_mode(flags);
+        let mode = self.open_mode(flags);
         self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| match answered {
-            Answered::Opened { handle, keep_cache, .. } => fs.answer_opened(reply, inode, handle, flags, keep_cache),
+            Answered::Opened { handle, keep_cache, attributes } => {
+                fs.answer_opened(reply, &attributes, handle, flags, keep_cache)
+            }
             _ => unexpected(reply),
         });
     }
 
-    fn answer_opened(&self, reply: Reply, inode: InodeId, handle: HandleId, flags: u32, keep: bool) {
-        let pass = self.pass();
-        let hints = self.hints(&pass, inode, keep);
-        let number = self.handles.opened(handle, inode, open_mode(flags), may_map(flags), reply.unique());
+    fn answer_opened(&self, reply: Reply, file: &Attributes, handle: HandleId, flags: u32, keep: bool) {
+        let (pass, inode) = (self.pass(), file.inode);
+        let hints = self.hints(&pass, file, keep);
+        let number = self.handles.opened(handle, inode, self.open_mode(flags), self.may_map(flags), reply.unique());
         reply.finish(Ok(Answer::Opened(number, hints)));
     }
 
     /// As above, of a file that was just made.
     fn answer_created(&self, reply: Reply, pass: &super::Pass<'_>, entry: Entry, handle: HandleId, flags: u32) {
         let inode = entry.attributes.inode;
-        let hints = self.hints(pass, inode, false);
-        let number = self.handles.opened(handle, inode, open_mode(flags), may_map(flags), reply.unique());
+        let hints = self.hints(pass, &entry.attributes, false);
+        let number = self.handles.opened(handle, inode, self.open_mode(flags), self.may_map(flags), reply.unique());
         reply.finish(Ok(Answer::Created(entry, number, hints)));
-    }
-
-    /// How the kernel is to treat a file's pages. While caching, those of this stretch of caching are still right; else they are
-    /// bypassed.
-    fn hints(&self, pass: &super::Pass<'_>, inode: InodeId, keep: bool) -> OpenHints {
-        if pass.valid.is_zero() {
-            return OpenHints { direct: true, keep_pages: false };
-        }
-        let same_stretch = self.known.opened_cached(inode, pass.gate.stretch);
-        OpenHints { direct: false, keep_pages: keep && same_stretch }
     }
 
     /// `open(2)` of a name that the kernel looked up and did not find.
@@ -89,7 +90,7 @@ impl<V: Volume> FileSystem<V> {
         flags: u32,
     ) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        let open = open_mode(flags);
+        let open = self.open_mode(flags);
         let call = Call::Create {
             parent,
             name: name.clone(),
@@ -123,13 +124,14 @@ impl<V: Volume> FileSystem<V> {
         (mode, umask): (u32, u32),
         flags: u32,
     ) {
-        let open = open_mode(flags);
+        let open = self.open_mode(flags);
         let (mode, umask, uid, gid) = (permissions(mode), permissions(umask), caller.uid, caller.gid);
         let call = Call::CreateUnnamed { parent, mode, umask, uid, gid, open };
         self.ask(reply, call, move |fs, reply, answered| match answered {
             Answered::Created { attributes, handle: Some(handle), .. } => {
                 let pass = fs.pass();
                 fs.known.looked_up(&attributes, pass.valid, pass.valid.is_zero());
+                let attributes = fs.by_kernel_clock(attributes);
                 let entry = Entry { attributes, name_valid: Duration::ZERO, attributes_valid: pass.valid };
                 fs.answer_created(reply, &pass, entry, handle, flags);
             }
@@ -137,11 +139,12 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    pub(super) fn read(self: &Arc<Self>, reply: Reply, handle: u64, offset: u64, size: u32) {
+    pub(super) fn read(self: &Arc<Self>, reply: Reply, handle: u64, offset: u64, size: u32, fill: Option<Busy<V>>) {
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
-        self.ask(reply, call, |_, reply, answered| match answered {
-            Answered::Data(data) => reply.finish(Ok(Answer::Data(data.pieces))),
-            _ => unexpected(reply),
+        self.ask(reply, call, move |_, reply, answered| {
+            let Answered::Data(data) = answered else { return unexpected(reply) };
+            reply.finish(Ok(Answer::Data(data.pieces)));
+            drop(fill);
         });
     }
 
@@ -161,23 +164,18 @@ impl<V: Volume> FileSystem<V> {
                 _ => unexpected(reply),
             });
         };
-        if !self.handles.may_be_mapped(inode) {
+        let Some(threads) = self.invalidator.get().filter(|_| self.handles.may_be_mapped(inode)) else {
             return then(self, reply);
-        }
-        let fs = self.clone();
-        let hand_over = move || {
-            if let Some(kernel) = fs.kernel.get() {
-                kernel.forget_inode(inode);
-            }
-            then(&fs, reply);
         };
-        // Without a thread the request is dropped, and answered with an error by that.
-        if let Err(error) = std::thread::Builder::new().name("seek".into()).spawn(hand_over) {
-            tracing::warn!(%error, "no thread to look for holes of a mapped file");
-        }
+        let fs = self.clone();
+        threads.start(move |kernel| {
+            kernel.forget_inode(inode);
+            then(&fs, reply);
+        });
     }
 
-    pub(super) fn write(self: &Arc<Self>, reply: Reply, number: u64, append: bool, write: Write) {
+    pub(super) fn write(self: &Arc<Self>, reply: Reply, number: u64, flags: u32, write: Write<V>) {
+        let append = self.open_mode(flags).append && !write.from_cache;
         if !append && write.offset.saturating_add(write.data.len() as u64) > FILE_BYTES_MAX {
             return reply.error(Errno::FBIG);
         }
@@ -198,11 +196,22 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    fn write_through(self: &Arc<Self>, reply: Reply, handle: HandleId, write: Write) {
-        let Write { inode, offset, data, clear_set_ids } = write;
+    fn write_through(self: &Arc<Self>, reply: Reply, handle: HandleId, write: Write<V>) {
+        let Write { inode, offset, data, from_cache, kill_set_ids, fill } = write;
+        // Whoever wrote those was told long ago that they are written.
+        let acknowledged = from_cache.then(|| data.clone());
+        let clear_set_ids = kill_set_ids && !from_cache;
         let call = Call::Write { handle, offset, data, clear_set_ids };
-        self.ask(reply, call, move |fs, reply, answered| {
-            let Answered::Written { length, .. } = answered else { return unexpected(reply) };
+        self.ask_all(reply, call, move |fs, reply, result| {
+            let _fill = fill;
+            if let (Err(ClientError::SessionOver { .. }), Some(data)) = (&result, acknowledged) {
+                fs.came_too_late(inode, offset, data);
+            }
+            let length = match result {
+                Ok(Answered::Written { length, .. }) => length,
+                Ok(_) => return unexpected(reply),
+                Err(error) => return reply.error(errno::of_client(&error)),
+            };
             if clear_set_ids {
                 fs.set_ids_cleared(inode);
             }
@@ -258,6 +267,10 @@ impl<V: Volume> FileSystem<V> {
         let (call, grow_to) = match mode {
             // Space is not reserved, so nothing is left to do where the size stays but to say when.
             KEEP_SIZE => (None, None),
+            // The last byte may be one that the kernel has, and hands over at this moment.
+            0 if self.writes_back() => {
+                (Some(Call::Zero { handle, offset: end, length: 0, mode: ZeroMode::Extend }), None)
+            }
             0 => (None, Some(end)),
             PUNCH_HOLE | ZERO_KEEP => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }), None),
             ZERO_RANGE => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::Extend }), None),

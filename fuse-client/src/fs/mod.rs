@@ -6,13 +6,13 @@
 //! * No operation waits. It is answered from memory before `serve` returns, or by the completion of a call.
 //! * An answer with a timeout is recorded (`inodes`), read against the *gate* and sent in one go: [`FileSystem::stop_caching`] closes
 //!   the gate for all, so no answer with a timeout is sent after the invalidation began.
-//! * While other hosts have the volume, too, files are opened for direct I/O, names have timeout 0, and attributes one that lasts as long as
-//!   they are leased (`belief`).
+//! * While other hosts have the volume, too, names have timeout 0; attributes and pages last as long as they are leased (`belief`,
+//!   `page_cache`), and a file that somebody may write to is opened for direct I/O.
 //! * A call that waits can be given up by a signal: at once if the caller is being killed or waits for a lock, soon if it is asked to
 //!   end, else after [`INTERRUPT_PATIENCE`], for a program that only has a timer running does not expect `EINTR` from `mkdir`.
 //!
-//! Known limits, on purpose: what the kernel reads from its own cache sets no `atime`; a file mapped shared on
-//! two hosts at once is coherent only through `msync` and a new mapping, pages already mapped being the documented exception.
+//! Known limits, on purpose: what the kernel reads from its own cache sets no `atime`; pages that are mapped follow another host's
+//! writes within a second, and not at once.
 
 mod attributes;
 mod belief;
@@ -20,9 +20,11 @@ mod directories;
 mod files;
 mod locks;
 mod names;
+mod page_cache;
 mod survival;
 mod volume;
 mod waiting;
+mod write_back;
 
 pub use belief::Belief;
 pub use volume::{Done, Volume};
@@ -32,14 +34,18 @@ use crate::device::{Answer, Entry, KernelCache, NewAttributes, Operation, Reply,
 use crate::errno;
 use crate::handles::Handles;
 use crate::inodes::{Known, Name};
+use crate::invalidate::Invalidator;
+use crate::pages::Pages;
 use crate::sync::{read, write};
+use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::acl::{ACCESS, DEFAULT};
 use holdfast_wire::namespace::Attributes;
 use locks::Lockers;
 use rustix::io::Errno;
-use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 use waiting::{Patience, Waiting};
 
@@ -50,8 +56,6 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug)]
 struct Gate {
     open: bool,
-    /// Rises whenever the gate closes: pages cached in an earlier stretch are not trusted again.
-    stretch: u64,
 }
 
 /// The file system of one mounted volume.
@@ -62,7 +66,13 @@ pub struct FileSystem<V> {
     waiting: Waiting,
     lockers: Lockers,
     gate: RwLock<Gate>,
-    kernel: OnceLock<Box<dyn KernelCache>>,
+    pages: Pages,
+    /// The kernel, and threads that may wait for its pages.
+    invalidator: OnceLock<Invalidator>,
+    /// Pages with their offsets that the kernel has handed over after the session's end, until they are taken for the quarantine.
+    late: Mutex<Option<Vec<(InodeId, u64, Bytes)>>>,
+    /// The mount is about to be taken away from under its open files.
+    cut_off: AtomicBool,
     /// Until then the kernel may believe what an earlier process has told it, and nobody here knows what that was.
     told_before: OnceLock<Instant>,
 }
@@ -72,7 +82,7 @@ pub type Shared<V> = Arc<FileSystem<V>>;
 
 /// The gate held open while an answer is built and sent, and how long that answer may be believed.
 struct Pass<'a> {
-    gate: RwLockReadGuard<'a, Gate>,
+    _gate: RwLockReadGuard<'a, Gate>,
     valid: Duration,
 }
 
@@ -85,8 +95,11 @@ impl<V: Volume> FileSystem<V> {
             handles: Handles::default(),
             waiting: Waiting::default(),
             lockers: Lockers::default(),
-            gate: RwLock::new(Gate { open: true, stretch: 1 }),
-            kernel: OnceLock::new(),
+            gate: RwLock::new(Gate { open: true }),
+            pages: Pages::default(),
+            invalidator: OnceLock::new(),
+            late: Mutex::new(Some(Vec::new())),
+            cut_off: AtomicBool::new(false),
             told_before: OnceLock::new(),
         })
     }
@@ -97,9 +110,24 @@ impl<V: Volume> FileSystem<V> {
     }
 
     /// Says which kernel is served, once it is known; without one (in tests) nothing has to be forgotten.
-    pub fn set_kernel(&self, kernel: impl KernelCache) {
-        if self.kernel.set(Box::new(kernel)).is_err() {
+    ///
+    /// # Errors
+    /// When a thread cannot be started.
+    pub fn set_kernel(&self, kernel: impl KernelCache) -> std::io::Result<()> {
+        if self.invalidator.set(Invalidator::new(kernel)?).is_err() {
             tracing::error!("a file system serves one mount");
+        }
+        Ok(())
+    }
+
+    fn kernel(&self) -> Option<&dyn KernelCache> {
+        self.invalidator.get().map(Invalidator::kernel)
+    }
+
+    fn forgotten(&self, inode: InodeId, count: u64) {
+        // Counts are too low for what an earlier process has told, and a file that is open has pages whatever they say.
+        if self.known.forgotten(inode, count) && !self.handles.is_open(inode) {
+            self.pages.forgotten(inode);
         }
     }
 
@@ -107,8 +135,11 @@ impl<V: Volume> FileSystem<V> {
     pub fn stop_caching(&self) -> (Vec<InodeId>, Vec<Name>) {
         let mut gate = write(&self.gate);
         gate.open = false;
-        gate.stretch += 1;
-        self.known.take_cached()
+        let (mut inodes, names) = self.known.take_cached();
+        inodes.extend(self.pages.take_all());
+        inodes.sort_unstable();
+        inodes.dedup();
+        (inodes, names)
     }
 
     /// Opens the gate.
@@ -195,7 +226,7 @@ impl<V: Volume> FileSystem<V> {
     fn pass(&self) -> Pass<'_> {
         let gate = read(&self.gate);
         let valid = if gate.open { self.volume.cache_ttl().min(TIMEOUT_MAX) } else { Duration::ZERO };
-        Pass { gate, valid }
+        Pass { _gate: gate, valid }
     }
 
     /// An answer that names an inode; recorded, not yet sent.
@@ -203,7 +234,7 @@ impl<V: Volume> FileSystem<V> {
         let attributes_valid = self.attributes_valid(pass, &attributes);
         self.known.looked_up(&attributes, attributes_valid, pass.valid.is_zero());
         let name_valid = if self.known.told_name(parent, name, pass.valid) { pass.valid } else { Duration::ZERO };
-        Entry { attributes, name_valid, attributes_valid }
+        Entry { attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
     }
 
     fn answer_entry(&self, reply: Reply, parent: InodeId, name: &FileName, attributes: Attributes) {
@@ -228,7 +259,7 @@ impl<V: Volume> FileSystem<V> {
     /// A write took the set-id bits, which its answer does not tell: the kernel is to ask again.
     fn set_ids_cleared(&self, inode: InodeId) {
         if self.known.set_ids_cleared(inode)
-            && let Some(kernel) = self.kernel.get()
+            && let Some(kernel) = self.kernel()
         {
             kernel.forget_attributes(inode);
         }
@@ -274,17 +305,18 @@ fn name_of(bytes: &[u8], reply: Reply) -> Option<(FileName, Reply)> {
 pub struct Server<V>(pub Shared<V>);
 
 impl<V: Volume> Service for Server<V> {
+    // tidy: long because it is one table, a line or two for each operation
     fn serve(&self, request: Request<'_>, reply: Reply) {
         let fs = &self.0;
         let (inode, caller) = (request.inode, request.caller);
         match request.operation {
             Operation::Forget { count } => {
-                fs.known.forgotten(inode, count);
+                fs.forgotten(inode, count);
                 reply.unneeded();
             }
             Operation::BatchForget(forgotten) => {
                 for (inode, count) in forgotten {
-                    fs.known.forgotten(inode, count);
+                    fs.forgotten(inode, count);
                 }
                 reply.unneeded();
             }
@@ -307,6 +339,9 @@ impl<V: Volume> Service for Server<V> {
                 fs.rename(reply, (inode, name), (to_parent, to_name), flags);
             }
             Operation::ReadLink => fs.read_link(reply, inode),
+            Operation::GetAttributes { handle: Some(_) } if fs.cut_off.load(Ordering::SeqCst) => {
+                reply.error(Errno::NOTCONN)
+            }
             Operation::GetAttributes { .. } => fs.get_attributes(reply, inode),
             Operation::SetAttributes(new) => fs.set_attributes(reply, caller, inode, &new),
             Operation::StatFs => fs.stat_volume(reply),
@@ -329,11 +364,12 @@ impl<V: Volume> Service for Server<V> {
                 fs.create_unnamed(reply, caller, inode, (mode, umask), flags);
             }
             Operation::GetAllAttributes => fs.get_all_attributes(reply, inode),
-            Operation::Read { handle, offset, size, .. } => fs.read(reply, handle, offset, size),
-            Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids } => {
-                let append = flags & files::O_APPEND != 0 && !from_cache;
-                let write = files::Write { inode, offset, data, clear_set_ids: kill_set_ids && !from_cache };
-                fs.write(reply, handle, append, write);
+            Operation::Read { handle, offset, size, fills, .. } => {
+                fs.read(reply, handle, offset, size, fills.then(|| fs.fill(inode)))
+            }
+            Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills } => {
+                let fill = fills.then(|| fs.fill(inode));
+                fs.write(reply, handle, flags, files::Write { inode, offset, data, from_cache, kill_set_ids, fill });
             }
             Operation::Flush { handle, owner } => fs.flush(reply, inode, handle, owner),
             Operation::Release { handle } => fs.release(reply, inode, handle),

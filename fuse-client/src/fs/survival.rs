@@ -10,9 +10,6 @@ use holdfast_client::HandleId;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Stretch of caching of all that was cached before: never the present one.
-const BEFORE: u64 = 0;
-
 impl<V: Volume> FileSystem<V> {
     /// What another process needs to go on is on record from now on.
     pub fn remember(&self, store: &Arc<Store>) {
@@ -25,7 +22,7 @@ impl<V: Volume> FileSystem<V> {
         let memory = store.memory();
         let open = self.handles.restore(&memory);
         for open in &open {
-            self.known.opened_cached(open.inode, BEFORE);
+            self.pages.opened(open.inode);
         }
         self.lockers.restore(&memory);
         let _ = self.told_before.set(Instant::now() + TIMEOUT_MAX);

@@ -2,8 +2,8 @@
 //!
 //! The one implementation that counts is [`holdfast_client::Client`]; tests bring a volume in memory.
 
-use holdfast_client::{Call, CallId, Client, ClientError, Reply};
-use holdfast_types::SessionId;
+use holdfast_client::{Call, CallId, Client, ClientError, PageLease, Reply};
+use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
 
@@ -28,6 +28,14 @@ pub trait Volume: Send + Sync + 'static {
     /// While that is zero, since other hosts have the volume, too: for how long the kernel may believe these attributes.
     fn leased_for(&self, _attributes: &Attributes) -> Duration {
         Duration::ZERO
+    }
+    /// Why the kernel may keep pages of a file that are filled now.
+    fn page_lease(&self, _inode: InodeId) -> PageLease {
+        if self.cache_ttl().is_zero() { PageLease::None } else { PageLease::Exclusive }
+    }
+    /// Whether the session is over, for ever.
+    fn is_over(&self) -> bool {
+        false
     }
     /// The kernel caches nothing any more, as `Notice::StopCaching` with this event asked.
     fn invalidated(&self, event: u64);
@@ -56,6 +64,14 @@ impl Volume for Client {
 
     fn leased_for(&self, attributes: &Attributes) -> Duration {
         Client::leased_for(self, attributes)
+    }
+
+    fn page_lease(&self, inode: InodeId) -> PageLease {
+        Client::page_lease(self, inode)
+    }
+
+    fn is_over(&self) -> bool {
+        Client::is_over(self)
     }
 
     fn invalidated(&self, event: u64) {

@@ -141,7 +141,7 @@ impl Mount {
     }
 
     /// Whether something else is mounted there now, or nothing: then there is nothing to take away.
-    fn is_gone(&self) -> bool {
+    pub(crate) fn is_gone(&self) -> bool {
         self.device.is_some() && holdfast_mounts::device_of(&self.point) != self.device
     }
 

@@ -214,6 +214,7 @@ fn name(call: &Call) -> &'static str {
         Call::Write { .. } => "write",
         Call::Fsync { .. } => "fsync",
         Call::SyncAll => "sync-all",
+        Call::SetWriteTime { .. } => "set-write-time",
         Call::Zero { .. } => "zero",
         Call::Seek { .. } => "seek",
         Call::ReadDirectory { .. } => "read-directory",

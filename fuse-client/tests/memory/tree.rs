@@ -144,7 +144,9 @@ impl Tree {
     // tidy: long because it is one table, a few lines for each call
     pub fn serve(&mut self, call: Call) -> Served {
         match call {
-            Call::Mount | Call::Unmount | Call::SyncAll | Call::Flush { .. } => Ok(Reply::Done),
+            Call::Mount | Call::Unmount | Call::SyncAll | Call::SetWriteTime { .. } | Call::Flush { .. } => {
+                Ok(Reply::Done)
+            }
             Call::Lookup { parent, name } => self.entry(parent, &name).and_then(|inode| self.attributes(inode)),
             Call::GetAttributes { inode } => self.attributes(inode),
             Call::SetAttributes { inode, set } => self.set_attributes(inode, &set),
@@ -219,6 +221,7 @@ impl Tree {
             Call::SetLock { inode, lock, .. } => Ok(Reply::Locked { granted: self.locks.set(inode, &lock) }),
             Call::TestLock { inode, lock } => Ok(Reply::Conflict(self.locks.conflict(inode, &lock))),
             Call::StatVolume => Ok(Reply::Usage(VolumeUsage {
+                pool_share: 0,
                 bytes_used: 1 << 20,
                 inodes_used: self.nodes.len() as u64,
                 bytes_max: 1 << 40,

@@ -112,7 +112,7 @@ fn write(unique: u64, data: &[u8]) -> Vec<u8> {
 fn a_request_that_panics_is_answered_eio_and_costs_no_other() {
     let (ours, kernel) = connected();
     kernel.ask(&hello(7, 45, 0));
-    let mut session = Session::negotiate(ours).expect("agreement");
+    let mut session = Session::negotiate(ours, false).expect("agreement");
     let (unique, error, body) = kernel.answer();
     assert_eq!((unique, error, body.len()), (2, 0, 64));
     let (ended, ends) = std::sync::mpsc::channel();
@@ -147,7 +147,7 @@ fn a_request_that_panics_is_answered_eio_and_costs_no_other() {
 fn what_is_not_offered_or_malformed_is_answered_and_serving_goes_on() {
     let (ours, kernel) = connected();
     kernel.ask(&hello(7, 31, 0));
-    let mut session = Session::negotiate(ours).expect("agreement");
+    let mut session = Session::negotiate(ours, false).expect("agreement");
     kernel.answer();
     session.serve(Arc::new(Odd), keep(), || {}).expect("threads");
     // What we do not do, and what nobody knows yet.
@@ -170,13 +170,13 @@ fn a_kernel_that_speaks_another_protocol_is_told_so() {
     for (major, minor) in [(8, 0), (7, 30), (6, 99)] {
         let (ours, kernel) = connected();
         kernel.ask(&hello(major, minor, 0));
-        let refused = Session::negotiate(ours).expect_err("refused");
+        let refused = Session::negotiate(ours, false).expect_err("refused");
         assert!(refused.to_string().contains(&format!("FUSE {major}.{minor}")), "{refused}");
         assert_eq!(kernel.answer(), (2, -libc::EPROTO, Vec::new()));
     }
     let (ours, kernel) = connected();
     kernel.lookup(1, "x");
-    assert!(matches!(Session::negotiate(ours), Err(SessionError::NoInit)));
+    assert!(matches!(Session::negotiate(ours, false), Err(SessionError::NoInit)));
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn only_what_both_sides_want_is_agreed_upon() {
     let (ours, kernel) = connected();
     let offered = (init::FLOCK_LOCKS | 1 << 3 | init::SETXATTR_EXT) as u32;
     kernel.ask(&hello(7, 45, offered));
-    let session = Session::negotiate(ours).expect("agreement");
+    let session = Session::negotiate(ours, false).expect("agreement");
     let (_, _, body) = kernel.answer();
     assert_eq!(
         u32::from_ne_bytes(body[12..16].try_into().expect("four")),

@@ -1,0 +1,214 @@
+//! Which files the kernel may have pages of, whether they are right, and when they are dropped.
+//!
+//! ```text
+//! none ──filled under a lease──▶ leased ──called back──▶ stale ──due, and no request under way──▶ being dropped ──▶ none
+//!   └────filled without one───────────────────────────────▲
+//! ```
+//! Invariants:
+//! * A file is on record before its lease is looked at, and before its pages are filled: no recall misses it.
+//! * No drop begins while pages are being filled: it would wait for the cluster inside the kernel, where no signal ends it.
+//! * Nor while attributes are being told, which the kernel would then ignore, the size too. It compares them and drops pages itself.
+//! * Both give way to a change that leaves size and time of modification as they were: `read(2)` would not see it.
+
+use crate::sync::lock;
+use holdfast_types::{InodeId, Timestamp};
+use holdfast_wire::namespace::Attributes;
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// Pages without a lease are kept so long: a mapping cannot do without them. As long as the service grants none after a recall.
+const UNLEASED: Duration = Duration::from_secs(1);
+/// The kernel has taken up an answer by then. By eye: whoever has asked must have had a processor.
+const TAKEN_UP: Duration = Duration::from_millis(100);
+
+/// Size and time of modification as they were told last, which the kernel compares; and when they were told first, with which time of change.
+#[derive(Clone, Copy)]
+struct Told {
+    compared: (u64, Timestamp),
+    at: Instant,
+    ctime: Timestamp,
+}
+
+#[derive(Default)]
+struct File {
+    /// It may have pages, beside those that are being dropped.
+    filled: bool,
+    /// Drops under way.
+    dropping: u32,
+    /// Requests under way that fill pages, or ask for attributes.
+    requests: u32,
+    told: Option<Told>,
+    /// None of its pages is from before this time of change.
+    since: Option<Timestamp>,
+}
+
+#[derive(Default)]
+struct Table {
+    files: HashMap<InodeId, File>,
+    /// Those that are stale, and when they are to be dropped.
+    stale: HashMap<InodeId, Instant>,
+}
+
+impl Table {
+    fn in_doubt(&self, inode: InodeId) -> bool {
+        self.stale.contains_key(&inode) || self.files.get(&inode).is_some_and(|file| file.dropping > 0)
+    }
+
+    fn make_stale(&mut self, inode: InodeId, due: Instant) {
+        if self.files.get(&inode).is_some_and(|file| file.filled) {
+            self.stale.entry(inode).and_modify(|earlier| *earlier = due.min(*earlier)).or_insert(due);
+        }
+    }
+
+    /// Begins a drop of pages that are in doubt, if `may` says so.
+    fn begin_drop(&mut self, inode: InodeId, may: impl FnOnce(&File) -> bool) -> bool {
+        let Some(file) = self.files.get_mut(&inode) else { return false };
+        let begins = may(file) && (self.stale.remove(&inode).is_some() || file.dropping > 0);
+        if begins {
+            (file.filled, file.dropping) = (false, file.dropping + 1);
+        }
+        begins
+    }
+
+    fn begin_drop_if_idle(&mut self, inode: InodeId, now: Instant) -> bool {
+        self.begin_drop(inode, |file| {
+            file.dropping + file.requests == 0 && file.told.is_none_or(|told| now >= told.at + TAKEN_UP)
+        })
+    }
+}
+
+/// The record. Whoever is told to drop pages says [`Pages::dropped`] afterwards.
+#[derive(Default)]
+pub struct Pages(Mutex<Table>);
+
+impl Pages {
+    /// A file is opened whose pages may be kept. Returns whether those that it has are on record, and right.
+    pub fn opened(&self, inode: InodeId) -> bool {
+        let mut table = lock(&self.0);
+        std::mem::replace(&mut table.files.entry(inode).or_default().filled, true) && !table.in_doubt(inode)
+    }
+
+    /// A request fills pages, or asks for the attributes of a file that may have some.
+    pub fn request_begins(&self, inode: InodeId, fills: bool) {
+        let mut table = lock(&self.0);
+        let file = table.files.entry(inode).or_default();
+        file.filled |= fills;
+        file.requests += 1;
+    }
+
+    /// It is answered.
+    pub fn request_ended(&self, inode: InodeId) {
+        // It may have been forgotten meanwhile, and be known anew.
+        lock(&self.0).files.entry(inode).and_modify(|file| file.requests = file.requests.saturating_sub(1));
+    }
+
+    /// Whether a file has ever had pages.
+    pub fn knows(&self, inode: InodeId) -> bool {
+        lock(&self.0).files.contains_key(&inode)
+    }
+
+    /// All that have.
+    pub fn all(&self) -> Vec<InodeId> {
+        lock(&self.0).files.keys().copied().collect()
+    }
+
+    /// Whether pages are to be dropped before a request is told these attributes: the kernel would keep them, and they may be older,
+    /// or new ones would be `leased`.
+    pub fn drop_before(&self, attributes: &Attributes, leased: bool) -> bool {
+        lock(&self.0).begin_drop(attributes.inode, |file| {
+            let same = file.told.filter(|told| told.compared == (attributes.size, attributes.mtime));
+            let (is_alone, may_be_older) = (file.dropping + file.requests == 1, file.since != Some(attributes.ctime));
+            same.is_some_and(|told| {
+                if is_alone { leased || may_be_older } else { may_be_older && told.ctime != attributes.ctime }
+            })
+        })
+    }
+
+    /// Attributes are about to be told. Returns whether their file may have pages that are not right.
+    pub fn told(&self, attributes: &Attributes, now: Instant) -> bool {
+        let (mut table, compared) = (lock(&self.0), (attributes.size, attributes.mtime));
+        let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
+        file.told = file.told.filter(|told| told.compared == compared).or(Some(Told {
+            compared,
+            at: now,
+            ctime: attributes.ctime,
+        }));
+        table.in_doubt(attributes.inode)
+    }
+
+    /// Nobody will call back the pages that a file has: they are due in a while.
+    pub fn unleased(&self, inode: InodeId, now: Instant) {
+        lock(&self.0).make_stale(inode, now + UNLEASED);
+    }
+
+    /// They are called back. Returns whether they are to be dropped now; else they are due.
+    pub fn recalled(&self, inode: InodeId, now: Instant) -> bool {
+        let mut table = lock(&self.0);
+        table.make_stale(inode, now);
+        table.begin_drop_if_idle(inode, now)
+    }
+
+    /// Files whose pages are to be dropped now.
+    pub fn due(&self, now: Instant) -> Vec<InodeId> {
+        let mut table = lock(&self.0);
+        let mut due: Vec<InodeId> =
+            table.stale.iter().filter(|(_, due)| **due <= now).map(|(inode, _)| *inode).collect();
+        due.retain(|inode| table.begin_drop_if_idle(*inode, now));
+        due
+    }
+
+    /// They are gone. `since`: a time of change that the file had before.
+    pub fn dropped(&self, inode: InodeId, since: Option<Timestamp>) {
+        lock(&self.0)
+            .files
+            .entry(inode)
+            .and_modify(|file| (file.dropping, file.since) = (file.dropping.saturating_sub(1), since.or(file.since)));
+    }
+
+    /// Files that may have pages, which the caller drops before anybody else may write.
+    pub fn take_all(&self) -> Vec<InodeId> {
+        let mut table = lock(&self.0);
+        table.files.iter_mut().filter_map(|(inode, file)| std::mem::take(&mut file.filled).then_some(*inode)).collect()
+    }
+
+    /// The kernel has forgotten an inode.
+    pub fn forgotten(&self, inode: InodeId) {
+        let mut table = lock(&self.0);
+        table.stale.remove(&inode);
+        table.files.remove(&inode);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: InodeId = InodeId(7);
+
+    #[test]
+    fn pages_are_not_kept_from_their_recall_until_they_are_dropped() {
+        let (pages, now) = (Pages::default(), Instant::now());
+        assert!(!pages.recalled(A, now) && !pages.opened(A), "an earlier process may have filled some");
+        assert!(pages.opened(A));
+        assert!(pages.recalled(A, now) && !pages.opened(A) && !pages.opened(A));
+        assert!(!pages.recalled(A, now) && pages.due(now).is_empty(), "one thread at a time");
+        pages.dropped(A, None);
+        assert_eq!(pages.due(now), [A], "filled behind that thread");
+        pages.dropped(A, None);
+        assert!(!pages.recalled(A, now));
+    }
+
+    #[test]
+    fn pages_without_a_lease_are_due_when_the_first_is_old_and_none_is_being_filled() {
+        let (pages, now) = (Pages::default(), Instant::now());
+        for later in [Duration::ZERO, UNLEASED / 2] {
+            pages.request_begins(A, true);
+            pages.unleased(A, now + later);
+            assert!(pages.due(now + UNLEASED).is_empty());
+            pages.request_ended(A);
+            assert!(pages.due(now + later).is_empty());
+        }
+        assert_eq!(pages.due(now + UNLEASED), [A]);
+    }
+}
