@@ -1,4 +1,4 @@
-//! Four hosts work on one small tree at the same time, each by its own dice. What they were told must fit into one order of all their calls
+//! Four hosts, and two of them by turns, work on one small tree at the same time, each by its own dice. What they were told must fit into one order of all their calls
 //! that respects real time: nobody is shown what was before, and nobody's change is lost. Then the same while servers die.
 
 mod judge;
@@ -235,6 +235,8 @@ fn work(mounts: &[PathBuf], seed: u64, made: &AtomicU64, enough: impl Fn(u64) ->
             File::create_new(folder.join(file)).expect("made");
         }
         let (record, last) = (Record::new(), AtomicU64::new(0));
+        // Two meet less often than four, and so keep more, and have files to themselves.
+        let mounts = if round % 2 == 0 { &mounts[..2] } else { mounts };
         std::thread::scope(|scope| {
             for (number, mount) in (0..).zip(mounts) {
                 let prng = dice.fork(round * u64::from(HOSTS) + u64::from(number));
@@ -249,7 +251,7 @@ fn work(mounts: &[PathBuf], seed: u64, made: &AtomicU64, enough: impl Fn(u64) ->
             }
         });
         record.judge().unwrap_or_else(|error| panic!("round {round} of seed {seed}: {error}"));
-        let done = round * ROUND * mounts.len() as u64;
+        let done = made.load(Ordering::Relaxed);
         if enough(done) {
             return done;
         }
@@ -283,7 +285,7 @@ fn fail_servers(cluster: &mut Cluster, made: &AtomicU64, goes_on: impl Fn() -> b
     }
 }
 
-/// What programs do one after the other, here and there: access lists, attributes of their own, direct I/O, and `tail -f`.
+/// What programs do one after the other, here and there: times, access lists, attributes of their own, direct I/O, and `tail -f`.
 fn by_turns(here: &Path, there: &Path) {
     let [mine, theirs] = [here, there].map(|mount| mount.join("by-turns"));
     std::fs::write(&mine, "first\n").expect("written");
@@ -298,6 +300,14 @@ fn by_turns(here: &Path, there: &Path) {
     }
     rustix::fs::removexattr(&theirs, "user.colour").expect("removed");
     assert_eq!(get(&mine), Err(Errno::NODATA));
+
+    let modified = |path: &Path| std::fs::metadata(path).and_then(|found| found.modified()).expect("there");
+    let (long_ago, writer) = (modified(&theirs) - LIMIT, OpenOptions::new().write(true).open(&mine).expect("opened"));
+    writer.set_modified(long_ago).expect("set");
+    assert_eq!(modified(&theirs), long_ago);
+    writer.write_all_at(b"f", 0).expect("written");
+    assert!(modified(&theirs) > long_ago && modified(&theirs) == modified(&mine));
+    drop(writer);
 
     let run = |line: &str, path: &Path| shell(&format!("{line} {}", quote(path)), LIMIT).expect("runs");
     run("setfacl -m u:1234:rw-", &mine);

@@ -22,14 +22,18 @@ fn content(number: usize) -> Vec<u8> {
     (0..FILE_BYTES).map(|at| (at / 512 + number) as u8).collect()
 }
 
-fn fill_storage(full: &[&str]) {
+/// `exclusive`: on such a mount, where `write(2)` itself is the acknowledgement.
+fn fill_storage(full: &[&str], exclusive: bool) {
     let names = full.iter().map(ToString::to_string).collect();
     let options = Options { small_disks: Some((names, DISK_BYTES)), ..Options::default() };
     let mut cluster = Cluster::start(&options).expect("healthy");
-    let mount = cluster.mount().expect("mounted");
+    let mount = cluster.mount_on("client", if exclusive { "exclusive" } else { "" }).expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     let mut acknowledged = 0;
-    let error = (0..3 * DISK_BYTES as usize / FILE_BYTES).find_map(|number| match write(&at, number) {
+    let fill = |number| {
+        if exclusive { std::fs::write(at.join(format!("f{number}")), content(number)) } else { write(&at, number) }
+    };
+    let error = (0..3 * DISK_BYTES as usize / FILE_BYTES).find_map(|number| match fill(number) {
         Ok(()) => {
             acknowledged += 1;
             None
@@ -39,6 +43,9 @@ fn fill_storage(full: &[&str]) {
     let error = error.expect("more than the disks hold was written");
     assert_eq!(error.kind(), ErrorKind::StorageFull, "after {acknowledged} files: {error}");
     assert!(acknowledged > 10, "only {acknowledged} files fit");
+    // Not what this host remembers.
+    cluster.mounted(mount).unmount().expect("unmounts");
+    cluster.mounted(mount).restart().expect("mounted again");
     for number in 0..acknowledged {
         let read = std::fs::read(at.join(format!("f{number}"))).expect("acknowledged, so it is there");
         assert!(read == content(number), "f{number} is not what was acknowledged");
@@ -62,14 +69,14 @@ fn fill_storage(full: &[&str]) {
 #[test]
 fn a_full_disk_of_one_storage_node_is_an_error_and_nothing_more() {
     if can_mount("a_full_disk_of_one_storage_node_is_an_error_and_nothing_more", &["losetup", "mkfs.ext4"]) {
-        fill_storage(&["storage-2"]);
+        fill_storage(&["storage-2"], true);
     }
 }
 
 #[test]
 fn full_disks_of_all_storage_nodes_are_an_error_and_nothing_more() {
     if can_mount("full_disks_of_all_storage_nodes_are_an_error_and_nothing_more", &["losetup", "mkfs.ext4"]) {
-        fill_storage(&["storage-1", "storage-2", "storage-3"]);
+        fill_storage(&["storage-1", "storage-2", "storage-3"], false);
     }
 }
 

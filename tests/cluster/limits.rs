@@ -101,6 +101,28 @@ fn a_writer_over_the_limit_is_told_and_loses_nothing_that_was_durable() {
     must(fsck.arg("admin").args(words), LIMIT).expect("the totals are right");
 }
 
+#[test]
+fn small_files_fill_a_limit_and_an_exclusive_mount_says_so_at_the_write_that_does_not_fit() {
+    if !can_mount("small_files_fill_a_limit_and_an_exclusive_mount_says_so_at_the_write_that_does_not_fit", &[]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("healthy");
+    let (data, mut written) = (content(PART), 0);
+    // Nothing is synchronized, as tar(1) does it.
+    for (options, most) in [("", 200), ("exclusive", 2000)] {
+        let mount = cluster.mount_on("client", options).expect("mounted");
+        let at = cluster.mounted(mount).path().to_path_buf();
+        set(&cluster, &at, "64 MiB", "none");
+        let error =
+            (written..most).find_map(|n| std::fs::write(at.join(n.to_string()), &data).map(|()| written += 1).err());
+        assert_eq!(is_over(error), options == "exclusive", "after {written} files");
+        cluster.mounted(mount).unmount().expect("unmounts");
+    }
+    assert_eq!(written, 64 * MIB / PART, "room that closed files had asked for is nobody's loss");
+    let mount = cluster.mount().expect("mounted");
+    (0..written).for_each(|n| check(&cluster.mounted(mount).path().join(n.to_string()), PART));
+}
+
 /// Bytes that files take as `df` shows them, and inodes; of what in all; and what is said to be left.
 fn shown(at: &Path) -> ((u64, u64), (u64, u64), u64) {
     let shown = rustix::fs::statvfs(at).expect("shown");

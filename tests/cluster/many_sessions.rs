@@ -3,7 +3,7 @@
 
 use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice};
 use holdfast_tests::{Cluster, Options, can_mount, note, report};
-use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
+use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
 use holdfast_types::{FileName, InodeId, ShardId};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::{Labels, Limits, NewNode};
@@ -173,7 +173,10 @@ fn a_new_leader_serves_at_once_and_a_dead_client_holds_up_its_own_volume_only() 
         looked.as_millis()
     ));
     assert!(*others < serves && looked < serves, "served after {others:?}, looked at after {looked:?}");
-    assert!(held_up < SESSION_TTL + DRIFT_MARGIN + serves, "a dead client held its volume up for {held_up:?}");
+    assert!(
+        (LEASE_TTL..looked + SESSION_TTL + DRIFT_MARGIN).contains(&held_up),
+        "a dead client held its volume up for {held_up:?}"
+    );
     assert!(sessions.iter().flatten().all(Client::is_attached), "everybody else lives on");
     lives.shutdown_background();
 }

@@ -92,3 +92,27 @@ fn a_power_cut_with_syncs_skipped_loses_data() {
     assert!(!missing.is_empty(), "nothing was lost although nothing was synced: the power cut does not test syncs");
     note(&format!("control run without syncs lost data, as it must: {} findings, first {}", missing.len(), missing[0]));
 }
+
+#[test]
+fn a_disk_that_is_shut_down_under_its_node_is_failed_and_nobody_sees_an_error() {
+    if !can_mount(
+        "a_disk_that_is_shut_down_under_its_node_is_failed_and_nobody_sees_an_error",
+        &["mkfs.ext4", "losetup", "python3"],
+    ) {
+        return;
+    }
+    let mut cluster = Cluster::start(&options()).expect("a healthy cluster");
+    let mount = cluster.mount().expect("mounted");
+    let load = Load::start(cluster.mounted(mount).path(), "load").expect("starts");
+    load.wait_for(100).expect("acknowledged");
+    cluster.shut_down_disk_of("storage-2").expect("EIO from now on");
+    load.wait_for(200).expect("it goes on");
+    holdfast_tests::until("status to name the disk", SERVES_AFTER_MAX, || {
+        let notes = cluster.status()?["notes"].to_string();
+        if notes.contains("has failed") { Ok(()) } else { anyhow::bail!("{notes}") }
+    })
+    .expect("it does");
+    let report = load.stop();
+    assert_eq!((report.errors(), report.missing()), (Vec::new(), Vec::new()));
+    assert!(cluster.server("storage-2").expect("ours").is_running(), "the disk has failed, not the node");
+}

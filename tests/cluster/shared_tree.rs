@@ -36,12 +36,6 @@ fn messages(telemetry: &str) -> f64 {
     value(&metrics, "holdfast_client_message_seconds_count{peer=\"metadata\"}")
 }
 
-/// Times that the kernel has asked a mount for attributes.
-fn asked(telemetry: &str) -> f64 {
-    let metrics = get(telemetry, "/metrics").expect("answers");
-    value(&metrics, "holdfast_client_operation_seconds_count{operation=\"get_attributes\"}")
-}
-
 /// One change through a mount, and what the other one shows of it as soon as the call has returned.
 fn change(here: &Path, there: &Path, n: u64) {
     let name = format!("d{}/c{n}", n % 3);
@@ -134,8 +128,10 @@ fn a_warm_tree_needs_no_messages_and_changes_of_another_mount_show_at_once() {
         rounds.push((messages(&telemetry) - before, begun.elapsed()));
     }
     let entries = files + files / PER_DIRECTORY;
-    let told: Vec<String> =
-        rounds.iter().map(|(sent, took)| format!("{sent} in {:.2} s", took.as_secs_f64())).collect();
+    let told: Vec<String> = rounds
+        .iter()
+        .map(|(sent, took)| format!("{sent} ({:.4} for each) in {:.2} s", sent / entries as f64, took.as_secs_f64()))
+        .collect();
     note(&format!(
         "{entries} entries listed and looked at beside another mount, messages to metadata servers: {}",
         told.join(", ")
@@ -146,9 +142,9 @@ fn a_warm_tree_needs_no_messages_and_changes_of_another_mount_show_at_once() {
 
     // Names are asked for each time, attributes that are leased are not.
     let known = std::fs::File::open(there.join("d0/f0")).expect("open");
-    let before = asked(&telemetry);
+    let before = cluster.mounted(second).calls("get_attributes").expect("counted");
     (0..1000).for_each(|_| assert_eq!(known.metadata().expect("there").len(), 0));
-    let times = asked(&telemetry) - before;
+    let times = cluster.mounted(second).calls("get_attributes").expect("counted") - before;
     assert!(times < 50.0, "the kernel knows what is leased, and asked {times} times");
     std::fs::write(here.join("d0/f0"), b"longer").expect("written");
     assert_eq!(known.metadata().expect("there").len(), 6, "it is told when that ends");

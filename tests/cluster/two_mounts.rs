@@ -184,8 +184,6 @@ fn two_mounts_see_one_file_system() {
 /// Records that each host appends to a log.
 const RECORDS: u32 = 5_000;
 const RECORDS_LONG: u32 = 100_000;
-/// Nobody begins another one after so long, but in a long run: an append beside another writer takes some milliseconds.
-const APPENDING: Duration = Duration::from_secs(12);
 
 /// A record: who wrote it, as which, and bytes that follow from that, a few or some blocks of them.
 fn record(who: u8, number: u32) -> Vec<u8> {
@@ -222,21 +220,18 @@ fn appends_from_two_mounts_never_overwrite_each_other() {
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let mounts = mounts(&mut cluster);
-    let (records, patience) =
-        if holdfast_tests::report::long() { (RECORDS_LONG, Duration::MAX) } else { (RECORDS, APPENDING) };
+    let records = if holdfast_tests::report::long() { RECORDS_LONG } else { RECORDS };
     let begun = Instant::now();
     let append = |who: u8| {
         let path = mounts[usize::from(who)].join("log");
         move || {
             let mut file = OpenOptions::new().append(true).create(true).open(path).expect("opened");
-            let mut written = 0;
-            while written < records && begun.elapsed() < patience {
-                let record = record(who, written);
+            for number in 0..records {
+                let record = record(who, number);
                 // One call each: what is written in pieces may be mixed by anybody.
                 assert_eq!(file.write(&record).expect("appended"), record.len());
-                written += 1;
             }
-            written
+            records
         }
     };
     let writers = [0, 1].map(|who| std::thread::spawn(append(who)));

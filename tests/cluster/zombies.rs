@@ -337,6 +337,14 @@ impl Scene {
         play.looks.clear();
         assert_eq!(play.writer.take().expect("it writes").end(), "EIO", "{what}");
         wait_for_word(self.cluster.mounted(play.first), "session is over").expect(what);
+        let old = format!("old_mount={:?}", self.cluster.mounted(play.first).path());
+        let logs: String = self.cluster.servers().iter().map(|server| server.log()).collect();
+        let events: Vec<&str> =
+            logs.lines().filter(|line| line.contains("session taken over") && line.contains(&old)).collect();
+        assert!(
+            matches!(events[..], [one] if one.contains("cause=") && one.contains("took_ms=")),
+            "{what}: {events:?}"
+        );
         let opened = File::open(self.path(play.first, &play.file)).map(drop).map_err(|error| error.raw_os_error());
         assert_eq!(opened, Err(Some(libc::EIO)), "{what}: the first mount is of no use any more");
     }

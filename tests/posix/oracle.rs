@@ -58,3 +58,14 @@ fn one_of_two_mounts_does_what_a_local_file_system_does() {
     let path = cluster.mounted(first).path().to_path_buf();
     note(&format!("oracle, not caching: {}", compare(&path, name)));
 }
+
+#[test]
+fn a_mount_whose_kernel_keeps_writes_does_what_a_local_file_system_does() {
+    let name = "oracle::a_mount_whose_kernel_keeps_writes_does_what_a_local_file_system_does";
+    if !can_mount(name, &["python3"]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("cluster");
+    let mount = cluster.mount_on("client", "writeback_cache").expect("mount");
+    note(&format!("oracle, write-back cache: {}", compare(cluster.mounted(mount).path(), name)));
+}

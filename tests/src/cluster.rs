@@ -518,9 +518,17 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::cut_power`].
     pub fn cut_power_of(&mut self, name: &str) -> Result<()> {
-        let at = self.folder.join("cluster").join(name);
-        self.power.as_ref().context("this cluster's power cannot be cut")?.arm(Some(&at))?.cut()?;
+        self.shut_down_disk_of(name)?;
         self.server(name)?.kill()
+    }
+
+    /// One server's file system answers `EIO` from now on; its process runs.
+    ///
+    /// # Errors
+    /// As [`Cluster::cut_power`].
+    pub fn shut_down_disk_of(&self, name: &str) -> Result<()> {
+        let at = self.folder.join("cluster").join(name);
+        self.power.as_ref().context("this cluster's power cannot be cut")?.arm(Some(&at))?.cut()
     }
 
     /// The power of that host is back, and its server is started.

@@ -94,6 +94,18 @@ impl Mount {
         &self.ready_line
     }
 
+    /// How many calls of a kind (`read`, `write`, ...) the kernel has made of its process.
+    ///
+    /// # Errors
+    /// When its metrics cannot be read.
+    pub fn calls(&self, operation: &str) -> Result<f64> {
+        let metrics = crate::metrics::get(field(&self.ready_line, "telemetry").context("no telemetry")?, "/metrics")?;
+        crate::metrics::value(
+            &metrics,
+            &format!("holdfast_client_operation_seconds_count{{operation=\"{operation}\"}}"),
+        )
+    }
+
     /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path

@@ -74,7 +74,12 @@ impl Process {
     /// When there is none just now.
     pub fn worker(&self) -> Result<i32> {
         let pid = self.pid();
-        let others = self.family()?.into_iter().filter(|other| Some(*other) != pid).max();
+        // A worker has helpers of its own.
+        let parent = |other: &i32| {
+            let status = std::fs::read_to_string(format!("/proc/{other}/status")).ok()?;
+            status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse::<i32>().ok())
+        };
+        let others = self.family()?.into_iter().filter(|other| parent(other) == pid).max();
         others.with_context(|| format!("{} has no worker", self.name))
     }
 
@@ -214,10 +219,14 @@ impl Process {
         Ok(())
     }
 
+    /// All of its log.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+
     /// The last lines of its log.
     pub fn log_tail(&self) -> String {
-        let bytes = std::fs::read(&self.log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes);
+        let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         let tail = lines[lines.len().saturating_sub(40)..].join("\n    ");
         format!("end of the log of {}:\n    {tail}", self.name)

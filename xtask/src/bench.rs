@@ -10,18 +10,20 @@ use anyhow::{Context, Result, bail};
 use crate::needs;
 
 /// Runs fsbench on the local disk and on a mount, and keeps both results and the table. `--shared`: another host has the volume mounted, too.
+/// `-o OPTIONS`: of the mount.
 ///
 /// # Errors
 /// When the cluster does not start or the benchmark does not run to its end.
 pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
     let mut quick = false;
     let mut label = "up".to_string();
-    let mut shared = false;
+    let mut how: Vec<&str> = Vec::new();
     let mut words = arguments.iter();
     while let Some(word) = words.next() {
         match word.as_str() {
             "--quick" => quick = true,
-            "--shared" => shared = true,
+            "--shared" => how.push(word),
+            "-o" => how.extend([word.as_str(), words.next().context("-o needs mount options")?]),
             "--label" => label = words.next().context("--label needs a name")?.clone(),
             other => bail!("bench does not know {other:?}"),
         }
@@ -43,7 +45,7 @@ pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
     let inner = format!("python3 '{script}' \"$HOLDFAST_MOUNT\" {quick} --json '{}'", ours.display());
     let program = target.join("release/with-mount");
     let mut mounted = Command::new(program);
-    mounted.arg("--data-under").arg(&work).args(shared.then_some("--shared"));
+    mounted.arg("--data-under").arg(&work).args(&how);
     let status = mounted.arg("--").args(["sh", "-c", &inner]).status()?;
     if !status.success() {
         bail!("the benchmark did not run to its end on the mount");
@@ -55,9 +57,7 @@ pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
     let commit = String::from_utf8_lossy(&commit.stdout).trim().to_string();
     let page = format!(
         "# Baseline `{label}`\n\n`cargo xtask bench --label {label}{}` at commit {commit}. The machine is described in the JSON files.\n\n```\n{table}```\n",
-        [(" --quick", !quick.is_empty()), (" --shared", shared)]
-            .map(|(word, given)| if given { word } else { "" })
-            .concat()
+        how.iter().chain([&quick]).filter(|word| !word.is_empty()).flat_map(|word| [" ", word]).collect::<String>()
     );
     std::fs::write(kept.join(format!("{label}.md")), page)?;
     Ok(true)

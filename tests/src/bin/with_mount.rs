@@ -1,7 +1,7 @@
-//! `with-mount [--data-under DIR] [--cluster] [--shared] -- COMMAND ...`: runs a command with `$HOLDFAST_MOUNT` set to the mount of a
+//! `with-mount [--data-under DIR] [--cluster] [--shared] [-o OPTIONS] -- COMMAND ...`: runs a command with `$HOLDFAST_MOUNT` set to the mount of a
 //! new `holdfast up`, or of a new cluster of processes, which is removed afterwards. Its exit status is the command's.
 //!
-//! `--shared`: a cluster of processes, and another host has the volume mounted, too.
+//! `--shared`: a cluster of processes, and another host has the volume mounted, too. `-o`: a cluster of processes, and these mount options.
 
 use std::process::{Command, ExitCode};
 
@@ -11,13 +11,17 @@ use holdfast_tests::{Cluster, Options, Up};
 fn main() -> Result<ExitCode> {
     let mut words = std::env::args().skip(1);
     let (mut under, mut processes, mut shared) = (None, false, false);
+    let mut options = String::new();
     loop {
         match words.next().as_deref() {
             Some("--data-under") => under = Some(words.next().context("--data-under needs a folder")?),
             Some("--cluster") => processes = true,
             Some("--shared") => (processes, shared) = (true, true),
+            Some("-o") => (processes, options) = (true, words.next().context("-o needs mount options")?),
             Some("--") => break,
-            other => bail!("with-mount [--data-under DIR] [--cluster] [--shared] -- COMMAND ...; not {other:?}"),
+            other => {
+                bail!("with-mount [--data-under DIR] [--cluster] [--shared] [-o OPTIONS] -- COMMAND ...; not {other:?}")
+            }
         }
     }
     let command: Vec<String> = words.collect();
@@ -33,7 +37,7 @@ fn main() -> Result<ExitCode> {
             let other = cluster.mount()?;
             std::fs::read_dir(cluster.mounted(other).path())?;
         }
-        let mount = cluster.mount()?;
+        let mount = cluster.mount_on("client", &options)?;
         run(cluster.mounted(mount).path())
     } else {
         let up = Up::start_under(&under, &[])?;

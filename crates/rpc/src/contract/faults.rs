@@ -130,6 +130,9 @@ async fn an_absent_server_is_reported_as_never_reached(way: Way) {
         let error = echo(&peer, "anybody?").await.expect_err("nobody");
         assert!(matches!(error, RpcError::Unreachable { .. }), "{error}");
         assert!(!error.may_have_executed() && error.is_connection_closed());
+        if matches!(way, Way::Quic) {
+            assert!(error.to_string().contains("refused"), "its host says so, and nobody waits for a timeout: {error}");
+        }
     }
     peer.cast(ECHO, text("into the void"), Bytes::new()).expect("queued for the next attempt");
     until("it is counted", || peer.dropped_casts() == 1).await;
