@@ -146,19 +146,25 @@ impl Mutation {
     /// long: it only decides where to look first.
     pub fn found_at(self) -> u64 {
         match self {
-            Self::OldEpochAccepted => 176,
-            Self::PeersNotAwaited => 147,
             Self::CopyNotHeld => 112,
             Self::ReadIndexSkipped => 75,
-            Self::PromotionNotCounted => 34,
-            Self::EarlyNotAwaited | Self::MarginForgotten => 24,
-            Self::BytesOutliveRecall | Self::LeaseFromReceipt => 23,
-            Self::AcknowledgeBeforeDurable | Self::GrantedWhileChanging => 20,
-            Self::ReturnedBeforeFlush => 14,
+            Self::OldEpochAccepted => 57,
+            Self::AcknowledgeBeforeDurable => 55,
+            Self::ReturnedBeforeFlush => 43,
+            Self::BytesOutliveRecall => 31,
+            Self::PeersNotAwaited => 27,
+            Self::EarlyNotAwaited => 26,
+            Self::ReconciledFromWrongMember | Self::LeaseFromReceipt => 23,
+            Self::GrantedWhileChanging => 17,
             Self::OverwriteBeforeDurable => 12,
-            Self::ReconciledFromWrongMember | Self::MapMinForgotten => 7,
-            Self::SyncingForgotten | Self::ServedAfterLease => 4,
-            Self::CountsReused | Self::PromotedEarly => 3,
+            Self::MapMinForgotten => 11,
+            Self::RepairDropped => 6,
+            Self::SyncingForgotten | Self::DeletedResurrected | Self::ServedAfterLease | Self::ReleasedUnanswered => 4,
+            Self::PromotionNotCounted
+            | Self::PromotedEarly
+            | Self::RecallNotAwaited
+            | Self::DeposedLeaderBelieved
+            | Self::MarginForgotten => 3,
             _ => 1,
         }
     }
