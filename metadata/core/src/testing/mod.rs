@@ -279,10 +279,13 @@ impl World {
 
     /// Delivers all that is on its way.
     pub(crate) fn deliver(&mut self) {
-        if self.chaos.is_some() {
-            return;
-        }
-        while let Some((from, to, message)) = self.messages.pop_front() {
+        self.deliver_while(|world| world.chaos.is_none());
+    }
+
+    pub(crate) fn deliver_while(&mut self, goes_on: impl Fn(&mut Self) -> bool) {
+        while goes_on(self)
+            && let Some((from, to, message)) = self.messages.pop_front()
+        {
             if !self.isolated.contains(&from) && !self.isolated.contains(&to) {
                 self.step(to, Input::Peer { from: ServerId(from), message });
             }

@@ -67,6 +67,9 @@ fn whoever_asks_a_leader_that_is_leaving_is_sent_to_its_successor() {
     let (s, _) = world.attach();
     let leader = world.leader(ShardId::VOLUMES).unwrap();
     world.step(leader, Input::Leave);
+    // Until it has stepped down Raft drops what is proposed, and callers are told to ask again.
+    world.deliver_while(|world| world.core(leader).leads(ShardId::VOLUMES));
+    assert_eq!(world.core(leader).other_leader(ShardId::VOLUMES), None, "nobody is elected yet");
     let mutation = world.mutation(s, create(ROOT, "d", NewNode::Directory, false));
     let asked = world.ask_as(leader, Caller::Client, mutation);
     world.run(2);
