@@ -4,6 +4,7 @@ use crate::cli::{self, Csi, CsiRole};
 use crate::{admin, signals};
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
+use holdfast_metadata_server::create_files_private;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,6 +25,7 @@ fn say_ready(role: &str, id: u64, address: &str, telemetry: Option<SocketAddr>) 
 /// Runs a metadata server.
 pub async fn metadata(path: &Path) -> Result<ExitCode> {
     let config = holdfast_metadata_server::config::Config::read(path)?;
+    create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
     holdfast_metadata_server::run(
@@ -38,6 +40,7 @@ pub async fn metadata(path: &Path) -> Result<ExitCode> {
 /// Runs a storage node.
 pub async fn storage(path: &Path) -> Result<ExitCode> {
     let config = holdfast_storage_server::config::Config::read(path)?;
+    create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
     holdfast_storage_server::run(

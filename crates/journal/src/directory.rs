@@ -80,7 +80,8 @@ impl DirectoryDisk {
     pub fn open_with(path: &Path, syncing: Syncing, backend: IoBackend) -> io::Result<Self> {
         let new = !path.exists();
         std::fs::create_dir_all(path)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK_NAME))?;
+        let lock =
+            OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path.join(LOCK_NAME))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::new(
                 io::ErrorKind::ResourceBusy,
@@ -156,7 +157,8 @@ impl Disk for DirectoryDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<DirectoryFile> {
-        Ok(self.handle(OpenOptions::new().read(true).write(true).create_new(true).open(self.resolve(name)?)?))
+        Ok(self
+            .handle(OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(self.resolve(name)?)?))
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {

@@ -4,6 +4,7 @@
 //! * [`disk`]: one directory of files as a trait, so that a simulated disk can take its place.
 //! * [`directory`]: the real one; [`io_backend`]: whether it uses io_uring, and why not.
 //! * [`memory`]: the simulated one: it keeps "seen" and "durable" apart and can lose power at any call.
+//! * [`private`]: keeps a data directory unreadable to other local users.
 //!
 //! Everything is synchronous: whoever must not wait calls from a thread of its own.
 
@@ -14,6 +15,7 @@ pub mod disk;
 pub mod io_backend;
 pub mod log;
 pub mod memory;
+pub mod private;
 mod uring;
 
 pub use directory::{DirectoryDisk, Syncing};

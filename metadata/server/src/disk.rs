@@ -211,9 +211,17 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         (None, Some(start)) => be_born(config, start, &mut shards)?,
         (None, None) => unreachable!("refused above"),
     };
+    make_private(path);
     match std::fs::remove_file(path.join(START)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),
+    }
+}
+
+/// A directory that another user owns cannot be made private, which is no reason to refuse service.
+pub(crate) fn make_private(data: &Path) {
+    if let Err(error) = holdfast_journal::private::make_private(data) {
+        tracing::warn!(%error, "other local users may be able to read the metadata; give the directory to the server's user");
     }
 }
 

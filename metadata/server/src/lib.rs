@@ -23,4 +23,5 @@ mod run;
 mod service;
 mod snapshots;
 
+pub use holdfast_journal::private::create_files_private;
 pub use run::{Error, Listening, run};

@@ -171,6 +171,7 @@ pub fn restore(
     write(config, path, &restoration, decided.life, progress)?;
     let identity = format!("{}{:016x}\n", disk::expected(config), decided.life);
     disk::write_identity(data, &identity).map_err(io)?;
+    disk::make_private(data);
     std::fs::remove_file(data.join(RESTORING)).map_err(io)?;
     File::open(data).and_then(|directory| directory.sync_all()).map_err(io)?;
     Ok(restoration.outcome().clone())
@@ -179,6 +180,7 @@ pub fn restore(
 /// Marks the directory, and removes what an attempt that was cut short has left, and what would let a server start as a new one.
 fn begin(data: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(data)?;
+    disk::make_private(data);
     File::create(data.join(RESTORING))?.sync_all()?;
     File::open(data)?.sync_all()?;
     for name in OURS.into_iter().chain([START]) {

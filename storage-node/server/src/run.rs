@@ -290,6 +290,9 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
     let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
     let tables = FjallConfig { cache_bytes: config.cache.0, ..FjallConfig::default() };
     let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
+    if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
+        tracing::warn!(%error, "other local users may be able to read this disk; give it to the node's user");
+    }
     let owner = DiskIdentity { cluster: config.cluster_id(), node: config.node_id(), disk: disk.disk_id() };
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let options = StoreOptions::for_disk(directory.space()?).made(since_1970);
