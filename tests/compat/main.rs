@@ -1,8 +1,9 @@
 //! Compatibility: the bytes of every release are read by every later one, and written the same.
 //!
-//! `fixtures/RELEASE.txt` holds one line per message: its name and its bytes in hexadecimal. A line that exists is never changed; a new message
+//! `fixtures/RELEASE.txt` holds one line per message that the release added: its name and its bytes in hexadecimal. A line that exists is never changed; a new message
 //! adds one (`HOLDFAST_WRITE_FIXTURES=1 cargo test -p holdfast-tests --test compat` appends what is missing).
 
+mod level_2;
 mod samples;
 
 use holdfast_wire::codec;
@@ -11,10 +12,9 @@ use std::collections::BTreeMap;
 use std::fmt::{Debug, Write as _};
 use std::path::PathBuf;
 
-/// The release whose bytes this build writes.
-const RELEASE: &str = "0.1.0";
-
 struct Fixtures {
+    /// The release that added these messages.
+    release: &'static str,
     path: PathBuf,
     known: BTreeMap<String, String>,
     missing: Vec<String>,
@@ -22,20 +22,20 @@ struct Fixtures {
 }
 
 impl Fixtures {
-    fn load() -> Self {
-        let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("compat/fixtures/{RELEASE}.txt"));
+    fn load(release: &'static str) -> Self {
+        let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("compat/fixtures/{release}.txt"));
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let known = text
             .lines()
             .filter_map(|line| line.split_once(' '))
             .map(|(name, bytes)| (name.to_owned(), bytes.to_owned()))
             .collect();
-        Self { path, known, missing: Vec::new(), seen: 0 }
+        Self { release, path, known, missing: Vec::new(), seen: 0 }
     }
 
     /// The kept bytes decode to `value`, and `value` encodes to the kept bytes.
     fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(&mut self, name: &str, value: &T) {
-        let bytes = codec::encode(value);
+        let (release, bytes) = (self.release, codec::encode(value));
         let mut text = String::new();
         for byte in bytes.iter() {
             write!(text, "{byte:02x}").expect("a string takes everything");
@@ -48,9 +48,9 @@ impl Fixtures {
         let old: Vec<u8> = (0..kept.len() / 2)
             .map(|i| u8::from_str_radix(&kept[2 * i..2 * i + 2], 16).expect("hexadecimal digits"))
             .collect();
-        let read: T = codec::decode(&old).unwrap_or_else(|error| panic!("{name} of {RELEASE} is not read: {error}"));
-        assert_eq!(&read, value, "{name} of {RELEASE} means something else now");
-        assert_eq!(kept, &text, "{name} is written differently than in {RELEASE}: raise its version");
+        let read: T = codec::decode(&old).unwrap_or_else(|error| panic!("{name} of {release} is not read: {error}"));
+        assert_eq!(&read, value, "{name} of {release} means something else now");
+        assert_eq!(kept, &text, "{name} is written differently than in {release}: add a new variant instead");
     }
 
     fn finish(self) {
@@ -70,7 +70,7 @@ impl Fixtures {
 
 #[test]
 fn messages_of_every_release_are_read_and_written_the_same() {
-    let mut fixtures = Fixtures::load();
+    let mut fixtures = Fixtures::load("0.1.0");
     for (name, request) in samples::requests() {
         fixtures.check(&format!("envelope.{name}"), &samples::envelope(request));
     }

@@ -5,6 +5,7 @@
 
 mod again;
 mod anew;
+mod refusal;
 
 use crate::call::{Call, CallId};
 use crate::core::ClientCore;
@@ -404,12 +405,12 @@ impl ClientCore {
         let shard = operation.shard;
         operation.attempts += 1;
         let attempts = operation.attempts;
-        match result {
+        match refusal::settle(result, &operation.request, attempts, self.config.servers.len()) {
             Err(failure) => {
                 self.not_leader(shard, server, None);
                 if attempts >= ATTEMPTS_UNTIL_SAID && !self.control.unreachable_said {
                     self.control.unreachable_said = true;
-                    let detail = format!("metadata server {server}: {failure:?}");
+                    let detail = format!("metadata server {server}: {failure}");
                     self.notify(crate::Notice::Reachable { reachable: false, detail });
                 }
                 self.control_again(number, attempts);

@@ -320,7 +320,7 @@ impl ClientCore {
         let group = operation.group;
         let reply = match result {
             Ok(reply) => reply,
-            Err(Failure::Unreachable | Failure::TimedOut) => {
+            Err(_) => {
                 self.ask_map();
                 return self.data_again(number);
             }

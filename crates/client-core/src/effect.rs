@@ -67,12 +67,23 @@ pub enum Input {
 }
 
 /// Why a message has no answer. Its request may or may not take effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     /// No connection, or it broke.
+    #[error("unreachable")]
     Unreachable,
     /// The deadline passed.
+    #[error("no answer in time")]
     TimedOut,
+    /// The server's build does not know the request.
+    #[error("the request is unsupported by its build; upgrade the servers before the mounts")]
+    Unsupported,
+    /// The answer cannot be decoded.
+    #[error("its answer cannot be decoded; compare the builds with `holdfast admin upgrade status`")]
+    Malformed,
+    /// The server's build and ours have no protocol level in common.
+    #[error(transparent)]
+    Incompatible(holdfast_wire::build::Incompatible),
 }
 
 /// What is to be done, in this order.

@@ -5,8 +5,9 @@ use crate::transport::Transport;
 use holdfast_client_core::Failure;
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::build::{Build, Incompatible};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -22,6 +23,15 @@ pub struct Cluster {
     servers: Arc<RwLock<Vec<ServerId>>>,
     /// Index into `servers` of who answered last.
     favourite: Arc<AtomicUsize>,
+}
+
+/// A server of the cluster.
+#[derive(Clone, Debug)]
+pub enum Member {
+    /// A metadata server.
+    Metadata(ServerId),
+    /// A storage node, and its `HOST:PORT`.
+    Storage(NodeId, String),
 }
 
 /// A request under way: its answer, and the log's entry that it holds at.
@@ -44,6 +54,23 @@ pub enum RequestError {
     /// A leader refused.
     #[error(transparent)]
     Refused(MetadataError),
+    /// The leader's build does not know the request, or no server's does.
+    #[error("this request is unsupported by metadata server {}, which runs an older build. Upgrade the servers first; see `holdfast admin upgrade status`", .server.0)]
+    Unsupported {
+        /// A server that refused it.
+        server: ServerId,
+    },
+    /// The servers have no protocol level in common with this build.
+    #[error("cannot talk to metadata server {}: {builds}", .server.0)]
+    Incompatible {
+        /// One of them.
+        server: ServerId,
+        /// Its build and ours.
+        builds: Incompatible,
+    },
+    /// An answer cannot be decoded, or is of another kind than the request. The request may have taken effect.
+    #[error("{0}")]
+    Malformed(String),
 }
 
 impl Cluster {
@@ -88,6 +115,8 @@ impl Cluster {
         let servers = self.servers();
         let mut at = self.favourite.load(Ordering::Relaxed) % servers.len();
         let mut pause = Duration::from_millis(20);
+        // Servers whose build cannot serve the request, why the last of them cannot, and how many attempts that has been known for.
+        let (mut unfit, mut verdict, mut since) = (BTreeSet::new(), None, 0);
         loop {
             let left = timeout.saturating_sub(started.elapsed());
             let envelope = Envelope::outside(shard, request.clone());
@@ -108,7 +137,26 @@ impl Cluster {
                 },
                 Err(Failure::Unreachable) => format!("{} is not reachable", servers[at]),
                 Err(Failure::TimedOut) => format!("{} does not answer", servers[at]),
+                Err(failure @ Failure::Malformed) => {
+                    return Err(RequestError::Malformed(format!("metadata server {}: {failure}", servers[at].0)));
+                }
+                Err(failure @ (Failure::Unsupported | Failure::Incompatible(_))) => {
+                    let server = servers[at];
+                    unfit.insert(at);
+                    verdict = Some(match failure {
+                        Failure::Incompatible(builds) => RequestError::Incompatible { server, builds },
+                        _ => RequestError::Unsupported { server },
+                    });
+                    format!("{server}: {failure}")
+                }
             };
+            since += usize::from(verdict.is_some());
+            let leader_is_unfit = hinted.is_some_and(|leader| unfit.contains(&leader));
+            if let Some(verdict) =
+                verdict.take_if(|_| leader_is_unfit || unfit.len() == servers.len() || since > 2 * servers.len())
+            {
+                return Err(verdict);
+            }
             if started.elapsed() + pause >= timeout {
                 return Err(RequestError::Unavailable { waited: started.elapsed(), detail });
             }
@@ -132,6 +180,19 @@ impl Cluster {
         timeout: Duration,
     ) -> Option<AdminAnswer> {
         self.transport.admin_storage(node, address, request, timeout).await.ok()
+    }
+
+    /// The build that a server announces. `None`: it is unreachable.
+    pub async fn build_of(&self, member: &Member, timeout: Duration) -> Option<Build> {
+        // Any request makes the connection, whose hello has the build.
+        let asked = match member {
+            Member::Metadata(server) => self.transport.admin(*server, AdminRequest::ServerStatus, timeout),
+            Member::Storage(node, at) => self.transport.admin_storage(*node, at, AdminRequest::ServerStatus, timeout),
+        };
+        match asked.await {
+            Err(Failure::Incompatible(builds)) => Some(builds.theirs),
+            Ok(_) | Err(_) => self.transport.build_of(member),
+        }
     }
 
     /// The metadata servers that are known: those of the cluster file, and those learned since.

@@ -12,7 +12,7 @@ mod mount;
 mod operations;
 mod transport;
 
-pub use cluster::{Asked, Cluster, RequestError};
+pub use cluster::{Asked, Cluster, Member, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
 pub use holdfast_client_core::{
     Call, CallId, ClientError, Config, Data, Durability, Expired, HandleId, LostFile, Notice, OpenMode, PageLease,

@@ -1,11 +1,13 @@
 //! How messages travel: a trait, so that a client can be tested without sockets; and the real thing, over `holdfast-rpc`.
 
+use crate::cluster::Member;
 use crate::cluster_file::ClusterFile;
 use bytes::{Bytes, BytesMut};
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
-use holdfast_rpc::{Address, Expect, Identity, Peer, PeerIdentity, PeerOptions, Response, Role, RpcError};
+use holdfast_rpc::{Address, Expect, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Response, Role, RpcError};
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::build::Build;
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
@@ -52,6 +54,10 @@ pub(crate) trait Transport: Send + Sync + 'static {
     /// There are these metadata servers as well. Of those known already the cluster file's address counts: it may be another one
     /// from here than from the servers' own network.
     fn learn(&self, servers: &BTreeMap<ServerId, String>);
+    /// The build of a server, while it is connected.
+    fn build_of(&self, _member: &Member) -> Option<Build> {
+        None
+    }
     /// To a storage node; seals and checks.
     fn chunk(&self, call: ChunkCall, timeout: Duration) -> Boxed<Result<ChunkReply, Failure>>;
 
@@ -177,7 +183,7 @@ impl Sockets {
 fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Response) -> Result<A, Failure> {
     codec::decode(&answer.message).map_err(|error| {
         tracing::warn!(%server, %error, "answer not understood");
-        Failure::Unreachable
+        Failure::Malformed
     })
 }
 
@@ -187,7 +193,7 @@ fn check(node: NodeId, request: &ChunkRequest, answer: Response) -> Result<Chunk
         Ok(message) => Ok(ChunkReply::check(request, message, answer.payload)),
         Err(error) => {
             tracing::warn!(%node, %error, "answer not understood");
-            Err(Failure::Unreachable)
+            Err(Failure::Malformed)
         }
     }
 }
@@ -200,23 +206,29 @@ fn fail_later<T: 'static>(runtime: &Handle, then: Then<T>) {
     });
 }
 
-/// What a failed call means to the core: it asks again in either case, with the same sequence.
+/// What a failed call means to the core: if it asks again, then with the same sequence.
 async fn failed(error: &RpcError) -> Failure {
     tracing::debug!(%error, "request failed");
-    match error {
-        RpcError::Deadline { .. } => Failure::TimedOut,
-        RpcError::Unreachable { .. }
-        | RpcError::Closed { .. }
-        | RpcError::Full { .. }
-        | RpcError::TooLarge(_)
-        | RpcError::Refused { .. } => {
-            tokio::time::sleep(FAILURE_PAUSE).await;
+    let failure = match error {
+        RpcError::Deadline { .. } => return Failure::TimedOut,
+        RpcError::Refused { refusal: Refusal::Unsupported, .. } => Failure::Unsupported,
+        RpcError::Unreachable { .. } => error.incompatible().map_or(Failure::Unreachable, Failure::Incompatible),
+        RpcError::Closed { .. } | RpcError::Full { .. } | RpcError::TooLarge(_) | RpcError::Refused { .. } => {
             Failure::Unreachable
         }
-    }
+    };
+    tokio::time::sleep(FAILURE_PAUSE).await;
+    failure
 }
 
 impl Transport for Sockets {
+    fn build_of(&self, member: &Member) -> Option<Build> {
+        match member {
+            Member::Metadata(server) => self.server(*server)?.build(),
+            Member::Storage(node, address) => self.storage(*node, address).ok()?.build(),
+        }
+    }
+
     fn learn(&self, servers: &BTreeMap<ServerId, String>) {
         for (server, address) in servers {
             if let Err(error) = self.add(*server, address) {
@@ -248,7 +260,7 @@ impl Transport for Sockets {
             };
             codec::decode(&answer.message).map_err(|error| {
                 tracing::warn!(%node, %error, "answer not understood");
-                Failure::Unreachable
+                Failure::Malformed
             })
         })
     }

@@ -1,7 +1,7 @@
 //! `holdfast admin`: what an administrator sees and does.
 
 use crate::cli::{Admin, AdminCommand, Limit, LimitArguments, MetadataCommand, VolumeCommand};
-use crate::{backup, fsck, holders, layout, scrub, sessions, storage};
+use crate::{backup, fsck, holders, layout, scrub, sessions, storage, upgrade};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_config::Size;
@@ -10,6 +10,7 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use serde::Serialize;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -56,6 +57,7 @@ async fn carry_out(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Volume(command) => volume(&cluster, command).await,
         AdminCommand::Metadata(command) => metadata(&path, &file, &cluster, command).await,
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command).await,
+        AdminCommand::Upgrade(command) => upgrade::run(&cluster, command).await,
     }
 }
 
@@ -277,6 +279,8 @@ struct Report {
     /// How many.
     sessions: usize,
     session_list: Vec<SessionReport>,
+    /// Builds and the feature level; `None` without a leader.
+    upgrade: Option<upgrade::Survey>,
 }
 
 #[derive(Serialize)]
@@ -309,15 +313,15 @@ struct SessionReport {
 }
 
 async fn status(file: &ClusterFile, cluster: &Cluster, json: bool) -> Result<ExitCode> {
-    let whole = match cluster.request(ShardId::CLUSTER, Request::Status, PATIENCE).await {
-        Ok(Response::Status(status)) => Ok(*status),
-        Ok(other) => bail!("the leader answered something else: {other:?}"),
+    let whole = match upgrade::ask_status(cluster).await {
+        Ok(whole) => Ok(whole),
         Err(error @ RequestError::Unavailable { .. }) => Err(error.to_string()),
         Err(error) => return Err(error.into()),
     };
     let asked = whole.is_ok();
     // The record counts; the file may be older, or the cluster out of reach.
-    let mut known: Vec<ServerRecord> = whole.as_ref().map_or_else(|_| Vec::new(), |status| status.metadata.clone());
+    let mut known: Vec<ServerRecord> =
+        whole.as_ref().map_or_else(|_| Vec::new(), |whole| whole.status.metadata.clone());
     if known.is_empty() {
         let record = |at: &MetadataAddress| ServerRecord {
             id: at.server(),
@@ -328,15 +332,11 @@ async fn status(file: &ClusterFile, cluster: &Cluster, json: bool) -> Result<Exi
     }
     known.retain(|server| server.place != ServerPlace::Gone);
     cluster.learn(&known.iter().map(|server| (server.id, server.address.clone())).collect());
-    let mut servers = Vec::new();
-    for server in &known {
-        let answer = cluster.ask_server(server.id, AdminRequest::ServerStatus, SERVER_PATIENCE).await;
-        servers.push(match answer {
-            Some(AdminAnswer::Server(status)) => Some(status),
-            Some(_) | None => None,
-        });
-    }
-    let report = report(&known, &servers, whole);
+    let survey = async { Some(upgrade::Survey::brief(cluster, whole.as_ref().ok()?).await) };
+    let (servers, survey) = tokio::join!(ask_servers(cluster, &known), survey);
+    let mut report = report(&known, &servers, whole);
+    report.notes.extend(survey.iter().flat_map(upgrade::Survey::notices));
+    report.upgrade = survey;
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
@@ -351,7 +351,19 @@ async fn status(file: &ClusterFile, cluster: &Cluster, json: bool) -> Result<Exi
     }))
 }
 
-fn report(known: &[ServerRecord], servers: &[Option<ServerStatus>], whole: Result<ClusterStatus, String>) -> Report {
+async fn ask_servers(cluster: &Cluster, known: &[ServerRecord]) -> Vec<Option<ServerStatus>> {
+    let mut servers = Vec::new();
+    for server in known {
+        let answer = cluster.ask_server(server.id, AdminRequest::ServerStatus, SERVER_PATIENCE).await;
+        servers.push(match answer {
+            Some(AdminAnswer::Server(status)) => Some(status),
+            Some(_) | None => None,
+        });
+    }
+    servers
+}
+
+fn report(known: &[ServerRecord], servers: &[Option<ServerStatus>], whole: Result<ClusterStatusV2, String>) -> Report {
     let mut reasons = Vec::new();
     let metadata: Vec<MetadataReport> =
         known.iter().zip(servers).map(|(at, status)| metadata_report(at, status.as_ref())).collect();
@@ -383,10 +395,11 @@ fn report(known: &[ServerRecord], servers: &[Option<ServerStatus>], whole: Resul
         rebuild: storage::RebuildReport::default(),
         sessions: 0,
         session_list: Vec::new(),
+        upgrade: None,
     };
     match whole {
         Err(error) => report.reasons.push(error),
-        Ok(status) => add_cluster(&mut report, &status),
+        Ok(whole) => add_cluster(&mut report, &whole.status),
     }
     report.healthy = report.reasons.is_empty();
     report
@@ -484,6 +497,9 @@ fn picture(report: &Report) -> String {
     }
     let groups = &report.groups;
     line(format_args!("groups    {} in all, {} degraded, {} waiting", groups.total, groups.degraded, groups.waiting));
+    if let Some(survey) = &report.upgrade {
+        line(format_args!("version   {}", survey.summary()));
+    }
     line(format_args!("sessions  {}", report.sessions));
     for session in &report.session_list {
         line(format_args!("  {:>3}  {} on {} pid {}", session.id, session.mount_point, session.host, session.pid));

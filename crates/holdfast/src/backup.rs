@@ -15,9 +15,10 @@ use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::backup::{Head, Totals, Writer};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::restore::Before;
-use holdfast_metadata_server::{disk, restore};
+use holdfast_metadata_server::{format, restore};
 use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId, Term, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode, HeldTable};
+use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -77,7 +78,7 @@ async fn backup(file: &ClusterFile, cluster: &Cluster, to: &Path, unconfirmed: O
                     cluster: file.cluster,
                     created,
                     release: env!("CARGO_PKG_VERSION").into(),
-                    rows_format: disk::FORMAT,
+                    rows_format: format::of_level(level_of(cluster, server).await?),
                     server,
                     confirmed: unconfirmed.is_none(),
                     at: held.map(|table| (table.index, table.term)),
@@ -92,6 +93,16 @@ async fn backup(file: &ClusterFile, cluster: &Cluster, to: &Path, unconfirmed: O
         }
     }
     bail!("no backup was taken: {}", refusals.join("; "))
+}
+
+/// The feature level that a server has applied. Asked while its tables are held, it is at least that of their rows.
+async fn level_of(cluster: &Cluster, server: ServerId) -> Result<Level> {
+    match cluster.ask_server(server, AdminRequest::UpgradeStatus, PATIENCE).await {
+        Some(AdminAnswer::Upgrade(upgrade)) => Ok(upgrade.level),
+        // Release 0.1.0 does not know the request.
+        Some(AdminAnswer::Refused(_)) => Ok(Level::V1),
+        Some(_) | None => bail!("metadata server {} did not report its feature level; try again", server.0),
+    }
 }
 
 /// Servers that may be asked, those that lead last.

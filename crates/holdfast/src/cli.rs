@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 /// A fault-tolerant distributed POSIX file system for containers.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", version, about, propagate_version = true)]
+#[command(name = "holdfast", version = crate::version::TEXT.as_str(), about, propagate_version = true)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -317,6 +317,9 @@ pub enum AdminCommand {
     /// Storage nodes.
     #[command(subcommand)]
     Storage(StorageCommand),
+    /// Builds and the feature level.
+    #[command(subcommand)]
+    Upgrade(crate::upgrade::UpgradeCommand),
 }
 
 /// Which sessions: those to which all that is given applies.

@@ -18,6 +18,8 @@ mod sessions;
 mod signals;
 mod storage;
 mod up;
+mod upgrade;
+mod version;
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -32,6 +34,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// What the program does, from its arguments to its exit status.
 pub fn main() -> ExitCode {
+    version::announce();
     let arguments: Vec<_> = std::env::args_os().collect();
     let done = if helper::is_called(&arguments) { helper::run(arguments) } else { run(Cli::parse(), &arguments) };
     match done {

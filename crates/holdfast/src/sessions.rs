@@ -5,8 +5,9 @@ use crate::cli::Which;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
-use holdfast_wire::admin::{SessionState, SessionStatus};
+use holdfast_wire::admin::{ClusterStatus, SessionState, SessionStatus};
 use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::upgrade::{MountBuild, TakeoverFailure};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -33,6 +34,10 @@ pub struct SessionReport<'a> {
     open_seconds: u64,
     /// Why it ends.
     reason: Option<&'a str>,
+    /// The build that serves the mount, if a metadata server has noted it.
+    build: Option<String>,
+    /// Why a new worker could not take over from the one that serves the mount.
+    takeover_failure: Option<String>,
 }
 
 impl<'a> SessionReport<'a> {
@@ -56,7 +61,15 @@ impl<'a> SessionReport<'a> {
             silent_seconds,
             open_seconds: seconds_since(status.since),
             reason,
+            build: None,
+            takeover_failure: None,
         }
+    }
+
+    fn with_build(self, known: Option<&MountBuild>) -> Self {
+        let failure = known.and_then(|known| known.report.get::<TakeoverFailure>().ok().flatten());
+        let build = known.map(|known| known.build.to_string());
+        Self { build, takeover_failure: failure.map(|failure| failure.reason), ..self }
     }
 
     pub fn instance(&self) -> String {
@@ -67,7 +80,10 @@ impl<'a> SessionReport<'a> {
         match (self.silent_seconds, self.reason) {
             (Some(seconds), _) => format!("{} for {seconds} s", self.state),
             (None, Some(reason)) => format!("{}: {reason}", self.state),
-            (None, None) => self.state.into(),
+            (None, None) => match &self.takeover_failure {
+                Some(reason) => format!("{}; kept its old worker: {reason}", self.state),
+                None => self.state.into(),
+            },
         }
     }
 }
@@ -88,8 +104,8 @@ pub fn seconds_since(then: Timestamp) -> u64 {
     u64::try_from((now.as_nanos() as i128 - then.as_nanos()) / 1_000_000_000).unwrap_or(0)
 }
 
-/// Those that are meant, and the names of volumes.
-async fn find(cluster: &Cluster, which: &Which) -> Result<(Vec<SessionStatus>, BTreeMap<VolumeId, String>)> {
+/// The status with only the sessions that are meant, and the names of volumes.
+async fn find(cluster: &Cluster, which: &Which) -> Result<(ClusterStatus, BTreeMap<VolumeId, String>)> {
     let names: BTreeMap<_, _> =
         volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name.to_string())).collect();
     if let Some(name) = &which.volume
@@ -103,14 +119,17 @@ async fn find(cluster: &Cluster, which: &Which) -> Result<(Vec<SessionStatus>, B
             && is(&which.host, &status.host)
             && is(&which.instance, &status.instance)
     };
-    let sessions = ask_status(cluster).await?.sessions.into_iter().filter(meant).collect();
-    Ok((sessions, names))
+    let mut status = ask_status(cluster).await?;
+    status.sessions.retain(meant);
+    Ok((status, names))
 }
 
 /// Shows sessions.
 pub async fn list(cluster: &Cluster, which: &Which, json: bool) -> Result<ExitCode> {
-    let (sessions, names) = find(cluster, which).await?;
-    let reports: Vec<SessionReport<'_>> = sessions.iter().map(|status| SessionReport::new(status, &names)).collect();
+    let (status, names) = find(cluster, which).await?;
+    let builds = crate::upgrade::mount_builds(cluster, &status).await;
+    let report = |session| SessionReport::new(session, &names).with_build(builds.get(&session.id));
+    let reports: Vec<SessionReport<'_>> = status.sessions.iter().map(report).collect();
     if json {
         println!("{}", serde_json::to_string_pretty(&reports)?);
         return Ok(ExitCode::SUCCESS);
@@ -131,7 +150,7 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &Which) -> Result<Exit
     if ids.is_empty() && !chosen {
         bail!("say whom: ids of sessions (`admin sessions` shows them), or --volume, --host, --instance");
     }
-    let (found, names) = find(cluster, which).await?;
+    let (ClusterStatus { sessions: found, .. }, names) = find(cluster, which).await?;
     // One that is over has left the list before all storage nodes have heard of it: whoever names it wants to know that they have.
     let of = |id: u64| found.iter().find(|status| status.id.0 == id).cloned();
     let meant: Vec<(SessionId, Option<SessionStatus>)> = if ids.is_empty() {

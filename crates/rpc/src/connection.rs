@@ -10,6 +10,7 @@ use crate::stream::Stream;
 use crate::table::{End, Out, units};
 use crate::writer::Writer;
 use bytes::Bytes;
+use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameError, FrameKind, Header};
 use std::io;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ impl Connection {
     /// The end that dialled speaks first; the other's hello says that it is let in, or shows in what the two do not agree.
     ///
     /// # Errors
-    /// [`ConnectError`] when the other end is not of our cluster, not whom we expect, or does not speak our language.
+    /// [`ConnectError`] when the other end is not of our cluster, not whom we expect, or has no protocol level in common with us.
     pub async fn introduce(stream: Stream, shared: Arc<Shared>, side: Side) -> Result<Self, ConnectError> {
         let Stream { read, write, proven, covered, remote, quic, direct } = stream;
         #[cfg(feature = "faults")]
@@ -54,23 +55,26 @@ impl Connection {
         let (mut reader, mut writer) = (Reader::new(read), Writer::new(write, covered));
         let hello = Out { header: shared.hello(), deadline: None, message: Bytes::new(), payload: Bytes::new() };
         writer.encode(hello).map_err(|source| ConnectError::Io { address: remote.clone(), source })?;
-        let peer = match side {
+        let (peer, build) = match side {
             Side::Dialled(expected) => {
                 let sent = writer.write(|| ()).await;
                 // What the other end said before it closed explains more than the failure to write.
                 let header = hear(&mut reader, &remote, sent.err()).await?;
-                let peer = check_hello(&header, &shared, proven)?;
+                let (peer, build) = check_hello(&header, &shared, proven)?;
                 if !expected.accepts(peer) {
                     return Err(ConnectError::Stranger { address: remote, expected, found: peer });
                 }
-                peer
+                (peer, build)
             }
             Side::Answered => {
                 let heard = hear(&mut reader, &remote, None).await;
                 let checked = heard.and_then(|header| check_hello(&header, &shared, proven));
                 let may_know = matches!(
                     checked,
-                    Ok(_) | Err(ConnectError::Cluster { .. } | ConnectError::Frame(FrameError::Version { .. }))
+                    Ok(_)
+                        | Err(ConnectError::Cluster { .. }
+                            | ConnectError::Incompatible(_)
+                            | ConnectError::Frame(FrameError::Version { .. }))
                 );
                 if may_know {
                     writer.write(|| ()).await.map_err(|error| refused(&remote, error))?;
@@ -78,7 +82,7 @@ impl Connection {
                 checked?
             }
         };
-        shared.up(peer, direct, covered);
+        shared.up(peer, build, direct, covered);
         Ok(Self { shared, peer, reader, writer, quic, remote })
     }
 
@@ -148,7 +152,11 @@ async fn hear<R: AsyncRead + Unpin>(
     })
 }
 
-fn check_hello(header: &Header, shared: &Shared, proven: Option<PeerIdentity>) -> Result<PeerIdentity, ConnectError> {
+fn check_hello(
+    header: &Header,
+    shared: &Shared,
+    proven: Option<PeerIdentity>,
+) -> Result<(PeerIdentity, Build), ConnectError> {
     if header.kind != FrameKind::Hello || header.message_length != 0 || header.payload_length != 0 {
         return Err(ConnectError::Hello("something else comes first"));
     }
@@ -157,10 +165,12 @@ fn check_hello(header: &Header, shared: &Shared, proven: Option<PeerIdentity>) -
     }
     let role = Role::from_u16(header.method).ok_or(ConnectError::Hello("unknown role"))?;
     let claimed = PeerIdentity { role, id: header.sender };
-    match proven {
-        Some(proven) if proven != claimed => Err(ConnectError::Hello("it claims to be another than it proves")),
-        _ => Ok(claimed),
+    if proven.is_some_and(|proven| proven != claimed) {
+        return Err(ConnectError::Hello("it claims to be another than it proves"));
     }
+    let build = Build::of_hello(header);
+    shared.identity().build().common_level(build)?;
+    Ok((claimed, build))
 }
 
 /// TLS 1.3 lets a client send before the server has judged its certificate, so the verdict arrives as a failed read.
@@ -259,7 +269,7 @@ fn serve(
     payload: Bytes,
 ) -> Result<(), &'static str> {
     let Some(handler) = handler else {
-        shared.refuse_unseen(header.request, Refusal::Unhandled);
+        shared.refuse_unseen(header.request, Refusal::Unsupported);
         return Ok(());
     };
     if !shared.begin(header.request)? {

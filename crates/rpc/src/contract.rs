@@ -14,6 +14,7 @@ mod faults;
 mod order;
 mod strangers;
 mod traffic;
+mod versions;
 
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(77);
@@ -136,7 +137,7 @@ impl Handler for Recorder {
                 ECHO => respond.send(request.message, request.payload),
                 HOLD => seen.held.push((request, respond)),
                 ABANDON => drop(respond),
-                _ => respond.refuse(Refusal::Unhandled),
+                _ => respond.refuse(Refusal::Unsupported),
             }
         });
     }

@@ -2,6 +2,7 @@
 
 use crate::identity::{Expect, PeerIdentity};
 use holdfast_types::ClusterId;
+use holdfast_wire::build::Incompatible;
 use holdfast_wire::frame::FrameError;
 use std::io;
 use std::sync::Arc;
@@ -101,6 +102,9 @@ pub enum ConnectError {
     /// Not our protocol, or another version of it.
     #[error(transparent)]
     Frame(#[from] FrameError),
+    /// Its build and ours have no protocol level in common.
+    #[error(transparent)]
+    Incompatible(#[from] Incompatible),
     /// Nothing came of it in time.
     #[error("no connection within {0:?}")]
     Timeout(Duration),
@@ -136,8 +140,8 @@ pub enum Refusal {
     Busy = 3,
     /// The server is on its way out. Not executed.
     Closing = 4,
-    /// Nobody handles such requests there. Not executed.
-    Unhandled = 5,
+    /// The peer's build does not know the request, or its role does not serve it. Not executed.
+    Unsupported = 5,
     /// A reason that this build does not know.
     Other = 6,
 }
@@ -149,7 +153,7 @@ impl Refusal {
             2 => Self::Late,
             3 => Self::Busy,
             4 => Self::Closing,
-            5 => Self::Unhandled,
+            5 => Self::Unsupported,
             _ => Self::Other,
         }
     }
@@ -213,8 +217,19 @@ impl RpcError {
             Self::Closed { sent, .. } | Self::Deadline { sent, .. } => *sent,
             Self::Refused { refusal, .. } => match refusal {
                 Refusal::Abandoned | Refusal::Other => true,
-                Refusal::Late | Refusal::Busy | Refusal::Closing | Refusal::Unhandled => false,
+                Refusal::Late | Refusal::Busy | Refusal::Closing | Refusal::Unsupported => false,
             },
+        }
+    }
+
+    /// The two builds, if the call failed because they have no protocol level in common.
+    pub fn incompatible(&self) -> Option<Incompatible> {
+        match self {
+            Self::Unreachable { source, .. } => match **source {
+                ConnectError::Incompatible(builds) => Some(builds),
+                _ => None,
+            },
+            _ => None,
         }
     }
 

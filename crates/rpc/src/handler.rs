@@ -5,6 +5,7 @@ use crate::identity::PeerIdentity;
 use crate::shared::Shared;
 use crate::table::{Completion, Draft};
 use bytes::Bytes;
+use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
 use std::fmt;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ pub trait Handler: Send + Sync + 'static {
     /// A request. `respond` may be completed later, from any thread, in any order.
     fn handle(&self, from: &PeerIdentity, request: Incoming, respond: Responder) {
         let _ = (from, request);
-        respond.refuse(Refusal::Unhandled);
+        respond.refuse(Refusal::Unsupported);
     }
 
     /// A message that wants no answer.
@@ -162,6 +163,11 @@ impl Link {
     /// Who is at the other end.
     pub fn peer(&self) -> PeerIdentity {
         self.shared.peer().expect("a link is handed out after the hello")
+    }
+
+    /// The build at the other end.
+    pub fn build(&self) -> Build {
+        self.shared.peer_build().expect("a link is handed out after the hello")
     }
 
     /// Whether the connection still stands, as far as is known.

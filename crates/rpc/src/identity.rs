@@ -4,9 +4,11 @@
 //! which role, `peer.<cluster>.holdfast` only the cluster. A caller checks the most precise name it knows, so no check of ours
 //! replaces TLS's own.
 
+use crate::build::this_build;
 use crate::error::IdentityError;
 use crate::tls;
 use holdfast_types::ClusterId;
+use holdfast_wire::build::Build;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use std::fmt;
@@ -141,6 +143,7 @@ struct Inner {
     cluster: ClusterId,
     me: PeerIdentity,
     tls: Option<Arc<tls::Configs>>,
+    build: Build,
 }
 
 impl fmt::Debug for Identity {
@@ -184,18 +187,29 @@ impl Identity {
             .map_err(|error| IdentityError::Pem { what: "key", reason: error.to_string() })?;
         let (me, cluster) = PeerIdentity::from_certificate(&chain[0]).ok_or(IdentityError::Nameless)?;
         let tls = tls::Configs::new(chain, key, roots)?;
-        Ok(Self { inner: Arc::new(Inner { cluster, me, tls: Some(Arc::new(tls)) }) })
+        Ok(Self { inner: Arc::new(Inner { cluster, me, tls: Some(Arc::new(tls)), build: this_build() }) })
     }
 
     /// An identity that proves nothing: enough for [`crate::Transport::Plain`], refused by every other.
     pub fn unproven(cluster: ClusterId, me: PeerIdentity) -> Self {
-        Self { inner: Arc::new(Inner { cluster, me, tls: None }) }
+        Self { inner: Arc::new(Inner { cluster, me, tls: None, build: this_build() }) }
     }
 
     /// A liar: proves one thing and says another.
     #[cfg(test)]
     pub(crate) fn claiming(&self, me: PeerIdentity) -> Self {
-        Self { inner: Arc::new(Inner { cluster: self.inner.cluster, me, tls: self.inner.tls.clone() }) }
+        Self { inner: Arc::new(Inner { me, tls: self.inner.tls.clone(), ..*self.inner }) }
+    }
+
+    /// The same identity, announcing another build: for tests that stand in for another release.
+    #[must_use]
+    pub fn running(&self, build: Build) -> Self {
+        Self { inner: Arc::new(Inner { build, tls: self.inner.tls.clone(), ..*self.inner }) }
+    }
+
+    /// The build that it announces.
+    pub fn build(&self) -> Build {
+        self.inner.build
     }
 
     /// The cluster it belongs to.

@@ -10,6 +10,8 @@
 //! * A call made while the peer is unreachable shares the fate of the next attempt; that is at most
 //!   [`PeerOptions::pause_most`] away, so callers learn soon enough to go elsewhere, and a dead peer costs one attempt per pause
 //!   however many callers it has.
+//! * A peer whose build has no protocol level in common with ours is not dialled again for [`INCOMPATIBLE_PAUSE`]. Calls fail at once
+//!   meanwhile, with both builds.
 
 use crate::connection::{Connection, Side};
 use crate::dial::{dial, quic_endpoint};
@@ -21,15 +23,18 @@ use crate::retry::Backoff;
 use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::{Completion, Draft, End};
+use holdfast_wire::build::Incompatible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The part of an attempt's time that the short way may take.
 const LOCAL_SHARE: u32 = 2;
+/// How long an incompatible peer is left alone. Only an upgrade changes its answer, and that must not need a restart of this process.
+const INCOMPATIBLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Cancels its call when dropped, unless it is done.
 pub(crate) struct Ticket {
@@ -185,6 +190,12 @@ impl Lane {
     }
 }
 
+async fn until_work(shared: &Shared) {
+    while !shared.has_work() {
+        shared.work.notified().await;
+    }
+}
+
 fn fresh(target: &Target, units: &Arc<Semaphore>, dropped_casts: &Arc<AtomicU64>) -> Arc<Shared> {
     Arc::new(Shared::new(
         target.identity.clone(),
@@ -205,6 +216,8 @@ struct Driver {
     turn: usize,
     /// Whether the last attempt failed, so that a dead peer fills one line of the log and not a thousand.
     failing: bool,
+    /// The builds, if the last attempt found them incompatible.
+    incompatible: Option<Incompatible>,
 }
 
 impl Drop for Driver {
@@ -221,7 +234,7 @@ impl Driver {
     fn new(lane: Arc<Lane>, seed: u64) -> Self {
         let options = &lane.target.options;
         let backoff = Backoff::new(options.pause_least, options.pause_most, seed);
-        Self { lane, backoff, not_before: Instant::now(), endpoint: None, turn: 0, failing: false }
+        Self { lane, backoff, not_before: Instant::now(), endpoint: None, turn: 0, failing: false, incompatible: None }
     }
 
     async fn run(mut self) {
@@ -239,15 +252,27 @@ impl Driver {
         let lane = self.lane.clone();
         let shared = lane.shared();
         if !lane.target.options.keep_connected {
-            while !shared.has_work() {
-                shared.work.notified().await;
+            until_work(&shared).await;
+        }
+        if let Some(builds) = self.incompatible.filter(|_| Instant::now() < self.not_before) {
+            tokio::select! {
+                () = until_work(&shared) => return lane.renew(&shared, &End::Unreachable(Arc::new(builds.into()))),
+                () = tokio::time::sleep_until(self.not_before.into()) => {}
             }
         }
         let attempt = tokio::select! {
             attempt = self.attempt(&shared) => attempt,
             _ = shared.run_timers() => unreachable!("nobody is silent before the hello"),
         };
+        let before = self.incompatible.take();
         match attempt {
+            Err(ConnectError::Incompatible(builds)) => {
+                if before != Some(builds) {
+                    tracing::error!(peer = %lane.target.name, "incompatible peer: {builds}");
+                }
+                (self.incompatible, self.not_before) = (Some(builds), Instant::now() + INCOMPATIBLE_PAUSE);
+                lane.renew(&shared, &End::Unreachable(Arc::new(builds.into())));
+            }
             Err(error) => {
                 self.not_before = Instant::now() + self.backoff.failed();
                 self.turn += 1;
@@ -289,6 +314,7 @@ impl Driver {
             let timeout = target.options.connect_timeout;
             match tokio::time::timeout(timeout, one).await.unwrap_or(Err(ConnectError::Timeout(timeout))) {
                 Ok(connection) => return Ok(connection),
+                Err(error @ ConnectError::Incompatible(_)) => return Err(error),
                 // That nobody listens is said of the peer only if it is so everywhere.
                 Err(error) if failure.as_ref().is_none_or(ConnectError::is_refused) => failure = Some(error),
                 Err(_) => {}

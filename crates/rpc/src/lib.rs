@@ -11,8 +11,10 @@
 //! * Frames of one connection are delivered in the order in which they were sent. Reconnection never repeats one.
 //! * Nothing waits without a bound: every call has a deadline, every queue a size, every silent connection an end.
 //! * Nothing but a Hello is read from a stranger.
+//! * A connection exists only between builds that have a protocol level in common.
 
 mod buffers;
+mod build;
 pub mod ca;
 mod connection;
 #[cfg(test)]
@@ -34,6 +36,7 @@ mod table;
 mod tls;
 mod writer;
 
+pub use build::{set_commit, this_build};
 pub use error::{CastError, IdentityError, Refusal};
 pub use error::{ConnectError, RpcError};
 pub use handler::{Handler, Incoming, Link, Responder, Response};

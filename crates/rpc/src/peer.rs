@@ -8,6 +8,7 @@ use crate::shared::Bounds;
 use crate::stream::{Address, Transport};
 use crate::table::{Completion, Draft};
 use bytes::Bytes;
+use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
 use std::fmt;
 use std::sync::Arc;
@@ -263,6 +264,11 @@ impl Peer {
     /// Who is at the other end of lane 0, while it is connected.
     pub fn connected_to(&self) -> Option<PeerIdentity> {
         self.link().map(|link| link.peer())
+    }
+
+    /// The build at the other end, while any lane is connected.
+    pub fn build(&self) -> Option<Build> {
+        self.inner.lanes.iter().find_map(|lane| lane.shared().peer_build())
     }
 
     /// The connection of lane 0, while it stands.

@@ -243,6 +243,7 @@ impl Host {
         let admitted = tokio::time::timeout(timeout, admit).await.unwrap_or(Err(ConnectError::Timeout(timeout)));
         drop(permit);
         match admitted {
+            Err(ConnectError::Incompatible(builds)) => tracing::warn!(remote, "incompatible peer: {builds}"),
             Err(error) => tracing::info!(remote, %error, "turned away"),
             Ok(connection) => {
                 connection.run(Some(&*self.handler), |end| shared.close(&end)).await;

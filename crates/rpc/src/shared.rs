@@ -17,6 +17,7 @@ use crate::local::Direct;
 use crate::table::{Completion, DEADLINE_MAX, Draft, End, Out, Phase, Returned, Table, UNIT_BYTES, units};
 use bytes::Bytes;
 use holdfast_types::limits;
+use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameError, FrameKind, Header, TraceContext};
 use std::fmt;
 use std::io::IoSlice;
@@ -47,7 +48,7 @@ pub(crate) struct Shared {
     identity: Identity,
     name: OnceLock<Arc<str>>,
     target: Arc<str>,
-    peer: OnceLock<PeerIdentity>,
+    peer: OnceLock<(PeerIdentity, Build)>,
     bounds: Bounds,
     units: Arc<Semaphore>,
     table: Mutex<Table>,
@@ -127,7 +128,11 @@ impl Shared {
     }
 
     pub fn peer(&self) -> Option<PeerIdentity> {
-        self.peer.get().copied()
+        self.peer.get().map(|(peer, _)| *peer)
+    }
+
+    pub fn peer_build(&self) -> Option<Build> {
+        self.peer.get().map(|(_, build)| *build)
     }
 
     /// Whom we talk to, for errors and logs.
@@ -140,9 +145,9 @@ impl Shared {
     }
 
     /// Both sides have said hello.
-    pub fn up(&self, peer: PeerIdentity, direct: Option<Direct>, covered: bool) {
+    pub fn up(&self, peer: PeerIdentity, build: Build, direct: Option<Direct>, covered: bool) {
         self.name.set(peer.to_string().into()).expect("one hello per connection");
-        self.peer.set(peer).expect("one hello per connection");
+        self.peer.set((peer, build)).expect("one hello per connection");
         if let Some(direct) = direct {
             let first = self.direct.set((direct, covered));
             assert!(first.is_ok(), "one hello per connection");
@@ -293,7 +298,9 @@ impl Shared {
 
     /// The frame that says who we are.
     pub fn hello(&self) -> Header {
-        self.header(FrameKind::Hello, self.identity.me().role as u16, 0)
+        let mut hello = self.header(FrameKind::Hello, self.identity.me().role as u16, 0);
+        self.identity.build().announce(&mut hello);
+        hello
     }
 
     // ---- their requests

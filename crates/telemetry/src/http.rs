@@ -87,7 +87,7 @@ struct Served {
 /// [`ListenError`]
 pub async fn serve(
     address: &str,
-    registry: Registry,
+    mut registry: Registry,
     health: Arc<dyn Health>,
 ) -> Result<Option<Endpoint>, ListenError> {
     if address == OFF {
@@ -99,6 +99,7 @@ pub async fn serve(
     if !bound.ip().is_loopback() {
         tracing::warn!(address = %bound, "telemetry is readable in the clear from other hosts");
     }
+    crate::build::register(&mut registry);
     let served = Arc::new(Served { registry, health });
     let task = tokio::spawn(accept(listener, served));
     Ok(Some(Endpoint { address: bound, task }))

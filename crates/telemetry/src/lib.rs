@@ -4,6 +4,7 @@
 //! `HOLDFAST_LOG` chooses what is logged, in the syntax of `tracing-subscriber`'s filters (`info,holdfast_rpc=debug`);
 //! `HOLDFAST_LOG_FORMAT=json` writes one JSON object per line instead of text.
 
+pub mod build;
 pub mod http;
 pub mod metrics;
 pub mod slow;
@@ -77,7 +78,13 @@ pub fn init(role: Option<&str>) -> Result<(), TelemetryError> {
         registry.with(lines.with_ansi(false)).try_init()?;
     }
     if let Some(role) = role {
-        tracing::info!(role, version = env!("CARGO_PKG_VERSION"), process = std::process::id(), "starting");
+        tracing::info!(
+            role,
+            version = build::VERSION,
+            commit = build::commit(),
+            process = std::process::id(),
+            "starting"
+        );
     }
     Ok(())
 }

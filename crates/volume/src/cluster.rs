@@ -115,7 +115,11 @@ impl From<RequestError> for Refusal {
             RequestError::Refused(MetadataError::VolumeExists { .. }) => Self::Exists,
             RequestError::Refused(MetadataError::Busy { sessions, .. }) => Self::Busy { sessions },
             RequestError::Refused(MetadataError::Invalid { reason }) => Self::Invalid(reason),
-            RequestError::Identity(_) | RequestError::Refused(_) => Self::Odd(error.to_string()),
+            RequestError::Identity(_)
+            | RequestError::Refused(_)
+            | RequestError::Unsupported { .. }
+            | RequestError::Incompatible { .. }
+            | RequestError::Malformed(_) => Self::Odd(error.to_string()),
         }
     }
 }

@@ -77,6 +77,12 @@ pub enum AdminRequest {
     },
     /// A storage node says which map it has, and how far its disks are with each group. Answer: `Node`.
     HeldMap,
+
+    // ---- protocol level 2 ----
+    /// A metadata server's feature level and the builds of the mounts that renew there. Answer: `Upgrade`.
+    UpgradeStatus,
+    /// A mount reports on the session that it renews over this connection. Answer: `Noted`.
+    ReportMount(crate::extensions::Extensions),
 }
 
 /// Answers to [`AdminRequest`].
@@ -115,6 +121,12 @@ pub enum AdminAnswer {
     },
     /// What a storage node knows and holds.
     Node(Box<HeldByNode>),
+
+    // ---- protocol level 2 ----
+    /// What a metadata server knows about an upgrade.
+    Upgrade(crate::upgrade::ServerUpgrade),
+    /// A report was received.
+    Noted,
 }
 
 /// How it stands with the scrub of a group, at its primary.

@@ -42,7 +42,8 @@ const MAGIC: [u8; 4] = *b"HFRM";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum FrameKind {
-    /// First frame of either side: who speaks (`method` is the role, `sender` the id). No message, no payload.
+    /// First frame of either side: who speaks (`method` is the role, `sender` the id) and which [`crate::build::Build`] it runs. No message,
+    /// no payload.
     Hello = 1,
     /// Wants a [`FrameKind::Response`] or a [`FrameKind::Failure`] with its request id.
     Request = 2,

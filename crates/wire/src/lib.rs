@@ -3,21 +3,26 @@
 //! A frame is a fixed header ([`frame`]), a message ([`codec`]: one version byte, then postcard) and raw payload bytes that are
 //! never copied to be encoded. Which message a frame holds is its [`kind::Kind`].
 //!
-//! Compatibility: enums only grow at their end, structs never change within a message version; a change of either raises the
-//! version byte of that message. The golden tests hold the bytes of every release.
+//! Compatibility: a released type never changes. Enums grow at their end, and a new variant is sent only to a peer whose [`build::Build`]
+//! speaks its [`level::Level`]. Records that grow end in [`extensions::Extensions`]. The golden tests hold the bytes of every release.
 
 pub mod acl;
 pub mod admin;
+pub mod build;
 pub mod chunk;
 pub mod codec;
+pub mod compat;
 pub mod early;
+pub mod extensions;
 pub mod frame;
 pub mod group;
 pub mod kind;
 pub mod lease;
+pub mod level;
 pub mod lock;
 pub mod map;
 pub mod metadata;
 pub mod namespace;
 pub mod open;
 pub mod peer;
+pub mod upgrade;

@@ -5,6 +5,7 @@
 //! * An epoch rises by every change of its view.
 //! * A session id at or below `session_newest` that is not in `sessions` is over, for ever.
 
+use crate::level::Level;
 use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, Term, VolumeId,
 };
@@ -107,6 +108,11 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
+    /// The cluster's feature level, as far as this map knows.
+    pub fn level(&self) -> Level {
+        Level::from_stored(self.feature_level)
+    }
+
     /// The view of a group, if the pool is formed.
     pub fn view(&self, group: GroupId) -> Option<&View> {
         self.views.get(group.0 as usize)

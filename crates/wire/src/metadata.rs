@@ -8,7 +8,9 @@
 //! A request is sent to the server believed to lead the shard; another one answers [`MetadataError::NotLeader`] with a hint.
 
 use crate::admin::{ServerPlace, StoragePlace};
+use crate::extensions::Extensions;
 use crate::lease::{Leased, Recall};
+use crate::level::Level;
 use crate::map::MapUpdate;
 use crate::namespace::{
     Attributes, Labels, Limits, Mutation, NamespaceError, Outcome, Query, VolumeFacts, VolumeRecord,
@@ -291,6 +293,22 @@ pub enum Request {
         /// Inodes wanted at the most (1 to 100).
         limit: u32,
     },
+
+    // ---- protocol level 2, shard 0 ----
+    /// `Heartbeat` with extensions. Answer: `HeardV2`.
+    HeartbeatV2 {
+        /// What level 1 carries.
+        heartbeat: Heartbeat,
+        /// Later additions.
+        extensions: Extensions,
+    },
+    /// `Status` with the feature level, builds and extensions. Answer: `StatusV2`.
+    StatusV2,
+    /// Raises the feature level, unless a server is older or unreachable. Answer: `Done`. Asked by administrators.
+    RaiseLevel {
+        /// The new level.
+        to: Level,
+    },
 }
 
 /// A client as administrators know it.
@@ -446,6 +464,21 @@ pub enum Response {
     Inodes(Vec<crate::admin::InodeFacts>),
     /// Who has something of inodes.
     Holders(Vec<crate::admin::Holders>),
+
+    // ---- protocol level 2 ----
+    /// A `HeartbeatV2` was heard.
+    HeardV2 {
+        /// Newest map.
+        version: MapVersion,
+        /// The leader's clock.
+        now: Timestamp,
+        /// The feature level.
+        level: Level,
+        /// Later additions.
+        extensions: Extensions,
+    },
+    /// The cluster's state.
+    StatusV2(Box<crate::upgrade::ClusterStatusV2>),
 }
 
 /// Why there is no such answer.

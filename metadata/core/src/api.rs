@@ -11,6 +11,7 @@ use crate::report::Report;
 use bytes::Bytes;
 use holdfast_store::Table;
 use holdfast_types::{ClusterId, GroupId, Instant, LogIndex, MemberId, NodeId, ServerId, ShardId, Term, Timestamp};
+use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::metadata::{Answer, Envelope};
 use holdfast_wire::peer::PeerMessage;
@@ -51,8 +52,8 @@ pub struct Config {
     pub out_after: Duration,
     /// Name of the volume that is made when the pool forms.
     pub first_volume: String,
-    /// Feature level of this build; activated when the pool forms.
-    pub feature_level: u32,
+    /// This server's build. The pool forms at its highest level, unless an older server has connected.
+    pub build: Build,
     /// Bounds that tests and simulation make small.
     pub limits: Limits,
     /// Deliberate bugs. Test only; all false otherwise.
@@ -74,7 +75,7 @@ impl Config {
             storage_expected: 3,
             out_after: holdfast_types::limits::OUT_AFTER,
             first_volume: "main".into(),
-            feature_level: 1,
+            build: Build::THIS,
             limits: Limits::default(),
             mutations: Mutations::default(),
         }
@@ -316,6 +317,13 @@ pub enum Input {
         from: ServerId,
         /// What.
         message: PeerMessage,
+    },
+    /// A peer has connected. Comes before its requests and messages.
+    Connected {
+        /// Who, as its certificate says.
+        from: Caller,
+        /// The build that its hello announced.
+        build: Build,
     },
     /// This server is about to stop: others are to lead what it leads, as soon as they can.
     Leave,

@@ -6,6 +6,7 @@ use holdfast_types::{
     Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
@@ -65,6 +66,10 @@ pub(crate) enum VolumesCommand {
     Dropped { volume: VolumeId },
     /// A mutation that is not made by now never will be: `Outcome::Aborted` is the first answer of its sequence.
     Abort { session: SessionId, sequence: Sequence, answered_below: Sequence },
+
+    // ---- feature level 2 ----
+    /// Shard 0 has reached this feature level: later commands of this shard are applied at it.
+    RaiseLevel { to: Level },
 }
 
 /// A range of a file that is gone.
@@ -126,6 +131,10 @@ pub(crate) enum ClusterCommand {
     Rehome { moves: Vec<Move> },
     /// A storage node is to be used, emptied, or given up.
     PlaceStorage { node: NodeId, place: StoragePlace },
+
+    // ---- feature level 2 ----
+    /// The feature level rises, if the number of servers and nodes ever on record is still `checked`.
+    RaiseLevel { to: Level, checked: u64 },
 }
 
 /// A group's home on one disk becomes one on another; refused if it has none there by then, or may not have one here.

@@ -4,19 +4,22 @@
 //! parked for, its deadline, or the loss of leadership.
 
 use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, ticks};
+use crate::builds::Builds;
 use crate::cluster::Cluster;
 use crate::cluster::lead::ClusterLead;
 use crate::cluster::space::Space;
+use crate::command::VolumesCommand;
 use crate::machine::Machine;
 use crate::replica::{Event, Replica, Token};
 use crate::requests::{is_allowed, shard_of};
 use crate::room::Room;
 use crate::volumes::Volumes;
-use crate::volumes::lead::VolumesLead;
+use crate::volumes::lead::{VolumesLead, Work};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{Instant, LogIndex, MapVersion, ServerId, SessionId, ShardId, Term, Timestamp};
 use holdfast_wire::admin::{ServerPlace, ShardStatus};
 use holdfast_wire::lease::Leased;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
@@ -79,6 +82,7 @@ struct Forward {
 pub struct MetadataCore {
     pub(crate) config: Config,
     pub(crate) counters: Counters,
+    pub(crate) builds: Builds,
     pub(crate) cluster: Replica<Cluster>,
     pub(crate) volumes: Replica<Volumes>,
     pub(crate) cluster_lead: ClusterLead,
@@ -119,6 +123,7 @@ impl MetadataCore {
         // Not from 1 at each start: an answer to an earlier life of this server would count for another session's fence.
         let forward_next = holdfast_types::prng::mix(config.seed) >> 1;
         Ok(Self {
+            builds: Builds::new(config.id, config.build),
             config,
             counters: Counters::default(),
             cluster,
@@ -155,7 +160,10 @@ impl MetadataCore {
             Input::Cancelled { request } => {
                 self.open.remove(&request);
             }
+            // The votes and acknowledgements of a server that cannot apply the log do not count.
+            Input::Peer { from, .. } if self.builds.admit(Caller::Server(from), self.level()).is_err() => {}
             Input::Peer { from, message } => self.peer(from, message),
+            Input::Connected { from, build } => self.builds.connected(from, build),
             Input::Leave => {
                 self.leaving = true;
                 self.hand_all_over();
@@ -231,6 +239,11 @@ impl MetadataCore {
         halted.map(|(shard, (index, reason))| format!("{shard} at {index}: {reason}"))
     }
 
+    /// The feature level as applied here; may be behind the leader's.
+    pub fn level(&self) -> Level {
+        self.cluster.machine.level()
+    }
+
     /// Newest map version applied here, for metrics.
     pub fn map_version(&self) -> MapVersion {
         self.cluster.machine.version()
@@ -266,6 +279,9 @@ impl MetadataCore {
     fn drive(&mut self) -> bool {
         let before = self.progress();
         self.drive_cluster();
+        if self.volumes.machine.level() < self.level() && self.volumes.is_ready_to_lead() {
+            self.propose_own(Work::Level, VolumesCommand::RaiseLevel { to: self.level() });
+        }
         self.drive_volumes();
         before != self.progress()
     }

@@ -15,6 +15,7 @@
 //! * `apply` is a function of the log: two servers at one applied index hold the same rows.
 
 pub mod api;
+mod builds;
 mod cluster;
 mod command;
 mod core;

@@ -28,7 +28,10 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::LimitVolume { .. }
         | Request::DeleteVolume { .. }
         | Request::ListVolumes
-        | Request::Status => ShardId::CLUSTER,
+        | Request::Status
+        | Request::HeartbeatV2 { .. }
+        | Request::StatusV2
+        | Request::RaiseLevel { .. } => ShardId::CLUSTER,
         Request::Attach { .. }
         | Request::EndSession { .. }
         | Request::RaiseGeneration { .. }
@@ -46,8 +49,10 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
 /// What a certificate allows. Which volumes a client may use, and who may make them, comes with credentials.
 pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
     match request {
-        Request::GetMap { .. } | Request::Status | Request::ListVolumes => true,
-        Request::Heartbeat(heartbeat) => from == Caller::Storage(heartbeat.node),
+        Request::GetMap { .. } | Request::Status | Request::StatusV2 | Request::ListVolumes => true,
+        Request::Heartbeat(heartbeat) | Request::HeartbeatV2 { heartbeat, .. } => {
+            from == Caller::Storage(heartbeat.node)
+        }
         Request::Promote { .. } => matches!(from, Caller::Storage(_)),
         Request::Evict { reporter, .. } => from == Caller::Storage(reporter.node),
         Request::ReportGone { reporter, .. } => from == Caller::Storage(*reporter),
@@ -65,6 +70,7 @@ pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
         | Request::SetOpenPolicy { .. }
         | Request::DescribeVolume { .. }
         | Request::DescribeVolumes { .. }
+        | Request::RaiseLevel { .. }
         | Request::LimitVolume { .. } => from == Caller::Admin,
         Request::LeadVolumes { .. } | Request::ServerArrived { .. } => matches!(from, Caller::Server(_)),
         Request::CreateVolume { .. } | Request::DeleteVolume { .. } => matches!(from, Caller::Client | Caller::Admin),

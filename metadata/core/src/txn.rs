@@ -5,9 +5,11 @@
 //! * Rows of hot tables are held in memory whole, so that the few rows every mutation touches cost no read.
 
 use crate::error::{Applied, Fail};
+use crate::tables::level::{self, LevelRow};
 use crate::tables::{Row, is_hot};
 use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
+use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
@@ -88,6 +90,11 @@ impl<'a> Txn<'a> {
     /// A row.
     pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Applied<Option<R>> {
         self.get_raw(key)?.map(|bytes| decode(key, &bytes)).transpose()
+    }
+
+    /// The feature level at which this command of shard 1 is applied.
+    pub(crate) fn level(&self) -> Applied<Level> {
+        Ok(self.get(&[level::LEVEL])?.map_or(Level::V1, |LevelRow(level)| level))
     }
 
     /// Sets a row.

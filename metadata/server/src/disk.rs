@@ -17,6 +17,7 @@
 //!   after is noticed by the core; one that is gone while its log is whole is made again from that.
 
 use crate::config::Config;
+use crate::format::{self, NEWEST, OLDEST};
 use crate::log_store::{Birth, LogError, LogStore, RecoveredLog};
 use crate::medium::{self, Medium};
 use holdfast_journal::{JournalConfig, JournalError, Syncing};
@@ -28,8 +29,6 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Format of the directory: rises when rows of the tables change.
-pub const FORMAT: u32 = 11;
 /// Name of the file that allows a first start.
 pub const START: &str = "START";
 /// Name of the file that stands there while a backup is written into the directory.
@@ -77,7 +76,7 @@ pub enum DiskError {
     },
     /// An older build made it, and nothing translates it.
     #[error(
-        "{path} has format {found}, which a build before the first release wrote; this one reads format {FORMAT} alone: \
+        "{path} has format {found}, which a build before the first release wrote; this one reads formats from {OLDEST} on: \
          copy the data out with the old build, and start anew with an empty `data` on every server"
     )]
     OldFormat {
@@ -88,7 +87,7 @@ pub enum DiskError {
     },
     /// A newer release made it.
     #[error(
-        "{path} has format {found}, which a newer release wrote; this release knows formats up to {FORMAT}: run the newer one"
+        "{path} has format {found}, which a newer release wrote; this release knows formats up to {NEWEST}: run the newer one"
     )]
     Format {
         /// Which directory.
@@ -258,7 +257,7 @@ fn be_born(config: &Config, start: Start, shards: &mut [Shard; 2]) -> Result<Bir
         }
         opened.log.begin(birth.clone()).map_err(|source| DiskError::Log { shard, path: path.clone(), source })?;
     }
-    write_identity(path, &format!("{}{:016x}\n", expected(config), birth.life)).map_err(io)?;
+    write_identity(path, &format!("{}{:016x}\n", expected(config, OLDEST), birth.life)).map_err(io)?;
     Ok(birth)
 }
 
@@ -333,9 +332,9 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Who a directory is of, but for the life.
-pub(crate) fn expected(config: &Config) -> String {
-    format!("format {FORMAT} cluster {} metadata {} life ", config.cluster, config.id)
+/// Who a directory of a format is of, but for the life.
+pub(crate) fn expected(config: &Config, format: u32) -> String {
+    format!("format {format} cluster {} metadata {} life ", config.cluster, config.id)
 }
 
 /// The life that IDENTITY names, if there is one.
@@ -348,24 +347,20 @@ fn identity(config: &Config) -> Result<Option<u64>, DiskError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(io(error)),
     };
-    if let Some(format) = format_of(&found).filter(|format| *format > FORMAT) {
+    let format = format::split(&found).map_or(OLDEST, |(format, _)| format);
+    if format > NEWEST {
         return Err(DiskError::Format { path: path.clone(), found: format });
     }
-    if let Some(format) = format_of(&found).filter(|format| *format < FORMAT) {
+    if format < OLDEST {
         return Err(DiskError::OldFormat { path: path.clone(), found: format });
     }
-    let expected = expected(config);
+    let expected = expected(config, format);
     let life = found.strip_prefix(&expected).and_then(|life| u64::from_str_radix(life.trim(), 16).ok());
     life.map(Some).ok_or_else(|| DiskError::Foreign {
         path: path.clone(),
         found: found.trim().to_owned(),
         expected: expected.trim_end_matches(" life ").to_owned(),
     })
-}
-
-/// The format that an identity begins with.
-fn format_of(identity: &str) -> Option<u32> {
-    identity.strip_prefix("format ")?.split(' ').next()?.parse().ok()
 }
 
 pub(crate) fn write_identity(path: &Path, text: &str) -> std::io::Result<()> {

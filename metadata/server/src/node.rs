@@ -19,6 +19,7 @@ use holdfast_rpc::Responder;
 use holdfast_types::{LogIndex, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, ServerStatus};
 use holdfast_wire::codec;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Envelope;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::Sender;
@@ -102,6 +103,8 @@ pub struct Node {
     dead: watch::Sender<bool>,
     /// Whether other servers are known to lead all shards.
     follows: watch::Sender<bool>,
+    /// The feature level that the core has applied.
+    level: watch::Sender<Level>,
     me: Weak<Node>,
     runtime: tokio::runtime::Handle,
 }
@@ -146,6 +149,7 @@ impl Drop for Work<'_> {
 impl Node {
     /// Puts the parts together; from now on `inlet` leads here. Must be called within a tokio runtime.
     pub fn new(core: MetadataCore, workers: Workers, metrics: Arc<Metrics>, inlet: &Inlet) -> Arc<Self> {
+        let level = watch::channel(core.level()).0;
         let machine = Machine {
             core,
             workers: Some(workers),
@@ -162,6 +166,7 @@ impl Node {
             machine: Mutex::new(machine),
             dead: watch::channel(false).0,
             follows: watch::channel(false).0,
+            level,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
         });
@@ -221,6 +226,8 @@ impl Node {
             let follows =
                 [ShardId::CLUSTER, ShardId::VOLUMES].iter().all(|shard| machine.core.other_leader(*shard).is_some());
             self.follows.send_if_modified(|known| std::mem::replace(known, follows) != follows);
+            let level = machine.core.level();
+            self.level.send_if_modified(|known| std::mem::replace(known, level) != level);
             if machine.expelled.is_some() {
                 return;
             }
@@ -239,6 +246,11 @@ impl Node {
         self.submit(Arrival::Input(Input::Leave));
         // The channel ends with the node.
         let _ = follows.wait_for(|follows| *follows).await;
+    }
+
+    /// The feature level that the core has applied.
+    pub fn level(&self) -> watch::Receiver<Level> {
+        self.level.subscribe()
     }
 
     /// Becomes true when the core's life has ended before it was closed.

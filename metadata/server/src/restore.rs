@@ -10,7 +10,8 @@
 
 use crate::backup::{BackupError, Head, Reader, Totals};
 use crate::config::Config;
-use crate::disk::{self, DiskError, FORMAT, RESTORING, START};
+use crate::disk::{self, DiskError, RESTORING, START};
+use crate::format::{NEWEST, OLDEST};
 use crate::log_store::Birth;
 use holdfast_journal::Syncing;
 use holdfast_metadata_core::restore as core;
@@ -51,7 +52,7 @@ pub enum RestoreError {
     },
     /// Rows of another format.
     #[error(
-        "{path} has rows of format {found}, this release reads format {FORMAT} alone: restore with the release that wrote it ({release})"
+        "{path} has rows of format {found}, this release reads formats {OLDEST} to {NEWEST}: restore with the release that wrote it ({release})"
     )]
     Format {
         /// Which file.
@@ -97,7 +98,7 @@ pub type Progress<'a> = &'a mut dyn FnMut(u64);
 /// [`RestoreError`]
 pub fn survey(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Totals), RestoreError> {
     let (mut reader, head) = open(path)?;
-    if head.rows_format != FORMAT {
+    if !(OLDEST..=NEWEST).contains(&head.rows_format) {
         return Err(RestoreError::Format { path: path.into(), found: head.rows_format, release: head.release });
     }
     let mut survey = Survey::default();
@@ -169,7 +170,7 @@ pub fn restore(
     let restoration = survey.plan(&decided).map_err(|source| RestoreError::Core { path: path.into(), source })?;
     begin(data).map_err(io)?;
     write(config, path, &restoration, decided.life, progress)?;
-    let identity = format!("{}{:016x}\n", disk::expected(config), decided.life);
+    let identity = format!("{}{:016x}\n", disk::expected(config, head.rows_format), decided.life);
     disk::write_identity(data, &identity).map_err(io)?;
     disk::make_private(data);
     std::fs::remove_file(data.join(RESTORING)).map_err(io)?;

@@ -170,7 +170,8 @@ async fn run_once(
     let snapshots = Snapshots::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
     let (node, inlet, threads) = assemble(&config, &identity, (&birth, shards), &metrics)?;
     let address: Address = config.listens_on().parse()?;
-    let handler = Arc::new(Service { inlet: inlet.clone(), checks, snapshots });
+    let handler =
+        Arc::new(Service { inlet: inlet.clone(), checks, snapshots, mounts: Default::default(), level: node.level() });
     let options = ServerOptions { local: true, ..ServerOptions::default() };
     let server = match Server::bind(Transport::Quic, &address, identity, handler, options).await {
         Ok(server) => server,
@@ -182,6 +183,7 @@ async fn run_once(
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
     ready(Listening { address: server.local_address().to_string(), telemetry });
     let ticks = tokio::spawn(tick(inlet.clone()));
+    let migration = tokio::spawn(crate::format::follow(config.data.clone(), node.level()));
     let mut dead = node.dead();
     let (mut died, mut how) = (false, Ended::Asked);
     tokio::select! {
@@ -194,6 +196,7 @@ async fn run_once(
         let _ = tokio::time::timeout(LEAVE, node.leave()).await;
     }
     ticks.abort();
+    migration.abort();
     let ended = end(&node, threads).await;
     server.shutdown(GRACE).await;
     match node.expelled() {
@@ -286,6 +289,7 @@ fn core_config(config: &Config, birth: &Birth) -> CoreConfig {
         out_after: config.out_after.0,
         servers,
         life: birth.life,
+        build: holdfast_rpc::this_build(),
         ..CoreConfig::new(config.server_id(), config.cluster_id(), voters, seed)
     }
 }

@@ -1,15 +1,19 @@
 //! What arrives over the control transport becomes an [`Arrival`] of the node. Runs on the connections' tasks.
 
 use crate::check::Checks;
+use crate::mounts::Mounts;
 use crate::node::{Arrival, Inlet};
 use crate::snapshots::Snapshots;
 use holdfast_metadata_core::{Caller, Input};
-use holdfast_rpc::{Handler, Incoming, PeerIdentity, Refusal, Responder, Role};
+use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal, Responder, Role};
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
-use holdfast_wire::metadata::Envelope;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{Envelope, Request};
+use holdfast_wire::upgrade::ServerUpgrade;
+use tokio::sync::watch;
 
 /// Gives requests and peers' messages to the node.
 pub struct Service {
@@ -19,6 +23,10 @@ pub struct Service {
     pub checks: Checks,
     /// Tables held for backups.
     pub snapshots: Snapshots,
+    /// The builds of mounts.
+    pub mounts: Mounts,
+    /// The feature level that this server has applied.
+    pub level: watch::Receiver<Level>,
 }
 
 fn caller(peer: &PeerIdentity) -> Caller {
@@ -34,6 +42,14 @@ impl Service {
     /// What an administrator asks of this server's tables, beside the loop.
     fn administer(&self, from: &PeerIdentity, request: AdminRequest, respond: Responder) {
         let answer = match request {
+            AdminRequest::UpgradeStatus => {
+                let (level, mounts) = (*self.level.borrow(), self.mounts.list());
+                AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions: Default::default() })
+            }
+            AdminRequest::ReportMount(report) => {
+                self.mounts.reported(respond.link().id(), &report);
+                AdminAnswer::Noted
+            }
             _ if from.role != Role::Admin => {
                 AdminAnswer::Refused("this needs the administrator's certificate (admin/cert.pem)".into())
             }
@@ -61,35 +77,44 @@ impl Service {
     }
 }
 
+fn unsupported(from: &PeerIdentity, error: &codec::CodecError, respond: Responder) {
+    tracing::warn!(%from, build = %respond.link().build(), %error, "request not understood");
+    respond.refuse(Refusal::Unsupported);
+}
+
 fn in_the_background(respond: Responder, answer: impl FnOnce() -> AdminAnswer + Send + 'static) {
     tokio::task::spawn_blocking(move || respond.send(codec::encode(&answer()), bytes::Bytes::new()));
 }
 
 impl Handler for Service {
+    fn connected(&self, from: &PeerIdentity, link: &Link) {
+        if matches!(from.role, Role::Metadata | Role::Storage) {
+            let (build, level) = (link.build(), *self.level.borrow());
+            if !build.speaks(level) {
+                tracing::error!(%from, %build, %level, "peer is too old for the cluster's feature level and is ignored; upgrade it");
+            }
+            self.inlet.send(Arrival::Input(Input::Connected { from: caller(from), build }));
+        }
+    }
+
     fn handle(&self, from: &PeerIdentity, request: Incoming, respond: Responder) {
         let arrival = match Kind::from_u16(request.kind) {
             Some(Kind::Metadata) => match codec::decode::<Envelope>(&request.message) {
-                Ok(envelope) => Arrival::Request {
-                    from: caller(from),
-                    envelope: Box::new(envelope),
-                    arrived: std::time::Instant::now(),
-                    deadline: request.deadline,
-                    respond,
-                },
-                Err(error) => {
-                    tracing::warn!(%from, %error, "request not understood");
-                    return respond.refuse(Refusal::Unhandled);
+                Ok(envelope) => {
+                    if matches!(envelope.request, Request::Attach { .. } | Request::Renew { .. }) {
+                        self.mounts.renewed(envelope.session, request.link.id(), request.link.build());
+                    }
+                    let (envelope, arrived) = (Box::new(envelope), std::time::Instant::now());
+                    Arrival::Request { from: caller(from), envelope, arrived, deadline: request.deadline, respond }
                 }
+                Err(error) => return unsupported(from, &error, respond),
             },
             Some(Kind::Admin) => match codec::decode::<AdminRequest>(&request.message) {
                 Ok(AdminRequest::ServerStatus) => Arrival::Status(respond),
                 Ok(request) => return self.administer(from, request, respond),
-                Err(error) => {
-                    let answer = AdminAnswer::Refused(error.to_string());
-                    return respond.send(codec::encode(&answer), bytes::Bytes::new());
-                }
+                Err(error) => return unsupported(from, &error, respond),
             },
-            Some(Kind::Chunk | Kind::Group | Kind::Peer) | None => return respond.refuse(Refusal::Unhandled),
+            Some(Kind::Chunk | Kind::Group | Kind::Peer) | None => return respond.refuse(Refusal::Unsupported),
         };
         self.inlet.send(arrival);
     }

@@ -5,9 +5,10 @@ use crate::servers_file::ServersFile;
 use bytes::Bytes;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_types::{LogIndex, ServerId, ShardId};
-use holdfast_wire::codec;
+use holdfast_wire::build::Build;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
+use holdfast_wire::{codec, compat};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -75,7 +76,6 @@ impl Control {
         deadline: Duration,
         patience: Duration,
     ) -> Result<Response, MetadataError> {
-        let message = codec::encode(&Envelope::outside(ShardId::CLUSTER, request));
         let end = Instant::now() + deadline;
         let servers = self.known();
         let mut at = self.leader.load(Ordering::Relaxed) % servers.len();
@@ -85,7 +85,10 @@ impl Control {
             if left.is_zero() {
                 return Err(MetadataError::Unavailable { reason });
             }
-            let call = servers[at].1.call(Kind::Metadata as u16, message.clone(), Bytes::new(), left.min(patience));
+            // Before the first hello the server's build is not known: an older one refuses, and is asked again in its turn.
+            let request = compat::request_for(&servers[at].1.build().unwrap_or(Build::THIS), request.clone());
+            let message = codec::encode(&Envelope::outside(ShardId::CLUSTER, request));
+            let call = servers[at].1.call(Kind::Metadata as u16, message, Bytes::new(), left.min(patience));
             let next = match call.await {
                 Ok(response) => match codec::decode::<Answer>(&response.message) {
                     Ok(Answer { result: Err(MetadataError::NotLeader { hint }), .. }) => {
@@ -94,7 +97,7 @@ impl Control {
                     }
                     Ok(Answer { result, applied: LogIndex(_), .. }) => {
                         self.leader.store(at, Ordering::Relaxed);
-                        return result;
+                        return result.map(compat::current_response);
                     }
                     Err(error) => return Err(MetadataError::Unavailable { reason: error.to_string() }),
                 },

@@ -9,6 +9,7 @@ use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{MapVersion, NodeId};
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::metadata::{DiskState, Heartbeat, Request, Response};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -95,8 +96,9 @@ impl Beat {
 
     async fn once(&self) {
         let sent_at = now();
-        match self.control.ask(Request::Heartbeat(self.message()), NODE_TTL, PATIENCE).await {
-            Ok(Response::Heard { version, .. }) => {
+        let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions: Extensions::default() };
+        match self.control.ask(request, NODE_TTL, PATIENCE).await {
+            Ok(Response::HeardV2 { version, .. }) => {
                 self.metrics.leader_heard();
                 let now = now();
                 self.round_trip().add(now, now.since(sent_at));

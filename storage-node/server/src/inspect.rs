@@ -62,7 +62,7 @@ impl Inspector {
             return send(&answer, respond);
         }
         match codec::decode::<AdminRequest>(message) {
-            Err(error) => send(&AdminAnswer::Refused(error.to_string()), respond),
+            Err(_) => respond.refuse(holdfast_rpc::Refusal::Unsupported),
             Ok(request) => {
                 let inspector = Arc::clone(self);
                 self.runtime.spawn_blocking(move || {
@@ -103,6 +103,8 @@ impl Inspector {
                 None => AdminAnswer::Refused("the node is just starting, or stopping; ask again".into()),
             },
             AdminRequest::ServerStatus
+            | AdminRequest::UpgradeStatus
+            | AdminRequest::ReportMount(_)
             | AdminRequest::CheckBegin
             | AdminRequest::CheckPoll { .. }
             | AdminRequest::BackupBegin { .. }

@@ -112,14 +112,14 @@ impl MapFile {
     }
 }
 
-/// Of views, homes and who is there: sessions come and go all the time, and count for nothing once the metadata service is gone.
+/// Of views, homes, the feature level and who is there: sessions come and go all the time, and count for nothing once the metadata service is gone.
 fn sum(map: &ClusterMap) -> u64 {
     let epochs = map.views.iter().fold(0, |sum: u64, view| sum.wrapping_add(view.epoch.0));
     let homes =
         map.homes.iter().flatten().fold(0, |sum: u64, (node, disk)| prng::mix(sum ^ node.0) ^ u64::from(disk.0));
     let nodes = map.nodes.keys().fold(homes, |sum, node| prng::mix(sum ^ node.0));
     let servers = map.servers.keys().fold(nodes, |sum, server| prng::mix(sum ^ server.0));
-    prng::mix(epochs) ^ servers
+    prng::mix(epochs) ^ prng::mix(servers ^ u64::from(map.feature_level))
 }
 
 fn read(path: &Path) -> Option<ClusterMap> {

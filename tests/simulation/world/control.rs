@@ -147,7 +147,7 @@ impl Sim {
         let Some(question) = life.control.questions.remove(&id) else { return };
         match question.purpose {
             Purpose::Heartbeat { sent_at } => {
-                if let Ok(Response::Heard { version, .. }) = result {
+                if let Ok(Response::HeardV2 { version, .. }) = result {
                     let behind = version > life.core.map_version();
                     life.gauges.heard(self.world.local_now(actor), sent_at);
                     self.node_input(at, Input::LeaderHeard { sent_at });
@@ -225,6 +225,7 @@ impl Sim {
             round_trip_us,
         };
         let purpose = Purpose::Heartbeat { sent_at };
-        self.ask(at, purpose, Request::Heartbeat(heartbeat), (NODE_TTL, PATIENCE));
+        let request = Request::HeartbeatV2 { heartbeat, extensions: Default::default() };
+        self.ask(at, purpose, request, (NODE_TTL, PATIENCE));
     }
 }

@@ -354,7 +354,9 @@ impl Sim {
                 let request = life.request_next;
                 life.request_next += 1;
                 match &envelope.request {
-                    Request::Heartbeat(beat) => life.heard.insert(beat.node, life.ticks),
+                    Request::Heartbeat(beat) | Request::HeartbeatV2 { heartbeat: beat, .. } => {
+                        life.heard.insert(beat.node, life.ticks)
+                    }
                     Request::ReportGone { node, .. } => life.reported.insert(*node, life.ticks),
                     _ => None,
                 };

@@ -101,7 +101,7 @@ async fn what_nobody_answers_is_said_to_be_abandoned(way: Way) {
     assert!(matches!(error, RpcError::Refused { refusal: Refusal::Abandoned, .. }), "{error}");
     assert!(error.may_have_executed());
     let error = peer.call(99, text("b"), Bytes::new(), LONG).await.expect_err("no such kind");
-    assert!(matches!(error, RpcError::Refused { refusal: Refusal::Unhandled, .. }), "{error}");
+    assert!(matches!(error, RpcError::Refused { refusal: Refusal::Unsupported, .. }), "{error}");
     assert!(!error.may_have_executed());
     echo(&peer, "c").await.expect("the connection is none the worse");
 }

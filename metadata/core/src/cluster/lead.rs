@@ -15,8 +15,11 @@ use crate::replica::{Event, Outcome, Token};
 use holdfast_types::limits::{DRIFT_MARGIN, NAME_BYTES_MAX, NODE_TTL};
 use holdfast_types::{GroupId, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId};
 use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{MapUpdate, View};
-use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
+use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SHARD: ShardId = ShardId::CLUSTER;
@@ -47,11 +50,13 @@ pub(super) enum Work {
 enum ReadFor {
     Map { waiter: Waiter, have: MapVersion, wait: bool },
     Heard(Asker),
+    HeardV2(Asker),
     View(Asker, GroupId),
     Volumes(Asker),
     Volume(Asker, String),
     VolumesAfter(Asker, String, u32),
     Status(Asker),
+    StatusV2(Asker),
 }
 
 /// Somebody waits for a session to be over everywhere.
@@ -139,14 +144,9 @@ impl MetadataCore {
             }
             Request::FenceSession { session } => self.fence_request(waiter, session),
             Request::GetMap { have, wait } => self.cluster_read(ReadFor::Map { waiter, have, wait }),
-            Request::Heartbeat(heartbeat) if self.cluster.machine.is_gone(heartbeat.node) => {
-                let reason = format!("storage node {} was removed from the cluster, for good", heartbeat.node);
-                self.refuse(asker, SHARD, MetadataError::Invalid { reason });
-            }
-            Request::Heartbeat(heartbeat) => {
-                self.hear(heartbeat);
-                self.cluster_read(ReadFor::Heard(asker));
-            }
+            Request::Heartbeat(heartbeat) => self.heartbeat(asker, heartbeat, None),
+            Request::HeartbeatV2 { heartbeat, extensions } => self.heartbeat(asker, heartbeat, Some(extensions)),
+            Request::RaiseLevel { to } => self.raise_level(asker, to),
             Request::Promote { group, epoch, member } => {
                 let view = self.view_at(group, epoch).filter(|view| from == Caller::Storage(view.primary.node));
                 if view.is_some_and(|view| view.syncing.contains(&member)) {
@@ -190,11 +190,12 @@ impl MetadataCore {
             }
             Request::LeadVolumes { term } => self.propose_for(asker, ClusterCommand::ServiceLeads { term }),
             Request::ListVolumes => self.cluster_read(ReadFor::Volumes(asker)),
-            Request::Status if !self.are_servers_on_record() => {
+            Request::Status | Request::StatusV2 if !self.are_servers_on_record() => {
                 let reason = "the metadata servers are just being put on record; ask again".into();
                 self.refuse(asker, SHARD, MetadataError::Unavailable { reason });
             }
             Request::Status => self.cluster_read(ReadFor::Status(asker)),
+            Request::StatusV2 => self.cluster_read(ReadFor::StatusV2(asker)),
             Request::Attach { .. }
             | Request::EndSession { .. }
             | Request::RaiseGeneration { .. }
@@ -206,6 +207,40 @@ impl MetadataCore {
             | Request::InspectInodes { .. }
             | Request::ListHolders { .. }
             | Request::ListLocks { .. } => unreachable!("requests of shard 1 are not given to shard 0"),
+        }
+    }
+
+    /// Takes a storage node's heartbeat. The form of protocol level 1 has no `extensions`.
+    fn heartbeat(&mut self, asker: Asker, heartbeat: Heartbeat, extensions: Option<Extensions>) {
+        if self.cluster.machine.is_gone(heartbeat.node) {
+            let reason = format!("storage node {} was removed from the cluster, for good", heartbeat.node);
+            return self.refuse(asker, SHARD, MetadataError::Invalid { reason });
+        }
+        if let Err(error) = self.builds.admit(Caller::Storage(heartbeat.node), self.level()) {
+            return self.refuse(asker, SHARD, error);
+        }
+        self.hear(heartbeat);
+        self.cluster_read(if extensions.is_some() { ReadFor::HeardV2(asker) } else { ReadFor::Heard(asker) });
+    }
+
+    /// Proposes a higher feature level if every server and node is heard and speaks it.
+    fn raise_level(&mut self, asker: Asker, to: Level) {
+        if to <= self.level() {
+            return self.answer(asker, SHARD, None, Ok(Response::Done));
+        }
+        let is_heard = |member| match member {
+            Caller::Server(id) => self.cluster.hears(id.0),
+            Caller::Storage(id) => self.cluster_lead.heard.contains_key(&id) && !self.is_silent(id),
+            Caller::Client | Caller::Admin => false,
+        };
+        let machine = &self.cluster.machine;
+        // The voters too, because the first leader may not have put them on record yet.
+        let voters = self.cluster.members().voters.into_iter().map(|id| Caller::Server(ServerId(id)));
+        let members: BTreeSet<Caller> = machine.present_members().chain(voters).collect();
+        let checked = machine.members_ever() as u64;
+        match self.builds.may_raise(to, members.into_iter().map(|member| (member, is_heard(member)))) {
+            Ok(()) => self.propose_for(asker, ClusterCommand::RaiseLevel { to, checked }),
+            Err(error) => self.refuse(asker, SHARD, error),
         }
     }
 
@@ -297,6 +332,8 @@ impl MetadataCore {
         let asker = match &read {
             ReadFor::Map { waiter, .. } => waiter.asker,
             ReadFor::Heard(asker)
+            | ReadFor::HeardV2(asker)
+            | ReadFor::StatusV2(asker)
             | ReadFor::View(asker, _)
             | ReadFor::Volumes(asker)
             | ReadFor::Volume(asker, _)
@@ -317,6 +354,17 @@ impl MetadataCore {
                 Response::Map(update)
             }
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: self.stamp() },
+            ReadFor::HeardV2(_) => {
+                let extensions = Extensions::default();
+                Response::HeardV2 { version: machine.version(), now: self.stamp(), level: self.level(), extensions }
+            }
+            ReadFor::StatusV2(_) => Response::StatusV2(Box::new(ClusterStatusV2 {
+                status: self.cluster_status(),
+                level: self.level(),
+                metadata_builds: self.builds.metadata().clone(),
+                storage_builds: self.builds.storage().clone(),
+                extensions: Extensions::default(),
+            })),
             ReadFor::View(_, group) => return self.answer_view(asker, group),
             ReadFor::Volumes(_) => {
                 let used = machine.volumes.values().filter(|row| !row.deleting);

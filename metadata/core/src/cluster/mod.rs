@@ -11,6 +11,7 @@ pub(crate) mod gone;
 pub(crate) mod groups;
 pub(crate) mod homes;
 pub(crate) mod lead;
+mod level;
 pub(crate) mod map;
 pub(crate) mod nodes;
 pub(crate) mod placement;
@@ -27,6 +28,7 @@ use crate::command::{ClusterCommand, Command, NodeChange, ViewChange, ViewStep, 
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
 use crate::tables::cluster::{self as rows, GroupRow, LiveRow, NodeRow, ServerRow, SettingsRow, VolumeEntryRow};
+use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use crate::volumes::sessions::superseding;
@@ -34,6 +36,7 @@ use groups::Groups;
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::Labels;
@@ -58,6 +61,7 @@ impl Machine for Cluster {
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
+            ensure_known(machine.level())?;
         }
         for pair in pairs(rows::NODE) {
             let (key, value) = pair?;
@@ -98,6 +102,7 @@ impl Machine for Cluster {
             ClusterCommand::Form { replicas, feature_level, views, volume } => {
                 self.form(txn, context, (*replicas, *feature_level), views, volume)?
             }
+            ClusterCommand::RaiseLevel { to, checked } => self.raise_level(txn, context, *to, *checked as usize)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done
@@ -312,6 +317,7 @@ impl Cluster {
             return Ok(Response::Done);
         }
         ensure!(views.len().is_power_of_two() && views.iter().all(views::is_valid), "the first views are none");
+        ensure_known(Level(feature_level))?;
         self.settings.replicas = replicas;
         self.settings.min_in_sync = replicas / 2 + 1;
         self.settings.feature_level = feature_level;

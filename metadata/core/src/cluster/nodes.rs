@@ -417,7 +417,7 @@ impl MetadataCore {
         let views = self.first_views(&members, replicas);
         let command = ClusterCommand::Form {
             replicas,
-            feature_level: self.config.feature_level,
+            feature_level: self.builds.first_level().0,
             views,
             volume: self.config.first_volume.clone(),
         };

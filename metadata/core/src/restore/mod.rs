@@ -390,6 +390,9 @@ impl Restoration {
         let mut settings = machine.settings;
         settings.version = version;
         settings.session_newest = self.sessions;
+        // The upgrade may have been finalized after the backup was taken, and the disks then hold records of the higher level.
+        let levels = plan.held.values().map(|held| held.map.feature_level).filter(|_| settings.groups > 0);
+        settings.feature_level = levels.fold(settings.feature_level, u32::max);
         let newest_volume = settings.volume_newest.max(survey.volumes.keys().max().copied().unwrap_or_default());
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
         batch.put(rows::settings(), settings.encode());

@@ -27,6 +27,7 @@
 //! | 0x13 | both | – | [`members::MembersRow`]: the shard's raft configuration |
 //! | 0x14 | 1 | – | too few servers have room: empty (hot) |
 //! | 0x15 | 1 | volume, instance | [`session::GenerationRow`] |
+//! | 0x16 | 1 | – | [`level::LevelRow`] (hot) |
 //! | 0x18 | 1 | volume, inode, space, session, owner, last byte | [`lock::LockRow`] |
 //! | 0x19 | 1 | session, volume, inode | [`lock::LocksRow`] |
 //! | 0x20 | 0 | – | [`cluster::SettingsRow`] |
@@ -41,6 +42,7 @@ pub(crate) mod applied;
 pub(crate) mod cluster;
 pub(crate) mod entry;
 pub(crate) mod inode;
+pub(crate) mod level;
 pub(crate) mod lock;
 pub(crate) mod mark;
 pub(crate) mod members;
@@ -60,6 +62,7 @@ pub(crate) const HOT: &[u8] = &[
     session::ENDED_FLOOR,
     answer::ANSWERS,
     mark::SHORT_OF_ROOM,
+    level::LEVEL,
 ];
 
 /// Whether a key is of a hot table.

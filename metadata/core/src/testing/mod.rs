@@ -12,6 +12,7 @@ pub(crate) mod figures;
 mod generations;
 mod gone;
 mod leases;
+mod levels;
 mod limits;
 mod locks;
 mod members;
@@ -391,7 +392,7 @@ impl World {
                 leaving: node.leaving,
                 round_trip_us: Some(node.round_trip_us),
             };
-            let request = Request::Heartbeat(heartbeat);
+            let request = Request::HeartbeatV2 { heartbeat, extensions: Default::default() };
             self.ask_as(leader, Caller::Storage(NodeId(id)), envelope(ShardId::CLUSTER, SessionId::NONE, request));
         }
     }

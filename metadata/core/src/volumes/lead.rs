@@ -61,6 +61,7 @@ pub(crate) enum Work {
     Drop(holdfast_types::VolumeId),
     Limit(holdfast_types::VolumeId),
     Room,
+    Level,
 }
 
 /// What a read is for.
@@ -167,33 +168,7 @@ impl MetadataCore {
                 let command = VolumesCommand::End { sessions: vec![(session, "detached".into())] };
                 self.propose_volumes(Purpose::End(Leaving { waiter, session, forced: false }), command);
             }
-            Request::OpenSession { .. }
-            | Request::EndSession { .. }
-            | Request::RaiseGeneration { .. }
-            | Request::LabelVolume { .. }
-            | Request::SetOpenPolicy { .. }
-            | Request::DescribeVolume { .. }
-            | Request::DescribeVolumes { .. }
-            | Request::FenceSession { .. }
-            | Request::GetMap { .. }
-            | Request::Heartbeat(_)
-            | Request::Promote { .. }
-            | Request::Evict { .. }
-            | Request::ReportGone { .. }
-            | Request::LeaveViews { .. }
-            | Request::LeadVolumes { .. }
-            | Request::ServerArrived { .. }
-            | Request::AddServer { .. }
-            | Request::RemoveServer { .. }
-            | Request::PlaceStorage { .. }
-            | Request::CreateVolume { .. }
-            | Request::LimitVolume { .. }
-            | Request::DeleteVolume { .. }
-            | Request::ListVolumes
-            | Request::Status
-            | Request::InspectInodes { .. }
-            | Request::ListHolders { .. }
-            | Request::ListLocks { .. } => unreachable!("answered before, or not given to shard 1"),
+            _ => unreachable!("answered before, or not given to shard 1"),
         }
     }
 

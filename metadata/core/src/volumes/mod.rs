@@ -27,6 +27,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::room;
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
 use crate::tables::mark;
 use crate::tables::purge::{self as queue, TrimRow};
@@ -36,6 +37,7 @@ use crate::tables::{Row, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
@@ -47,6 +49,7 @@ pub(crate) struct Volumes {
     sessions: BTreeMap<SessionId, SessionRow>,
     dropped: BTreeMap<VolumeId, DroppedRow>,
     short_of_room: bool,
+    level: Option<Level>,
     /// Files whose length is being found out, and who was writing them.
     unmeasured: BTreeMap<(VolumeId, InodeId), SessionId>,
     /// Files that one session has to itself beside others, and since when.
@@ -98,6 +101,11 @@ impl Volumes {
         self.short_of_room
     }
 
+    /// The feature level of this shard.
+    pub(crate) fn level(&self) -> Level {
+        self.level.unwrap_or(Level::V1)
+    }
+
     fn follow_row(&mut self, key: &[u8], value: Option<&bytes::Bytes>) -> Applied<()> {
         self.changed.sessions |= key[0] == session::SESSION;
         if key[0] == lock::LOCK {
@@ -114,6 +122,11 @@ impl Volumes {
             }
             (volume::DROPPED, Some(value)) => {
                 self.dropped.insert(VolumeId(number_at(key, 0)), decode(key, value)?);
+            }
+            (level::LEVEL, Some(value)) => {
+                let LevelRow(found) = decode(key, value)?;
+                level::ensure_known(found)?;
+                self.level = Some(found);
             }
             (mark::SHORT_OF_ROOM, value) => self.short_of_room = value.is_some(),
             (mark::OPENER, value) => {
@@ -143,7 +156,8 @@ impl Volumes {
 impl Machine for Volumes {
     fn load(view: &dyn View) -> Applied<Self> {
         let mut machine = Self::default();
-        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, mark::OPENER].map(|table| vec![table]);
+        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, level::LEVEL, mark::OPENER]
+            .map(|table| vec![table]);
         for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE)]) {
             for pair in view.range(KeyRange::prefix(prefix)) {
                 let (key, value) = pair?;
@@ -190,6 +204,10 @@ impl Machine for Volumes {
             }
             VolumesCommand::Park { sessions } => sessions::park(txn, context, sessions)?,
             VolumesCommand::Limit { volume, version, limits, open } => limit(txn, *volume, *version, (*limits, *open))?,
+            VolumesCommand::RaiseLevel { to } => {
+                txn.put(level::key(), &LevelRow(txn.level()?.max(*to)));
+                Response::Done
+            }
             VolumesCommand::Room { short: true } => {
                 txn.put_raw(room::key(), bytes::Bytes::new());
                 Response::Done

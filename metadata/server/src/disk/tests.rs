@@ -118,10 +118,10 @@ fn a_directory_of_another_format_is_refused_with_both_numbers() {
     used(&config);
     let identity = config.data.join("IDENTITY");
     let found = std::fs::read_to_string(&identity).expect("read");
-    for (other, wanted) in [(FORMAT - 1, "before the first release"), (FORMAT + 1, "newer release")] {
-        let text = found.replacen(&format!("format {FORMAT} "), &format!("format {other} "), 1);
+    for (other, wanted) in [(OLDEST - 1, "before the first release"), (NEWEST + 1, "newer release")] {
+        let text = found.replacen(&format!("format {OLDEST} "), &format!("format {other} "), 1);
         std::fs::write(&identity, text).expect("written");
-        let Err(refused) = open(&config).map(drop) else { panic!("format {other} is taken for {FORMAT}") };
+        let Err(refused) = open(&config).map(drop) else { panic!("format {other} is taken for {OLDEST}") };
         let said = refused.to_string();
         assert!(said.contains(wanted) && said.contains(&format!("format {other}")), "{said}");
     }

@@ -14,7 +14,7 @@ fn backup(folder: &Path, cluster: u128) -> PathBuf {
         cluster: ClusterId(cluster),
         created: Timestamp { seconds: 1_700_000_000, nanos: 0 },
         release: "0.1.0".into(),
-        rows_format: FORMAT,
+        rows_format: OLDEST,
         server: ServerId(1),
         confirmed: true,
         at: [(LogIndex(9), Term(2)), (LogIndex(90), Term(3))],

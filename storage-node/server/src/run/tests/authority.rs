@@ -144,9 +144,10 @@ impl State {
 
     fn answer(&mut self, request: Request) -> Result<Response, MetadataError> {
         Ok(match request {
-            Request::Heartbeat(beat) => {
+            Request::HeartbeatV2 { heartbeat: beat, .. } => {
                 self.heartbeat(&beat);
-                Response::Heard { version: self.map.version, now: Timestamp::default() }
+                let (version, level) = (self.map.version, self.map.level());
+                Response::HeardV2 { version, now: Timestamp::default(), level, extensions: Default::default() }
             }
             Request::GetMap { have, .. } if have >= self.map.version => Response::Map(MapUpdate::Unchanged),
             Request::GetMap { .. } => Response::Map(MapUpdate::Full(Box::new(self.map.clone()))),
@@ -196,7 +197,7 @@ fn remove(view: &mut View, node: NodeId) {
 impl Handler for Service {
     fn handle(&self, _: &PeerIdentity, incoming: Incoming, respond: Responder) {
         let Ok(envelope) = codec::decode::<Envelope>(&incoming.message) else {
-            return respond.refuse(Refusal::Unhandled);
+            return respond.refuse(Refusal::Unsupported);
         };
         let result = self.0.lock().expect("no panic under this lock").answer(envelope.request);
         let answer = Answer { term: Term(1), applied: LogIndex(1), result, leased: None, delegated: None };

@@ -1,0 +1,103 @@
+//! `holdfast admin upgrade`: shows which build each server and mount runs, and raises the feature level.
+
+mod compat;
+mod survey;
+
+pub use survey::{Survey, mount_builds};
+
+use crate::admin::{PATIENCE, odd, print_table};
+use anyhow::{Context, Result, bail};
+use clap::Subcommand;
+use holdfast_client::{Cluster, RequestError};
+use holdfast_types::ShardId;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::upgrade::ClusterStatusV2;
+use std::io::IsTerminal;
+use std::process::ExitCode;
+use survey::Probe;
+
+/// The steps of an upgrade that the cluster takes part in.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeCommand {
+    /// Show the feature level, the build of each server and mount, and the next step.
+    Status {
+        /// As JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Raise the feature level once every server is upgraded. Afterwards no server can go back to the previous release; its mounts keep
+    /// working. Exits with 1 while a server is older or unreachable.
+    Finalize {
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Runs one of the commands.
+pub async fn run(cluster: &Cluster, command: UpgradeCommand) -> Result<ExitCode> {
+    let status = ask_status(cluster).await?;
+    let survey = Survey::take(cluster, &status, Probe::All).await;
+    match command {
+        UpgradeCommand::Status { json: true } => println!("{}", serde_json::to_string_pretty(&survey)?),
+        UpgradeCommand::Status { json: false } => {
+            println!("feature level {}: {}", survey.feature_level, survey.next_step());
+            print_table(&survey.table());
+        }
+        UpgradeCommand::Finalize { yes } => finalize(cluster, &survey, yes).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The cluster as its leader sees it, whichever release the leader runs.
+pub async fn ask_status(cluster: &Cluster) -> Result<ClusterStatusV2, RequestError> {
+    match cluster.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
+        Ok(Response::StatusV2(status)) => Ok(*status),
+        Ok(other) => Err(unexpected(&other)),
+        Err(RequestError::Unsupported { .. }) => compat::ask_status(cluster).await,
+        Err(error) => Err(error),
+    }
+}
+
+fn unexpected(answer: &Response) -> RequestError {
+    RequestError::Malformed(format!("the leader answered something else: {answer:?}"))
+}
+
+async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<()> {
+    let (from, to) = (survey.feature_level, survey.newest_level);
+    if survey.finalized {
+        println!("the cluster is at feature level {from} already");
+        return Ok(());
+    }
+    if !survey.obstacles.is_empty() {
+        bail!("cannot finalize: {}. Upgrade, start or remove these servers first", survey.obstacles.join(", "));
+    }
+    if !yes {
+        confirm(&format!(
+            "This raises the feature level from {from} to {to}. No server can go back to the previous release afterwards."
+        ))?;
+    }
+    // The leader checks the servers again, and its check decides.
+    match cluster.request(ShardId::CLUSTER, Request::RaiseLevel { to }, PATIENCE).await {
+        Ok(Response::Done) => println!("finalized: the cluster is at feature level {to}"),
+        Ok(other) => return odd(&other),
+        Err(RequestError::Refused(MetadataError::Invalid { reason })) => bail!("cannot finalize: {reason}"),
+        Err(error) => {
+            return Err(error).context("the upgrade may not be finalized; see `holdfast admin upgrade status`");
+        }
+    }
+    Ok(())
+}
+
+fn confirm(consequence: &str) -> Result<()> {
+    if !std::io::stdin().is_terminal() {
+        bail!("not finalized. {consequence} Run the command again with --yes to confirm");
+    }
+    eprint!("{consequence}\nFinalize? [y/N] ");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        bail!("not finalized");
+    }
+    Ok(())
+}

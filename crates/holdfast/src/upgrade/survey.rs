@@ -1,0 +1,230 @@
+//! Finds out which build each server and mount runs, and what that means for an upgrade.
+
+use holdfast_client::{Cluster, Member};
+use holdfast_types::{ServerId, SessionId};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, SessionStatus};
+use holdfast_wire::build::Build;
+use holdfast_wire::level::Level;
+use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, TakeoverFailure};
+use serde::{Serialize, Serializer};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// How long one server may take to answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Which servers are asked for their build directly.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Probe {
+    /// All of them: one that does not answer is unreachable.
+    All,
+    /// Only those whose build the leader does not know.
+    Unknown,
+}
+
+/// `upgrade status --json`, and `upgrade` in `status --json`. The shape is in docs/upgrading.md and only grows.
+#[derive(Serialize)]
+pub struct Survey {
+    pub feature_level: Level,
+    /// The highest level that this program or any server speaks.
+    pub newest_level: Level,
+    pub finalized: bool,
+    /// Why the level cannot be raised now.
+    pub obstacles: Vec<String>,
+    servers: Vec<Server>,
+    mounts: Vec<Mount>,
+}
+
+#[derive(Serialize)]
+struct Server {
+    role: &'static str,
+    id: u64,
+    address: String,
+    reachable: bool,
+    /// The last one known, if the server is unreachable.
+    #[serde(serialize_with = "as_text")]
+    build: Option<Build>,
+    /// The highest level that the build speaks.
+    level: Option<Level>,
+}
+
+#[derive(Serialize)]
+struct Mount {
+    session: u64,
+    host: String,
+    mount_point: String,
+    #[serde(serialize_with = "as_text")]
+    build: Option<Build>,
+    level: Option<Level>,
+    takeover_failure: Option<String>,
+}
+
+fn as_text<S: Serializer>(build: &Option<Build>, serializer: S) -> Result<S::Ok, S::Error> {
+    build.map(|build| build.to_string()).serialize(serializer)
+}
+
+fn shown(build: Option<Build>) -> String {
+    build.map_or_else(|| "unknown".into(), |build| build.to_string())
+}
+
+impl Survey {
+    /// Asks the servers, all at once.
+    pub async fn take(cluster: &Cluster, whole: &ClusterStatusV2, probe: Probe) -> Self {
+        let (servers, builds) = tokio::join!(servers(cluster, whole, probe), mount_builds(cluster, &whole.status));
+        let mounts = whole.status.sessions.iter().map(|session| Mount::new(session, builds.get(&session.id)));
+        Self::new(whole.level, servers, mounts.collect())
+    }
+
+    /// As [`Survey::take`], asking no server whose build the leader knows.
+    pub async fn brief(cluster: &Cluster, whole: &ClusterStatusV2) -> Self {
+        Self::take(cluster, whole, Probe::Unknown).await
+    }
+
+    fn new(feature_level: Level, servers: Vec<Server>, mounts: Vec<Mount>) -> Self {
+        let newest_level = servers.iter().filter_map(|server| server.level).fold(Level::NEWEST, Level::max);
+        let finalized = feature_level >= newest_level;
+        let obstacles = servers.iter().filter(|_| !finalized).filter_map(|server| server.obstacle(newest_level));
+        Self { feature_level, newest_level, finalized, obstacles: obstacles.collect(), servers, mounts }
+    }
+
+    fn server_builds(&self) -> BTreeSet<Build> {
+        self.servers.iter().filter_map(|server| server.build).collect()
+    }
+
+    /// How many mounts run a lower version than the newest server.
+    fn older_mounts(&self) -> usize {
+        let newest = self.server_builds().last().map(|build| build.version);
+        self.mounts.iter().filter(|mount| mount.build.is_some_and(|build| Some(build.version) < newest)).count()
+    }
+
+    /// The builds of the servers and the feature level, in one line.
+    pub fn summary(&self) -> String {
+        let builds: Vec<String> = self.server_builds().iter().map(Build::to_string).collect();
+        let builds = if builds.is_empty() { shown(None) } else { builds.join(" and ") };
+        format!("{builds}, feature level {}", self.feature_level)
+    }
+
+    /// Notices for `admin status`. None of them makes the cluster unhealthy.
+    pub fn notices(&self) -> Vec<String> {
+        let mut notices = Vec::new();
+        if self.server_builds().len() > 1 {
+            notices.push("the servers run mixed builds; see `holdfast admin upgrade status`".into());
+        }
+        if self.server_builds().iter().any(|build| build.highest > self.feature_level) {
+            notices.push(format!("feature level {}: {}", self.feature_level, self.next_step()));
+        }
+        let too_old = |server: &&Server| server.level.is_some_and(|level| level < self.feature_level);
+        notices.extend(self.servers.iter().filter(too_old).map(|Server { role, id, build, .. }| {
+            format!("{role} server {id} runs {}, which is too old for the feature level: upgrade it", shown(*build))
+        }));
+        if let older @ 1.. = self.older_mounts() {
+            notices.push(format!(
+                "{older} mount(s) run an older build than the servers; see `holdfast admin upgrade status`"
+            ));
+        }
+        notices
+    }
+
+    /// What the administrator does next.
+    pub fn next_step(&self) -> String {
+        match (self.finalized, self.obstacles.is_empty(), self.older_mounts()) {
+            (true, _, 0) => "finalized".into(),
+            (true, _, older) => format!("finalized; {older} mount(s) are still to be upgraded"),
+            (false, true, _) => {
+                "the upgrade is not finalized. When no rollback is needed, run `holdfast admin upgrade finalize`".into()
+            }
+            (false, false, _) => format!("the upgrade is not finalized: {}", self.obstacles.join(", ")),
+        }
+    }
+
+    /// A head, then a row for each server and mount.
+    pub fn table(&self) -> Vec<[String; 6]> {
+        let level = |level: Option<Level>| level.map_or_else(|| "-".into(), |level| level.to_string());
+        let head = ["ROLE", "ID", "WHERE", "BUILD", "LEVEL", "NOTE"].map(str::to_owned);
+        let servers = self.servers.iter().map(|s| {
+            let note = if s.reachable { "" } else { "unreachable" };
+            [s.role.into(), s.id.to_string(), s.address.clone(), shown(s.build), level(s.level), note.into()]
+        });
+        let mounts = self.mounts.iter().map(|m| {
+            let note = m.takeover_failure.as_ref().map(|reason| format!("kept its old worker: {reason}"));
+            let at = format!("{}:{}", m.host, m.mount_point);
+            ["mount".into(), m.session.to_string(), at, shown(m.build), level(m.level), note.unwrap_or_default()]
+        });
+        std::iter::once(head).chain(servers).chain(mounts).collect()
+    }
+}
+
+impl Server {
+    fn obstacle(&self, level: Level) -> Option<String> {
+        let name = format!("{} {} {}", self.role, if self.role == "storage" { "node" } else { "server" }, self.id);
+        match self.build.filter(|_| self.reachable) {
+            None => Some(format!("{name} is unreachable")),
+            Some(build) => (!build.speaks(level)).then(|| format!("{name} runs the older build {build}")),
+        }
+    }
+}
+
+impl Mount {
+    fn new(session: &SessionStatus, known: Option<&MountBuild>) -> Self {
+        let failure = known.and_then(|known| known.report.get::<TakeoverFailure>().ok().flatten());
+        Self {
+            session: session.id.0,
+            host: session.host.clone(),
+            mount_point: session.mount_point.clone(),
+            build: known.map(|known| known.build),
+            level: known.map(|known| known.build.highest),
+            takeover_failure: failure.map(|failure| failure.reason),
+        }
+    }
+}
+
+/// The metadata servers on record. The cluster learns their addresses, because its file may be older.
+fn metadata_servers(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap<ServerId, String> {
+    let present = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
+    let servers = present.map(|server| (server.id, server.address.clone())).collect();
+    cluster.learn(&servers);
+    servers
+}
+
+async fn servers(cluster: &Cluster, whole: &ClusterStatusV2, probe: Probe) -> Vec<Server> {
+    let metadata = metadata_servers(cluster, &whole.status).into_iter().map(|(id, address)| {
+        // The leader's status does not say whether it hears a metadata server, so each is asked.
+        (Member::Metadata(id), ("metadata", id.0, address), whole.metadata_builds.get(&id).copied(), None)
+    });
+    let storage = whole.status.storage.iter().map(|node| {
+        let known = whole.storage_builds.get(&node.id).copied();
+        let heard = (probe == Probe::Unknown && (known.is_some() || !node.alive)).then_some(node.alive);
+        (Member::Storage(node.id, node.address.clone()), ("storage", node.id.0, node.address.clone()), known, heard)
+    });
+    let mut asked = JoinSet::new();
+    for (member, (role, id, address), known, heard) in metadata.chain(storage) {
+        let cluster = cluster.clone();
+        asked.spawn(async move {
+            let found = if heard.is_none() { cluster.build_of(&member, PATIENCE).await } else { None };
+            let (reachable, build) = (heard.unwrap_or(found.is_some()), found.or(known));
+            Server { role, id, address, reachable, build, level: build.map(|build| build.highest) }
+        });
+    }
+    let mut servers = asked.join_all().await;
+    servers.sort_by_key(|server| (server.role, server.id));
+    servers
+}
+
+/// The build of each session, from the metadata server at which it has renewed last. A server of release 0.1.0 does not note it.
+pub async fn mount_builds(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap<SessionId, MountBuild> {
+    let mut asked = JoinSet::new();
+    for id in metadata_servers(cluster, status).into_keys().filter(|_| !status.sessions.is_empty()) {
+        let cluster = cluster.clone();
+        asked.spawn(async move { cluster.ask_server(id, AdminRequest::UpgradeStatus, PATIENCE).await });
+    }
+    let mut noted = Vec::new();
+    for answer in asked.join_all().await {
+        if let Some(AdminAnswer::Upgrade(server)) = answer {
+            noted.extend(server.mounts);
+        }
+    }
+    // The most recent comes last, and so stays in the map.
+    noted.sort_by_key(|(_, mount)| std::cmp::Reverse(mount.age_ms));
+    noted.into_iter().collect()
+}

@@ -1,0 +1,189 @@
+//! Which build a process runs and which protocol levels it speaks: the version handshake.
+//!
+//! Release 0.1.0 refuses a hello that has a message, but ignores the header's request and trace fields and sends zeros in them. So the
+//! build travels there, and the handshake costs no round trip:
+//!
+//! ```text
+//! request id   lowest level (low 32 bits), highest level (high 32 bits)
+//! trace id     commit: up to 16 ASCII bytes, padded with zeros
+//! span id      version: patch (bits 0-15), minor (16-31), major (32-47)
+//! ```
+
+use crate::frame::{Header, TraceContext};
+use crate::level::Level;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A build of Holdfast.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Build {
+    /// Its version.
+    pub version: Version,
+    /// The commit it was built from.
+    pub commit: Commit,
+    /// The lowest protocol level it speaks.
+    pub lowest: Level,
+    /// The highest protocol level it speaks, and the highest feature level it can serve.
+    pub highest: Level,
+}
+
+/// A release number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Version {
+    /// First number.
+    pub major: u16,
+    /// Second number.
+    pub minor: u16,
+    /// Third number.
+    pub patch: u16,
+}
+
+/// An abbreviated commit id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Commit([u8; 16]);
+
+/// Two builds have no protocol level in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "it runs holdfast {theirs} with protocol levels {} to {}, and this is holdfast {ours} with levels {} to {}. Upgrade {}, one release \
+     at a time",
+    .theirs.lowest, .theirs.highest, .ours.lowest, .ours.highest,
+    if .ours.highest < .theirs.lowest { "this program" } else { "that process" }
+)]
+pub struct Incompatible {
+    /// This process.
+    pub ours: Build,
+    /// The peer.
+    pub theirs: Build,
+}
+
+impl Build {
+    /// This build without its commit, which only the program's own crate knows.
+    pub const THIS: Self =
+        Self { version: Version::THIS, commit: Commit::UNKNOWN, lowest: Level::V1, highest: Level::NEWEST };
+
+    /// Release 0.1.0.
+    pub const RELEASE_0_1: Self = Self {
+        version: Version { major: 0, minor: 1, patch: 0 },
+        commit: Commit::UNKNOWN,
+        lowest: Level::V1,
+        highest: Level::V1,
+    };
+
+    /// Whether it understands the messages and data of a level.
+    pub fn speaks(&self, level: Level) -> bool {
+        level <= self.highest
+    }
+
+    /// The highest level that both builds speak.
+    ///
+    /// # Errors
+    /// [`Incompatible`] if there is none.
+    pub fn common_level(self, theirs: Self) -> Result<Level, Incompatible> {
+        let level = self.highest.min(theirs.highest);
+        if level >= self.lowest.max(theirs.lowest) { Ok(level) } else { Err(Incompatible { ours: self, theirs }) }
+    }
+
+    /// Writes this build into a hello.
+    pub fn announce(&self, hello: &mut Header) {
+        let Version { major, minor, patch } = self.version;
+        hello.request = u64::from(self.lowest.0) | u64::from(self.highest.0) << 32;
+        hello.trace = TraceContext {
+            trace: u128::from_le_bytes(self.commit.0),
+            span: u64::from(patch) | u64::from(minor) << 16 | u64::from(major) << 32,
+        };
+    }
+
+    /// The build that sent a hello.
+    pub fn of_hello(hello: &Header) -> Self {
+        let TraceContext { trace, span } = hello.trace;
+        crate::compat::build_of_hello(hello).unwrap_or(Self {
+            version: Version { major: (span >> 32) as u16, minor: (span >> 16) as u16, patch: span as u16 },
+            commit: Commit(trace.to_le_bytes()),
+            lowest: Level(hello.request as u32),
+            highest: Level((hello.request >> 32) as u32),
+        })
+    }
+}
+
+impl Version {
+    const THIS: Self = Self {
+        major: number(env!("CARGO_PKG_VERSION_MAJOR")),
+        minor: number(env!("CARGO_PKG_VERSION_MINOR")),
+        patch: number(env!("CARGO_PKG_VERSION_PATCH")),
+    };
+}
+
+const fn number(digits: &str) -> u16 {
+    match u16::from_str_radix(digits, 10) {
+        Ok(number) => number,
+        Err(_) => panic!("each part of the version fits into 16 bits"),
+    }
+}
+
+impl Commit {
+    /// Of a build that was made without git, or that does not announce its commit.
+    pub const UNKNOWN: Self = Self([0; 16]);
+
+    /// Takes the first 16 bytes of `text`.
+    pub fn new(text: &str) -> Self {
+        let mut bytes = [0; 16];
+        bytes.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
+        Self(bytes)
+    }
+
+    /// Its text, if it is known. Bytes that are not printable are left out, because a peer chose them.
+    pub fn text(&self) -> Option<String> {
+        let text: String = self.0.iter().copied().filter(u8::is_ascii_graphic).map(char::from).collect();
+        (!text.is_empty()).then_some(text)
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
+    }
+}
+
+impl fmt::Display for Build {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.commit.text() {
+            Some(commit) => write!(f, "{} ({commit})", self.version),
+            None => self.version.fmt(f),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::FrameKind;
+    use holdfast_types::ClusterId;
+
+    fn future() -> Build {
+        let version = Version { major: 1, minor: 2, patch: 3 };
+        Build { version, commit: Commit::new("0123abc"), lowest: Level(7), highest: Level(9) }
+    }
+
+    #[test]
+    fn a_hello_carries_the_build_and_stays_empty() {
+        let mut hello = Header::new(FrameKind::Hello, ClusterId(1), 1);
+        assert_eq!(Build::of_hello(&hello), Build::RELEASE_0_1);
+        future().announce(&mut hello);
+        let heard = Header::decode(&hello.encode()).unwrap();
+        assert_eq!(Build::of_hello(&heard), future());
+        assert_eq!((heard.message_length, heard.payload_length), (0, 0));
+    }
+
+    #[test]
+    fn builds_without_a_common_level_are_both_named_with_the_remedy() {
+        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_1), Ok(Level::V1));
+        assert_eq!(Build::THIS.common_level(Build::THIS), Ok(Level::NEWEST));
+        let older = Build::RELEASE_0_1.common_level(future()).unwrap_err().to_string();
+        for part in ["1.2.3 (0123abc) with protocol levels 7 to 9", "0.1.0 with levels 1 to 1", "Upgrade this program"]
+        {
+            assert!(older.contains(part), "{older}");
+        }
+        assert!(future().common_level(Build::THIS).unwrap_err().to_string().contains("Upgrade that process"));
+    }
+}

@@ -1,0 +1,44 @@
+//! Talking to release 0.1.0, which speaks protocol level 1 only. This module goes when [`Build::THIS`] stops speaking that level.
+
+use crate::admin::ClusterStatus;
+use crate::build::Build;
+use crate::extensions::Extensions;
+use crate::frame::Header;
+use crate::level::Level;
+use crate::metadata::{Request, Response};
+use crate::upgrade::ClusterStatusV2;
+use std::collections::BTreeMap;
+
+/// Release 0.1.0, if a hello announces no levels.
+pub(crate) fn build_of_hello(hello: &Header) -> Option<Build> {
+    (hello.request == 0).then_some(Build::RELEASE_0_1)
+}
+
+/// A request in the form that `server` understands, if it has one. Extensions are lost in the form of level 1.
+pub fn request_for(server: &Build, request: Request) -> Request {
+    match request {
+        Request::HeartbeatV2 { heartbeat, .. } if !server.speaks(Level::V2) => Request::Heartbeat(heartbeat),
+        other => other,
+    }
+}
+
+/// The answer to a request that [`request_for`] has converted, in the form that the caller expects.
+pub fn current_response(response: Response) -> Response {
+    match response {
+        Response::Heard { version, now } => {
+            Response::HeardV2 { version, now, level: Level::V1, extensions: Extensions::default() }
+        }
+        other => other,
+    }
+}
+
+/// The status from a leader of release 0.1.0, which knows no builds and no level but 1.
+pub fn current_status(status: ClusterStatus) -> ClusterStatusV2 {
+    ClusterStatusV2 {
+        status,
+        level: Level::V1,
+        metadata_builds: BTreeMap::new(),
+        storage_builds: BTreeMap::new(),
+        extensions: Extensions::default(),
+    }
+}

@@ -1,0 +1,92 @@
+//! Tagged extensions: how a record grows without a new layout.
+//!
+//! Postcard is positional, so a released struct cannot gain a field. A record that may grow ends in [`Extensions`] instead: a count, then
+//! pairs of a tag and length-prefixed bytes, in the order of the tags. Without extensions that is one byte.
+//!
+//! Invariants:
+//! * A build that does not know a tag skips its bytes, and writes them back unchanged when it stores or forwards the record.
+//! * A tag is never reused, and its type never changes after a release.
+
+use crate::codec::{self, CodecError};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
+
+/// Every tag in use. All records share one range of numbers.
+pub mod tag {
+    /// [`crate::upgrade::TakeoverFailure`]
+    pub const TAKEOVER_FAILURE: u16 = 1;
+}
+
+/// A value that travels or is stored under a tag.
+pub trait Extension: Serialize + DeserializeOwned {
+    /// Its number in [`tag`].
+    const TAG: u16;
+}
+
+/// The extensions of one record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extensions(BTreeMap<u16, Bytes>);
+
+impl Extensions {
+    /// The extension of a type, if the record has it.
+    ///
+    /// # Errors
+    /// [`CodecError`] if the bytes under its tag are not of that type.
+    pub fn get<T: Extension>(&self) -> Result<Option<T>, CodecError> {
+        self.0.get(&T::TAG).map(|bytes| codec::decode(bytes)).transpose()
+    }
+
+    /// Adds or replaces an extension.
+    pub fn set<T: Extension>(&mut self, value: &T) {
+        self.0.insert(T::TAG, codec::encode(value));
+    }
+
+    /// The same extensions and one more.
+    #[must_use]
+    pub fn with<T: Extension>(mut self, value: &T) -> Self {
+        self.set(value);
+        self
+    }
+
+    /// Removes the extension of a type.
+    pub fn remove<T: Extension>(&mut self) {
+        self.0.remove(&T::TAG);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Known(u32);
+    impl Extension for Known {
+        const TAG: u16 = 60_000;
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Later(String, Vec<u64>);
+    impl Extension for Later {
+        const TAG: u16 = 59_999;
+    }
+
+    #[test]
+    fn an_unknown_tag_is_skipped_and_preserved() {
+        let later = Later("x".into(), vec![1, 2]);
+        let written = codec::encode(&(Extensions::default().with(&Known(1)).with(&later), 77u8));
+        // An older build changes what it knows and writes the record back.
+        let (mut read, next): (Extensions, u8) = codec::decode(&written).unwrap();
+        assert_eq!((read.get().unwrap(), next), (Some(Known(1)), 77));
+        read.set(&Known(2));
+        let mut again: Extensions = codec::decode(&codec::encode(&read)).unwrap();
+        assert_eq!((again.get().unwrap(), again.get().unwrap()), (Some(Known(2)), Some(later)));
+        again.remove::<Known>();
+        assert_eq!(again.get::<Known>().unwrap(), None);
+    }
+
+    #[test]
+    fn no_extensions_take_one_byte() {
+        assert_eq!(codec::encode(&Extensions::default())[1..], [0]);
+    }
+}

@@ -1,0 +1,64 @@
+//! Levels: one number for each set of messages, Raft commands, rows and storage records.
+//!
+//! The same numbers serve twice. A build speaks a range of *protocol levels* ([`crate::build::Build`]). A cluster has one replicated
+//! *feature level*, and nothing that needs a higher level is proposed or stored.
+//!
+//! Invariants:
+//! * A cluster's feature level only rises, and only while every server speaks the new level.
+//! * At any feature level, servers still answer mounts of the previous release.
+
+use crate::metadata::MetadataError;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A protocol level or feature level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Level(pub u32);
+
+impl Level {
+    /// Release 0.1.0.
+    pub const V1: Self = Self(1);
+    /// Release 0.2.0.
+    pub const V2: Self = Self(2);
+    /// The highest level that this build knows.
+    pub const NEWEST: Self = Self::V2;
+
+    /// The level that a stored number means. The number is 0 until the pool is formed, which allows no more than level 1.
+    pub fn from_stored(number: u32) -> Self {
+        Self(number).max(Self::V1)
+    }
+
+    /// Checks that a cluster at this level may use `feature`.
+    ///
+    /// # Errors
+    /// [`MetadataError::Invalid`], which names the command that raises the level.
+    pub fn require(self, needed: Self, feature: &str) -> Result<(), MetadataError> {
+        if self >= needed {
+            return Ok(());
+        }
+        let reason = format!(
+            "{feature} needs feature level {needed}, and the cluster is at level {self}. Upgrade every server, then run: holdfast admin \
+             upgrade finalize"
+        );
+        Err(MetadataError::Invalid { reason })
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_feature_above_the_level_names_the_remedy() {
+        assert_eq!(Level::V2.require(Level::V2, "this"), Ok(()));
+        let error = Level::from_stored(0).require(Level::V2, "this").unwrap_err().to_string();
+        assert!(error.contains("this needs feature level 2, and the cluster is at level 1"), "{error}");
+        assert!(error.ends_with("holdfast admin upgrade finalize"), "{error}");
+    }
+}

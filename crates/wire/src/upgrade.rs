@@ -1,0 +1,57 @@
+//! What administrators see of builds and levels. All of it is of protocol level 2.
+
+use crate::admin::ClusterStatus;
+use crate::build::Build;
+use crate::extensions::{Extension, Extensions, tag};
+use crate::level::Level;
+use holdfast_types::{NodeId, ServerId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The cluster as shard 0's leader sees it, with its level and the builds of its servers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterStatusV2 {
+    /// What level 1 reports.
+    pub status: ClusterStatus,
+    /// The feature level.
+    pub level: Level,
+    /// The build with which each metadata server last connected to the leader.
+    pub metadata_builds: BTreeMap<ServerId, Build>,
+    /// The same for storage nodes.
+    pub storage_builds: BTreeMap<NodeId, Build>,
+    /// Later additions.
+    pub extensions: Extensions,
+}
+
+/// What one metadata server knows about an upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerUpgrade {
+    /// The feature level that it has applied.
+    pub level: Level,
+    /// Sessions that have recently renewed at this server.
+    pub mounts: BTreeMap<SessionId, MountBuild>,
+    /// Later additions.
+    pub extensions: Extensions,
+}
+
+/// The build that serves a session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountBuild {
+    /// From the hello of the connection that carried its last renewal.
+    pub build: Build,
+    /// Milliseconds since that renewal.
+    pub age_ms: u64,
+    /// What the mount has reported with [`crate::admin::AdminRequest::ReportMount`].
+    pub report: Extensions,
+}
+
+/// A new worker could not take over a mount, so the old one still serves it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeoverFailure {
+    /// Why, for the administrator.
+    pub reason: String,
+}
+
+impl Extension for TakeoverFailure {
+    const TAG: u16 = tag::TAKEOVER_FAILURE;
+}

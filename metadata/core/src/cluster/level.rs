@@ -1,0 +1,59 @@
+//! The feature level in shard 0, which owns it. Shard 1 keeps a copy for its own `apply` (`tables::level`).
+//!
+//! Invariants:
+//! * The level only rises.
+//! * A server neither loads nor applies a level that it does not know.
+
+use super::Cluster;
+use super::map::Change;
+use crate::api::Caller;
+use crate::error::{Applied, Fail};
+use crate::machine::Context;
+use crate::tables::level::ensure_known;
+use crate::txn::Txn;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{MetadataError, Response};
+
+impl Cluster {
+    /// The feature level.
+    pub(crate) fn level(&self) -> Level {
+        Level::from_stored(self.settings.feature_level)
+    }
+
+    /// Raises the level. `checked` are the members whose builds the leader has checked: one that was added since may be older.
+    pub(super) fn raise_level(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        to: Level,
+        checked: usize,
+    ) -> Applied<Response> {
+        if to <= self.level() {
+            return Ok(Response::Done);
+        }
+        let unavailable = |reason: &str| Err(Fail::Refused(MetadataError::Unavailable { reason: reason.into() }));
+        if self.groups.is_empty() {
+            return unavailable("the pool is not formed yet: not all storage nodes have registered");
+        }
+        if checked != self.members_ever() {
+            return unavailable("a server has joined while the builds were checked");
+        }
+        ensure_known(to)?;
+        self.settings.feature_level = to.0;
+        self.publish(txn, context, Change::default());
+        // No delta carries the level.
+        self.deltas.forget();
+        Ok(Response::Done)
+    }
+
+    /// How many servers and nodes were ever on record. Their rows stay, so this only rises.
+    pub(super) fn members_ever(&self) -> usize {
+        self.servers.len() + self.nodes.len()
+    }
+
+    /// All metadata servers and storage nodes that are not gone.
+    pub(super) fn present_members(&self) -> impl Iterator<Item = Caller> + '_ {
+        let servers = self.addresses().into_keys().map(Caller::Server);
+        servers.chain(self.present().map(|(id, _)| Caller::Storage(*id)))
+    }
+}

@@ -1,0 +1,87 @@
+//! The feature level: where a cluster starts, when the level may rise, and what happens to older servers afterwards.
+
+use super::{World, envelope};
+use crate::api::{Caller, Input};
+use holdfast_types::{NodeId, ServerId, SessionId, ShardId};
+use holdfast_wire::build::Build;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+
+/// Tells every server which build a peer runs.
+fn connect(world: &mut World, from: Caller, build: Build) {
+    (1..=3).for_each(|id| world.step(id, Input::Connected { from, build }));
+}
+
+/// A cluster that was formed while storage node 3 ran the release. All its other members run this build.
+fn mixed() -> World {
+    let mut world = World::new(3, 3, |_| {});
+    for id in 1..=3 {
+        connect(&mut world, Caller::Server(ServerId(id)), Build::THIS);
+        connect(&mut world, Caller::Storage(NodeId(id)), if id == 3 { Build::RELEASE_0_1 } else { Build::THIS });
+    }
+    world.when_formed()
+}
+
+fn finalize(world: &mut World, from: Caller, to: Level) -> Result<Response, MetadataError> {
+    world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, Request::RaiseLevel { to })).result
+}
+
+fn refusal(world: &mut World) -> String {
+    finalize(world, Caller::Admin, Level::V2).expect_err("the level stays").to_string()
+}
+
+/// Every server has both shards and the map at this level.
+fn assert_level(world: &mut World, level: Level) {
+    world.check();
+    for core in (1..=3).map(|id| world.core(id)) {
+        assert_eq!([core.level(), core.volumes.machine.level(), core.map().level()], [level; 3]);
+    }
+}
+
+#[test]
+fn a_new_cluster_starts_at_the_newest_level_that_all_its_members_speak() {
+    assert_level(&mut World::formed(3, 3), Level::NEWEST);
+    assert_level(&mut mixed(), Level::V1);
+}
+
+#[test]
+fn the_level_rises_only_when_every_server_is_upgraded_and_heard() {
+    let mut world = mixed();
+    assert!(refusal(&mut world).contains("storage node 3 runs holdfast 0.1.0"));
+    connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
+    let follower = world.leader(ShardId::CLUSTER).unwrap() % 3 + 1;
+    world.isolated.insert(follower);
+    world.storage.get_mut(&2).unwrap().alive = false;
+    world.run(200);
+    let said = refusal(&mut world);
+    assert!(said.contains(&format!("metadata server {follower} is unreachable")), "{said}");
+    assert!(said.contains("storage node 2 is unreachable"), "{said}");
+    world.isolated.clear();
+    world.storage.get_mut(&2).unwrap().alive = true;
+    world.run(100);
+    assert_eq!(finalize(&mut world, Caller::Client, Level::V2), Err(MetadataError::Forbidden));
+    assert!(finalize(&mut world, Caller::Admin, Level(Level::NEWEST.0 + 1)).is_err());
+    assert_level(&mut world, Level::V1);
+    for to in [Level::V2, Level::V2, Level::V1] {
+        assert_eq!(finalize(&mut world, Caller::Admin, to), Ok(Response::Done));
+    }
+    for id in 1..=3 {
+        world.run(10);
+        world.crash(id, id);
+        world.start(id);
+    }
+    world.run(200);
+    assert_level(&mut world, Level::V2);
+}
+
+#[test]
+fn servers_of_the_release_take_no_part_at_level_2() {
+    let mut world = World::formed(3, 3);
+    let leader = world.leader(ShardId::CLUSTER).unwrap();
+    let follower = leader % 3 + 1;
+    connect(&mut world, Caller::Storage(NodeId(3)), Build::RELEASE_0_1);
+    connect(&mut world, Caller::Server(ServerId(follower)), Build::RELEASE_0_1);
+    world.run(200);
+    assert!(!world.map().nodes[&NodeId(3)].alive);
+    assert!(!world.core(leader).cluster.hears(follower));
+}

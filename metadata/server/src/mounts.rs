@@ -1,0 +1,58 @@
+//! Which build serves each session, for `holdfast admin upgrade status` and `admin sessions`.
+//!
+//! Not replicated: a server notes it from the renewals that reach it, and the administrator's command merges what all servers have noted.
+
+use holdfast_types::SessionId;
+use holdfast_wire::build::Build;
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::upgrade::MountBuild;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A session that has not renewed here for this long may be forgotten. Many times the interval between renewals.
+const KEPT: Duration = Duration::from_secs(120);
+
+/// Sessions that have recently renewed at this server.
+#[derive(Default)]
+pub struct Mounts(Mutex<BTreeMap<SessionId, Seen>>);
+
+struct Seen {
+    build: Build,
+    /// The connection of the last renewal. A report is valid for as long as the mount uses that connection.
+    link: u64,
+    at: Instant,
+    report: Extensions,
+}
+
+impl Mounts {
+    fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionId, Seen>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A session has attached or renewed over a connection.
+    pub fn renewed(&self, session: SessionId, link: u64, build: Build) {
+        let (mut sessions, at) = (self.sessions(), Instant::now());
+        match sessions.get_mut(&session).filter(|seen| seen.link == link) {
+            Some(seen) => seen.at = at,
+            None => {
+                sessions.retain(|_, seen| at.saturating_duration_since(seen.at) < KEPT);
+                sessions.insert(session, Seen { build, link, at, report: Extensions::default() });
+            }
+        }
+    }
+
+    /// Keeps a report for the sessions that renew over this connection.
+    pub fn reported(&self, link: u64, report: &Extensions) {
+        self.sessions().values_mut().filter(|seen| seen.link == link).for_each(|seen| seen.report = report.clone());
+    }
+
+    /// All that is noted.
+    pub fn list(&self) -> BTreeMap<SessionId, MountBuild> {
+        let entry = |(session, seen): (&SessionId, &Seen)| {
+            let age_ms = seen.at.elapsed().as_millis() as u64;
+            (*session, MountBuild { build: seen.build, age_ms, report: seen.report.clone() })
+        };
+        self.sessions().iter().map(entry).collect()
+    }
+}
