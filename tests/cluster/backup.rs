@@ -126,7 +126,7 @@ impl Before {
         }
         let link = at.join("folder/link");
         std::os::unix::fs::symlink("inner/large", &link).expect("linked");
-        shell("sync", LIMIT).expect("synced");
+        holdfast_tests::pages::sync_tree(at).expect("synced");
         Self { whole, link }
     }
 

@@ -183,7 +183,7 @@ fn a_flipped_byte_in_any_kind_of_file_is_survived_or_named() {
     for n in 0..40 {
         std::fs::write(at.join(format!("f{n}")), content(n)).expect("written");
     }
-    shell("sync", LIMIT).expect("synced");
+    holdfast_tests::pages::sync_tree(&at).expect("synced");
     for name in ["metadata-2", "storage-2"] {
         let data = cluster.folder().join("cluster").join(name).join("data");
         let data_text = data.display().to_string();

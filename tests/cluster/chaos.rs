@@ -13,7 +13,9 @@ fn chaos_loses_nothing_and_everything_goes_on() {
     }
     // Always the same faults here, one of the first a storage node that stays away; fresh ones are for `cargo xtask chaos`.
     let given = holdfast_tests::report::seed_given();
-    let chaos = Chaos { seed: given.unwrap_or(9), time: Duration::from_secs(if long() { 3600 } else { 120 }) };
+    let (seconds, pause_ms) = if long() { (3600, 0) } else { (120, 80) };
+    let chaos =
+        Chaos { seed: given.unwrap_or(9), time: Duration::from_secs(seconds), pause: Duration::from_millis(pause_ms) };
     note(&format!("chaos, seed {}: HOLDFAST_SEED chooses others", chaos.seed));
     let report = chaos.run().unwrap_or_else(|error| panic!("{error:#}"));
     for line in report.to_string().lines() {

@@ -1,7 +1,7 @@
 //! Power loss of everything at once: what was synced is there afterwards; with syncs skipped it is not, or this test
 //! would prove nothing.
 
-use holdfast_tests::command::shell;
+use holdfast_tests::command::{quote, shell};
 use holdfast_tests::load::{Load, Report};
 use holdfast_tests::report::long;
 use holdfast_tests::{Cluster, Options, can_mount, note};
@@ -82,7 +82,8 @@ fn a_power_cut_with_syncs_skipped_loses_data() {
     let mount = cluster.mount().expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     // What the nodes made when they began is on their disks; what comes from now on is not.
-    shell("sync", Duration::from_secs(60)).expect("synced");
+    let disks = format!("sync -f {}/*/", quote(cluster.folder().join("cluster")));
+    shell(&disks, Duration::from_secs(60)).expect("synced");
     let load = Load::start(&at, "load").expect("starts");
     load.wait_for(600).expect("acknowledged");
     cluster.cut_power().expect("cut");

@@ -1,11 +1,12 @@
 //! `kill -9` of one process under load, started again later: no call fails, nothing acknowledged is lost.
 
 use crate::telemetry::{configured, get, value};
-use holdfast_tests::load::{Fault, Load, fail_over};
-use holdfast_tests::{Cluster, Options, can_mount};
+use holdfast_tests::load::Load;
+use holdfast_tests::{Cluster, Options, can_mount, until};
+use rustix::process::Signal;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -20,14 +21,44 @@ fn at_work(name: &str) -> Option<(Cluster, usize, Load)> {
     Some((cluster, mount, load))
 }
 
-/// Kills the process that `choose` names 5 s into a load, starts it again, and checks everything.
+/// How long a server stays away at least: longer than an election, and than it takes to miss a storage node.
+const AWAY: Duration = Duration::from_secs(4);
+
+/// Injects `fault` under load and undoes it with `heal`. Every writer goes on in between and afterwards, no call fails, and a mount with an
+/// empty cache finds everything that was acknowledged.
+pub fn ride_out(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster), heal: impl FnOnce(&mut Cluster)) {
+    let mount = cluster.mount().expect("mounted");
+    let load = Load::start(cluster.mounted(mount).path(), "load").expect("starts");
+    load.wait_for_each(50).expect("acknowledged");
+    fault(cluster);
+    let since = Instant::now();
+    load.wait_for_each(100).expect("the writers go on during the fault");
+    std::thread::sleep(AWAY.saturating_sub(since.elapsed()));
+    load.wait_for_each(10).expect("the writers still go on");
+    heal(cluster);
+    load.wait_for_each(50).expect("the writers go on while the server catches up");
+    cluster.wait_healthy(LIMIT).expect("whole again");
+    load.wait_for_each(10).expect("the writers go on afterwards");
+    let report = load.stop();
+    assert_eq!(report.errors(), Vec::<String>::new());
+    cluster.mounted(mount).unmount().expect("unmounts");
+    cluster.mounted(mount).restart().expect("mounted again");
+    assert_eq!(report.missing(), Vec::<String>::new());
+    cluster.mounted(mount).unmount().expect("unmounts");
+}
+
+/// Kills the server that `choose` names under load, and starts it again.
 fn lose(label: &str, choose: impl FnOnce(&Cluster) -> String) {
-    if !can_mount(label, &["python3"]) {
+    if !can_mount(label, &[]) {
         return;
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let victim = choose(&cluster);
-    fail_over(label, &mut cluster, (&victim, Fault::Kill), (15, 25), |_| Ok(())).expect("no error, no loss, no hang");
+    ride_out(
+        &mut cluster,
+        |cluster| cluster.server(&victim).expect("ours").kill().expect("killed"),
+        |cluster| cluster.restart(&victim).expect("comes back"),
+    );
 }
 
 #[test]
@@ -58,18 +89,22 @@ fn loss_of_a_storage_node_is_a_pause() {
 #[test]
 fn a_frozen_storage_node_is_taken_out_and_does_no_harm_when_it_wakes() {
     let name = "a_frozen_storage_node_is_taken_out_and_does_no_harm_when_it_wakes";
-    if !can_mount(name, &["python3"]) {
+    if !can_mount(name, &[]) {
         return;
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
-    fail_over(name, &mut cluster, ("storage-2", Fault::Freeze), (12, 18), |cluster| {
-        // It was out while it slept, and what it still has to say is of an epoch that is over.
-        let status = cluster.status()?;
-        let groups = &status["groups"];
-        anyhow::ensure!(groups["degraded"] == groups["total"] && groups["waiting"] == 0, "{status}");
-        Ok(())
-    })
-    .expect("no error, no loss, no hang");
+    let freeze = |cluster: &mut Cluster| cluster.server("storage-2").expect("ours").suspend().expect("frozen");
+    ride_out(&mut cluster, freeze, |cluster| {
+        // It is out while it sleeps, and what it still has to say is of an epoch that is over.
+        until("the frozen node to be out of every group", Duration::from_secs(10), || {
+            let status = cluster.status()?;
+            let groups = &status["groups"];
+            anyhow::ensure!(groups["degraded"] == groups["total"] && groups["waiting"] == 0, "{status}");
+            Ok(())
+        })
+        .expect("it is taken out");
+        cluster.server("storage-2").expect("ours").signal(Signal::CONT).expect("wakes");
+    });
     assert!(cluster.admin(&["fsck"]).expect("clean").contains("clean"));
 }
 

@@ -88,7 +88,7 @@ fn a_storage_node_that_stays_away_is_replaced_by_the_others() {
     // Another one may die now, and everything is there.
     cluster.server("storage-3").expect("ours").kill().expect("killed");
     load.wait_for(50).expect("goes on");
-    std::process::Command::new("sh").args(["-c", "sync; echo 1 > /proc/sys/vm/drop_caches"]).status().expect("runs");
+    holdfast_tests::pages::evict_tree(&at.join("files")).expect("evicted");
     check_files(&at);
     cluster.restart("storage-3").expect("comes back");
     // So does the first one: what it had is of no use, and goes; then it gets its share again.

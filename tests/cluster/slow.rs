@@ -37,14 +37,8 @@ fn write_files(at: &Path) {
     }
 }
 
-/// What is in the kernel's memory of this host, and of all who share it, is read from the servers again.
-fn forget_pages() {
-    rustix::fs::sync();
-    std::fs::write("/proc/sys/vm/drop_caches", "1").expect("root may");
-}
-
 fn check_files(at: &Path) {
-    forget_pages();
+    holdfast_tests::pages::evict_tree(&at.join("files")).expect("evicted");
     for number in 0..FILES {
         let read = std::fs::read(at.join(format!("files/{number}"))).expect("readable");
         assert!(read == content(number), "file {number}");

@@ -98,7 +98,7 @@ impl Suite {
         };
         // The suite switches to two users; Debian has `nobody`, the other one is ours to make.
         shell(
-            "id tests >/dev/null 2>&1 || useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests",
+            "id tests >/dev/null 2>&1 || useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests || id tests",
             LIMIT,
         )
         .expect("user");

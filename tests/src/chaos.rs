@@ -93,6 +93,8 @@ pub struct Chaos {
     pub seed: u64,
     /// For how long.
     pub time: Duration,
+    /// Least pause between two steps of a worker.
+    pub pause: Duration,
 }
 
 /// What was done.
@@ -134,7 +136,7 @@ impl Chaos {
         let mut cluster = Cluster::start(&options)?;
         let mounts = [cluster.mount()?, cluster.mount()?];
         let paths = mounts.map(|mount| cluster.mounted(mount).path().to_path_buf());
-        let work = Work::start([&paths[0], &paths[1]], self.seed)?;
+        let work = Work::start([&paths[0], &paths[1]], self.seed, self.pause)?;
         work.wait_for_progress()?;
         let rotten = format!("storage-{}", prng.between(1, STORAGE));
         let mut run = Run { cluster, work, prng, rotten, flipped: 0 };

@@ -51,7 +51,7 @@ pub struct Options {
     pub faults: bool,
     /// Disks of each storage node; they are numbered from 1.
     pub disks: u32,
-    /// Where its folder is made; the temporary folder if not given.
+    /// Where its folder is made; [`data_folder`] if not given.
     pub folder: Option<PathBuf>,
 }
 
@@ -575,13 +575,18 @@ pub fn free_address() -> Result<String> {
     Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }
 
-/// A folder that other users may pass through, removed at the end; made in `under`, or in the temporary folder.
+/// Where clusters keep their data: `$HOLDFAST_TEST_DATA`, which `xtask/isolate` points to a file system in memory, or the temporary folder.
+pub fn data_folder() -> PathBuf {
+    std::env::var_os("HOLDFAST_TEST_DATA").map_or_else(std::env::temp_dir, PathBuf::from)
+}
+
+/// A folder that other users may pass through, removed at the end; made in `under`, or in [`data_folder`].
 ///
 /// # Errors
 /// When it cannot be made.
 pub fn temporary_folder(name: &str, under: Option<&Path>, janitor: &Janitor) -> Result<PathBuf> {
     use std::os::unix::fs::PermissionsExt;
-    let under = under.map_or_else(std::env::temp_dir, Path::to_path_buf);
+    let under = under.map_or_else(data_folder, Path::to_path_buf);
     let folder = tempfile::Builder::new().prefix(&format!("holdfast-test-{name}-")).tempdir_in(under)?.keep();
     janitor.promise(&format!("rm -rf --one-file-system {}", quote(&folder)))?;
     std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o755))?;

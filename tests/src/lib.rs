@@ -18,6 +18,7 @@ pub mod load;
 pub mod metrics;
 pub mod mount;
 pub mod namespaces;
+pub mod pages;
 pub mod postgres;
 pub mod power;
 pub mod process;
@@ -50,7 +51,9 @@ pub fn until<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> anyh
             }
             Err(_) => std::thread::sleep(pause),
         }
-        pause = (pause * 2).min(Duration::from_millis(200));
+        // Many conditions start `holdfast admin`, which takes 45 ms of a processor each time.
+        let longest = (started.elapsed() / 10).clamp(Duration::from_millis(200), Duration::from_millis(500));
+        pause = (pause * 2).min(longest);
     }
 }
 

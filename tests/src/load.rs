@@ -4,14 +4,17 @@
 //! * *append*: 4 KiB at the end of a file, then `fdatasync`;
 //! * *overwrite*: a block somewhere in a small file, then `fdatasync`; a torn or lost block shows by its content;
 //! * *create*: a new file, `fsync`, renamed into place, `fsync` of the folder.
+//!
+//! Outside a long run the writers work at full speed only around [`Load::wait_for`], where tests inject their faults. While a test waits for a
+//! timeout they pause between writes, which leaves the processors to other tests.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -23,6 +26,10 @@ use serde_json::Value;
 pub(crate) const BLOCK_BYTES: usize = 4096;
 /// Blocks of the file that is overwritten: few, so that each is written often.
 const OVERWRITTEN_BLOCKS: u64 = 64;
+/// How long the writers keep full speed after a test last waited for them: longer than it takes to inject a fault.
+const FULL_SPEED: Duration = Duration::from_millis(600);
+/// Pause between two writes of one writer at other times.
+const PAUSE: Duration = Duration::from_millis(30);
 
 /// The content of the write number `number` of `writer`: a header, then bytes that follow from it.
 pub(crate) fn block(writer: &str, number: u64) -> Vec<u8> {
@@ -45,8 +52,27 @@ pub(crate) fn block(writer: &str, number: u64) -> Vec<u8> {
 pub struct Load {
     folder: PathBuf,
     stop: Arc<AtomicBool>,
-    acknowledged: Arc<AtomicU64>,
+    /// Writes acknowledged to each writer.
+    acknowledged: Vec<Arc<AtomicU64>>,
+    pace: Pace,
     writers: Vec<JoinHandle<Acknowledged>>,
+}
+
+/// When a test last waited for the writers.
+#[derive(Clone, Debug)]
+struct Pace(Arc<Mutex<Instant>>);
+
+impl Pace {
+    fn hurry(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    fn pause(&self) {
+        let since = self.0.lock().unwrap_or_else(PoisonError::into_inner).elapsed();
+        if since > FULL_SPEED && !crate::report::long() {
+            std::thread::sleep(PAUSE);
+        }
+    }
 }
 
 /// What one writer was told is durable.
@@ -80,8 +106,9 @@ impl Load {
         let folder = mount.join(name);
         std::fs::create_dir(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
         std::fs::create_dir(folder.join("create"))?;
-        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let mut load = Self { folder, stop, acknowledged, writers: Vec::new() };
+        let stop = Arc::new(AtomicBool::new(false));
+        let pace = Pace(Arc::new(Mutex::new(Instant::now())));
+        let mut load = Self { folder, stop, acknowledged: Vec::new(), pace, writers: Vec::new() };
         let append = load.new_file("append")?;
         load.spawn("append", move |said, _| {
             append
@@ -116,7 +143,8 @@ impl Load {
         writer: &'static str,
         mut write: impl FnMut(&mut Acknowledged, u64) -> io::Result<()> + Send + 'static,
     ) {
-        let (stop, acknowledged) = (self.stop.clone(), self.acknowledged.clone());
+        let (stop, acknowledged, pace) = (self.stop.clone(), Arc::new(AtomicU64::new(0)), self.pace.clone());
+        self.acknowledged.push(Arc::clone(&acknowledged));
         self.writers.push(std::thread::spawn(move || {
             let mut said = Acknowledged {
                 writer,
@@ -132,6 +160,7 @@ impl Load {
                 }
                 said.count += 1;
                 acknowledged.fetch_add(1, Ordering::Relaxed);
+                pace.pause();
             }
             said
         }));
@@ -142,10 +171,25 @@ impl Load {
     /// # Errors
     /// When that takes more than a minute.
     pub fn wait_for(&self, count: u64) -> Result<()> {
-        let goal = self.acknowledged.load(Ordering::Relaxed) + count;
-        crate::until(&format!("{count} more acknowledged writes"), Duration::from_secs(60), || {
-            let now = self.acknowledged.load(Ordering::Relaxed);
-            if now >= goal { Ok(()) } else { bail!("{now} of {goal}") }
+        self.wait(&format!("{count} more acknowledged writes"), |more| more.iter().sum::<u64>() >= count)
+    }
+
+    /// Waits until `count` more writes were acknowledged to each writer.
+    ///
+    /// # Errors
+    /// When that takes more than a minute.
+    pub fn wait_for_each(&self, count: u64) -> Result<()> {
+        self.wait(&format!("{count} more writes of each writer"), |more| more.iter().all(|more| *more >= count))
+    }
+
+    /// Waits until `enough` accepts the numbers of writes that each writer has added.
+    fn wait(&self, what: &str, enough: impl Fn(&[u64]) -> bool) -> Result<()> {
+        let counts = || self.acknowledged.iter().map(|count| count.load(Ordering::Relaxed));
+        let before: Vec<u64> = counts().collect();
+        crate::until(what, Duration::from_secs(60), || {
+            self.pace.hurry();
+            let more: Vec<u64> = counts().zip(&before).map(|(now, before)| now - before).collect();
+            if enough(&more) { Ok(()) } else { bail!("the writers added {more:?}") }
         })
     }
 

@@ -29,7 +29,7 @@ impl Up {
     /// # Errors
     /// When it does not become ready; the end of its log is in the error.
     pub fn start(extra: &[&str]) -> Result<Self> {
-        Self::start_under(&std::env::temp_dir(), extra)
+        Self::start_under(&crate::cluster::data_folder(), extra)
     }
 
     /// The same, with its folder made in `under`.

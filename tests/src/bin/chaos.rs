@@ -18,7 +18,8 @@ fn main() -> Result<()> {
         }
     }
     let drawn = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_secs());
-    let chaos = Chaos { seed: seed.unwrap_or_else(drawn), time: Duration::from_secs(minutes * 60) };
+    let chaos =
+        Chaos { seed: seed.unwrap_or_else(drawn), time: Duration::from_secs(minutes * 60), pause: Duration::ZERO };
     println!("seed {}, {minutes} minutes of faults, then a minute or two of looking at everything", chaos.seed);
     println!("{}", chaos.run()?);
     Ok(())

@@ -47,14 +47,14 @@ impl Work {
     ///
     /// # Errors
     /// When the folder or the first files cannot be made.
-    pub fn start(mounts: [&Path; 2], seed: u64) -> Result<Self> {
+    pub fn start(mounts: [&Path; 2], seed: u64, pause_min: Duration) -> Result<Self> {
         let [here, there] = mounts.map(|mount| mount.join("chaos"));
         std::fs::create_dir(&here).with_context(|| format!("cannot make {}", here.display()))?;
         prepare(&here)?;
         File::open(mounts[0])?.sync_all()?;
         let mut work = Self { truth: Arc::new(Truth::new(Bounds::default())), workers: Vec::new() };
         for (number, (name, pause, opening)) in (0..).zip(workers(&here, &there)) {
-            work.spawn(name, pause, opening, Prng::new(seed).fork(number));
+            work.spawn(name, pause.max(pause_min), opening, Prng::new(seed).fork(number));
         }
         Ok(work)
     }
