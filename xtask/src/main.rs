@@ -1,10 +1,11 @@
 //! The repository's tasks, run as `cargo xtask NAME`: no task runner has to be installed first.
 
 mod bench;
-mod libtest;
 mod needs;
-mod programs;
+mod nextest;
+mod report;
 mod run;
+mod scripts;
 mod step;
 mod suites;
 
@@ -13,10 +14,13 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
+use suites::Extent;
+
 const USAGE: &str = "\
-cargo xtask check                       fmt, clippy, tidy, deny, doc tests: what the build server runs first
-cargo xtask test [--only SUITE,...] [--long]
-                                        everything: installs or names what it needs, counts every test
+cargo xtask check                       fmt, clippy, tidy, deny, doc tests, and the linters of scripts
+cargo xtask test [--only SUITE,...] [--quick | --long]
+                                        everything: installs or names what it needs, counts every test;
+                                        --quick: the unit tests and one test of each main path; --long: full sizes
 cargo xtask posix [--long]              the POSIX suite alone
 cargo xtask sim --seeds N --from S      the simulator (its other switches are passed on: --mutations, ...)
 cargo xtask cluster [--metadata 3] [--storage 3] [--replicas 3] [--namespaces] [--power-loss]
@@ -45,16 +49,14 @@ fn main() -> ExitCode {
 fn task() -> Result<bool> {
     let root = root()?;
     std::env::set_current_dir(&root)?;
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
+    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), |path| root.join(path));
     let mut arguments = std::env::args().skip(1);
     let name = arguments.next().unwrap_or_default();
     let rest: Vec<String> = arguments.collect();
     match name.as_str() {
-        "check" if rest.is_empty() => {
-            run::run(&root, &target, &run::Options { only: vec!["check".into()], long: false })
-        }
-        "posix" => test(&root, &target, &[vec!["--only".into(), "posix".into()], rest].concat()),
-        "test" => test(&root, &target, &rest),
+        "check" if rest.is_empty() => test(&target, &["--only".into(), "check".into()]),
+        "posix" => test(&target, &[vec!["--only".into(), "posix".into()], rest].concat()),
+        "test" => test(&target, &rest),
         "sim" => Ok(build(&["sim"])? && pass_on(&target.join("release/sim"), &rest)?),
         "cluster" => on_processes(&target, "cluster", &rest),
         "failover" => on_processes(&target, "failover", &rest),
@@ -70,7 +72,7 @@ fn task() -> Result<bool> {
     }
 }
 
-fn test(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
+fn test(target: &Path, arguments: &[String]) -> Result<bool> {
     let mut options = run::Options::default();
     let mut words = arguments.iter();
     while let Some(word) = words.next() {
@@ -79,12 +81,13 @@ fn test(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
                 let names = words.next().context("--only needs names of suites")?;
                 options.only.extend(names.split(',').map(str::to_string));
             }
-            "--long" => options.long = true,
+            "--quick" | "--long" if options.extent != Extent::Default => bail!("give one of --quick and --long"),
+            "--quick" => options.extent = Extent::Quick,
+            "--long" => options.extent = Extent::Long,
             other => bail!("test does not know {other:?}\n{USAGE}"),
         }
     }
-    needs::packages()?;
-    run::run(root, target, &options)
+    run::run(target, &options)
 }
 
 /// Becomes a program that starts clusters of processes.

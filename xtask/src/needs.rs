@@ -5,12 +5,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
-use crate::step::command;
-use crate::suites::Context;
+/// Runs the tests; `.config/nextest.toml` asks for at least this version.
+const NEXTEST: (&str, &str) = ("cargo-nextest", "0.9.132");
 
 /// `(a program that shows the package is there, Debian package)`.
 const PROGRAMS: &[(&str, &str)] = &[
@@ -33,6 +32,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("strace", "strace"),
     ("pgrep", "procps"),
     ("runc", "runc"),
+    ("dpkg-shlibdeps", "dpkg-dev"),
     // The chart's renderer.
     ("go", "golang-go"),
     ("/usr/share/gocode/src/github.com/Masterminds/sprig/doc.go", "golang-github-masterminds-sprig-dev"),
@@ -44,8 +44,12 @@ const PROGRAMS: &[(&str, &str)] = &[
 /// # Errors
 /// When an installation was tried and failed.
 pub fn packages() -> Result<()> {
+    install(PROGRAMS)
+}
+
+fn install(programs: &[(&str, &str)]) -> Result<()> {
     let missing: Vec<&str> =
-        PROGRAMS.iter().filter(|(program, _)| !present(program)).map(|(_, package)| *package).collect();
+        programs.iter().filter(|(program, _)| !present(program)).map(|(_, package)| *package).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -84,64 +88,91 @@ pub fn present(program: &str) -> bool {
         .any(|folder| Path::new(folder).join(program).is_file())
 }
 
-/// Where cargo-installed tools live; kept between runs in the target folder.
-pub fn tools(target: &Path) -> PathBuf {
+/// Where installed tools live; kept between runs in the target folder.
+fn tools(target: &Path) -> PathBuf {
     target.join("tools")
 }
 
-/// Takes conda-forge's build of a program unless it is there already, which saves compiling it. Returns the program.
+/// Runs an installer to its end.
+fn must(installer: &mut Command) -> Result<()> {
+    let said = installer.stdin(Stdio::null()).output().with_context(|| format!("cannot start {installer:?}"))?;
+    ensure!(said.status.success(), "{installer:?} failed: {}", String::from_utf8_lossy(&said.stderr));
+    Ok(())
+}
+
+/// The machine's cargo-nextest if it is new enough, or else one of our own.
 ///
 /// # Errors
-/// When there is no micromamba on this machine, or no such build.
-pub fn prebuilt_tool(context: &Context<'_>, (name, version): (&str, &str)) -> Result<PathBuf> {
-    let root = std::path::absolute(tools(context.target).join(format!("{name}-{version}")))?;
+/// As [`tool`].
+pub fn nextest(target: &Path) -> Result<PathBuf> {
+    let is_usable = must(Command::new(NEXTEST.0).args(["nextest", "show-config", "version"])).is_ok();
+    if is_usable { Ok(NEXTEST.0.into()) } else { tool(target, NEXTEST) }
+}
+
+/// Debian's shellcheck.
+///
+/// # Errors
+/// When it is missing and cannot be installed.
+pub fn shellcheck() -> Result<PathBuf> {
+    install(&[("shellcheck", "shellcheck")])?;
+    ensure!(present("shellcheck"), "shellcheck is not installed");
+    Ok("shellcheck".into())
+}
+
+/// Installs a program from PyPI into an environment of its own, unless it is there already.
+///
+/// # Errors
+/// When pip cannot install it.
+pub fn python_tool(target: &Path, (name, version): (&str, &str)) -> Result<PathBuf> {
+    let root = tools(target).join(format!("{name}-{version}"));
     let program = root.join("bin").join(name);
     if !program.exists() {
-        let mut create = Command::new("micromamba");
-        create.args(["create", "--yes", "--channel", "conda-forge", "--prefix"]).arg(&root);
-        let said = create.arg(format!("{name}={version}")).output().context("cannot run micromamba")?;
-        if !said.status.success() {
-            bail!("micromamba has no {name} {version}: {}", String::from_utf8_lossy(&said.stderr));
+        if must(Command::new("python3").args(["-c", "import ensurepip"])).is_err() {
+            install(&[("/usr/share/doc/python3-venv", "python3-venv")])?;
         }
+        must(Command::new("python3").args(["-m", "venv"]).arg(&root))?;
+        must(Command::new(root.join("bin/pip")).args(["install", "--no-compile", &format!("{name}=={version}")]))?;
     }
     Ok(program)
+}
+
+/// A program that is a crate: conda-forge's build where micromamba is at hand, which saves compiling it, or else [`cargo_tool`].
+///
+/// # Errors
+/// When cargo cannot build it.
+pub fn tool(target: &Path, (name, version): (&str, &str)) -> Result<PathBuf> {
+    let root = tools(target).join(format!("{name}-{version}"));
+    let program = root.join("bin").join(name);
+    let mut create = Command::new("micromamba");
+    create
+        .args(["create", "--yes", "--channel", "conda-forge", "--prefix"])
+        .arg(&root)
+        .arg(format!("{name}={version}"));
+    if program.exists() || must(&mut create).is_ok() { Ok(program) } else { cargo_tool(target, (name, version)) }
 }
 
 /// Builds `krate` at exactly `version` unless it is there already. Returns its program.
 ///
 /// # Errors
 /// When cargo cannot build it.
-pub fn cargo_tool(context: &Context<'_>, (krate, version): (&str, &str)) -> Result<PathBuf> {
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let root = tools(context.target);
+pub fn cargo_tool(target: &Path, (krate, version): (&str, &str)) -> Result<PathBuf> {
+    let root = tools(target);
     let program = root.join("bin").join(krate);
-    let is_there = || {
-        // Cargo's own record of what it installed there.
-        let installed = std::fs::read_to_string(root.join(".crates.toml")).unwrap_or_default();
-        program.exists() && installed.contains(&format!("\"{krate} {version} "))
-    };
-    // Another suite may be installing another one, and may take its time.
-    if is_there() {
-        return Ok(program);
-    }
-    let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-    if is_there() {
+    // Cargo's own record of what it installed there.
+    let installed = std::fs::read_to_string(root.join(".crates.toml")).unwrap_or_default();
+    if program.exists() && installed.contains(&format!("\"{krate} {version} ")) {
         return Ok(program);
     }
     println!("installing {krate} {version} into {}", root.display());
-    let status = command("cargo", context.yields)
-        .args(["install", "--locked", "--quiet", "--force", "--version", version, "--root"])
-        .arg(&root)
-        .arg(krate)
-        // Nobody waits for what they compute, but for them.
-        .envs([("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0"), ("CARGO_PROFILE_RELEASE_LTO", "off")])
-        // One folder for all tools, so that what they share is compiled once.
-        .env("CARGO_TARGET_DIR", context.target.join("tools-build"))
-        .stdin(Stdio::null())
-        .status()
-        .context("cannot run cargo install")?;
-    if !status.success() {
-        bail!("cargo install {krate} --version {version} failed");
-    }
+    must(
+        Command::new("cargo")
+            .args(["install", "--locked", "--quiet", "--force", "--version", version, "--root"])
+            .arg(&root)
+            .arg(krate)
+            // They take longer to optimize than to run.
+            .envs([("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0"), ("CARGO_PROFILE_RELEASE_LTO", "off")])
+            // One folder for all tools, so that what they share is compiled once.
+            .env("CARGO_TARGET_DIR", target.join("tools-build")),
+    )?;
     Ok(program)
 }

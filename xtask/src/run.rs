@@ -1,256 +1,179 @@
-//! `cargo xtask test`: suites, seconds per suite, one closing line.
+//! `cargo xtask test`: builds, then runs the tests and, beside them, the steps that need nothing but the processors.
+//!
+//! Tests of whole clusters mostly wait. Clippy and the simulator yield to them and use the time that they leave, so that both cores of a
+//! small machine are busy from the start of the run to its end.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::path::{Path, PathBuf};
+use std::thread::ScopedJoinHandle;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
-use serde::Deserialize;
+use anyhow::{Result, bail};
 
-use crate::libtest::Counts;
-use crate::programs::Programs;
+use crate::needs;
+use crate::nextest::{Nextest, Outcome, marked};
+use crate::report::{self, Counts, Row};
 use crate::step::Step;
-use crate::suites::{Context, PROCESS_SUITES, SUITES, Suite, Turn};
+use crate::suites::{self, BUILD, Context, Extent, SUITES, Suite, UNIT};
 
-/// The build server ends a run after 90 minutes without a word; we end it ourselves before, with the counts so far.
-const RUN_SECONDS_MAX: u64 = 85 * 60;
+/// The build server ends a run after 90 minutes without a result; the steps are ended before that.
+const RUN_MAX: Duration = Duration::from_secs(85 * 60);
+const LONG_RUN_MAX: Duration = Duration::from_secs(72 * 3600);
+
+/// The POSIX suite, at the version whose failures `docs/posix.md` lists, and the file system exerciser; each with the variable that names it.
+const POSIX_TOOLS: [(&str, (&str, &str)); 2] =
+    [("HOLDFAST_TEST_PJDFSTEST", ("pjdfstest", "0.2.2")), ("HOLDFAST_TEST_FSX", ("fsx", "0.3.2"))];
 
 /// What `cargo xtask test` was asked for.
 #[derive(Debug, Default)]
 pub struct Options {
     /// Suites to run; empty means all.
     pub only: Vec<String>,
-    /// Long variants.
-    pub long: bool,
+    /// How much of them.
+    pub extent: Extent,
 }
 
-/// Runs the suites and prints the table. Returns whether everything held and every skip is listed.
+/// Runs the suites and prints the report. Returns whether everything held and every skip is listed.
 ///
 /// # Errors
 /// When a suite's name is unknown, or files of the run cannot be written.
-pub fn run(root: &Path, target: &Path, options: &Options) -> Result<bool> {
+pub fn run(target: &Path, options: &Options) -> Result<bool> {
     if let Some(unknown) = options.only.iter().find(|name| !SUITES.iter().any(|suite| suite.name == name.as_str())) {
         let known: Vec<&str> = SUITES.iter().map(|suite| suite.name).collect();
         bail!("no suite {unknown:?}; there are {}", known.join(", "));
     }
-    let programs = Programs::default();
-    let mut run = Run {
-        context: Context { target, long: options.long, yields: false, programs: &programs },
-        started: Instant::now(),
-        times: Times::load(target),
-    };
     let is_chosen = |suite: &&Suite| options.only.is_empty() || options.only.iter().any(|name| name == suite.name);
-    let rows = if options.only.is_empty() && !options.long {
-        run.everything()?
-    } else {
-        run.suites(SUITES.iter().filter(is_chosen))
+    let started = Instant::now();
+    let run = Run {
+        context: Context { target, extent: options.extent },
+        chosen: SUITES.iter().filter(is_chosen).collect(),
+        logs: target.join("test-logs"),
+        deadline: started + if options.extent == Extent::Long { LONG_RUN_MAX } else { RUN_MAX },
     };
-    run.times.save(target)?;
-    let allowed = listed_skips(root)?;
-    Ok(report(&rows, &allowed, run.started.elapsed().as_secs()))
+    if run.logs.exists() {
+        std::fs::remove_dir_all(&run.logs)?;
+    }
+    std::fs::create_dir_all(&run.logs)?;
+    let rows = run.everything();
+    let shown = SUITES.iter().map(|suite| suite.name).filter(|name| rows.iter().any(|row| row.suite == *name));
+    let shown: Vec<&str> = shown.collect();
+    report::print(rows, &shown, &run.logs, started.elapsed().as_secs())
 }
-
-/// A suite's name, its seconds, and what it came to.
-type Row = (&'static str, u64, Counts);
 
 struct Run<'a> {
     context: Context<'a>,
-    started: Instant,
-    times: Times,
+    chosen: Vec<&'static Suite>,
+    logs: PathBuf,
+    deadline: Instant,
+}
+
+/// What the tests are run with.
+struct Tools {
+    nextest: PathBuf,
+    environment: Vec<(&'static str, String)>,
 }
 
 impl Run<'_> {
-    /// What mostly waits, and beside it what needs nothing but the processors.
-    fn everything(&mut self) -> Result<Vec<Row>> {
-        let of = |turn| SUITES.iter().filter(move |suite| suite.turn == turn);
-        let mut rows = self.suites(of(Turn::First));
-        if rows.iter().any(|(_, _, counts)| counts.failed > 0) {
-            println!("    the build is broken: the other suites cannot run");
-            return Ok(rows);
-        }
-        // Whoever asks cargo later waits for what is compiled beside.
-        self.context.programs.build(PROCESS_SUITES, false)?;
-        let names: Vec<&str> = of(Turn::Beside).map(|suite| suite.name).collect();
-        println!("with what the others leave of the machine: {}", names.join(", "));
-        let context = Context { yields: true, ..self.context };
-        let mut beside = Run { context, started: self.started, times: Times::load(self.context.target) };
-        std::thread::scope(|scope| {
-            let others = scope.spawn(|| beside.suites(of(Turn::Beside)));
-            rows.extend(self.suites(of(Turn::Next)));
-            match others.join() {
-                Ok(others) => rows.extend(others),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
+    fn everything(&self) -> Vec<Row> {
+        // The offline checks look at the crates of every platform.
+        let mut build = vec![Step::exits("fetch", &["cargo", "fetch", "--locked", "--quiet"])];
+        build.extend(suites::build(&self.chosen));
+        let (mut rows, tools) = std::thread::scope(|scope| {
+            let tools = scope.spawn(|| self.install());
+            (self.steps(BUILD, &build, false), join(tools))
         });
+        if rows.iter().any(|row| !row.counts.failures.is_empty()) {
+            println!("the build is broken: the tests cannot run");
+            return rows;
+        }
+        let list = |tools: &Tools| Nextest::list(&tools.nextest, &suites::targets(&self.chosen), &self.logs);
+        match tools.and_then(|tools| Ok((list(&tools)?, tools.environment))) {
+            Ok((nextest, environment)) => rows.extend(self.tests_and_steps(&nextest, &environment)),
+            Err(error) => rows.push(broken(BUILD, &error)),
+        }
+        rows
+    }
+
+    fn install(&self) -> Result<Tools> {
+        let Context { target, extent } = self.context;
+        if self.chosen.iter().any(|suite| suite.starts_servers) {
+            needs::packages()?;
+        }
+        let mut environment = Vec::new();
+        if extent == Extent::Long {
+            environment.push(("HOLDFAST_TEST_LONG", "1".to_owned()));
+        }
+        if extent != Extent::Quick && self.chosen.iter().any(|suite| suite.name == "posix") {
+            for (key, tool) in POSIX_TOOLS {
+                // Without its tool a test says that it cannot run.
+                match needs::cargo_tool(target, tool) {
+                    Ok(program) => environment.push((key, program.to_string_lossy().into_owned())),
+                    Err(error) => println!("    {error:#}"),
+                }
+            }
+        }
+        Ok(Tools { nextest: needs::nextest(target)?, environment })
+    }
+
+    fn tests_and_steps(&self, nextest: &Nextest, environment: &[(&str, String)]) -> Vec<Row> {
+        let steps_of = |suite: &Suite, yields| match (suite.steps)(&self.context) {
+            Ok(steps) => self.steps(suite.name, &steps, yields),
+            Err(error) => vec![broken(suite.name, &error)],
+        };
+        let tests = || self.tests(nextest, environment).unwrap_or_else(|error| vec![broken(UNIT, &error)]);
+        if self.context.extent == Extent::Long {
+            // Figures matter: one thing at a time.
+            return tests().into_iter().chain(self.chosen.iter().flat_map(|suite| steps_of(suite, false))).collect();
+        }
+        let yields = self.chosen.iter().any(|suite| suite.starts_servers);
+        std::thread::scope(|scope| {
+            let beside: Vec<_> = self.chosen.iter().map(|suite| scope.spawn(|| steps_of(suite, yields))).collect();
+            tests().into_iter().chain(beside.into_iter().flat_map(join)).collect()
+        })
+    }
+
+    /// Runs the tests, shows their notes, and keeps the output of those that failed.
+    fn tests(&self, nextest: &Nextest, environment: &[(&str, String)]) -> Result<Vec<Row>> {
+        let (outcomes, succeeded) =
+            nextest.run(self.context.extent.profile(), &suites::filter(&self.chosen), environment)?;
+        let mut rows = Vec::new();
+        for outcome in &outcomes {
+            let Outcome { program, name, seconds, failed, output } = outcome;
+            let suite = suites::of_program(program);
+            marked(output, "NOTE ").for_each(|note| println!("    {note}"));
+            if *failed {
+                std::fs::write(self.log(suite, name), output)?;
+            }
+            rows.push(Row { suite, name: format!("{program} {name}"), seconds: *seconds, counts: outcome.counts() });
+        }
+        if !succeeded && !outcomes.iter().any(|outcome| outcome.failed) {
+            rows.push(broken(UNIT, &anyhow::anyhow!("nextest did not run every test")));
+        }
         Ok(rows)
     }
 
     /// One after the other.
-    fn suites<'s>(&mut self, suites: impl Iterator<Item = &'s Suite>) -> Vec<Row> {
-        let suites: Vec<&Suite> = suites.collect();
-        let mut rows = Vec::new();
-        for (position, suite) in suites.iter().enumerate() {
-            let expected: u64 = suites[position..].iter().map(|suite| self.times.of(suite)).sum();
-            println!("{}: about {} s; until about {} UTC", suite.name, self.times.of(suite), clock_after(expected));
-            let suite_started = Instant::now();
-            // A long run is somebody's who waits for it: only its suites have bounds.
-            let most = if self.context.long { u64::MAX } else { RUN_SECONDS_MAX };
-            let left = Duration::from_secs(most).saturating_sub(self.started.elapsed());
-            let counts = run_suite(suite, &self.context, left);
-            let seconds = suite_started.elapsed().as_secs();
-            let (name, skipped) = (suite.name, counts.skipped.len());
-            println!("{name}: {} passed, {} failed, {skipped} skipped in {seconds} s", counts.passed, counts.failed);
-            if counts.failed == 0 && !self.context.yields {
-                self.times.note(suite, seconds);
-            }
-            rows.push((suite.name, seconds, counts));
-        }
-        rows
+    fn steps(&self, suite: &'static str, steps: &[Step], yields: bool) -> Vec<Row> {
+        let run = |step: &Step| {
+            let started = Instant::now();
+            let counts = step.run(&self.log(suite, &step.name), self.deadline, yields);
+            let seconds = started.elapsed().as_secs_f64();
+            println!("{suite}: {}: {seconds:.0} s", step.name);
+            Row { suite, name: step.name.clone(), seconds, counts }
+        };
+        steps.iter().map(run).collect()
+    }
+
+    fn log(&self, suite: &str, name: &str) -> PathBuf {
+        self.logs.join(format!("{suite}-{}.log", name.replace("::", "-").replace(' ', "-")))
     }
 }
 
-fn run_suite(suite: &Suite, context: &Context<'_>, left: Duration) -> Counts {
-    let mut total = Counts::default();
-    let seconds_max = match context {
-        Context { long: true, .. } => suite.seconds_max * crate::suites::LONGER,
-        // How long it takes is up to the others.
-        Context { yields: true, .. } => RUN_SECONDS_MAX,
-        Context { .. } => suite.seconds_max,
-    };
-    let deadline = Instant::now() + left.min(Duration::from_secs(seconds_max));
-    let logs = context.target.join("test-logs");
-    let steps = std::fs::create_dir_all(&logs).map_err(Into::into).and_then(|()| (suite.steps)(context));
-    let steps: Vec<Step> = match steps {
-        Ok(steps) => steps.into_iter().map(|step| Step { yields: context.yields, ..step }).collect(),
-        Err(error) => {
-            println!("    {error:#}");
-            return Counts { failed: 1, failures: vec![suite.name.to_string()], ..total };
-        }
-    };
-    let run_step = |number: usize, step: &Step| {
-        let log = logs.join(format!("{}-{}-{}.log", suite.name, number + 1, step.name.replace(' ', "-")));
-        let step_started = Instant::now();
-        let left = deadline.saturating_duration_since(Instant::now());
-        let counts = step.run(&log, left).unwrap_or_else(|error| {
-            println!("    {error:#}");
-            Counts { failed: 1, failures: vec![step.name.clone()], ..Counts::default() }
-        });
-        if steps.len() > 1 && step.unavailable.is_none() {
-            println!(
-                "    {}: {} passed, {} failed, {} s",
-                step.name,
-                counts.passed,
-                counts.failed,
-                step_started.elapsed().as_secs()
-            );
-        }
-        if counts.failed > 0 {
-            println!("    whole output: {}", log.display());
-        }
-        counts
-    };
-    for (number, step) in steps.iter().enumerate() {
-        total.add(&run_step(number, step));
-    }
-    total
+/// An error of the runner counts as a failed test, so that the run still ends with its closing line.
+fn broken(suite: &'static str, error: &anyhow::Error) -> Row {
+    let name = format!("{suite}: {error:#}");
+    Row { suite, seconds: 0.0, counts: Counts::failure(&name), name }
 }
 
-/// Prints the table and the closing line. Returns whether the run may count as green.
-fn report(rows: &[Row], allowed: &BTreeSet<String>, seconds: u64) -> bool {
-    let mut total = Counts::default();
-    println!("\n{:<14} {:>8} {:>8} {:>8} {:>8}", "suite", "seconds", "passed", "failed", "skipped");
-    for (name, seconds, counts) in rows {
-        println!("{name:<14} {seconds:>8} {:>8} {:>8} {:>8}", counts.passed, counts.failed, counts.skipped.len());
-        total.add(counts);
-    }
-    println!("{:<14} {seconds:>8}", "all");
-    for skip in &total.skipped {
-        let listed =
-            if allowed.contains(&skip.name) { "" } else { " - NOT LISTED in tests/skips.toml, so the run fails" };
-        println!("skipped {}: {}{listed}", skip.name, skip.reason);
-    }
-    for name in &total.failures {
-        println!("FAILED {name}");
-    }
-    let (line, green) = closing(&total, allowed);
-    println!("{line}");
-    green
-}
-
-/// The closing line, and whether the run may count as green. A skip nobody allowed is a failure in the line too, so that
-/// the line and the exit status agree.
-fn closing(total: &Counts, allowed: &BTreeSet<String>) -> (String, bool) {
-    let unlisted = total.skipped.iter().filter(|skip| !allowed.contains(&skip.name)).count() as u64;
-    let failed = total.failed + unlisted;
-    let skipped = total.skipped.len() as u64 - unlisted;
-    (format!("{} passed, {failed} failed, {skipped} skipped", total.passed), failed == 0 && total.passed > 0)
-}
-
-#[derive(Deserialize)]
-struct SkipFile {
-    #[serde(default)]
-    skip: Vec<SkipRow>,
-}
-
-#[derive(Deserialize)]
-struct SkipRow {
-    name: String,
-    reason: String,
-}
-
-fn listed_skips(root: &Path) -> Result<BTreeSet<String>> {
-    let path = root.join("tests/skips.toml");
-    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let file: SkipFile = toml::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))?;
-    Ok(file.skip.into_iter().filter(|row| !row.reason.trim().is_empty()).map(|row| row.name).collect())
-}
-
-/// Seconds each suite took when it last passed here.
-struct Times(BTreeMap<String, u64>);
-
-impl Times {
-    fn load(target: &Path) -> Self {
-        let text = std::fs::read_to_string(target.join("xtask-seconds.json")).unwrap_or_default();
-        Self(serde_json::from_str(&text).unwrap_or_default())
-    }
-
-    fn of(&self, suite: &Suite) -> u64 {
-        self.0.get(suite.name).copied().unwrap_or(suite.seconds_expected)
-    }
-
-    fn note(&mut self, suite: &Suite, seconds: u64) {
-        self.0.insert(suite.name.to_string(), seconds);
-    }
-
-    fn save(&self, target: &Path) -> Result<()> {
-        std::fs::write(target.join("xtask-seconds.json"), serde_json::to_string_pretty(&self.0)?)?;
-        Ok(())
-    }
-}
-
-/// Hours and minutes, UTC, `seconds` from now.
-fn clock_after(seconds: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let minutes = (now + seconds) / 60;
-    format!("{:02}:{:02}", minutes / 60 % 24, minutes % 60)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::libtest::Skip;
-
-    #[test]
-    fn only_a_listed_skip_leaves_the_run_green() {
-        let allowed = BTreeSet::from(["a".to_string()]);
-        let skip = |name: &str| Skip { name: name.to_string(), reason: "no moon".to_string() };
-        let total = |skipped| Counts { passed: 3, skipped, ..Counts::default() };
-        assert_eq!(closing(&total(vec![skip("a")]), &allowed), ("3 passed, 0 failed, 1 skipped".to_string(), true));
-        assert_eq!(
-            closing(&total(vec![skip("a"), skip("b")]), &allowed),
-            ("3 passed, 1 failed, 1 skipped".to_string(), false)
-        );
-        assert!(!closing(&Counts::default(), &allowed).1, "a run of nothing is not green");
-        assert!(!closing(&Counts { failed: 1, passed: 9, ..Counts::default() }, &allowed).1);
-    }
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

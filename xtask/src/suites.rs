@@ -1,251 +1,209 @@
-//! The suites of `cargo xtask test`, in the order they run.
-//!
-//! Tests of whole clusters mostly wait: for disks, and for what is silent to be missed. What needs nothing but the processors runs beside them,
-//! and yields to them.
+//! The suites of `cargo xtask test`: which test programs and which further steps each one has.
 
 use std::path::Path;
 
 use anyhow::Result;
 
-use crate::needs;
-use crate::programs::Programs;
 use crate::step::Step;
+use crate::{needs, scripts};
 
 /// Checks licences and sources; the version that `deny.toml` is written for.
 const CARGO_DENY: (&str, &str) = ("cargo-deny", "0.19.0");
-/// The POSIX suite, at the version whose failures `docs/posix.md` lists.
-const PJDFSTEST: (&str, &str) = ("pjdfstest", "0.2.2");
-/// The file system exerciser.
-const FSX: (&str, &str) = ("fsx", "0.3.2");
-/// Seeds the simulator runs each time; fresh ones are for the night.
-const SIM_SEEDS: &str = "200";
-/// And in a long run.
-const SIM_SEEDS_LONG: &str = "5000";
 
-/// How much more time a long run has: its longest test makes three million files, and its fsx runs have an hour each.
-pub const LONGER: u64 = 12;
-
-/// A suite: a name and what it runs.
-pub struct Suite {
-    /// The name in the table and behind `--only`.
-    pub name: &'static str,
-    /// Seconds on 2 cores when nothing is known from an earlier run.
-    pub seconds_expected: u64,
-    /// Seconds after which what is still running is ended and counted as failed. A long run has [`LONGER`] times as many.
-    pub seconds_max: u64,
-    /// When it runs in a run of everything.
-    pub turn: Turn,
-    /// Makes the steps; called when the suite's turn has come, so that it may install what it needs.
-    pub steps: fn(&Context<'_>) -> Result<Vec<Step>>,
+/// How much of the tests is run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Extent {
+    /// The unit tests and one test of each main path.
+    Quick,
+    /// Every test.
+    #[default]
+    Default,
+    /// Every test in its full size: 60 s of pgbench, 50 power cuts, more seeds.
+    Long,
 }
 
-/// Where a suite has its place in a run of everything. Chosen by name, and in long runs, they come one after the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
-    /// Before all others.
-    First,
-    /// One after the other.
-    Next,
-    /// Beside those, with what they leave of the machine.
-    Beside,
+impl Extent {
+    /// Its profile in `.config/nextest.toml`.
+    pub fn profile(self) -> &'static str {
+        match self {
+            Self::Quick => "quick",
+            Self::Default => "default",
+            Self::Long => "long",
+        }
+    }
 }
 
 /// What steps may depend on.
 pub struct Context<'a> {
     /// Cargo's target folder.
     pub target: &'a Path,
-    /// Long variants: 60 s of pgbench, 50 power cuts, more seeds.
-    pub long: bool,
-    /// What is built and installed gets what others leave of the machine.
-    pub yields: bool,
-    /// The test programs that were built.
-    pub programs: &'a Programs,
+    /// How much is run.
+    pub extent: Extent,
 }
+
+/// A suite: a name and what it runs.
+pub struct Suite {
+    /// The name in the table and behind `--only`.
+    pub name: &'static str,
+    /// Its test programs, as nextest names them. [`UNIT`] has all that no other suite names.
+    pub programs: &'static [&'static str],
+    /// Whether it needs the `holdfast` binaries and the system's packages.
+    pub starts_servers: bool,
+    /// Makes its further steps, and installs what they need. They run in order, beside the tests.
+    pub steps: fn(&Context<'_>) -> Result<Vec<Step>>,
+}
+
+impl Suite {
+    const fn of_servers(name: &'static str, programs: &'static [&'static str]) -> Self {
+        Self { name, programs, starts_servers: true, steps: no_steps }
+    }
+}
+
+/// Only builds; the build of every run is counted under this name.
+pub const BUILD: &str = "build";
+/// Tests of the crates that have sockets, disks and clocks.
+pub const UNIT: &str = "unit";
 
 /// All suites.
 pub const SUITES: &[Suite] = &[
-    Suite { name: "build", seconds_expected: 600, seconds_max: 2_400, turn: Turn::First, steps: build },
-    Suite { name: "check", seconds_expected: 300, seconds_max: 1_800, turn: Turn::Beside, steps: check },
-    Suite { name: "cores", seconds_expected: 120, seconds_max: 900, turn: Turn::Beside, steps: cores },
-    Suite { name: "simulation", seconds_expected: 240, seconds_max: 1_200, turn: Turn::Beside, steps: simulation },
-    Suite { name: "cluster", seconds_expected: 1_300, seconds_max: 2_700, turn: Turn::Next, steps: cluster },
-    Suite { name: "plugins", seconds_expected: 90, seconds_max: 600, turn: Turn::Next, steps: plugins },
-    Suite { name: "applications", seconds_expected: 240, seconds_max: 900, turn: Turn::Next, steps: applications },
-    Suite { name: "docker", seconds_expected: 90, seconds_max: 600, turn: Turn::Next, steps: docker },
-    Suite { name: "posix", seconds_expected: 300, seconds_max: 900, turn: Turn::Next, steps: posix },
-    Suite { name: "unit", seconds_expected: 60, seconds_max: 900, turn: Turn::Next, steps: unit },
+    Suite::of_servers(BUILD, &[]),
+    Suite { name: "check", programs: &["holdfast-tests::tidy"], starts_servers: false, steps: check },
+    Suite { name: "cores", programs: CORES, starts_servers: false, steps: no_steps },
+    Suite { name: "simulation", programs: SIMULATION, starts_servers: false, steps: simulation },
+    Suite::of_servers("cluster", &["holdfast-tests::cluster"]),
+    Suite::of_servers("plugins", &["holdfast-tests::csi", "holdfast-tests::deploy"]),
+    Suite::of_servers("applications", &["holdfast-tests::applications"]),
+    Suite::of_servers("docker", &["holdfast-tests::docker"]),
+    Suite::of_servers("posix", &["holdfast-tests::posix"]),
+    Suite::of_servers(UNIT, &[]),
 ];
 
-/// The steps of `cargo xtask check`.
-///
-/// Clippy uses the release profile, so that build scripts (one compiles a C library) run once for it and the build.
-///
-/// # Errors
-/// When the tidy test does not build; a missing cargo-deny becomes a skip.
-pub fn check(context: &Context<'_>) -> Result<Vec<Step>> {
-    if context.yields {
-        // Their suite's turn comes later, and says so if they are not there.
-        let _ = [PJDFSTEST, FSX].map(|tool| needs::cargo_tool(context, tool));
-    }
-    let deny = match needs::prebuilt_tool(context, CARGO_DENY).or_else(|_| needs::cargo_tool(context, CARGO_DENY)) {
-        Ok(program) => {
-            Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
-        }
-        Err(error) => Step::unavailable(
-            "deny",
-            &format!("cargo-deny could not be installed ({error}); the tidy test checks licences and sources"),
-        ),
-    };
-    Ok(vec![
-        // The offline checks look at the crates of every platform.
-        Step::exits("fetch", &["cargo", "fetch", "--locked", "--quiet"]),
-        Step::exits("fmt", &["cargo", "fmt", "--all", "--check"]),
-        Step::exits(
-            "clippy",
-            &[
-                "cargo",
-                "clippy",
-                "--release",
-                "--workspace",
-                "--all-targets",
-                "--quiet",
-                "--keep-going",
-                "--",
-                "-D",
-                "warnings",
-            ],
-        ),
-        Step::exits("clippy, with faults", &CLIPPY_FAULTS),
-        small_tests("tidy", context)?,
-        deny,
-        Step::tests("doc tests", &["cargo", "test", "--release", "--workspace", "--doc", "--no-fail-fast"]),
-    ])
-}
-
-/// A second binary beside the first; only our own crates that touch disks, clocks and connections are compiled again for it.
-const FAULTS: [&str; 8] =
-    ["cargo", "build", "--release", "--package", "holdfast", "--features=faults", "--bin", "holdfast-faults"];
-
-/// What only that one has in it.
-const CLIPPY_FAULTS: [&str; 11] = [
-    "cargo",
-    "clippy",
-    "--release",
-    "--quiet",
-    "--package",
-    "holdfast",
-    "--features=faults",
-    "--all-targets",
-    "--",
-    "-D",
-    "warnings",
-];
-
-/// What the suites of processes need; the other tests are compiled beside those.
-fn build(_: &Context<'_>) -> Result<Vec<Step>> {
-    let mut suites = vec!["cargo", "test", "--release", "--workspace", "--no-run"];
-    suites.extend(PROCESS_SUITES.iter().flat_map(|name| ["--test", name]));
-    Ok(vec![
-        Step::exits("build the binary", &["cargo", "build", "--release", "--package", "holdfast"]),
-        Step::exits("build it with faults on demand", &FAULTS),
-        Step::exits("build the suites", &suites),
-    ])
-}
-
-/// Test programs that start servers.
-pub const PROCESS_SUITES: &[&str] = &["cluster", "csi", "deploy", "applications", "docker", "posix"];
-
-/// Test programs that the suites `check` and `simulation` run.
-const RUN_ELSEWHERE: &[&str] = &["tidy", "simulation", "orders"];
-
-/// Test programs that read no clock, nor wait for anything: they may be as slow as they like.
+/// Test programs that read no clock and wait for nothing.
 const CORES: &[&str] = &[
-    "holdfast_types",
-    "holdfast_wire",
-    "holdfast_store",
-    "holdfast_sim",
-    "holdfast_client_core",
-    "holdfast_metadata_core",
-    "holdfast_storage_core",
-    "fuzz",
-    "reference",
-    "compat",
+    "holdfast-types",
+    "holdfast-wire",
+    "holdfast-store",
+    "holdfast-sim",
+    "holdfast-client-core",
+    "holdfast-metadata-core",
+    "holdfast-storage-core",
+    "holdfast-tests::fuzz",
+    "holdfast-tests::reference",
+    "holdfast-tests::compat",
 ];
 
-fn cores(context: &Context<'_>) -> Result<Vec<Step>> {
-    context.programs.all(context.yields)?;
-    CORES.iter().map(|name| small_tests(name, context)).collect()
+const SIMULATION: &[&str] = &["holdfast-simulation::simulation", "holdfast-simulation::orders"];
+
+/// The suite of a test program.
+pub fn of_program(program: &str) -> &'static str {
+    SUITES.iter().find(|suite| suite.programs.contains(&program)).map_or(UNIT, |suite| suite.name)
 }
 
-/// Tests of crates that have sockets, disks and clocks: every test program that no other suite has.
-fn unit(context: &Context<'_>) -> Result<Vec<Step>> {
-    let others = [PROCESS_SUITES, RUN_ELSEWHERE, CORES].concat();
-    let all = context.programs.all(context.yields)?;
-    all.iter().filter(|name| !others.contains(&name.as_str())).map(|name| small_tests(name, context)).collect()
+/// The filter of nextest that selects the tests of `chosen`.
+pub fn filter(chosen: &[&Suite]) -> String {
+    let has = |name: &str| chosen.iter().any(|suite| suite.name == name);
+    // The programs of `unit` have no list: with it, the filter names those that are left out.
+    let (start, operator) = if has(UNIT) { ("all()", '-') } else { ("none()", '|') };
+    let named = SUITES.iter().filter(|suite| has(suite.name) != has(UNIT)).flat_map(|suite| suite.programs);
+    named.fold(start.to_owned(), |filter, program| format!("{filter} {operator} binary_id(={program})"))
 }
 
-/// The whole-cluster simulator: that its runs are determined by their seeds, fixed seeds, deliberate bugs.
+/// Cargo's arguments that select the test programs of `chosen`.
+pub fn targets(chosen: &[&Suite]) -> Vec<&'static str> {
+    let named: Option<Vec<_>> = (chosen.iter().flat_map(|suite| suite.programs))
+        .map(|program| program.split_once("::").map(|(_, test)| ["--test", test]))
+        .collect();
+    match named {
+        Some(named) if !chosen.iter().any(|suite| [BUILD, UNIT].contains(&suite.name)) => named.concat(),
+        _ => vec!["--tests"],
+    }
+}
+
+/// The steps that build what `chosen` need. Always with the features of the whole workspace, so that each dependency is compiled once.
+pub fn build(chosen: &[&Suite]) -> Vec<Step> {
+    let tests = [&["cargo", "build", "--release", "--workspace"], &targets(chosen)[..]].concat();
+    if !chosen.iter().any(|suite| suite.starts_servers) {
+        return vec![Step::exits("the tests", &tests)];
+    }
+    vec![
+        Step::exits("the binary and the tests", &[&tests[..], &["--bin", "holdfast"]].concat()),
+        // Only our own crates that touch disks, clocks and connections are compiled again for it.
+        cargo("the binary with faults", "build --release --package holdfast --features=faults --bin holdfast-faults"),
+    ]
+}
+
+fn cargo(name: &str, arguments: &str) -> Step {
+    Step::exits(name, &["cargo"].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>())
+}
+
+fn no_steps(_: &Context<'_>) -> Result<Vec<Step>> {
+    Ok(Vec::new())
+}
+
+/// The steps of `cargo xtask check`. Clippy uses the release profile, so that build scripts (two compile C libraries) run only once.
+fn check(context: &Context<'_>) -> Result<Vec<Step>> {
+    let mut steps = vec![
+        cargo("fmt", "fmt --all --check"),
+        cargo("clippy", "clippy --release --quiet --workspace --all-targets --keep-going -- -D warnings"),
+    ];
+    steps.extend(scripts::steps(context.target)?);
+    if context.extent == Extent::Quick {
+        return Ok(steps);
+    }
+    steps.extend([
+        cargo(
+            "clippy with faults",
+            "clippy --release --quiet --package holdfast --features=faults --all-targets -- -D warnings",
+        ),
+        match needs::tool(context.target, CARGO_DENY) {
+            Ok(program) => {
+                Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
+            }
+            Err(error) => Step::unavailable("deny", &format!("cargo-deny could not be installed: {error:#}")),
+        },
+        cargo("doc tests", "test --release --workspace --doc --no-fail-fast"),
+    ]);
+    Ok(steps)
+}
+
+/// The whole-cluster simulator on fixed seeds, and with each deliberate bug.
 fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
-    let seeds = if context.long { SIM_SEEDS_LONG } else { SIM_SEEDS };
-    // As the build step left it.
+    let seeds = match context.extent {
+        Extent::Quick => "10",
+        Extent::Default => "200",
+        Extent::Long => "5000",
+    };
+    // Cargo builds it with the tests of its package.
     let program = context.target.join("release/sim");
     let program = program.to_string_lossy();
-    Ok(vec![
-        suite_of("simulation", context)?,
-        suite_of("orders", context)?,
-        Step::exits("fixed seeds", &[&program, "--notes", "--seeds", seeds, "--from", "1"]),
-        Step::exits("deliberate bugs are caught", &[&program, "--notes", "--mutations"]),
-    ])
-}
-
-/// Several tests at the same time: they mostly wait, for what is silent to be missed and for disks. In a long run figures matter, and each
-/// test has the machine to itself.
-fn cluster(context: &Context<'_>) -> Result<Vec<Step>> {
-    let suite = suite_of("cluster", context)?;
-    Ok(vec![if context.long { suite } else { suite.at_once(CLUSTER_TESTS_AT_ONCE) }])
-}
-
-/// Each has six servers and more; with three of them two cores are too busy for what is to be noticed in time.
-const CLUSTER_TESTS_AT_ONCE: u32 = 2;
-
-fn plugins(context: &Context<'_>) -> Result<Vec<Step>> {
-    Ok(vec![suite_of("csi", context)?, suite_of("deploy", context)?])
-}
-
-fn applications(context: &Context<'_>) -> Result<Vec<Step>> {
-    Ok(vec![suite_of("applications", context)?])
-}
-
-/// Containers of the real engine, with volumes.
-fn docker(context: &Context<'_>) -> Result<Vec<Step>> {
-    Ok(vec![suite_of("docker", context)?])
-}
-
-fn posix(context: &Context<'_>) -> Result<Vec<Step>> {
-    let mut step = suite_of("posix", context)?;
-    // The tests themselves say that they cannot run when a tool is not there.
-    for (key, tool) in [("HOLDFAST_TEST_PJDFSTEST", PJDFSTEST), ("HOLDFAST_TEST_FSX", FSX)] {
-        match needs::cargo_tool(context, tool) {
-            Ok(program) => step = step.with(key, &program.to_string_lossy()),
-            Err(error) => println!("    {error:#}"),
-        }
+    let mut steps = vec![Step::exits("fixed seeds", &[&program, "--notes", "--seeds", seeds, "--from", "1"])];
+    if context.extent != Extent::Quick {
+        steps.push(Step::exits("deliberate bugs are caught", &[&program, "--notes", "--mutations"]));
     }
-    Ok(vec![step])
+    Ok(steps)
 }
 
-/// A test program that runs one test at a time: each has a cluster and two cores to itself, and its output (stalls, rates) goes to the log
-/// as it comes.
-fn suite_of(name: &str, context: &Context<'_>) -> Result<Step> {
-    let mut step = small_tests(name, context)?;
-    step.command.extend(["--test-threads=1", "--nocapture"].map(str::to_string));
-    Ok(Step { paced: true, ..step })
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// A test program, in its full size if this is a long run. It is started without cargo, which would wait for what is compiled beside it.
-fn small_tests(name: &str, context: &Context<'_>) -> Result<Step> {
-    let program = context.programs.find(name, context.yields)?;
-    let step = Step::tests(name, &[&program.path.to_string_lossy()]);
-    let step = step.with("CARGO_MANIFEST_DIR", &program.package.to_string_lossy());
-    let step = Step { directory: Some(program.package), paced: false, ..step };
-    Ok(if context.long { step.with("HOLDFAST_TEST_LONG", "1") } else { step })
+    fn chosen(names: &[&str]) -> Vec<&'static Suite> {
+        SUITES.iter().filter(|suite| names.contains(&suite.name)).collect()
+    }
+
+    #[test]
+    fn a_program_that_no_suite_names_is_run_with_the_unit_tests() {
+        assert_eq!((of_program("holdfast-new"), of_program("holdfast-tests::csi")), (UNIT, "plugins"));
+        assert_eq!(filter(&SUITES.iter().collect::<Vec<_>>()), "all()");
+        let unit = filter(&chosen(&[UNIT, "docker"]));
+        assert!(unit.starts_with("all() - ") && unit.contains("::posix") && !unit.contains("::docker"), "{unit}");
+    }
+
+    #[test]
+    fn only_the_programs_of_the_chosen_suites_are_built_and_run() {
+        let two = chosen(&["check", "posix"]);
+        assert_eq!(targets(&two), ["--test", "tidy", "--test", "posix"]);
+        assert_eq!(filter(&two), "none() | binary_id(=holdfast-tests::tidy) | binary_id(=holdfast-tests::posix)");
+        assert_eq!(targets(&chosen(&["cores", "posix"])), ["--tests"]);
+    }
 }

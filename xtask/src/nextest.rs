@@ -1,0 +1,147 @@
+//! Runs the tests with cargo-nextest and reads its JUnit report. `.config/nextest.toml` has the schedule.
+//!
+//! A test that cannot run prints `SKIP name: reason` and passes; it is counted as skipped. A line `NOTE text` is a figure to show.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::report::{Counts, Skip};
+
+/// What one test came to.
+#[derive(Debug, PartialEq)]
+pub struct Outcome {
+    /// Its program, as nextest names it: `PACKAGE` or `PACKAGE::TEST`.
+    pub program: String,
+    /// Its path in that program.
+    pub name: String,
+    /// From its start to its end.
+    pub seconds: f64,
+    /// Whether it failed, crashed or ran out of time.
+    pub failed: bool,
+    /// Standard output, then standard error.
+    pub output: String,
+}
+
+impl Outcome {
+    /// The test as numbers.
+    pub fn counts(&self) -> Counts {
+        if self.failed {
+            return Counts::failure(&format!("{} {}", self.program, self.name));
+        }
+        let skips = marked(&self.output, "SKIP ").filter_map(|line| line.split_once(": "));
+        let skipped: Vec<Skip> =
+            skips.map(|(name, reason)| Skip { name: name.into(), reason: reason.into() }).collect();
+        Counts { passed: u64::from(skipped.is_empty()), skipped, failures: Vec::new() }
+    }
+}
+
+/// The rest of each line that begins with `mark`. The test harness may have put `test NAME ... ` before it.
+pub fn marked<'a>(output: &'a str, mark: &'a str) -> impl Iterator<Item = &'a str> {
+    output.lines().filter_map(move |line| {
+        let (before, rest) = line.split_once(mark)?;
+        (before.is_empty() || before.ends_with("... ")).then_some(rest)
+    })
+}
+
+/// Test programs that are built. Running them needs no cargo build, so clippy may hold cargo's lock meanwhile.
+pub struct Nextest {
+    program: PathBuf,
+    binaries: PathBuf,
+}
+
+impl Nextest {
+    /// Lists the test programs that cargo's `targets` select, in a file in `folder`.
+    ///
+    /// # Errors
+    /// When they do not build.
+    pub fn list(program: &Path, targets: &[&str], folder: &Path) -> Result<Self> {
+        let listed = Command::new(program)
+            .args(["nextest", "list", "--release", "--workspace", "--list-type=binaries-only", "--message-format=json"])
+            .args(targets)
+            .stdin(Stdio::null())
+            .output()
+            .with_context(|| format!("cannot start {}", program.display()))?;
+        ensure!(listed.status.success(), "cannot list the tests: {}", String::from_utf8_lossy(&listed.stderr));
+        let binaries = folder.join("binaries.json");
+        std::fs::write(&binaries, listed.stdout)?;
+        Ok(Self { program: program.to_path_buf(), binaries })
+    }
+
+    /// Runs the tests that `filter` selects; nextest prints each with its seconds. Returns their outcomes, and whether nextest ran them all.
+    ///
+    /// # Errors
+    /// When nextest leaves no report.
+    pub fn run(&self, profile: &str, filter: &str, environment: &[(&str, String)]) -> Result<(Vec<Outcome>, bool)> {
+        // nextest keeps its reports below the workspace, wherever cargo builds.
+        let report = Path::new("target/nextest").join(profile).join("junit.xml");
+        if report.exists() {
+            std::fs::remove_file(&report)?;
+        }
+        let status = Command::new(&self.program)
+            .args(["nextest", "run", "--profile", profile, "--filterset", filter])
+            // A test that cannot run prints SKIP; #[ignore] would hide it from the count.
+            .args(["--run-ignored=all", "--no-tests=warn", "--binaries-metadata"])
+            .arg(&self.binaries)
+            // A failed test names its line; forty lines of the harness's own frames add nothing.
+            .env("RUST_BACKTRACE", "0")
+            .envs(environment.iter().cloned())
+            .stdin(Stdio::null())
+            .status()
+            .with_context(|| format!("cannot start {}", self.program.display()))?;
+        let text = std::fs::read_to_string(&report).with_context(|| format!("nextest left no report ({status})"))?;
+        Ok((outcomes(&text)?, status.success()))
+    }
+}
+
+fn outcomes(report: &str) -> Result<Vec<Outcome>> {
+    let document = roxmltree::Document::parse(report).context("cannot parse the report of nextest")?;
+    let outcome = |case: roxmltree::Node<'_, '_>| {
+        let attribute = |name: &str| case.attribute(name).with_context(|| format!("a test case has no {name}"));
+        let child = |tag: &str| case.children().find(|child| child.has_tag_name(tag));
+        let output =
+            ["system-out", "system-err"].map(|tag| child(tag).and_then(|node| node.text()).unwrap_or_default());
+        Ok(Outcome {
+            program: attribute("classname")?.to_owned(),
+            name: attribute("name")?.to_owned(),
+            seconds: attribute("time")?.parse()?,
+            failed: child("failure").or(child("error")).is_some(),
+            output: output.join("\n"),
+        })
+    };
+    document.descendants().filter(|node| node.has_tag_name("testcase")).map(outcome).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(inside: &str) -> Outcome {
+        let case = format!(r#"<testcase name="m::a" classname="p::t" time="1.500">{inside}</testcase>"#);
+        outcomes(&format!("<testsuites><testsuite>{case}</testsuite></testsuites>")).expect("a report").remove(0)
+    }
+
+    #[test]
+    fn a_test_has_its_seconds_and_its_notes() {
+        let outcome = read("<system-out>test m::a ... NOTE 3 &lt; 4\nNOTE more\nno NOTE here\nok</system-out>");
+        assert_eq!((outcome.seconds, outcome.counts().passed), (1.5, 1));
+        assert_eq!(marked(&outcome.output, "NOTE ").collect::<Vec<_>>(), ["3 < 4", "more"]);
+    }
+
+    #[test]
+    fn a_test_that_says_it_cannot_run_is_a_skip_and_not_a_pass() {
+        let counts = read("<system-out>test m::a ... SKIP posix::a: no FUSE: none\nok</system-out>").counts();
+        let skipped = vec![Skip { name: "posix::a".into(), reason: "no FUSE: none".into() }];
+        assert_eq!(counts, Counts { skipped, ..Counts::default() });
+        assert_eq!(read("<system-out>I SKIP this: yes</system-out>").counts().passed, 1);
+    }
+
+    #[test]
+    fn a_failure_counts_whatever_the_test_printed() {
+        for tag in ["failure", "error"] {
+            let counts = read(&format!(r#"<{tag} type="x"/><system-out>SKIP a: b</system-out>"#)).counts();
+            assert_eq!(counts, Counts::failure("p::t m::a"));
+        }
+    }
+}

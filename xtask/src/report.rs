@@ -1,0 +1,145 @@
+//! What a run came to: the table of suites, the seconds of each test, and the closing line.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::Deserialize;
+
+/// Slowest tests and steps that are shown at the end.
+const SLOWEST_SHOWN: usize = 20;
+
+/// What some tests came to.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct Counts {
+    /// Tests that ran and held.
+    pub passed: u64,
+    /// Tests that did not run.
+    pub skipped: Vec<Skip>,
+    /// Names of the tests that failed.
+    pub failures: Vec<String>,
+}
+
+/// One test that did not run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Skip {
+    /// The name that `tests/skips.toml` must list.
+    pub name: String,
+    /// Why, in the test's own words.
+    pub reason: String,
+}
+
+impl Counts {
+    /// One failure.
+    pub fn failure(name: &str) -> Self {
+        Self { failures: vec![name.to_owned()], ..Self::default() }
+    }
+
+    fn sum<'a>(rows: impl Iterator<Item = &'a Row>) -> Self {
+        let mut sum = Self::default();
+        for row in rows {
+            sum.passed += row.counts.passed;
+            sum.skipped.extend_from_slice(&row.counts.skipped);
+            sum.failures.extend_from_slice(&row.counts.failures);
+        }
+        sum
+    }
+}
+
+/// One test or step.
+#[derive(Debug)]
+pub struct Row {
+    /// Its suite.
+    pub suite: &'static str,
+    /// Its name.
+    pub name: String,
+    /// From its start to its end.
+    pub seconds: f64,
+    /// What it came to.
+    pub counts: Counts,
+}
+
+/// Prints the report and keeps the seconds of every row in `logs`. Returns whether nothing failed and every skip is listed.
+///
+/// # Errors
+/// When the seconds cannot be written, or `tests/skips.toml` cannot be read.
+pub fn print(mut rows: Vec<Row>, suites: &[&str], logs: &Path, seconds: u64) -> Result<bool> {
+    let allowed = listed_skips()?;
+    rows.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+    let mut table = String::new();
+    for row in &rows {
+        writeln!(table, "{:.1}\t{}\t{}", row.seconds, row.suite, row.name)?;
+    }
+    let kept = logs.join("seconds.tsv");
+    std::fs::write(&kept, &table).with_context(|| format!("cannot write {}", kept.display()))?;
+    println!("\nthe slowest, in seconds; {} has all:", kept.display());
+    table.lines().take(SLOWEST_SHOWN).for_each(|line| println!("{line}"));
+
+    println!("\n{:<14} {:>8} {:>8} {:>8} {:>8}", "suite", "seconds", "passed", "failed", "skipped");
+    for suite in suites {
+        let own = || rows.iter().filter(|row| row.suite == *suite);
+        let (seconds, sum) = (own().fold(0.0, |sum, row| sum + row.seconds), Counts::sum(own()));
+        println!("{suite:<14} {seconds:>8.0} {:>8} {:>8} {:>8}", sum.passed, sum.failures.len(), sum.skipped.len());
+    }
+    println!("{:<14} {seconds:>8} (a suite's seconds are the sum of its tests, which overlap)", "whole run");
+    let total = Counts::sum(rows.iter());
+    for skip in &total.skipped {
+        let listed =
+            if allowed.contains(&skip.name) { "" } else { " - NOT LISTED in tests/skips.toml, so the run fails" };
+        println!("skipped {}: {}{listed}", skip.name, skip.reason);
+    }
+    for name in &total.failures {
+        println!("FAILED {name}");
+    }
+    let (line, green) = closing(&total, &allowed);
+    println!("{line}");
+    Ok(green)
+}
+
+/// The closing line, and whether the run may count as green. An unlisted skip is a failure in the line too, so that the line and the exit
+/// status agree.
+fn closing(total: &Counts, allowed: &BTreeSet<String>) -> (String, bool) {
+    let unlisted = total.skipped.iter().filter(|skip| !allowed.contains(&skip.name)).count();
+    let failed = total.failures.len() + unlisted;
+    let skipped = total.skipped.len() - unlisted;
+    (format!("{} passed, {failed} failed, {skipped} skipped", total.passed), failed == 0 && total.passed > 0)
+}
+
+#[derive(Deserialize)]
+struct SkipFile {
+    #[serde(default)]
+    skip: Vec<SkipRow>,
+}
+
+#[derive(Deserialize)]
+struct SkipRow {
+    name: String,
+    reason: String,
+}
+
+fn listed_skips() -> Result<BTreeSet<String>> {
+    let path = "tests/skips.toml";
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
+    let file: SkipFile = toml::from_str(&text).with_context(|| format!("cannot parse {path}"))?;
+    Ok(file.skip.into_iter().filter(|row| !row.reason.trim().is_empty()).map(|row| row.name).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_listed_skip_leaves_the_run_green() {
+        let allowed = BTreeSet::from(["a".to_string()]);
+        let skip = |name: &str| Skip { name: name.to_string(), reason: "no moon".to_string() };
+        let total = |skipped| Counts { passed: 3, skipped, ..Counts::default() };
+        assert_eq!(closing(&total(vec![skip("a")]), &allowed), ("3 passed, 0 failed, 1 skipped".to_string(), true));
+        assert_eq!(
+            closing(&total(vec![skip("a"), skip("b")]), &allowed),
+            ("3 passed, 1 failed, 1 skipped".to_string(), false)
+        );
+        assert!(!closing(&Counts::default(), &allowed).1, "a run of nothing is not green");
+        assert!(!closing(&Counts { passed: 9, ..Counts::failure("c") }, &allowed).1);
+    }
+}

@@ -1,0 +1,91 @@
+//! Lints the repository's scripts: shellcheck for shell, ruff for Python, and mypy for Python outside `tests/`.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::needs;
+use crate::step::Step;
+
+/// Scripts that are older than the linters, and are not checked. This list only shrinks.
+const EXEMPT: [&str; 9] = [
+    ".ci/run",
+    "benches/failover.py",
+    "benches/fsbench.py",
+    "deploy/docker/plugin/build.sh",
+    "tests/posix/oracle.py",
+    "tests/posix/turns.py",
+    "tests/src/janitor.sh",
+    "tests/src/power.py",
+    "xtask/rustc",
+];
+
+const RUFF: (&str, &str) = ("ruff", "0.17.5");
+const MYPY: (&str, &str) = ("mypy", "2.4.1");
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Language {
+    Shell,
+    Python,
+}
+
+/// One step for each linter that has files to check.
+///
+/// # Errors
+/// When git cannot list the files.
+pub fn steps(target: &Path) -> Result<Vec<Step>> {
+    let scripts = scripts()?;
+    let of = |wanted| scripts.iter().filter(move |(_, language)| *language == wanted).map(|(name, _)| name.as_str());
+    let typed = of(Language::Python).filter(|name| !name.starts_with("tests/"));
+    let step = |name: &str, install: &dyn Fn() -> Result<std::path::PathBuf>, options: &[&str], files: Vec<&str>| {
+        (!files.is_empty()).then(|| match install() {
+            Ok(program) => Step::exits(name, &[&[&*program.to_string_lossy()], options, &files].concat()),
+            Err(error) => Step::unavailable(name, &format!("{error:#}")),
+        })
+    };
+    let mypy = ["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"];
+    let steps = [
+        step("shellcheck", &needs::shellcheck, &["--external-sources"], of(Language::Shell).collect()),
+        step("ruff", &|| needs::python_tool(target, RUFF), &["check", "--no-cache"], of(Language::Python).collect()),
+        step("mypy", &|| needs::python_tool(target, MYPY), &mypy, typed.collect()),
+    ];
+    Ok(steps.into_iter().flatten().collect())
+}
+
+/// Every script that is or would be committed, but for the exempt ones.
+fn scripts() -> Result<Vec<(String, Language)>> {
+    let listed = Command::new("git")
+        .args(["-c", "safe.directory=*", "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
+        .output()
+        .context("cannot run git")?;
+    ensure!(listed.status.success(), "git ls-files: {}", String::from_utf8_lossy(&listed.stderr));
+    let names = String::from_utf8_lossy(&listed.stdout);
+    let script = |name: &str| Some((name.to_owned(), language(name, &std::fs::read_to_string(name).ok()?)?));
+    Ok(names.split('\0').filter(|name| !EXEMPT.contains(name)).filter_map(script).collect())
+}
+
+/// By the file's extension, or else by the interpreter on its first line.
+fn language(name: &str, text: &str) -> Option<Language> {
+    let extension = Path::new(name).extension().and_then(|extension| extension.to_str());
+    let interpreter = text.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
+    extension.into_iter().chain(interpreter.split([' ', '/'])).find_map(|word| match word {
+        "sh" | "bash" => Some(Language::Shell),
+        "py" | "python" | "python3" => Some(Language::Python),
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_is_known_by_its_extension_or_its_first_line() {
+        assert_eq!(language("a/b.py", "import os"), Some(Language::Python));
+        assert_eq!(language("a/b", "#!/usr/bin/env python3\n"), Some(Language::Python));
+        assert_eq!(language("a/b.sh", "true"), Some(Language::Shell));
+        assert_eq!(language("postinst", "#!/bin/sh -e\n"), Some(Language::Shell));
+        assert_eq!(language("lib.rs", "#![no_std]\n// sh"), None);
+    }
+}
