@@ -85,10 +85,10 @@ const CLUSTER: &str = "crates/client/src/cluster_file.rs";
 fn page() -> String {
     let mut page = String::from(
         "# Configuration\n\n\
-         Made from the types in the code by `tests/reference.rs`, which compares it: change the comments there, not this page.\n\n\
+         `tests/reference.rs` generates this page from the doc comments of the configuration types. Edit those, not this page.\n\n\
          Files are TOML. `holdfast init` writes all of them. An unknown key is an error that names the line and the nearest known key. Sizes\n\
          (`B`, `KiB`, `MiB`, `GiB`, `TiB`) and durations (`ms`, `s`, `min`, `h`) carry their unit. Relative paths are relative to the\n\
-         directory of the file. Options of a mount are in `holdfast mount --help` and [operations.md](operations.md).\n\n",
+         directory of the file. [Mounting](mounting.md#options) lists the mount options.\n\n",
     );
     page.push_str("## A metadata server: `config.toml`\n\n");
     table(&mut page, METADATA, "Config");
@@ -113,7 +113,7 @@ fn page() -> String {
     page.push_str("### `[[metadata]]`\n\n");
     table(&mut page, CLUSTER, "MetadataAddress");
     page.push_str(
-        "## A fault plan\n\nFor tests alone: `--fault-plan FILE` of builds with the feature `faults` ([operations.md](operations.md#faults-on-demand)).\n\n",
+        "## A fault plan\n\nThe file that `--fault-plan` names in a build for [fault injection](testing.md#fault-injection).\n\n",
     );
     table(&mut page, FAULTS, "Plan");
     for (key, name) in [("disk", "DiskFaults"), ("clock", "ClockFaults"), ("connection", "ConnectionFaults")] {

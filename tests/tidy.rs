@@ -2,7 +2,7 @@
 //!
 //! Each test prints every offence at once, as `path:line: what to do`. Rules and reasons are in CONTRIBUTING.md.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -74,7 +74,7 @@ const IMPURE: &[&str] = &[
     "chrono",
 ];
 
-/// The one exception: the raft crate draws election timeouts; our replicas leave it nothing to draw (STYLE, habit 12).
+/// The one exception: the raft crate draws election timeouts; our replicas leave it nothing to draw.
 const EXCEPTIONS: &[(&str, &str)] = &[("raft", "rand"), ("raft", "getrandom")];
 
 /// Modules that may contain unsafe code, each with its argument written down.
@@ -430,40 +430,31 @@ fn every_skip_has_a_reason() {
     report(&offences);
 }
 
-/// Rows of the table of promises: number, what holds today, tests named.
-fn promises(page: &str) -> BTreeMap<String, (String, Vec<String>)> {
-    let mut rows = BTreeMap::new();
-    for line in page.lines() {
-        let cells: Vec<&str> = line.trim().trim_matches('|').split('|').map(str::trim).collect();
-        if let [promise, holds, tests] = cells.as_slice()
-            && let Some(number) = promise.split([' ', '.', ':']).next().map(|word| word.trim_matches('*'))
-            && number.strip_prefix('P').is_some_and(|n| n.parse::<u32>().is_ok())
-        {
-            let named = tests.split('`').skip(1).step_by(2).map(str::to_string).collect();
-            rows.insert(number.to_string(), (holds.to_string(), named));
-        }
-    }
-    rows
+/// The tests that a page names in backticks, as `path/to/file.rs::name`.
+fn tests_named(text: &str) -> Vec<&str> {
+    let spans = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+    spans.filter(|span| span.contains(".rs::") || span.contains(".py::")).collect()
+}
+
+/// The tests listed under the heading of a promise, such as `### P3`.
+fn tests_of_promise(page: &str, number: u32) -> Vec<&str> {
+    let section = page.split_once(&format!("\n### P{number}\n")).map_or("", |(_, rest)| rest);
+    tests_named(section.split("\n#").next().unwrap_or_default())
 }
 
 #[test]
-fn each_promise_names_tests_that_exist() {
+fn each_promise_names_a_test() {
     let page = std::fs::read_to_string(repository().join("docs/semantics.md")).expect("docs/semantics.md is there");
-    let rows = promises(&page);
+    let untested = (1..=10).filter(|number| tests_of_promise(&page, *number).is_empty());
+    report(&untested.map(|number| format!("docs/semantics.md: list a test under `### P{number}`")).collect::<Vec<_>>());
+}
+
+#[test]
+fn tests_named_in_the_documentation_exist() {
     let mut offences = Vec::new();
-    for number in (1..=10).map(|n| format!("P{n}")) {
-        let Some((holds, tests)) = rows.get(&number) else {
-            offences.push(format!("docs/semantics.md: {number} has no row"));
-            continue;
-        };
-        if tests.is_empty() && !holds.starts_with("Not yet") {
-            offences.push(format!("docs/semantics.md: {number} names no test; say `Not yet` or name one"));
-        }
-        for test in tests {
-            if !test_exists(test) {
-                offences.push(format!("docs/semantics.md: {number} names {test}, which is not there"));
-            }
-        }
+    for (name, text) in files(&[".md"]) {
+        let missing = tests_named(&text).into_iter().filter(|test| !test_exists(test));
+        offences.extend(missing.map(|test| format!("{name}: {test} does not exist")));
     }
     report(&offences);
 }
@@ -482,19 +473,18 @@ fn rows_with_tests(page: &str) -> Vec<(String, Vec<String>)> {
 }
 
 #[test]
-fn each_difference_from_a_local_file_system_names_tests_that_exist() {
+fn each_posix_difference_names_a_test() {
     let page = std::fs::read_to_string(repository().join("docs/posix.md")).expect("docs/posix.md is there");
     let rows = rows_with_tests(&page);
     assert!(rows.len() > 20, "the table is read: {rows:?}");
     let lines = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| ---")).count();
-    assert_eq!(rows.len() + 1, lines, "each row has three cells");
+    let headers = page.matches("\n| --- ").count();
+    assert_eq!(rows.len() + headers, lines, "each row has three cells");
     let mut offences = Vec::new();
     for (difference, tests) in rows {
         if tests.is_empty() {
             offences.push(format!("docs/posix.md: name the test that shows this: {difference}"));
         }
-        let gone = tests.iter().filter(|test| !test_exists(test));
-        offences.extend(gone.map(|test| format!("docs/posix.md: {test} is not there")));
     }
     report(&offences);
 }
@@ -533,11 +523,9 @@ fn a_promise_is_held_against_its_test() {
     assert!(test_exists("tests/tidy.rs::a_promise_is_held_against_its_test"));
     assert!(!test_exists("tests/tidy.rs::test_exists"), "not marked as a test");
     assert!(!test_exists("tests/nowhere.rs::x") && !test_exists("tests/tidy.rs"));
-    let rows = promises(
-        "| promise | what holds | test |\n| --- | --- | --- |\n| P3: one file system | all of it | `a.rs::b`, `c.rs::d` |\n| P9 | Not yet: x | |\n",
-    );
-    assert_eq!(rows["P3"].1, ["a.rs::b", "c.rs::d"]);
-    assert!(rows["P9"].1.is_empty());
+    let page = "# Promises\n### P1\n* `a.rs::b`, not `fsync`\n* `c.py::d`\n### P2\n\n### P10\n* `e.rs::f`\n";
+    assert_eq!(tests_of_promise(page, 1), ["a.rs::b", "c.py::d"]);
+    assert!(tests_of_promise(page, 2).is_empty() && tests_of_promise(page, 3).is_empty());
 }
 
 /// Whatever is built as a test is run: the suite `unit` has all programs that no other one has.

@@ -32,7 +32,7 @@ pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
     if !crate::build(&["holdfast", "with-mount"])? {
         return Ok(false);
     }
-    let kept = root.join("benches/baselines");
+    let kept = target.join("bench-results");
     std::fs::create_dir_all(&kept)?;
     let work = target.join("bench");
     std::fs::create_dir_all(&work)?;

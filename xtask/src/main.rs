@@ -32,7 +32,7 @@ cargo xtask rebuild [--gib 2] [--seconds 60] [--data-under DIR] [--page FILE]
 cargo xtask chaos [--minutes 10] [--seed S]
                                         faults at random while workers check themselves; then fsck, scrub, and everything acknowledged
 cargo xtask bench [--quick] [--label NAME] [--shared] [-o OPTIONS]
-                                        fsbench on a mount and on the local disk beside it; kept in benches/baselines/";
+                                        fsbench on a mount and on the local disk beside it; results in target/bench-results/";
 
 fn main() -> ExitCode {
     match task() {
