@@ -78,7 +78,8 @@ const IMPURE: &[&str] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[("raft", "rand"), ("raft", "getrandom")];
 
 /// Modules that may contain unsafe code, each with its argument written down.
-const UNSAFE_MODULES: &[&str] = &["crates/journal/src/uring", "fuse-client/src/memfd", "fuse-client/src/device"];
+const UNSAFE_MODULES: &[&str] =
+    &["crates/journal/src/uring", "fuse-client/src/memfd", "fuse-client/src/device", "crates/holdfast/src/allocator"];
 
 const FILE_LINES_MAX: usize = 600;
 const FUNCTION_LINES_MAX: usize = 80;
@@ -347,7 +348,7 @@ fn nothing_is_left_to_do_in_the_code() {
 }
 
 #[test]
-fn unsafe_code_is_in_its_three_modules_only() {
+fn unsafe_code_is_in_the_listed_modules_only() {
     let word = concat!("uns", "afe");
     let mut offences = Vec::new();
     for (name, text) in rust_files() {

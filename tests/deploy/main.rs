@@ -3,6 +3,7 @@
 
 mod compose;
 mod kubernetes;
+mod package;
 mod pods;
 
 use holdfast_tests::chart::LIMIT;

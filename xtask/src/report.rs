@@ -5,7 +5,6 @@ use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use serde::Deserialize;
 
 /// Slowest tests and steps that are shown at the end.
 const SLOWEST_SHOWN: usize = 20;
@@ -106,23 +105,13 @@ fn closing(total: &Counts, allowed: &BTreeSet<String>) -> (String, bool) {
     (format!("{} passed, {failed} failed, {skipped} skipped", total.passed), failed == 0 && total.passed > 0)
 }
 
-#[derive(Deserialize)]
-struct SkipFile {
-    #[serde(default)]
-    skip: Vec<SkipRow>,
-}
-
-#[derive(Deserialize)]
-struct SkipRow {
-    name: String,
-    reason: String,
-}
-
 fn listed_skips() -> Result<BTreeSet<String>> {
     let path = "tests/skips.toml";
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
-    let file: SkipFile = toml::from_str(&text).with_context(|| format!("cannot parse {path}"))?;
-    Ok(file.skip.into_iter().filter(|row| !row.reason.trim().is_empty()).map(|row| row.name).collect())
+    let file: toml::Table = text.parse().with_context(|| format!("cannot parse {path}"))?;
+    // The tidy test demands a reason in each row.
+    let rows = file.get("skip").and_then(toml::Value::as_array).into_iter().flatten();
+    Ok(rows.filter_map(|row| Some(row.get("name")?.as_str()?.to_owned())).collect())
 }
 
 #[cfg(test)]

@@ -41,6 +41,19 @@ pub enum Command {
     Csi(Csi),
     /// Look at and change a running cluster.
     Admin(Admin),
+    /// Print the completion script for a shell.
+    ///
+    /// For example, in bash: source <(holdfast completions bash)
+    Completions {
+        /// The shell that will load the script.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages into DIRECTORY/man1 and DIRECTORY/man8, for packaging.
+    #[command(hide = true)]
+    Manual {
+        /// Created if it is missing.
+        directory: PathBuf,
+    },
     /// Have the kernel hand a mount what it keeps of written bytes: for the mount's own use.
     #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]
     Syncfs {

@@ -23,7 +23,7 @@ pub const PREFIX: &str = "holdfast:";
 /// The command line that mount(8) uses for helpers.
 #[derive(Debug, Parser)]
 #[command(name = "mount.holdfast", version, about = "Mounts a Holdfast volume; called by mount(8).")]
-struct Helper {
+pub struct Helper {
     /// The volume: `holdfast:NAME` or NAME.
     source: String,
     /// Directory to mount on.

@@ -3,12 +3,14 @@
 //! A library, so that it can be built a second time for tests that need faults on demand (`holdfast-faults`, feature `faults`).
 
 mod admin;
+mod allocator;
 mod backup;
 mod cli;
 mod fsck;
 mod helper;
 mod holders;
 mod layout;
+mod manual;
 mod mount;
 mod pods;
 mod ports;
@@ -26,11 +28,6 @@ use clap::Parser;
 use cli::{Cli, Command};
 use std::ffi::OsString;
 use std::process::ExitCode;
-
-/// Tables come and go in pieces of all sizes, on one thread and another. The C library's allocator keeps as much again as is in use, and more
-/// the longer a server runs; with this one a metadata server also takes a third less processor time (docs/decisions/0024).
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// What the program does, from its arguments to its exit status.
 pub fn main() -> ExitCode {
@@ -87,6 +84,8 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::Completions { shell } => manual::print_completions(shell).map(|()| ExitCode::SUCCESS),
+        Command::Manual { directory } => manual::write_pages(&directory).map(|()| ExitCode::SUCCESS),
         Command::Admin(admin) => runtime(None)?.block_on(admin::run(admin)),
     }
 }

@@ -1,0 +1,32 @@
+//! Man pages and shell completions, generated from the definition of the command line.
+
+use crate::cli::Cli;
+use crate::helper::Helper;
+use anyhow::{Context, Result};
+use clap::CommandFactory;
+use clap_complete::Shell;
+use std::io::{ErrorKind, Write};
+use std::path::Path;
+
+/// Prints the completion script for `shell`.
+pub fn print_completions(shell: Shell) -> Result<()> {
+    // The generator panics on a write error, so it writes to memory.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut script);
+    match std::io::stdout().write_all(&script) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write the completion script"),
+    }
+}
+
+/// Writes a page for each subcommand into `directory/man1`, and the mount helper's page into `directory/man8`.
+pub fn write_pages(directory: &Path) -> Result<()> {
+    let write = || {
+        let [commands, helpers] = ["man1", "man8"].map(|section| directory.join(section));
+        std::fs::create_dir_all(&commands)?;
+        std::fs::create_dir_all(&helpers)?;
+        clap_mangen::generate_to(Cli::command(), &commands)?;
+        clap_mangen::Man::new(Helper::command()).section("8").generate_to(&helpers).map(drop)
+    };
+    write().with_context(|| format!("cannot write the man pages into {}", directory.display()))
+}
