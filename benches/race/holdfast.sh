@@ -1,0 +1,42 @@
+#!/usr/bin/env bash
+# Holdfast as it is deployed: three server hosts and two client hosts, each a network namespace on a bridge. Every message crosses QUIC or TLS.
+#   start | mount | neighbour       race.sh runs it, and sets LAB and HOLDFAST
+set -euo pipefail
+# shellcheck source=benches/race/wait.sh
+. "$(dirname "$0")/wait.sh"
+: "${LAB:?}" "${HOLDFAST:?}"
+export HOLDFAST_CLUSTER=$LAB/cluster/cluster.toml
+
+on() {
+    nsenter "--net=/run/netns/host-$1" "${@:2}"
+}
+
+case $1 in
+start)
+    ip link add br0 up type bridge
+    for n in 1 2 3 4 5; do
+        ip netns add "host-$n"
+        ip link add "port$n" up master br0 type veth peer name eth0 netns "host-$n"
+        on $n ip address add "10.77.0.$n/24" dev eth0
+        on $n ip link set eth0 up
+        on $n ip link set lo up
+    done
+    on 1 "$HOLDFAST" init "$LAB/cluster" --address 10.77.0.1 --address 10.77.0.2 --address 10.77.0.3
+    for n in 1 2 3; do
+        for role in metadata storage; do
+            on $n "$HOLDFAST" $role --config "$LAB/cluster/$role-$n/config.toml" &
+        done
+    done
+    wait_for on 4 "$HOLDFAST" admin status
+    ;;
+mount) on 4 "$HOLDFAST" mount main "$LAB/mnt" --background ;;
+neighbour)
+    mkdir "$LAB/second"
+    on 5 "$HOLDFAST" mount main "$LAB/second" --background
+    mkdir "$LAB/second/neighbour"
+    {
+        while ls "$LAB/second" >/dev/null && date >"$LAB/second/neighbour/clock"; do sleep 0.5; done
+        touch "$LAB/neighbour-failed"
+    } &
+    ;;
+esac
