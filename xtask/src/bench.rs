@@ -9,6 +9,31 @@ use anyhow::{Context, Result, bail};
 
 use crate::needs;
 
+/// What `--peers` measures unless `--systems` chooses; the table compares each with the first.
+const SYSTEMS: &str = "one-mount,two-hosts,gluster,moosefs,ceph,disk";
+
+/// Runs `benches/race/race.sh`. Options other than `--systems` are fsbench's.
+///
+/// # Errors
+/// When the script cannot start.
+pub fn race(target: &Path, arguments: &[String]) -> Result<bool> {
+    let mut systems = SYSTEMS;
+    let mut options = Vec::new();
+    let mut words = arguments.iter();
+    while let Some(word) = words.next() {
+        match word.as_str() {
+            "--peers" => {}
+            "--systems" => systems = words.next().with_context(|| format!("--systems needs some of {SYSTEMS}"))?,
+            _ => options.push(word),
+        }
+    }
+    needs::packages()?;
+    let mut race = Command::new("benches/race/race.sh");
+    race.args(["release/holdfast", "bench", "bench-results/race"].map(|path| target.join(path)));
+    Ok(crate::build(&["holdfast"])?
+        && race.arg(systems).args(options).status().context("cannot start race.sh")?.success())
+}
+
 /// Runs fsbench on the local disk and on a mount, and keeps both results and the table. `--shared`: another host has the volume mounted, too.
 /// `-o OPTIONS`: of the mount.
 ///

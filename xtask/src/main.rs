@@ -18,9 +18,11 @@ use suites::Extent;
 
 const USAGE: &str = "\
 cargo xtask check                       fmt, clippy, tidy, deny, doc tests, and the linters of scripts
-cargo xtask test [--only SUITE,...] [--quick | --long]
+cargo xtask test [--only SUITE,...] [--filter TEXT] [--quick | --long]
                                         everything: installs or names what it needs, counts every test;
-                                        --quick: the unit tests and one test of each main path; --long: full sizes
+                                        --quick: the unit tests and one test of each main path; --long: full sizes;
+                                        --filter: only the tests whose name contains TEXT
+cargo xtask package                     a .deb and a tarball, in target/packages/
 cargo xtask posix [--long]              the POSIX suite alone
 cargo xtask sim --seeds N --from S      the simulator (its other switches are passed on: --mutations, ...)
 cargo xtask cluster [--metadata 3] [--storage 3] [--replicas 3] [--namespaces] [--power-loss]
@@ -32,7 +34,9 @@ cargo xtask rebuild [--gib 2] [--seconds 60] [--data-under DIR] [--page FILE]
 cargo xtask chaos [--minutes 10] [--seed S]
                                         faults at random while workers check themselves; then fsck, scrub, and everything acknowledged
 cargo xtask bench [--quick] [--label NAME] [--shared] [-o OPTIONS]
-                                        fsbench on a mount and on the local disk beside it; results in target/bench-results/";
+                                        fsbench on a mount and on the local disk beside it; results in target/bench-results/
+cargo xtask bench --peers [--systems NAME,...] [--quick] [--repeats N] [--only WORKLOAD,...]
+                                        fsbench on Holdfast over a network, GlusterFS, MooseFS, CephFS and the local disk";
 
 fn main() -> ExitCode {
     match task() {
@@ -40,7 +44,8 @@ fn main() -> ExitCode {
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("xtask: {error:#}");
-            ExitCode::FAILURE
+            // As when cargo cannot build this program: `.ci/run` then prints the closing line.
+            ExitCode::from(101)
         }
     }
 }
@@ -62,12 +67,14 @@ fn task() -> Result<bool> {
         "failover" => on_processes(&target, "failover", &rest),
         "rebuild" => on_processes(&target, "rebuild", &rest),
         "chaos" => on_processes(&target, "chaos", &rest),
+        "bench" if rest.iter().any(|word| word == "--peers") => bench::race(&target, &rest),
         "bench" => bench::run(&root, &target, &rest),
+        "package" if rest.is_empty() => package(&target),
         "help" | "--help" | "-h" => {
             println!("{USAGE}");
             Ok(true)
         }
-        "check" => bail!("check takes no {:?}\n{USAGE}", rest.join(" ")),
+        "check" | "package" => bail!("{name} takes no {:?}\n{USAGE}", rest.join(" ")),
         other => bail!("no task {other:?}\n{USAGE}"),
     }
 }
@@ -81,6 +88,7 @@ fn test(target: &Path, arguments: &[String]) -> Result<bool> {
                 let names = words.next().context("--only needs names of suites")?;
                 options.only.extend(names.split(',').map(str::to_string));
             }
+            "--filter" => options.filter = Some(words.next().context("--filter needs part of a test's name")?.clone()),
             "--quick" | "--long" if options.extent != Extent::Default => bail!("give one of --quick and --long"),
             "--quick" => options.extent = Extent::Quick,
             "--long" => options.extent = Extent::Long,
@@ -88,6 +96,12 @@ fn test(target: &Path, arguments: &[String]) -> Result<bool> {
         }
     }
     run::run(target, &options)
+}
+
+fn package(target: &Path) -> Result<bool> {
+    needs::packaging()?;
+    let paths = ["release/holdfast", "packages"].map(|path| target.join(path).to_string_lossy().into_owned());
+    Ok(build(&["holdfast"])? && pass_on(Path::new("deploy/package/build.sh"), &paths)?)
 }
 
 /// Becomes a program that starts clusters of processes.

@@ -11,6 +11,8 @@ use anyhow::{Context, Result, bail, ensure};
 /// Runs the tests; `.config/nextest.toml` asks for at least this version.
 const NEXTEST: (&str, &str) = ("cargo-nextest", "0.9.132");
 
+const DPKG_DEV: (&str, &str) = ("dpkg-shlibdeps", "dpkg-dev");
+
 /// `(a program that shows the package is there, Debian package)`.
 const PROGRAMS: &[(&str, &str)] = &[
     ("fusermount3", "fuse3"),
@@ -32,7 +34,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("strace", "strace"),
     ("pgrep", "procps"),
     ("runc", "runc"),
-    ("dpkg-shlibdeps", "dpkg-dev"),
+    DPKG_DEV,
     // The chart's renderer.
     ("go", "golang-go"),
     ("/usr/share/gocode/src/github.com/Masterminds/sprig/doc.go", "golang-github-masterminds-sprig-dev"),
@@ -107,6 +109,24 @@ fn must(installer: &mut Command) -> Result<()> {
 pub fn nextest(target: &Path) -> Result<PathBuf> {
     let is_usable = must(Command::new(NEXTEST.0).args(["nextest", "show-config", "version"])).is_ok();
     if is_usable { Ok(NEXTEST.0.into()) } else { tool(target, NEXTEST) }
+}
+
+/// How many tests this machine can run at a time, by its memory and by whether it can isolate them.
+///
+/// # Errors
+/// When `xtask/isolate` fails.
+pub fn capacity() -> Result<String> {
+    let said = Command::new("xtask/isolate").arg("capacity").output().context("cannot start xtask/isolate")?;
+    ensure!(said.status.success(), "xtask/isolate failed: {}", String::from_utf8_lossy(&said.stderr));
+    Ok(String::from_utf8_lossy(&said.stdout).trim().to_owned())
+}
+
+/// What builds a Debian package.
+///
+/// # Errors
+/// When an installation was tried and failed.
+pub fn packaging() -> Result<()> {
+    install(&[DPKG_DEV])
 }
 
 /// Debian's shellcheck.

@@ -45,6 +45,16 @@ pub fn marked<'a>(output: &'a str, mark: &'a str) -> impl Iterator<Item = &'a st
     })
 }
 
+/// Which tests to run.
+pub struct Selection<'a> {
+    /// A profile of `.config/nextest.toml`.
+    pub profile: &'a str,
+    /// An expression in nextest's filter language.
+    pub filterset: &'a str,
+    /// Text that each test's name must contain.
+    pub name: Option<&'a str>,
+}
+
 /// Test programs that are built. Running them needs no cargo build, so clippy may hold cargo's lock meanwhile.
 pub struct Nextest {
     program: PathBuf,
@@ -69,21 +79,24 @@ impl Nextest {
         Ok(Self { program: program.to_path_buf(), binaries })
     }
 
-    /// Runs the tests that `filter` selects; nextest prints each with its seconds. Returns their outcomes, and whether nextest ran them all.
+    /// Runs the selected tests; nextest prints each with its seconds. Returns their outcomes, and whether nextest ran them all.
     ///
     /// # Errors
     /// When nextest leaves no report.
-    pub fn run(&self, profile: &str, filter: &str, environment: &[(&str, String)]) -> Result<(Vec<Outcome>, bool)> {
+    pub fn run(&self, selection: &Selection<'_>, environment: &[(&str, String)]) -> Result<(Vec<Outcome>, bool)> {
+        let Selection { profile, filterset, name } = *selection;
         // nextest keeps its reports below the workspace, wherever cargo builds.
         let report = Path::new("target/nextest").join(profile).join("junit.xml");
         if report.exists() {
             std::fs::remove_file(&report)?;
         }
         let status = Command::new(&self.program)
-            .args(["nextest", "run", "--profile", profile, "--filterset", filter])
+            .args(["nextest", "run", "--profile", profile, "--filterset", filterset])
             // A test that cannot run prints SKIP; #[ignore] would hide it from the count.
-            .args(["--run-ignored=all", "--no-tests=warn", "--binaries-metadata"])
+            .args(["--run-ignored=all", if name.is_some() { "--no-tests=fail" } else { "--no-tests=warn" }])
+            .arg("--binaries-metadata")
             .arg(&self.binaries)
+            .args(name)
             // A failed test names its line; forty lines of the harness's own frames add nothing.
             .env("RUST_BACKTRACE", "0")
             .envs(environment.iter().cloned())

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use crate::needs;
-use crate::nextest::{Nextest, Outcome, marked};
+use crate::nextest::{Nextest, Outcome, Selection, marked};
 use crate::report::{self, Counts, Row};
 use crate::step::Step;
 use crate::suites::{self, BUILD, Context, Extent, SUITES, Suite, UNIT};
@@ -18,6 +18,9 @@ use crate::suites::{self, BUILD, Context, Extent, SUITES, Suite, UNIT};
 /// The build server ends a run after 90 minutes without a result; the steps are ended before that.
 const RUN_MAX: Duration = Duration::from_secs(85 * 60);
 const LONG_RUN_MAX: Duration = Duration::from_secs(72 * 3600);
+
+/// How many tests nextest runs at a time.
+const THREADS: &str = "NEXTEST_TEST_THREADS";
 
 /// The POSIX suite, at the version whose failures `docs/posix.md` lists, and the file system exerciser; each with the variable that names it.
 const POSIX_TOOLS: [(&str, (&str, &str)); 2] =
@@ -28,6 +31,8 @@ const POSIX_TOOLS: [(&str, (&str, &str)); 2] =
 pub struct Options {
     /// Suites to run; empty means all.
     pub only: Vec<String>,
+    /// Only tests whose name contains this, and no steps but the build.
+    pub filter: Option<String>,
     /// How much of them.
     pub extent: Extent,
 }
@@ -46,6 +51,7 @@ pub fn run(target: &Path, options: &Options) -> Result<bool> {
     let run = Run {
         context: Context { target, extent: options.extent },
         chosen: SUITES.iter().filter(is_chosen).collect(),
+        filter: options.filter.as_deref(),
         logs: target.join("test-logs"),
         deadline: started + if options.extent == Extent::Long { LONG_RUN_MAX } else { RUN_MAX },
     };
@@ -62,14 +68,17 @@ pub fn run(target: &Path, options: &Options) -> Result<bool> {
 struct Run<'a> {
     context: Context<'a>,
     chosen: Vec<&'static Suite>,
+    filter: Option<&'a str>,
     logs: PathBuf,
     deadline: Instant,
 }
 
-/// What the tests are run with.
+/// What is installed during the build, so that no installer runs beside a test.
 struct Tools {
     nextest: PathBuf,
     environment: Vec<(&'static str, String)>,
+    /// The further steps of each suite.
+    steps: Vec<(&'static str, Vec<Step>)>,
 }
 
 impl Run<'_> {
@@ -86,8 +95,8 @@ impl Run<'_> {
             return rows;
         }
         let list = |tools: &Tools| Nextest::list(&tools.nextest, &suites::targets(&self.chosen), &self.logs);
-        match tools.and_then(|tools| Ok((list(&tools)?, tools.environment))) {
-            Ok((nextest, environment)) => rows.extend(self.tests_and_steps(&nextest, &environment)),
+        match tools.and_then(|tools| Ok((list(&tools)?, tools))) {
+            Ok((nextest, tools)) => rows.extend(self.tests_and_steps(&nextest, &tools)),
             Err(error) => rows.push(broken(BUILD, &error)),
         }
         rows
@@ -101,6 +110,8 @@ impl Run<'_> {
         let mut environment = Vec::new();
         if extent == Extent::Long {
             environment.push(("HOLDFAST_TEST_LONG", "1".to_owned()));
+        } else if std::env::var_os(THREADS).is_none() {
+            environment.push((THREADS, needs::capacity()?));
         }
         if extent != Extent::Quick && self.chosen.iter().any(|suite| suite.name == "posix") {
             for (key, tool) in POSIX_TOOLS {
@@ -111,30 +122,33 @@ impl Run<'_> {
                 }
             }
         }
-        Ok(Tools { nextest: needs::nextest(target)?, environment })
+        let with_steps = self.chosen.iter().filter(|_| self.filter.is_none());
+        let steps = with_steps.map(|suite| Ok((suite.name, (suite.steps)(&self.context)?))).collect::<Result<_>>()?;
+        Ok(Tools { nextest: needs::nextest(target)?, environment, steps })
     }
 
-    fn tests_and_steps(&self, nextest: &Nextest, environment: &[(&str, String)]) -> Vec<Row> {
-        let steps_of = |suite: &Suite, yields| match (suite.steps)(&self.context) {
-            Ok(steps) => self.steps(suite.name, &steps, yields),
-            Err(error) => vec![broken(suite.name, &error)],
-        };
-        let tests = || self.tests(nextest, environment).unwrap_or_else(|error| vec![broken(UNIT, &error)]);
+    fn tests_and_steps(&self, nextest: &Nextest, tools: &Tools) -> Vec<Row> {
+        let steps_of = |(suite, steps): &(&'static str, Vec<Step>), yields| self.steps(suite, steps, yields);
+        let tests = || self.tests(nextest, &tools.environment).unwrap_or_else(|error| vec![broken(UNIT, &error)]);
         if self.context.extent == Extent::Long {
             // Figures matter: one thing at a time.
-            return tests().into_iter().chain(self.chosen.iter().flat_map(|suite| steps_of(suite, false))).collect();
+            return tests().into_iter().chain(tools.steps.iter().flat_map(|suite| steps_of(suite, false))).collect();
         }
         let yields = self.chosen.iter().any(|suite| suite.starts_servers);
         std::thread::scope(|scope| {
-            let beside: Vec<_> = self.chosen.iter().map(|suite| scope.spawn(|| steps_of(suite, yields))).collect();
+            let beside: Vec<_> = tools.steps.iter().map(|suite| scope.spawn(move || steps_of(suite, yields))).collect();
             tests().into_iter().chain(beside.into_iter().flat_map(join)).collect()
         })
     }
 
     /// Runs the tests, shows their notes, and keeps the output of those that failed.
     fn tests(&self, nextest: &Nextest, environment: &[(&str, String)]) -> Result<Vec<Row>> {
-        let (outcomes, succeeded) =
-            nextest.run(self.context.extent.profile(), &suites::filter(&self.chosen), environment)?;
+        let selection = Selection {
+            profile: self.context.extent.profile(),
+            filterset: &suites::filter(&self.chosen),
+            name: self.filter,
+        };
+        let (outcomes, succeeded) = nextest.run(&selection, environment)?;
         let mut rows = Vec::new();
         for outcome in &outcomes {
             let Outcome { program, name, seconds, failed, output } = outcome;
