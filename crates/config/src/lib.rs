@@ -1,8 +1,8 @@
-//! Configuration files: TOML with typed keys, and errors that say where and what instead.
+//! Parses and validates TOML configuration files. Errors name the file, the line and the remedy.
 //!
-//! * An unknown key is an error that names the nearest known one, and the line.
+//! * An unknown key is an error that suggests the most similar known key.
 //! * Sizes and durations carry their units (`"64 MiB"`, `"250 ms"`); a bare number is an error.
-//! * Relative paths are relative to the directory of the file: whoever reads a file makes them so.
+//! * Relative paths are relative to the file's directory. The caller resolves them.
 
 mod nearest;
 mod units;
@@ -13,73 +13,73 @@ pub use units::{Size, Span, UnitError};
 use serde::de::DeserializeOwned;
 use std::path::{Path, PathBuf};
 
-/// Why a configuration is refused.
+/// An error in loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It is not TOML, has an unknown key, lacks one, or a value is of the wrong kind.
+    /// The file is not TOML, a key is unknown or missing, or a value has the wrong type.
     #[error("{path}:{line}: {reason}")]
     Parse {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// Which line, from 1.
+        /// Line number, from 1.
         line: usize,
-        /// What is wrong.
+        /// The parser's message.
         reason: String,
     },
-    /// A value makes no sense, by itself or with others.
+    /// A value is out of range, or conflicts with another value.
     #[error("{path}:{line}: {key}: {reason}")]
     Invalid {
-        /// Which file.
+        /// The configuration file.
         path: PathBuf,
-        /// Which line, from 1; 1 when the key is not there.
+        /// Line number, from 1. It is 1 if the file does not set the key.
         line: usize,
-        /// Which key.
+        /// The offending key.
         key: &'static str,
-        /// What is wrong and what would be right.
+        /// The problem and the remedy.
         reason: String,
     },
 }
 
-/// What makes no sense: the key, and why.
+/// A validation failure of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nonsense {
-    /// Which key.
+    /// The offending key.
     pub key: &'static str,
-    /// What is wrong and what would be right.
+    /// The problem and the remedy.
     pub reason: String,
 }
 
-/// A key's value makes no sense.
+/// Fails validation for `key`.
 ///
 /// # Errors
-/// Always: what is wrong.
+/// Always.
 pub fn nonsense<T>(key: &'static str, reason: impl Into<String>) -> Result<T, Nonsense> {
     Err(Nonsense { key, reason: reason.into() })
 }
 
-/// The port of `HOST:PORT`; none if it is not of that form.
+/// Returns the port of `HOST:PORT`, or `None` if the address has another form.
 pub fn port(address: &str) -> Option<u16> {
     address.rsplit_once(':').and_then(|(_, port)| port.parse().ok())
 }
 
-/// A configuration that can be checked.
+/// A configuration that can validate itself.
 pub trait Checked: DeserializeOwned {
-    /// Checks values and their relations.
+    /// Checks each value, and the relations between values.
     ///
     /// # Errors
-    /// [`Nonsense`], for the first key that makes none.
+    /// [`Nonsense`] for the first invalid key.
     fn validate(&self) -> Result<(), Nonsense>;
 }
 
-/// Reads and checks a file.
+/// Reads and validates a file.
 ///
 /// # Errors
 /// [`ConfigError`], naming file, line, key and reason.
@@ -88,7 +88,7 @@ pub fn read<T: Checked>(path: &Path) -> Result<T, ConfigError> {
     parse(&text, path)
 }
 
-/// Takes the text of a file that lies at `path`.
+/// Parses and validates `text`. `path` is used only in errors.
 ///
 /// # Errors
 /// As [`read`].
@@ -101,7 +101,7 @@ pub fn parse<T: Checked>(text: &str, path: &Path) -> Result<T, ConfigError> {
     Ok(config)
 }
 
-/// The same for a type whose relations are checked elsewhere.
+/// Like [`parse`], for a type that is validated elsewhere.
 ///
 /// # Errors
 /// [`ConfigError::Parse`]
@@ -113,7 +113,7 @@ pub fn parse_unchecked<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T
     })
 }
 
-/// The parser's message in a user's words: of the known keys only the nearest is named.
+/// Rewords the parser's message for users. Suggests one known key instead of listing them all.
 fn reason(message: &str) -> String {
     let mut quoted = message.split('`').skip(1).step_by(2);
     match (message.starts_with("unknown field"), quoted.next()) {
@@ -126,7 +126,7 @@ fn reason(message: &str) -> String {
     }
 }
 
-/// The first line that sets a key, or begins its table.
+/// Returns the number of the first line that sets `key` or starts its table.
 fn line_of_key(text: &str, key: &str) -> usize {
     let sets = |line: &&str| {
         let line = line.trim_start().trim_start_matches('[');

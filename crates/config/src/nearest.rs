@@ -1,11 +1,11 @@
-//! The word that was probably meant.
+//! Spelling suggestions.
 
-/// The known word that begins like the given one, else the one that takes the fewest changes of a letter to reach.
+/// Returns the known word with the smallest edit distance to `given`, preferring words that start with `given`.
 pub fn nearest<'a>(given: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     known.min_by_key(|word| (!word.starts_with(given), distance(given, word)))
 }
 
-/// Insertions, deletions and replacements of a byte that lead from one word to the other.
+/// Levenshtein distance, over bytes.
 fn distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {

@@ -1,4 +1,4 @@
-//! What a user sees of a configuration that is wrong.
+//! Tests of the errors that users see for an invalid configuration.
 
 use super::*;
 use serde::{Deserialize, Serialize};
@@ -36,14 +36,14 @@ fn error(text: &str) -> String {
 }
 
 #[test]
-fn what_is_written_is_read() {
+fn configuration_round_trips() {
     let sample: Sample = parse(GOOD, Path::new("x")).expect("good");
     assert_eq!((sample.cache, sample.slow_operation.0), (Size(64 << 20), Duration::from_millis(250)));
     assert_eq!(toml::to_string(&sample).expect("encodes"), GOOD);
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
+fn unknown_key_error_suggests_a_key() {
     let text = GOOD.replace("cache", "cahce");
     assert_eq!(error(&text), "/etc/x.toml:2: unknown key \"cahce\"; did you mean \"cache\"?");
     let text = GOOD.replace("path", "pfad");
@@ -55,7 +55,7 @@ fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
 }
 
 #[test]
-fn a_value_without_its_unit_or_with_a_wrong_one_is_refused_with_an_example() {
+fn bad_unit_error_gives_an_example() {
     for wrong in ["64", "\"64\"", "\"64 MB\"", "\"MiB\"", "\"-1 MiB\"", "\"99999999999 TiB\"", "\"1.5 GiB\""] {
         let error = error(&GOOD.replace("\"64 MiB\"", wrong));
         assert!(error.starts_with("/etc/x.toml:2: ") && error.contains("for instance \"64 MiB\""), "{error}");
@@ -65,7 +65,7 @@ fn a_value_without_its_unit_or_with_a_wrong_one_is_refused_with_an_example() {
 }
 
 #[test]
-fn nonsense_is_named_with_its_line_and_key() {
+fn validation_error_names_line_and_key() {
     assert_eq!(error(&GOOD.replace("64 MiB", "0 B")), "/etc/x.toml:2: cache: must be above 0");
     let none = GOOD.split("\n[[").next().expect("a beginning");
     assert_eq!(error(none), "/etc/x.toml:1: disks: at least one is needed");
@@ -73,7 +73,7 @@ fn nonsense_is_named_with_its_line_and_key() {
 }
 
 #[test]
-fn sizes_and_durations_are_shown_in_the_greatest_whole_unit() {
+fn values_display_in_the_largest_whole_unit() {
     let size = |bytes: u64| Size(bytes).to_string();
     assert_eq!(
         (size(0), size(1 << 30), size(1536), size(1 << 41)),

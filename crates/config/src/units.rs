@@ -1,24 +1,24 @@
-//! Sizes and durations as they are written: a whole number and its unit, `"64 MiB"`, `"250ms"`.
+//! Sizes and durations, written as a whole number and a unit: `"64 MiB"`, `"250ms"`.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// Units of size, the greatest first.
+/// Size units, largest first.
 const SIZES: &[(&str, u64)] = &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
-/// Units of time in milliseconds, the greatest first.
+/// Time units in milliseconds, largest first.
 const SPANS: &[(&str, u64)] = &[("h", 3_600_000), ("min", 60_000), ("s", 1000), ("ms", 1)];
 
 /// A number of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
-/// A length of time, in whole milliseconds.
+/// A duration, in whole milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
 
-/// Why a text is no size or no duration.
+/// An error in parsing a size or a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{given:?} is not {wanted}")]
 pub struct UnitError {
@@ -37,7 +37,7 @@ fn parse(text: &str, units: &[(&str, u64)], wanted: &'static str) -> Result<u64,
     number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor)).ok_or_else(error)
 }
 
-/// In the greatest unit that leaves a whole number.
+/// Formats `value` in the largest unit that divides it.
 fn show(value: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let fits = |(_, factor): &&(&str, u64)| value.is_multiple_of(*factor) && (value > 0 || *factor == 1);
     let (unit, factor) = units.iter().find(fits).expect("the last unit divides everything");
@@ -72,10 +72,10 @@ impl fmt::Display for Span {
     }
 }
 
-/// Takes a text; a number is refused with what is wanted instead.
-struct Written<T>(&'static str, std::marker::PhantomData<T>);
+/// A serde visitor that accepts only strings. Its error for a bare number shows the expected form.
+struct UnitVisitor<T>(&'static str, std::marker::PhantomData<T>);
 
-impl<T: FromStr<Err = UnitError>> de::Visitor<'_> for Written<T> {
+impl<T: FromStr<Err = UnitError>> de::Visitor<'_> for UnitVisitor<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -91,7 +91,7 @@ macro_rules! written {
     ($name:ident, $wanted:ident) => {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_str(Written($wanted, std::marker::PhantomData))
+                deserializer.deserialize_str(UnitVisitor($wanted, std::marker::PhantomData))
             }
         }
 

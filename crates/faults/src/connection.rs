@@ -1,4 +1,5 @@
-//! A connection's bytes arrive late, or end it, as the plan in force says. What is late does not hold up what comes behind it.
+//! Delays incoming bytes or resets the connection, as the fault plan specifies. Delays overlap, so they add latency
+//! without accumulating.
 
 use crate::current;
 use holdfast_config::Span;
@@ -11,29 +12,29 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// Bytes taken at a time, and parts that wait at the most.
+/// Maximum size of one read from the socket, and maximum number of delayed reads.
 const PART_BYTES: usize = 64 << 10;
 const PARTS_MAX: usize = 256;
 
-/// Parts that arrived in this process, of all connections.
+/// Counts reads over all connections of this process, to derive a random draw for each.
 static ARRIVED: AtomicU64 = AtomicU64::new(0);
 
-/// The reading half of a connection.
+/// The read half of a connection, with injected faults.
 pub struct Late<R> {
     inner: R,
     waiting: VecDeque<(Instant, Vec<u8>)>,
     timer: Pin<Box<Sleep>>,
-    /// What comes after all that waits.
+    /// EOF (`Some(None)`) or an error, delivered after all delayed bytes.
     end: Option<Option<io::ErrorKind>>,
 }
 
-/// Makes a reading half do what the plan says.
+/// Wraps a read half so that it follows the fault plan.
 pub fn late<R>(inner: R) -> Late<R> {
     Late { inner, waiting: VecDeque::new(), timer: Box::pin(sleep_until(Instant::now())), end: None }
 }
 
 impl<R: AsyncRead + Unpin> Late<R> {
-    /// Takes whatever has arrived.
+    /// Moves all available bytes into the delay queue.
     fn take(&mut self, context: &mut Context<'_>) {
         while self.end.is_none() && self.waiting.len() < PARTS_MAX {
             let mut part = vec![0; PART_BYTES];
@@ -98,7 +99,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn nothing_is_lost_or_reordered_and_the_end_comes_last() {
+    async fn bytes_arrive_in_order_before_eof() {
         let (mut sender, receiver) = tokio::io::duplex(1 << 20);
         let mut receiver = late(receiver);
         let sent: Vec<u8> = (0..300_000u32).map(|n| ((n * 7) >> 3) as u8).collect();

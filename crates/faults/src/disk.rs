@@ -1,4 +1,4 @@
-//! A disk behind the trait of disks that is late, or fails, as the plan in force says.
+//! A [`Disk`] wrapper that injects the delays and errors of the fault plan.
 
 use crate::current;
 use crate::plan::{DiskFaults, Plan};
@@ -9,33 +9,33 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What an operation does to the disk.
+/// The kind of I/O that an operation performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Read,
-    /// To the page cache: it may fail, and takes no time.
+    /// A write to the page cache. It can fail, but is never delayed.
     Cached,
     Write,
     Sync,
 }
 
-/// Which disk, and how many operations it has had.
+/// Injects the faults of one disk, and counts its operations.
 #[derive(Debug)]
-struct Place {
+struct Injector {
     id: Option<u32>,
     operations: AtomicU64,
 }
 
-impl Place {
-    /// What the plan says of this disk.
+impl Injector {
+    /// Returns the plan if it applies to this disk.
     fn faults(&self) -> Option<Arc<Plan>> {
         let plan = current();
         let named = plan.disk.ids.is_empty() || self.id.is_some_and(|id| plan.disk.ids.contains(&id));
         named.then_some(plan)
     }
 
-    /// One operation, which may do several things to the disk: the delay of each, and then perhaps an error.
-    fn meet(&self, kinds: &[Kind]) -> io::Result<()> {
+    /// For each kind of I/O in one operation, sleeps for its delay and then possibly fails.
+    fn inject(&self, kinds: &[Kind]) -> io::Result<()> {
         let Some(plan) = self.faults() else { return Ok(()) };
         for kind in kinds {
             if let Some(Span(delay)) = delay(&plan.disk, *kind) {
@@ -47,21 +47,21 @@ impl Place {
     }
 
     fn fail(&self, plan: &Plan, kind: Kind) -> io::Result<()> {
-        let part = match kind {
+        let probability = match kind {
             Kind::Read => plan.disk.read_error,
             Kind::Cached | Kind::Write => plan.disk.write_error,
             Kind::Sync => plan.disk.sync_error,
         };
-        if part <= 0.0 {
+        if probability <= 0.0 {
             return Ok(());
         }
         let number = self.operations.fetch_add(1, Ordering::Relaxed);
         let drawn = (mix(plan.seed ^ mix(number)) >> 11) as f64 / (1u64 << 53) as f64;
-        if drawn < part { Err(rustix::io::Errno::IO.into()) } else { Ok(()) }
+        if drawn < probability { Err(rustix::io::Errno::IO.into()) } else { Ok(()) }
     }
 
-    /// Whether what is in memory is not to be found there.
-    fn forgets(&self) -> bool {
+    /// Whether reads must miss the page cache, so that they inject the read faults.
+    fn bypasses_cache(&self) -> bool {
         self.faults().is_some_and(|plan| plan.disk.read_delay.is_some() || plan.disk.read_error > 0.0)
     }
 }
@@ -75,28 +75,28 @@ fn delay(faults: &DiskFaults, kind: Kind) -> Option<Span> {
     }
 }
 
-/// A disk that fails on purpose.
+/// A disk with injected faults.
 #[derive(Clone, Debug)]
 pub struct FaultyDisk<D> {
     inner: D,
-    place: Arc<Place>,
+    injector: Arc<Injector>,
 }
 
-/// A file of one.
+/// A file on a [`FaultyDisk`].
 #[derive(Debug)]
 pub struct FaultyFile<F> {
     inner: F,
-    place: Arc<Place>,
+    injector: Arc<Injector>,
 }
 
 impl<D> FaultyDisk<D> {
-    /// A disk that does what `inner` does, unless the plan says otherwise. `id`: what plans call it.
+    /// Wraps `inner`. Plans select the disk by `id`.
     pub fn new(inner: D, id: Option<u32>) -> Self {
-        Self { inner, place: Arc::new(Place { id, operations: AtomicU64::new(0) }) }
+        Self { inner, injector: Arc::new(Injector { id, operations: AtomicU64::new(0) }) }
     }
 
     fn file<F>(&self, inner: F) -> FaultyFile<F> {
-        FaultyFile { inner, place: Arc::clone(&self.place) }
+        FaultyFile { inner, injector: Arc::clone(&self.injector) }
     }
 }
 
@@ -108,7 +108,7 @@ impl<D: Disk> Disk for FaultyDisk<D> {
     }
 
     fn create(&self, name: &str) -> io::Result<Self::File> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.create(name).map(|file| self.file(file))
     }
 
@@ -121,17 +121,17 @@ impl<D: Disk> Disk for FaultyDisk<D> {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.remove(name)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.rename(from, to)
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        self.place.meet(&[Kind::Sync])?;
+        self.injector.inject(&[Kind::Sync])?;
         self.inner.sync_directory()
     }
 
@@ -144,20 +144,20 @@ impl<D: Disk> Disk for FaultyDisk<D> {
     }
 
     fn read_many(&self, reads: Vec<Read<'_, Self::File>>, done: &mut dyn FnMut(usize, io::Result<Vec<u8>>)) {
-        // They are late together, as they are under way together.
-        let plan = self.place.faults();
+        // The reads run concurrently, so they share one delay.
+        let plan = self.injector.faults();
         if let Some(Span(delay)) = plan.as_ref().and_then(|plan| plan.disk.read_delay) {
             std::thread::sleep(delay);
         }
         let inner = |Read { file, offset, buffer }| Read { file: &(file as &Self::File).inner, offset, buffer };
         self.inner.read_many(reads.into_iter().map(inner).collect(), &mut |index, result| {
-            let fault = plan.as_ref().map_or(Ok(()), |plan| self.place.fail(plan, Kind::Read));
+            let fault = plan.as_ref().map_or(Ok(()), |plan| self.injector.fail(plan, Kind::Read));
             done(index, fault.and(result));
         });
     }
 
     fn write_many_past_cache(&self, writes: &[Write<'_, Self::File>]) -> io::Result<()> {
-        self.place.meet(&[Kind::Write])?;
+        self.injector.inject(&[Kind::Write])?;
         let mut inner = Vec::with_capacity(writes.len());
         for Write { file, offset, bytes } in writes {
             inner.push(Write { file: &file.inner, offset: *offset, bytes });
@@ -166,7 +166,7 @@ impl<D: Disk> Disk for FaultyDisk<D> {
     }
 
     fn sync_many(&self, files: &[&Self::File]) -> io::Result<()> {
-        self.place.meet(&[Kind::Sync])?;
+        self.injector.inject(&[Kind::Sync])?;
         let files: Vec<&D::File> = files.iter().map(|file| &file.inner).collect();
         self.inner.sync_many(&files)
     }
@@ -174,39 +174,39 @@ impl<D: Disk> Disk for FaultyDisk<D> {
 
 impl<F: DiskFile> DiskFile for FaultyFile<F> {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.place.meet(&[Kind::Read])?;
+        self.injector.inject(&[Kind::Read])?;
         self.inner.read_at(buffer, offset)
     }
 
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
-        if self.place.forgets() { Ok(false) } else { self.inner.read_cached_at(buffer, offset) }
+        if self.injector.bypasses_cache() { Ok(false) } else { self.inner.read_cached_at(buffer, offset) }
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.write_at(bytes, offset)
     }
 
     fn write_past_cache_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.place.meet(&[Kind::Write])?;
+        self.injector.inject(&[Kind::Write])?;
         self.inner.write_past_cache_at(bytes, offset)
     }
 
     fn write_durable_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        // One request to the disk, and either delay is one of it.
-        let late = self.place.faults().and_then(|plan| plan.disk.write_delay.max(plan.disk.sync_delay));
+        // A durable write is one request to the disk, so only the longer delay applies.
+        let late = self.injector.faults().and_then(|plan| plan.disk.write_delay.max(plan.disk.sync_delay));
         if let Some(Span(delay)) = late {
             std::thread::sleep(delay);
         }
-        if let Some(plan) = self.place.faults() {
-            self.place.fail(&plan, Kind::Write)?;
-            self.place.fail(&plan, Kind::Sync)?;
+        if let Some(plan) = self.injector.faults() {
+            self.injector.fail(&plan, Kind::Write)?;
+            self.injector.fail(&plan, Kind::Sync)?;
         }
         self.inner.write_durable_at(bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.place.meet(&[Kind::Sync])?;
+        self.injector.inject(&[Kind::Sync])?;
         self.inner.sync_data()
     }
 
@@ -215,17 +215,17 @@ impl<F: DiskFile> DiskFile for FaultyFile<F> {
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.set_len(bytes)
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.allocate(bytes)
     }
 
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
-        self.place.meet(&[Kind::Cached])?;
+        self.injector.inject(&[Kind::Cached])?;
         self.inner.punch_hole(offset, length)
     }
 }
@@ -237,9 +237,9 @@ mod tests {
     use holdfast_journal::MemoryDisk;
     use std::time::{Duration, Instant};
 
-    /// One test, since a plan is the whole process's.
+    /// A single test, because the plan is global to the process.
     #[test]
-    fn a_disk_does_what_the_plan_says_and_nothing_else() {
+    fn disk_injects_only_the_planned_faults() {
         let (disk, other) =
             (FaultyDisk::new(MemoryDisk::new(1), Some(1)), FaultyDisk::new(MemoryDisk::new(1), Some(2)));
         let (file, spared) = (disk.create("a").expect("created"), other.create("a").expect("created"));

@@ -1,10 +1,12 @@
-//! Faults on demand, for tests of real processes: a disk, a clock and connections that behave as a plan says.
+//! Fault injection for tests of real processes: disks, clocks and connections that follow a fault plan.
 //!
-//! Only builds with the feature `faults` have this crate in them (`holdfast-faults`); what is released has not, and no branch for it
-//! either: the places of a disk, a clock and a connection are taken at compile time.
+//! Only builds with the feature `faults` (the `holdfast-faults` binary) link this crate. The wrappers are selected at
+//! compile time, so the release binary has no branch for them.
 //!
-//! * [`plan`]: what a plan may say. It is read again whenever its file changes, so that a test switches faults on and off.
-//! * [`FaultyDisk`]: a disk behind the disk's trait. [`clock`]: a clock that runs fast or slow. [`late`]: a connection's bytes arrive late.
+//! * [`plan`]: the plan's format. The file is reloaded when it changes, so a test can switch faults on and off.
+//! * [`FaultyDisk`]: a slow or failing disk.
+//! * [`clock`]: a clock that runs fast or slow.
+//! * [`late`]: a slow or failing connection.
 
 pub mod clock;
 mod connection;
@@ -19,13 +21,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 static PLAN: RwLock<Option<Arc<Plan>>> = RwLock::new(None);
 
-/// The plan that is in force; nothing fails without one.
+/// Returns the active plan. The default plan injects no faults.
 pub fn current() -> Arc<Plan> {
     let plan = PLAN.read().unwrap_or_else(PoisonError::into_inner);
     plan.as_ref().map_or_else(Arc::default, Arc::clone)
 }
 
-/// From now on this plan is in force, in all of this process.
+/// Activates `plan` for the whole process.
 pub fn install(plan: Plan) {
     clock::change_rate(plan.clock.rate);
     *PLAN.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(plan));

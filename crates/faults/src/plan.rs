@@ -1,4 +1,4 @@
-//! What a plan may say, and how it is followed while a process runs.
+//! The fault plan's format, and the thread that reloads it.
 
 use crate::install;
 use holdfast_config::{Checked, ConfigError, Nonsense, Span, nonsense};
@@ -6,49 +6,49 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often the file is looked at. By eye: soon enough for a test, and nothing to the machine.
-const LOOK: Duration = Duration::from_millis(25);
+/// How often the plan file is polled. Chosen by eye: fast enough for tests, at negligible cost.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A plan. An empty one makes nothing fail.
+/// The faults to inject. An empty plan injects none.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Plan {
-    /// Decides which operations are hit where something fails now and then.
+    /// Seeds the choice of which operations fail.
     pub seed: u64,
-    /// Disks.
+    /// Disk faults.
     pub disk: DiskFaults,
-    /// The clock by which the process counts leases and silence.
+    /// Faults of the clock that times leases and timeouts.
     pub clock: ClockFaults,
-    /// Connections, whoever made them.
+    /// Faults of incoming and outgoing connections.
     pub connection: ConnectionFaults,
 }
 
-/// What disks do. Delays are those of the disk: what goes to the page cache is not delayed, and with a delay or an error of reads nothing is
-/// found there.
+/// Disk faults. Writes to the page cache are not delayed. With a read delay or read errors, every read misses the page
+/// cache.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct DiskFaults {
-    /// Which disks, by the `id` of their configuration; all if none is named. Metadata servers' disks have none.
+    /// The affected disks, by their configured `id`. Empty means all disks. Metadata servers' disks have no id.
     pub ids: Vec<u32>,
-    /// Each read takes so much longer.
+    /// Added to each read.
     pub read_delay: Option<Span>,
-    /// Each write to the disk takes so much longer.
+    /// Added to each write that reaches the disk.
     pub write_delay: Option<Span>,
-    /// Each sync takes so much longer.
+    /// Added to each sync.
     pub sync_delay: Option<Span>,
-    /// This part of the reads fails (0 to 1), with EIO.
+    /// Probability (0 to 1) that a read fails with `EIO`.
     pub read_error: f64,
-    /// This part of the writes fails (0 to 1), with EIO.
+    /// Probability (0 to 1) that a write fails with `EIO`.
     pub write_error: f64,
-    /// This part of the syncs fails (0 to 1), with EIO.
+    /// Probability (0 to 1) that a sync fails with `EIO`.
     pub sync_error: f64,
 }
 
-/// What the clock does.
+/// Clock faults.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct ClockFaults {
-    /// Seconds that it counts in a second.
+    /// Seconds counted per real second.
     pub rate: f64,
 }
 
@@ -58,18 +58,18 @@ impl Default for ClockFaults {
     }
 }
 
-/// What connections do.
+/// Connection faults.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct ConnectionFaults {
-    /// Whatever arrives does so much later.
+    /// Added to the arrival time of all incoming bytes.
     pub delay: Option<Span>,
-    /// This part of what arrives (0 to 1) ends its connection instead.
+    /// Probability (0 to 1) that a read from the socket resets the connection.
     pub drop: f64,
 }
 
 impl Plan {
-    /// Reads and checks a file.
+    /// Reads and validates a plan file.
     ///
     /// # Errors
     /// [`ConfigError`], naming file, line, key and reason.
@@ -80,30 +80,34 @@ impl Plan {
 
 impl Checked for Plan {
     fn validate(&self) -> Result<(), Nonsense> {
-        for (key, part) in [
+        for (key, probability) in [
             ("read-error", self.disk.read_error),
             ("write-error", self.disk.write_error),
             ("sync-error", self.disk.sync_error),
             ("drop", self.connection.drop),
         ] {
-            if !(0.0..=1.0).contains(&part) {
-                return nonsense(key, format!("{part} is no part of a whole: between 0 (never) and 1 (always)"));
+            if !(0.0..=1.0).contains(&probability) {
+                return nonsense(key, format!("{probability} is not a probability: use 0 (never) to 1 (always)"));
             }
         }
         if !(0.001..=1000.0).contains(&self.clock.rate) {
-            return nonsense("rate", format!("{} is no rate: between 0.001 and 1000, and 1 is right", self.clock.rate));
+            return nonsense(
+                "rate",
+                format!("{} is out of range: use 0.001 to 1000 (1 is real time)", self.clock.rate),
+            );
         }
         Ok(())
     }
 }
 
-/// Puts the plan of a file in force, and each that the file holds later. One that cannot be read or understood changes nothing, and the log says so.
+/// Activates the plan in `path` and reloads it whenever the file changes. A later plan that is unreadable or invalid is
+/// logged and ignored.
 ///
 /// # Errors
-/// [`ConfigError`]: the first one cannot be read or makes no sense. Nothing is followed then.
+/// [`ConfigError`] if the initial plan is unreadable or invalid. The file is then not watched.
 ///
 /// # Panics
-/// When the system has no thread to give.
+/// If the thread cannot be spawned.
 pub fn follow(path: PathBuf) -> Result<(), ConfigError> {
     let plan = Plan::read(&path)?;
     let mut last = std::fs::read_to_string(&path).ok();
@@ -111,7 +115,7 @@ pub fn follow(path: PathBuf) -> Result<(), ConfigError> {
     install(plan);
     let watch = move || {
         loop {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
             let text = std::fs::read_to_string(&path).ok();
             if text == last {
                 continue;
@@ -122,8 +126,8 @@ pub fn follow(path: PathBuf) -> Result<(), ConfigError> {
                     tracing::warn!(?plan, "another fault plan is in force");
                     install(plan);
                 }
-                Some(Err(error)) => tracing::error!(%error, "the fault plan stays as it was"),
-                None => tracing::error!(path = %path.display(), "the fault plan is gone, and stays as it was"),
+                Some(Err(error)) => tracing::error!(%error, "invalid fault plan; keeping the previous one"),
+                None => tracing::error!(path = %path.display(), "cannot read the fault plan; keeping the previous one"),
             }
             last = text;
         }
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_says_what_fails_and_an_empty_one_nothing() {
+    fn plan_parses_and_round_trips() {
         assert_eq!(parse(""), Ok(Plan::default()));
         let text = "seed = 7\n[disk]\nids = [1]\nread-delay = \"100 ms\"\nsync-error = 0.5\n[clock]\nrate = 0.5\n\
                     [connection]\ndelay = \"20 ms\"\ndrop = 0.01\n";
@@ -153,12 +157,12 @@ mod tests {
     }
 
     #[test]
-    fn what_it_does_not_know_is_refused_by_name() {
+    fn invalid_plan_error_names_the_key() {
         for (text, said) in [
             ("dsk = 1", "plan.toml:1: unknown key \"dsk\"; did you mean \"disk\"?"),
             ("[disk]\nread-dely = \"1 ms\"", "plan.toml:2: unknown key \"read-dely\"; did you mean \"read-delay\"?"),
-            ("[disk]\nread-error = 2.0", "plan.toml:2: read-error: 2 is no part of a whole"),
-            ("[clock]\nrate = 0.0", "plan.toml:2: rate: 0 is no rate"),
+            ("[disk]\nread-error = 2.0", "plan.toml:2: read-error: 2 is not a probability"),
+            ("[clock]\nrate = 0.0", "plan.toml:2: rate: 0 is out of range"),
         ] {
             let error = parse(text).expect_err(text);
             assert!(error.starts_with(said), "{error}");

@@ -1,5 +1,5 @@
-//! What every [`Disk`] keeps to, as one suite that each implementation runs: the disk in memory, a directory by plain calls, a directory by
-//! io_uring. `disk.rs` says it in words.
+//! Contract tests for [`Disk`], run against the in-memory disk and against a directory with each I/O backend. `disk.rs`
+//! states the contract.
 
 use crate::disk::{Disk, DiskFile, Read, Write};
 use crate::{DirectoryDisk, IoBackend, MemoryDisk, Syncing};
@@ -9,12 +9,12 @@ const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 const BLOCK: usize = 4 * KIB;
 
-/// Bytes that differ at every place, and by seed.
+/// Returns test data that varies with the offset and the seed.
 fn pattern(length: usize, seed: u8) -> Vec<u8> {
     (0..length).map(|at| (at / 251 + at) as u8 ^ seed).collect()
 }
 
-/// Bytes that begin `shift` behind a whole block in memory.
+/// A buffer that starts `shift` bytes after a block boundary in memory.
 struct Placed {
     memory: Vec<u8>,
     start: usize,
@@ -48,21 +48,21 @@ fn read_many<D: Disk>(disk: &D, file: &D::File, ranges: &[(usize, usize)]) -> Ve
     found.into_iter().map(|result| result.expect("every read ends")).collect()
 }
 
-/// All ways of writing, one of which leaves nothing to sync.
+/// Writes with the method that `way` selects, out of all four.
 fn write_in_every_way<D: Disk>(disk: &D, file: &D::File, way: usize, bytes: &[u8], offset: u64) -> io::Result<()> {
     match way % 4 {
         0 => file.write_at(bytes, offset),
         1 => file.write_past_cache_at(bytes, offset),
         2 => file.write_durable_at(bytes, offset),
         _ => {
-            // In pieces of whole blocks, all at once.
+            // One batch of block-aligned pieces.
             let piece = |(at, bytes)| Write { file, offset: offset + (at * 16 * BLOCK) as u64, bytes };
             disk.write_many_past_cache(&bytes.chunks(16 * BLOCK).enumerate().map(piece).collect::<Vec<_>>())
         }
     }
 }
 
-fn a_read_beyond_the_end_is_an_error_and_says_so<D: Disk>(disk: &D) {
+fn read_beyond_the_end_is_unexpected_eof<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     file.write_at(&pattern(10_000, 1), 0).expect("written");
     let mut buffer = vec![0; 100];
@@ -80,7 +80,7 @@ fn a_read_beyond_the_end_is_an_error_and_says_so<D: Disk>(disk: &D) {
     assert!(read_many(disk, &file, &[(5, 0), (7, 0)]).iter().all(|read| read.as_ref().is_ok_and(Vec::is_empty)));
 }
 
-fn large_and_crooked_transfers_are_whole<D: Disk>(disk: &D) {
+fn large_and_unaligned_transfers_complete<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let mut expected = vec![0; 9 * MIB];
     file.set_len(expected.len() as u64).expect("extended");
@@ -104,7 +104,7 @@ fn large_and_crooked_transfers_are_whole<D: Disk>(disk: &D) {
     assert!(content(&disk.open("file").expect("still there")) == expected);
 }
 
-fn many_more_reads_than_fit_at_once_all_end_with_their_own_bytes<D: Disk>(disk: &D) {
+fn reads_beyond_the_queue_depth_complete<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let bytes = pattern(4 * MIB, 3);
     file.write_at(&bytes, 0).expect("written");
@@ -113,12 +113,12 @@ fn many_more_reads_than_fit_at_once_all_end_with_their_own_bytes<D: Disk>(disk: 
     assert!(found.into_iter().zip(&ranges).all(|(read, &(at, length))| read.expect("read") == bytes[at..at + length]));
 }
 
-fn what_a_later_call_wrote_is_what_is_read<D: Disk>(disk: &D) {
+fn the_last_write_wins_across_write_methods<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let mut expected = vec![0; 64 * BLOCK];
     file.write_at(&expected, 0).expect("written");
     for round in 0..64 {
-        // Overlaps what the rounds before wrote in other ways, in whole blocks and not.
+        // Overlaps earlier rounds' writes, which used other methods, both aligned and unaligned.
         let (offset, length) = (round * 5 % 32 * BLOCK + round % 3 * 100, (1 + round % 9) * BLOCK + round % 2 * 33);
         let bytes = pattern(length, round as u8);
         let placed = Placed::new(&bytes, 0);
@@ -128,7 +128,7 @@ fn what_a_later_call_wrote_is_what_is_read<D: Disk>(disk: &D) {
     }
 }
 
-fn a_cached_read_gives_what_a_read_gives_or_says_that_it_cannot<D: Disk>(disk: &D) {
+fn cached_read_is_correct_or_declines<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let bytes = pattern(MIB, 9);
     file.write_at(&bytes, 0).expect("written");
@@ -164,7 +164,7 @@ fn holes_lengths_and_reservations_read_as_zeros<D: Disk>(disk: &D) {
     assert!(content(&file) == expected);
 }
 
-fn names_are_made_exchanged_and_removed<D: Disk>(disk: &D) {
+fn create_rename_and_remove<D: Disk>(disk: &D) {
     let one = disk.create("one").expect("created");
     assert_eq!(disk.create("one").err().map(|error| error.kind()), Some(ErrorKind::AlreadyExists));
     assert_eq!(disk.open("two").err().map(|error| error.kind()), Some(ErrorKind::NotFound));
@@ -220,7 +220,7 @@ fn several_threads_use_one_file<D: Disk>(disk: &D) {
     });
 }
 
-fn a_callback_that_panics_leaves_a_disk_that_works<D: Disk>(disk: &D) {
+fn disk_survives_a_panicking_callback<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let bytes = pattern(8 * MIB, 5);
     file.write_at(&bytes, 0).expect("written");
@@ -238,7 +238,7 @@ fn a_callback_that_panics_leaves_a_disk_that_works<D: Disk>(disk: &D) {
     }
 }
 
-fn a_child_process_changes_nothing<D: Disk>(disk: &D) {
+fn fork_does_not_disturb_reads_in_flight<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let bytes = pattern(MIB, 6);
     file.write_at(&bytes, 0).expect("written");
@@ -255,8 +255,8 @@ fn a_child_process_changes_nothing<D: Disk>(disk: &D) {
     assert_eq!(ended, 64);
 }
 
-/// Writes more than fits; `disk` has room for less than 4 MiB.
-fn a_full_disk_says_so<D: Disk>(disk: &D) {
+/// Overfills `disk`, which must have less than 4 MiB free.
+fn assert_reports_storage_full<D: Disk>(disk: &D) {
     for way in 0..4 {
         let file = disk.create("file").expect("a name fits");
         let placed = Placed::new(&pattern(4 * MIB, 1), 0);
@@ -270,7 +270,7 @@ fn a_full_disk_says_so<D: Disk>(disk: &D) {
 
 macro_rules! contract {
     ($($promise:ident,)+) => {
-        /// Everything, on a directory.
+        /// Runs the whole suite on a directory.
         pub(crate) fn directory(backend: IoBackend) {
             $(on_directory(backend, |disk| $promise(disk));)+
         }
@@ -290,22 +290,22 @@ macro_rules! contract {
 }
 
 contract! {
-    a_read_beyond_the_end_is_an_error_and_says_so,
-    large_and_crooked_transfers_are_whole,
-    many_more_reads_than_fit_at_once_all_end_with_their_own_bytes,
-    what_a_later_call_wrote_is_what_is_read,
-    a_cached_read_gives_what_a_read_gives_or_says_that_it_cannot,
+    read_beyond_the_end_is_unexpected_eof,
+    large_and_unaligned_transfers_complete,
+    reads_beyond_the_queue_depth_complete,
+    the_last_write_wins_across_write_methods,
+    cached_read_is_correct_or_declines,
     holes_lengths_and_reservations_read_as_zeros,
-    names_are_made_exchanged_and_removed,
+    create_rename_and_remove,
     many_files_are_synced_and_written_in_one_call,
     several_threads_use_one_file,
-    a_callback_that_panics_leaves_a_disk_that_works,
-    a_child_process_changes_nothing,
+    disk_survives_a_panicking_callback,
+    fork_does_not_disturb_reads_in_flight,
 }
 
-/// Says to the runner that a test cannot run here; it is then counted as skipped (`tests/skips.toml`).
+/// Reports the test as skipped to the runner (see `tests/skips.toml`).
 fn skip(name: &str, reason: &str) {
-    // Not `println!`, which the test runner keeps to itself when a test passes.
+    // Not `println!`, whose output the test harness captures when a test passes.
     let _ = io::Write::write_fmt(&mut io::stdout(), format_args!("SKIP {name}: {reason}\n"));
 }
 
@@ -317,7 +317,7 @@ fn on_directory(backend: IoBackend, promise: impl Fn(&DirectoryDisk)) {
     }
 }
 
-/// Without this one the suite would be the same twice where io_uring is forbidden, and nobody would know.
+/// Where io_uring is forbidden, the `io_uring` suite silently uses threads. This test reports that as a skip.
 #[test]
 fn io_uring_is_what_the_suite_of_that_name_uses() {
     match crate::io_backend::choose(crate::IoChoice::IoUring) {
@@ -327,13 +327,13 @@ fn io_uring_is_what_the_suite_of_that_name_uses() {
 }
 
 #[test]
-fn a_full_disk_in_memory_says_so() {
+fn full_memory_disk_reports_storage_full() {
     let disk = MemoryDisk::new(1);
     disk.set_capacity(Some(MIB as u64));
-    a_full_disk_says_so(&disk);
+    assert_reports_storage_full(&disk);
 }
 
-/// A file system of 1 MiB in memory, gone at the end.
+/// A 1 MiB tmpfs, unmounted on drop.
 struct Small(tempfile::TempDir);
 
 impl Small {
@@ -365,6 +365,6 @@ fn a_full_file_system_says_so_whatever_writes_to_it() {
     };
     for backend in IoBackend::ALL {
         let disk = DirectoryDisk::open_with(small.0.path(), Syncing::Real, backend).expect("opened");
-        a_full_disk_says_so(&disk);
+        assert_reports_storage_full(&disk);
     }
 }

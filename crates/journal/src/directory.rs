@@ -1,9 +1,10 @@
-//! A real directory as a [`Disk`], through the page cache but for what asks to go past it.
+//! A real directory as a [`Disk`]. I/O goes through the page cache unless the caller asks for direct I/O.
 //!
-//! * Batches go through an io_uring where one can be had ([`IoBackend`]); single calls are plain system calls of the thread that makes them, which
-//!   waits anyway: there a ring costs more than it saves (docs/decisions/0010-io-uring-disk.md).
-//! * One process at a time: a lock on the file `.lock`, held while any clone of the disk or any of its files is alive.
-//! * Syncs are real unless the test switch [`Syncing::SkippedForTest`] was asked for by name.
+//! * Batches use io_uring if it is available ([`IoBackend`]). Single operations are plain system calls, because the
+//!   caller waits anyway and a ring would cost more than it saves (see `docs/design.md`).
+//! * Only one process may use the directory. It holds a lock on the file `.lock` while any clone of the disk, or any of
+//!   its files, is alive.
+//! * Syncs are real unless a test selects [`Syncing::SkippedForTest`].
 
 use crate::disk::{Disk, DiskFile, Read, Space, Write, check_name};
 use crate::io_backend::IoBackend;
@@ -19,21 +20,21 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 /// Name of the lock file; the dot keeps it out of [`Disk::list`].
 const LOCK_NAME: &str = ".lock";
 
-/// What offsets, lengths and places in memory of direct writes are multiples of: enough for every disk with blocks of up to 4 KiB.
+/// Alignment of the offset, length and memory address of direct I/O. Enough for disks with blocks of up to 4 KiB.
 const DIRECT_BYTES: u64 = 4096;
 
-/// Idle rings kept by a disk: as many as there are threads that use one at a time, by eye.
+/// Maximum idle rings that a disk keeps: roughly the number of threads that use rings at the same time.
 const IDLE_RINGS_MAX: usize = 4;
-/// Reads worth collecting for one round of a ring. By eye: what keeps a disk busy without making the first of them wait for long.
+/// Reads to batch into one ring submission. Chosen by eye: enough to keep a disk busy without delaying the first read.
 const READS_AT_ONCE: usize = 32;
 
 /// Whether syncs reach the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syncing {
-    /// They do. The only choice outside a test.
+    /// Syncs reach the disk. The only valid choice outside tests.
     Real,
-    /// **DATA WILL BE LOST on a power failure.** Every sync returns `Ok` and does nothing. It exists for one test: a
-    /// power-loss run with it must lose data, or else the run proves nothing.
+    /// **DATA WILL BE LOST on a power failure.** Every sync returns `Ok` and does nothing. The power-loss test uses it
+    /// as a control: a run with it must lose data, or the test proves nothing.
     SkippedForTest,
 }
 
@@ -49,9 +50,9 @@ struct Inner {
     directory: File,
     syncing: Syncing,
     backend: IoBackend,
-    /// Rings that nobody uses now. Each is owned by the call that takes it out.
+    /// Idle rings. A call owns the ring that it takes out.
     rings: Mutex<Vec<Ring>>,
-    /// Holds the lock; closing it releases.
+    /// Holds the directory lock until it is closed.
     _lock: File,
 }
 
@@ -59,21 +60,21 @@ struct Inner {
 #[derive(Debug)]
 pub struct DirectoryFile {
     file: File,
-    /// The same file, opened past the page cache when that was first wanted; `None` where it cannot be.
+    /// The same file with `O_DIRECT`, opened on first use. `None` if that failed.
     direct: OnceLock<Option<File>>,
     disk: Arc<Inner>,
 }
 
 impl DirectoryDisk {
-    /// Opens a directory, creating it (and its parents) when absent, and locks it. Plain calls only.
+    /// Opens and locks a directory, creating it and its parents if needed. Does not use io_uring.
     ///
     /// # Errors
-    /// `ResourceBusy` when another process (or another `DirectoryDisk` of this one) holds it; what the system reports.
+    /// `ResourceBusy` if another process or another `DirectoryDisk` holds the lock, or any I/O error.
     pub fn open(path: &Path, syncing: Syncing) -> io::Result<Self> {
         Self::open_with(path, syncing, IoBackend::Threads)
     }
 
-    /// As [`DirectoryDisk::open`], with the backend that [`crate::io_backend::choose`] found usable.
+    /// Like [`DirectoryDisk::open`], with a backend from [`crate::io_backend::choose`].
     ///
     /// # Errors
     /// As [`DirectoryDisk::open`].
@@ -100,17 +101,17 @@ impl DirectoryDisk {
         Ok(Self { inner: Arc::new(Inner { path, directory, syncing, backend, rings, _lock: lock }) })
     }
 
-    /// How it reads and writes.
+    /// Returns the I/O backend in use.
     pub fn backend(&self) -> IoBackend {
         self.inner.backend
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    /// Whether its syncs are real; the server says so in its log at the start when they are not.
+    /// Returns whether syncs are real. The server logs it at startup if they are not.
     pub fn syncing(&self) -> Syncing {
         self.inner.syncing
     }
@@ -120,17 +121,17 @@ impl DirectoryDisk {
         Ok(self.inner.path.join(name))
     }
 
-    /// A ring for one call; none where plain calls are to do.
+    /// Takes a ring for one call. `None` means that the caller should use plain system calls.
     fn ring(&self) -> Option<Ring> {
         if self.inner.backend == IoBackend::Threads {
             return None;
         }
         let idle = self.inner.rings.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        // One cannot be had when descriptors or memory run out: the work is then done without.
+        // Creating a ring fails when descriptors or memory run out. Plain system calls still work then.
         idle.or_else(|| Ring::new().ok())
     }
 
-    /// Carries operations out with a ring, which is kept for the next call.
+    /// Runs operations on a ring, and keeps the ring for the next call.
     fn run<'a>(
         &self,
         ring: Ring,
@@ -169,7 +170,7 @@ impl Disk for DirectoryDisk {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.inner.path)? {
             let entry = entry?;
-            // What is not ours by name or kind (`lost+found`, a sub-directory, an editor's leftovers) is not listed.
+            // Skip entries that are not ours by name or type: `lost+found`, subdirectories, an editor's leftovers.
             if let Ok(name) = entry.file_name().into_string()
                 && check_name(&name).is_ok()
                 && entry.file_type()?.is_file()
@@ -198,11 +199,11 @@ impl Disk for DirectoryDisk {
 
     fn space(&self) -> io::Result<Space> {
         let (path, opened) = (&self.inner.path, rustix::fs::fstat(&self.inner.directory)?);
-        // What was opened goes on being written to wherever it is, and the next start would not find it.
+        // If the directory was moved, removed or unmounted, writes still succeed, but a restart would not find them.
         match rustix::fs::stat(path) {
             Ok(there) if (there.st_dev, there.st_ino) == (opened.st_dev, opened.st_ino) => {}
             Ok(_) | Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => {
-                let reason = format!("{} is not there any more: it was removed, or unmounted", path.display());
+                let reason = format!("{} no longer exists: it was removed, or unmounted", path.display());
                 return Err(io::Error::new(io::ErrorKind::NotFound, reason));
             }
             Err(error) => return Err(error.into()),
@@ -220,7 +221,7 @@ impl Disk for DirectoryDisk {
     }
 
     fn read_many(&self, reads: Vec<Read<'_, DirectoryFile>>, done: &mut dyn FnMut(usize, io::Result<Vec<u8>>)) {
-        // One alone is as fast without a ring.
+        // A single read is just as fast without a ring.
         let ring = if reads.len() > 1 { self.ring() } else { None };
         let Some(ring) = ring else {
             for (index, Read { file, offset, mut buffer }) in reads.into_iter().enumerate() {
@@ -242,7 +243,7 @@ impl Disk for DirectoryDisk {
     fn write_many_past_cache(&self, writes: &[Write<'_, DirectoryFile>]) -> io::Result<()> {
         let direct: Option<Vec<&File>> =
             writes.iter().map(|write| write.file.direct_for(write.bytes, write.offset)).collect();
-        // What goes through the page cache is a copy, which a ring would only hand to a thread of the kernel.
+        // A buffered write is a memory copy, which a ring would only hand to a kernel thread.
         let ring = direct.filter(|files| files.len() > 1).and_then(|files| Some((files, self.ring()?)));
         let Some((files, ring)) = ring else {
             return writes.iter().try_for_each(|write| write.file.write_past_cache_at(write.bytes, write.offset));
@@ -278,12 +279,12 @@ impl Disk for DirectoryDisk {
 }
 
 impl DirectoryFile {
-    /// The file itself, for a backend that drives it in another way.
+    /// Returns the underlying file, for a backend that accesses it directly.
     pub fn as_file(&self) -> &File {
         &self.file
     }
 
-    /// The file past the page cache. By its descriptor, not by its name: that may have changed.
+    /// Returns the `O_DIRECT` handle. It is opened through the descriptor, because the file may have been renamed.
     fn direct(&self) -> Option<&File> {
         let open = || {
             let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
@@ -293,17 +294,17 @@ impl DirectoryFile {
         self.direct.get_or_init(open).as_ref()
     }
 
-    /// The file past the page cache, if these bytes may go there.
+    /// Returns the `O_DIRECT` handle if this transfer qualifies for direct I/O.
     fn direct_for(&self, bytes: &[u8], offset: u64) -> Option<&File> {
         let whole = |number: u64| number.is_multiple_of(DIRECT_BYTES);
-        // Without syncs everything is to be lost with the power: what went past the cache might not be.
+        // With syncs skipped, a power loss must lose everything. A direct write might survive it.
         let real = self.disk.syncing == Syncing::Real;
         let fits = real && whole(offset) && whole(bytes.len() as u64) && whole(bytes.as_ptr() as u64);
         if fits { self.direct() } else { None }
     }
 }
 
-/// Writes all bytes past the page cache; each part is durable when its call returns.
+/// Writes all bytes to an `O_DIRECT` file with `RWF_DSYNC`, so each part is durable when its call returns.
 fn write_all_durable(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
     while !bytes.is_empty() {
         match rustix::io::pwritev2(file, &[IoSlice::new(bytes)], offset, ReadWriteFlags::DSYNC) {
@@ -325,7 +326,8 @@ impl DiskFile for DirectoryFile {
     }
 
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
-        // A short read: the rest is not there, or the file ends. A refusal: not there, or a file system that cannot tell.
+        // A short read means that the rest is not cached or the file ends. The errors below mean that nothing is cached
+        // or the file system cannot tell.
         let read = rustix::io::preadv2(&self.file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT);
         match read {
             Ok(bytes) => Ok(bytes == buffer.len()),
@@ -353,7 +355,7 @@ impl DiskFile for DirectoryFile {
 
     fn write_past_cache_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         match self.direct_for(bytes, offset).map(|file| file.write_all_at(bytes, offset)) {
-            // This disk wants larger blocks than most, or its file system cannot do it at all.
+            // Fall back if the disk needs a larger alignment, or its file system has no direct I/O.
             None => self.write_at(bytes, offset),
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => self.write_at(bytes, offset),
             Some(done) => done,
@@ -367,7 +369,7 @@ impl DiskFile for DirectoryFile {
         };
         match self.direct_for(bytes, offset).map(|file| write_all_durable(file, bytes, offset)) {
             None => plain(),
-            // This disk wants larger blocks than most, or this kernel does not know the flag.
+            // The disk needs a larger alignment, or the kernel lacks `RWF_DSYNC`.
             Some(Err(error)) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
                 plain()
             }
@@ -396,7 +398,7 @@ impl DiskFile for DirectoryFile {
             return Ok(());
         }
         match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
-            // No reservation on this file system: writes then report a full disk themselves.
+            // This file system cannot reserve space. A later write will report a full disk.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
                 if self.bytes_len()? < bytes {
                     self.file.set_len(bytes)?;
@@ -424,7 +426,7 @@ impl DiskFile for DirectoryFile {
 mod tests {
     use super::*;
 
-    /// Bytes that begin at `shift` behind a whole block in memory.
+    /// Returns a range of `memory` that starts `shift` bytes after a block boundary.
     fn placed(shift: usize, length: usize, fill: u8, memory: &mut Vec<u8>) -> std::ops::Range<usize> {
         memory.resize(length + 2 * DIRECT_BYTES as usize, fill);
         let start = memory.as_ptr().align_offset(DIRECT_BYTES as usize) + shift;
@@ -433,14 +435,14 @@ mod tests {
     }
 
     #[test]
-    fn writes_past_the_cache_and_through_it_see_each_other() {
+    fn direct_and_buffered_writes_are_coherent() {
         let directory = tempfile::tempdir().expect("a directory");
         let disk = DirectoryDisk::open(directory.path(), Syncing::Real).expect("opened");
         let file = disk.create("file").expect("created");
         let block = DIRECT_BYTES as usize;
         let mut expected = vec![1; 16 * block];
         file.write_at(&expected, 0).expect("written");
-        // Whole blocks, then what cannot go past the cache: by its offset, by its length, by its place in memory.
+        // First an aligned write, then writes whose offset, length or address rules out direct I/O.
         for (round, (offset, length, shift)) in
             [(block, 4 * block, 0), (block + 7, block, 0), (6 * block, block + 1, 0), (9 * block, 2 * block, 512)]
                 .into_iter()
@@ -464,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_that_fails_among_many_is_reported() {
+    fn sync_many_reports_any_failure() {
         let directory = tempfile::tempdir().expect("a directory");
         for backend in IoBackend::ALL {
             let disk = DirectoryDisk::open_with(directory.path(), Syncing::Real, backend).expect("opened");
@@ -482,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn skipped_syncs_stay_skipped_in_every_way_of_syncing() {
+    fn skipped_syncs_apply_to_every_sync_method() {
         let directory = tempfile::tempdir().expect("a directory");
         for backend in IoBackend::ALL {
             let disk = DirectoryDisk::open_with(directory.path(), Syncing::SkippedForTest, backend).expect("opened");
@@ -500,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_gone_or_another_is_not_found() {
+    fn moved_or_replaced_directory_is_not_found() {
         let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("disk");
         let disk = DirectoryDisk::open(&path, Syncing::Real).expect("opened");
@@ -516,12 +518,12 @@ mod tests {
     }
 
     #[test]
-    fn rings_are_kept_for_the_next_call_and_only_a_few_of_them() {
+    fn a_few_idle_rings_are_reused() {
         let directory = tempfile::tempdir().expect("a directory");
         let disk = DirectoryDisk::open_with(directory.path(), Syncing::Real, IoBackend::IoUring).expect("opened");
         let file = disk.create("file").expect("created");
         if disk.ring().is_none() {
-            return; // The contract's suite says so.
+            return; // The contract tests report the skip.
         }
         let idle = || disk.inner.rings.lock().expect("no panic").len();
         disk.sync_many(&[&file, &file]).expect("synced");

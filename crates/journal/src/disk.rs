@@ -1,13 +1,14 @@
-//! One directory of files, as a trait: everything that Holdfast's logs, chunk files and stamps ask of a disk.
+//! The [`Disk`] trait: one directory of files, with the operations that logs, chunk files and stamps need.
 //!
-//! What implementations keep to, and callers rely on:
+//! The contract:
 //!
-//! * Nothing is durable before the sync that covers it returned `Ok`: [`DiskFile::sync_data`] for bytes and length (or
-//!   [`DiskFile::write_durable_at`], for its own bytes), [`Disk::sync_directory`] for names. Until then a power loss keeps, loses or tears each sector as it likes.
-//! * A sync that failed is never retried: the kernel may have dropped the dirty pages, and a second call would claim
-//!   durability for bytes that are gone. Whoever sees the error gives the file up.
-//! * Names are flat: no `/`, not empty, not starting with a dot.
-//! * Handles of a file may be used from several threads; overlapping writes at the same time are the caller's mistake.
+//! * Nothing is durable until the sync that covers it returns `Ok`: [`DiskFile::sync_data`] for data and length,
+//!   [`DiskFile::write_durable_at`] for its own bytes, and [`Disk::sync_directory`] for names. Until then, a power loss
+//!   may keep, lose or tear each sector.
+//! * A failed sync is never retried. The kernel may have dropped the dirty pages, so a second call would report lost
+//!   data as durable. The caller must abandon the file.
+//! * Names are flat: not empty, without `/`, and without a leading dot.
+//! * Several threads may use a file's handles, but must not issue overlapping writes concurrently.
 
 use std::io;
 
@@ -19,60 +20,60 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file for reading and writing.
     ///
     /// # Errors
-    /// `NotFound` when no such name exists; what the disk reports.
+    /// `NotFound`, or any I/O error.
     fn open(&self, name: &str) -> io::Result<Self::File>;
 
     /// Creates an empty file. Its *name* is durable after [`Disk::sync_directory`], its bytes after `sync_data`.
     ///
     /// # Errors
-    /// `AlreadyExists`; `StorageFull`; what the disk reports.
+    /// `AlreadyExists`, `StorageFull`, or any I/O error.
     fn create(&self, name: &str) -> io::Result<Self::File>;
 
     /// Whether a name exists now.
     ///
     /// # Errors
-    /// What the disk reports.
+    /// Any I/O error.
     fn exists(&self, name: &str) -> io::Result<bool>;
 
-    /// All names, sorted.
+    /// Returns all file names, sorted.
     ///
     /// # Errors
-    /// What the disk reports.
+    /// Any I/O error.
     fn list(&self) -> io::Result<Vec<String>>;
 
     /// Removes a name; open handles keep working. Durable after [`Disk::sync_directory`].
     ///
     /// # Errors
-    /// `NotFound`; what the disk reports.
+    /// `NotFound`, or any I/O error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Renames, replacing what had the new name, in one step. Durable after [`Disk::sync_directory`].
+    /// Renames a file atomically, replacing any file with the new name. Durable after [`Disk::sync_directory`].
     ///
-    /// Sync the file first: a name may become durable before the bytes behind it.
+    /// Sync the file first: the new name may become durable before the file's data.
     ///
     /// # Errors
-    /// `NotFound`; what the disk reports.
+    /// `NotFound`, or any I/O error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Makes all names durable as they are now.
+    /// Makes all creations, renames and removals so far durable.
     ///
     /// # Errors
-    /// What the disk reports; not to be retried.
+    /// Any I/O error. Never retry.
     fn sync_directory(&self) -> io::Result<()>;
 
-    /// How much fits on the file system that holds this directory.
+    /// Returns the size and free space of the file system that holds this directory.
     ///
     /// # Errors
-    /// `NotFound` when the directory is not where it was any more; what the disk reports.
+    /// `NotFound` if the directory is no longer at its path, or any I/O error.
     fn space(&self) -> io::Result<Space>;
 
-    /// How many reads are worth collecting for one call of [`Disk::read_many`]: 1 where they would be made one after another.
+    /// Returns a good batch size for [`Disk::read_many`]. It is 1 if the reads would run sequentially.
     fn reads_at_once(&self) -> usize {
         1
     }
 
-    /// Reads many places at once. `done` is given each as it ends, in any order: its place among the reads, and its buffer, full, or what
-    /// [`DiskFile::read_at`] would have reported. Returns when all have ended.
+    /// Runs several reads concurrently, and returns when all have completed. Calls `done` for each, in any order, with
+    /// its index and either its filled buffer or the error of [`DiskFile::read_at`].
     fn read_many(&self, reads: Vec<Read<'_, Self::File>>, done: &mut dyn FnMut(usize, io::Result<Vec<u8>>)) {
         for (index, Read { file, offset, mut buffer }) in reads.into_iter().enumerate() {
             let result = file.read_at(&mut buffer, offset);
@@ -80,75 +81,74 @@ pub trait Disk: Send + Sync + 'static {
         }
     }
 
-    /// As [`DiskFile::write_past_cache_at`] for many places, which do not overlap, in any order.
+    /// Like [`DiskFile::write_past_cache_at`] for several writes, which must not overlap and may run in any order.
     ///
     /// # Errors
-    /// The first that a write met; any of the others may have been made.
+    /// The first error. Any of the other writes may have been applied.
     fn write_many_past_cache(&self, writes: &[Write<'_, Self::File>]) -> io::Result<()> {
         writes.iter().try_for_each(|write| write.file.write_past_cache_at(write.bytes, write.offset))
     }
 
-    /// As [`DiskFile::sync_data`] for many files.
+    /// Like [`DiskFile::sync_data`] for several files.
     ///
     /// # Errors
-    /// The first that a sync met; nothing may be concluded about any of the files. Never retry.
+    /// The first error. None of the files can then be assumed durable. Never retry.
     fn sync_many(&self, files: &[&Self::File]) -> io::Result<()> {
         files.iter().try_for_each(|file| file.sync_data())
     }
 }
 
-/// One of many reads.
+/// One read of a batch.
 #[derive(Debug)]
 pub struct Read<'a, F> {
-    /// Of which file.
+    /// The file to read.
     pub file: &'a F,
-    /// From where.
+    /// Offset in the file.
     pub offset: u64,
-    /// To be filled as a whole.
+    /// The buffer to fill completely.
     pub buffer: Vec<u8>,
 }
 
-/// One of many writes.
+/// One write of a batch.
 #[derive(Debug)]
 pub struct Write<'a, F> {
-    /// To which file.
+    /// The file to write.
     pub file: &'a F,
-    /// Where to.
+    /// Offset in the file.
     pub offset: u64,
-    /// All of them.
+    /// The data to write.
     pub bytes: &'a [u8],
 }
 
 /// Space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes in all.
+    /// Total size.
     pub total: u64,
-    /// Bytes that we may still take.
+    /// Space available to this process.
     pub available: u64,
 }
 
-/// An open file. Positions and lengths are bytes.
+/// An open file. Offsets and lengths are in bytes.
 pub trait DiskFile: Send + Sync + 'static {
     /// Fills the whole buffer from `offset`.
     ///
     /// # Errors
-    /// `UnexpectedEof` when the file ends before; what the disk reports.
+    /// `UnexpectedEof` if the file is too short, or any I/O error.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// As [`DiskFile::read_at`], if that needs no wait for the disk. False: not all of it is in memory, or nobody can tell; what the buffer
-    /// holds then is nothing.
+    /// Like [`DiskFile::read_at`], but never waits for the disk. Returns `false` if the range is not fully cached, or
+    /// if that cannot be determined. The buffer's content is then undefined.
     ///
     /// # Errors
-    /// What the disk reports. A file that ends before is `Ok(false)`, left to [`DiskFile::read_at`] to report.
+    /// Any I/O error. A file that is too short gives `Ok(false)`; [`DiskFile::read_at`] reports that error.
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
         let _ = (buffer, offset);
         Ok(false)
     }
 
-    /// As [`DiskFile::read_at`], from the disk itself and not from memory where that can be done, and leaving what memory holds as it is: for
-    /// whoever wants to know what is on the disk. Sees what was written before. Whole blocks that begin at a whole block in memory, too, have
-    /// a chance.
+    /// Like [`DiskFile::read_at`], but with direct I/O where possible, to check what is on the disk without disturbing
+    /// the page cache. It sees earlier writes. Direct I/O needs a block-aligned offset, length and memory address.
     ///
     /// # Errors
     /// As [`DiskFile::read_at`].
@@ -156,14 +156,14 @@ pub trait DiskFile: Send + Sync + 'static {
         self.read_at(buffer, offset)
     }
 
-    /// Writes all bytes at `offset`, extending the file when needed. Seen by later reads; not durable.
+    /// Writes all bytes at `offset`, extending the file if needed. Later reads see them, but they are not durable.
     ///
     /// # Errors
-    /// `StorageFull`, after which a part may have been written; what the disk reports.
+    /// `StorageFull`, possibly after a partial write, or any I/O error.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// As [`DiskFile::write_at`], and past the page cache where that can be done: for large writes that nobody is about to read, which
-    /// it would cost a copy and as much memory. Whole blocks that begin at a whole block in memory, too, have a chance.
+    /// Like [`DiskFile::write_at`], but with direct I/O where possible. It saves a copy and cache memory for large
+    /// writes that will not be read soon. Direct I/O needs a block-aligned offset, length and memory address.
     ///
     /// # Errors
     /// As [`DiskFile::write_at`].
@@ -171,8 +171,8 @@ pub trait DiskFile: Send + Sync + 'static {
         self.write_at(bytes, offset)
     }
 
-    /// Writes all bytes at `offset`; **they are durable on return**. Nothing is said of what was written before by other calls, which takes a
-    /// [`DiskFile::sync_data`]. Whole blocks that begin at a whole block in memory, too, cost the least: one request to the disk.
+    /// Writes all bytes at `offset`; **they are durable on return**. Earlier writes still need [`DiskFile::sync_data`].
+    /// With a block-aligned offset, length and memory address, this takes one disk request.
     ///
     /// # Errors
     /// As [`DiskFile::write_at`] and [`DiskFile::sync_data`]. Never retry.
@@ -184,43 +184,43 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Makes all that was written to this file, and its length, durable (`fdatasync`).
     ///
     /// # Errors
-    /// What the disk reports. Never retry: see the module's rules.
+    /// Any I/O error. Never retry; the module documentation says why.
     fn sync_data(&self) -> io::Result<()>;
 
     /// Length of the file.
     ///
     /// # Errors
-    /// What the disk reports.
+    /// Any I/O error.
     fn bytes_len(&self) -> io::Result<u64>;
 
-    /// Cuts the file, or extends it with a hole that reads as zeros and has no space reserved.
+    /// Truncates the file, or extends it with a hole that reads as zeros and has no space reserved.
     ///
     /// # Errors
-    /// What the disk reports.
+    /// Any I/O error.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 
     /// Reserves space so that the first `bytes` can be written without `StorageFull`, and extends the file to at least
     /// that length; new parts read as zeros.
     ///
-    /// Where a log is to be synced often, follow with [`DiskFile::fill_zeros`] and a sync: file systems keep reserved
-    /// but unwritten space apart, and every first write to it costs a commit of their own journal (twice the latency).
+    /// For a file that is synced often, follow this with [`DiskFile::fill_zeros`] and a sync. The first write to each
+    /// unwritten extent otherwise costs a commit of the file system's journal, which doubles the latency.
     ///
     /// # Errors
-    /// `StorageFull`; what the disk reports.
+    /// `StorageFull`, or any I/O error.
     fn allocate(&self, bytes: u64) -> io::Result<()>;
 
-    /// Gives the space of a range back; it then reads as zeros. The length stays.
+    /// Frees the space of a range, which then reads as zeros. The file's length is unchanged.
     ///
     /// # Errors
-    /// What the disk reports.
+    /// Any I/O error.
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()>;
 
-    /// Really writes zeros over a range.
+    /// Overwrites a range with zeros, without making a hole.
     ///
     /// # Errors
     /// As [`DiskFile::write_at`].
     fn fill_zeros(&self, offset: u64, length: u64) -> io::Result<()> {
-        /// Bytes per write: large enough that the calls do not count.
+        /// Bytes per write: large enough that the system call overhead is negligible.
         const PART_BYTES: usize = 1 << 20;
         let zeros = vec![0u8; PART_BYTES.min(usize::try_from(length).unwrap_or(PART_BYTES))];
         let end = offset + length;
@@ -234,14 +234,14 @@ pub trait DiskFile: Send + Sync + 'static {
     }
 }
 
-/// Checks a file name by the rule of [`Disk`]: flat, not empty, no leading dot, only letters, digits, `.`, `-`, `_`.
+/// Validates a file name for a [`Disk`]: 1 to 200 letters, digits, `.`, `-` or `_`, without a leading dot.
 ///
 /// # Errors
-/// `InvalidInput`, naming it.
+/// `InvalidInput`, quoting the name.
 pub fn check_name(name: &str) -> io::Result<()> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
     if name.is_empty() || name.len() > 200 || name.starts_with('.') || !name.bytes().all(plain) {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is not a name for a file of ours")));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is not a valid data file name")));
     }
     Ok(())
 }

@@ -1,47 +1,47 @@
-//! How a directory's files are read and written: through io_uring, or by plain calls of the threads that want it. Chosen by probing.
+//! Chooses between io_uring and plain system calls, by probing the kernel.
 //!
-//! Containers mostly forbid io_uring (Docker's and containerd's seccomp profiles, gVisor), so neither choice is an error by itself; whoever
-//! asks for io_uring by name and cannot have it is told what would help.
+//! Most containers forbid io_uring (Docker's and containerd's seccomp profiles, gVisor), so `auto` falls back without
+//! an error. If the configuration requires io_uring and it is unavailable, the error names the remedy.
 
 use crate::uring::Ring;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io;
 
-/// What a configuration asks for.
+/// The configured I/O backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IoChoice {
     /// io_uring where it works, threads elsewhere.
     #[default]
     Auto,
-    /// io_uring or no start.
+    /// io_uring; fail to start without it.
     IoUring,
-    /// Threads, without a try.
+    /// Threads, without probing for io_uring.
     Threads,
 }
 
 impl IoChoice {
-    /// Nothing special was asked for.
+    /// Whether this is the default choice.
     pub fn is_auto(&self) -> bool {
         *self == Self::Auto
     }
 }
 
-/// What a directory uses.
+/// The I/O backend that a directory uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoBackend {
     /// Batches go through an io_uring.
     IoUring,
-    /// Plain calls.
+    /// Plain system calls on the calling thread.
     Threads,
 }
 
 impl IoBackend {
-    /// All there are, for a metric with a row for each.
+    /// All backends, for a metric with one series for each.
     pub const ALL: [Self; 2] = [Self::IoUring, Self::Threads];
 
-    /// As the configuration and the metrics call it.
+    /// Returns the name used in the configuration and in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::IoUring => "io_uring",
@@ -50,33 +50,33 @@ impl IoBackend {
     }
 }
 
-/// Why io_uring cannot be used. Says what would enable it.
+/// The reason why io_uring is unavailable. Its message names the remedy.
 #[derive(Debug)]
 pub enum Refusal {
     /// One of its system calls failed.
     Setup(io::Error),
-    /// The kernel does not know an operation.
+    /// The kernel does not support the named operation.
     Missing(&'static str),
 }
 
-/// io_uring was asked for by name and cannot be had.
+/// The configuration requires io_uring, but it is unavailable.
 #[derive(Debug, thiserror::Error)]
-#[error("io = \"io_uring\" cannot be had: {0}; or set io = \"auto\", which then uses threads")]
+#[error("io = \"io_uring\" is not available: {0}; or set io = \"auto\" to fall back to threads")]
 pub struct IoUnavailable(Refusal);
 
-/// What a choice came to.
+/// The result of [`choose`].
 #[derive(Debug)]
 pub struct Chosen {
-    /// To be used.
+    /// The backend to use.
     pub backend: IoBackend,
-    /// Why it is not io_uring, if that was tried.
+    /// Why io_uring is not used, if it was probed and failed.
     pub refusal: Option<Refusal>,
 }
 
-/// Tries what the configuration asks for.
+/// Resolves the configured choice to a backend, probing io_uring if needed.
 ///
 /// # Errors
-/// [`IoUnavailable`] when it asks for io_uring by name.
+/// [`IoUnavailable`] if io_uring is required but does not work.
 pub fn choose(choice: IoChoice) -> Result<Chosen, IoUnavailable> {
     choose_by(choice, Ring::probe)
 }
@@ -92,7 +92,7 @@ fn choose_by(choice: IoChoice, probe: impl FnOnce() -> Result<(), Refusal>) -> R
     }
 }
 
-/// What the kernel's switch says, if it has one (6.6 and later): 0 all may, 1 a group may, 2 nobody may.
+/// Reads `kernel.io_uring_disabled` (Linux 6.6 and later): 0 allows all users, 1 only one group, 2 none.
 fn switch() -> Option<u8> {
     std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok()?.trim().parse().ok()
 }
@@ -102,7 +102,7 @@ impl fmt::Display for Refusal {
         match self {
             Self::Setup(error) => explain(f, error, switch()),
             Self::Missing(operation) => {
-                write!(f, "this kernel's io_uring does not know {operation}: it takes Linux 5.6 or later")
+                write!(f, "this kernel's io_uring does not support {operation}; use Linux 5.6 or later")
             }
         }
     }
@@ -126,7 +126,7 @@ fn explain(f: &mut impl fmt::Write, error: &io::Error, switch: Option<u8>) -> fm
              run on Linux 5.6 or later under runc"
         ),
         (io::ErrorKind::OutOfMemory, _) => {
-            write!(f, "no memory may be locked for it; raise the limit (LimitMEMLOCK= of a unit, ulimit -l)")
+            write!(f, "the locked-memory limit is too low; raise it (LimitMEMLOCK= of a unit, ulimit -l)")
         }
         _ => write!(f, "io_uring_setup: {error}"),
     }
@@ -151,7 +151,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn auto_falls_back_and_io_uring_by_name_does_not() {
+    fn only_auto_falls_back() {
         let chosen = choose_by(IoChoice::Auto, || Ok(())).expect("works");
         assert_eq!((chosen.backend, chosen.refusal.is_none()), (IoBackend::IoUring, true));
         for errno in [Errno::PERM, Errno::NOSYS, Errno::NOMEM, Errno::INVAL] {
@@ -181,7 +181,7 @@ pub(crate) mod tests {
         assert!(error.to_string().contains("gVisor") && error.to_string().contains("set io = \"auto\""), "{error}");
     }
 
-    /// A thread of its own under a filter that answers these calls as a container's does.
+    /// Runs `work` on a new thread whose seccomp filter fails `calls` with `errno`, as a container's does.
     pub(crate) fn under_a_filter<T: Send>(calls: &[libc::c_long], errno: Errno, work: impl FnOnce() -> T + Send) -> T {
         let rules: BTreeMap<i64, Vec<_>> = calls.iter().map(|&call| (call, Vec::new())).collect();
         let action = SeccompAction::Errno(errno.raw_os_error() as u32);
@@ -198,9 +198,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn where_a_container_forbids_io_uring_the_store_works_with_threads_and_the_error_names_the_remedy() {
+    fn seccomp_filter_causes_fallback_and_names_the_remedy() {
         let every = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
-        // Docker's profile; one that forgets a call of the three; gVisor's answer.
+        // Docker's profile; two profiles that allow only some of the three calls; gVisor.
         for (calls, errno, remedy) in [
             (&every[..], Errno::PERM, "seccomp"),
             (&every[1..2], Errno::PERM, "seccomp"),
@@ -215,7 +215,7 @@ pub(crate) mod tests {
                 let error = choose(IoChoice::IoUring).expect_err("asked for by name").to_string();
                 assert!(error.contains(remedy), "{error}");
                 contract::directory(chosen.backend);
-                // Even where the probe went well, earlier or elsewhere: what the ring refuses is done by plain calls.
+                // Even after a successful probe, operations that the ring refuses fall back to plain system calls.
                 contract::directory(IoBackend::IoUring);
             });
         }

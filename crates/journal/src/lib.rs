@@ -1,12 +1,12 @@
-//! The log that both servers write, and the disk it is written on.
+//! The write-ahead log of both servers, and the disk abstraction below it.
 //!
-//! * [`log`]: preallocated, recycled segments of summed records; group commit; recovery.
-//! * [`disk`]: one directory of files as a trait, so that a simulated disk can take its place.
-//! * [`directory`]: the real one; [`io_backend`]: whether it uses io_uring, and why not.
-//! * [`memory`]: the simulated one: it keeps "seen" and "durable" apart and can lose power at any call.
+//! * [`log`]: checksummed records in preallocated, recycled segments, with group commit and recovery.
+//! * [`disk`]: a trait for one directory of files, so that tests can substitute a simulated disk.
+//! * [`directory`]: the real disk. [`io_backend`] decides whether it uses io_uring.
+//! * [`memory`]: the simulated disk. It tracks which data is durable, and can lose power at any call.
 //! * [`private`]: keeps a data directory unreadable to other local users.
 //!
-//! Everything is synchronous: whoever must not wait calls from a thread of its own.
+//! All calls block. A caller that must not wait makes them on a dedicated thread.
 
 #[cfg(test)]
 mod contract;

@@ -1,20 +1,20 @@
-//! The log: records appended, synced together, replayed in order after any crash, released when no longer needed.
+//! The write-ahead log. Records are appended, synced in groups, replayed in order after a crash, and finally released.
 //!
-//! What holds at every moment:
+//! Invariants:
 //!
-//! * Once [`Journal::sync`] has returned, every record appended before is replayed by every later opening until it is
-//!   released, whatever loses power when.
-//! * A replay delivers records whole, in order, without a gap: everything durable, then perhaps some of what was
-//!   appended but never synced. Records released shortly before a crash may be delivered again.
-//! * Damage below what is known to be durable is an error that names the place, never a shorter log. Damage to the very
-//!   last records cannot be told from a torn write while nothing later bears witness.
-//! * After a write or a sync that failed nothing is written any more: the file is left to whoever opens it next.
-//! * Space is taken in whole segments, written with zeros beforehand and used again: a durable append changes no
-//!   file-system metadata. It is written in whole blocks, the begun one once more with the same bytes, so that disks that
-//!   can take it in one request past the page cache do ([`DiskFile::write_durable_at`]).
+//! * Once [`Journal::sync`] returns, every later open replays all records appended before it, until they are released.
+//!   This holds across a power loss at any moment.
+//! * A replay delivers complete records, in order and without gaps: all durable records, then possibly some that were
+//!   never synced. Records released shortly before a crash may be delivered again.
+//! * Corruption below the known durable position is an error that names the location; it never shortens the log.
+//!   Corruption of the last records looks like a torn write, until a later record or superblock proves them durable.
+//! * After a failed write or sync, the journal writes nothing more. The next open recovers it.
+//! * Segments are zero-filled in advance and reused, so a durable append changes no file system metadata. Appends write
+//!   whole blocks, rewriting the last partial block with the same leading bytes, so that they can use one direct
+//!   request ([`DiskFile::write_durable_at`]).
 //!
-//! The bytes are drawn in [`format`]. A segment is begun only when the one before is complete and synced; a segment is
-//! used again only when a superblock that puts the head behind it is durable.
+//! [`mod@format`] shows the layout. A segment is started only after the previous one is complete and synced. It is
+//! reused only after a superblock whose head lies beyond it is durable.
 
 mod error;
 pub mod format;
@@ -32,12 +32,12 @@ use segments::Segments;
 use std::fmt;
 use tail::Tail;
 
-/// Buffered bytes above which [`Journal::append`] hands them to the kernel without a sync, to bound memory and to
-/// let the disk begin. By eye.
+/// Once this many bytes are buffered, [`Journal::append`] writes them without a sync. That bounds memory and lets the
+/// disk start early. Chosen by eye.
 const WRITE_BEHIND_BYTES: u64 = 4 << 20;
 
-/// A place in the endless run of records, in bytes since the journal was made. Rises with every record, across
-/// restarts; may jump ahead at the end of a segment.
+/// A position in the log, in bytes since the journal was created. It rises with every record, also across restarts, and
+/// may skip ahead at the end of a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 
@@ -47,37 +47,40 @@ impl fmt::Display for Position {
     }
 }
 
-/// Shape of a journal.
+/// The name, identity and size of a journal.
 #[derive(Clone, Debug)]
 pub struct JournalConfig {
     /// Files are called `NAME.super`, `NAME.000000` and so on, so that several journals can share a disk.
     pub name: String,
-    /// Whose journal this is: random, or the identity of its owner. One with another id is refused.
+    /// A random number, or the owner's identity. Files with another id are refused.
     pub id: u128,
-    /// Bytes of a segment, a multiple of 4096, at least 8192. An existing journal keeps the size it was made with.
+    /// Segment size: a multiple of 4096, at least 8192. An existing journal keeps the size it was created with.
     pub segment_bytes: u64,
-    /// Segments made (and so space taken) when the journal is created.
+    /// Segments preallocated when the journal is created.
     pub segments_min: u32,
-    /// Segments at the most, at least 2; then [`JournalError::Full`] until something is released.
+    /// Maximum segments, at least 2. Beyond it, appends fail with [`JournalError::Full`] until records are released.
     pub segments_max: u32,
 }
 
 impl JournalConfig {
-    /// A journal of 16 MiB segments, 1 GiB at the most.
+    /// A journal of 16 MiB segments, limited to 1 GiB.
     pub fn new(name: &str, id: u128) -> Self {
         Self { name: name.to_owned(), id, segment_bytes: 16 * MIB, segments_min: 2, segments_max: 64 }
     }
 
-    /// Checks what the documentation of the fields demands.
+    /// Checks the documented constraints of the fields.
     ///
     /// # Errors
-    /// A sentence that names the field.
+    /// A message that names the invalid field.
     pub fn validate(&self) -> Result<(), String> {
         if self.segment_bytes < 2 * BLOCK_BYTES || !self.segment_bytes.is_multiple_of(BLOCK_BYTES) {
-            return Err(format!("segment_bytes is {}, not a multiple of 4096 from 8192 on", self.segment_bytes));
+            return Err(format!(
+                "segment_bytes is {}, but must be a multiple of 4096 and at least 8192",
+                self.segment_bytes
+            ));
         }
         if self.segment_bytes > u64::from(u32::MAX) {
-            return Err(format!("segment_bytes is {}, more than a record's length can say", self.segment_bytes));
+            return Err(format!("segment_bytes is {}, too large for a record's 32-bit length", self.segment_bytes));
         }
         if self.segments_max < 2 || self.segments_min > self.segments_max {
             return Err(format!("segments_max is {}, below 2 or below segments_min", self.segments_max));
@@ -91,11 +94,11 @@ impl JournalConfig {
 pub struct Usage {
     /// Bytes of the segments from the head to the end.
     pub used_bytes: u64,
-    /// Bytes of all segments there may be. Release, by a checkpoint or a snapshot, well before they are used.
+    /// Size of the journal at its segment limit. Release records, after a checkpoint or snapshot, well before that.
     pub capacity_bytes: u64,
 }
 
-/// An open journal. One thread at a time; nothing runs behind the caller's back.
+/// An open journal. It is used by one thread at a time, and does no background work.
 pub struct Journal<D: Disk> {
     segments: Segments<D>,
     /// Records before this were released.
@@ -106,7 +109,7 @@ pub struct Journal<D: Disk> {
     end: u64,
     /// Everything before this is written, though perhaps not durable.
     written: u64,
-    /// What is not written yet, and the beginning of its first block; all in the newest segment.
+    /// The unwritten bytes, preceded by the written part of their first block. Always within the newest segment.
     tail: Tail,
     life: u32,
     poisoned: bool,
@@ -114,14 +117,14 @@ pub struct Journal<D: Disk> {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Opens a journal, or makes one where there is none, and hands all live records to `replay` in order.
+    /// Opens a journal, creating it if needed, and passes all live records to `replay` in order.
     ///
-    /// On return everything replayed is durable (it may not have been before: a killed process leaves records that only
-    /// the page cache holds), and a torn tail is cut off.
+    /// On return, a torn tail has been cut off and all replayed records are durable. They may not have been before: a
+    /// killed process leaves records that exist only in the page cache.
     ///
     /// # Errors
-    /// [`JournalError::Damaged`] when something durable is gone; [`JournalError::Replay`] with the error of `replay`,
-    /// after which nothing was changed; others as their documentation says.
+    /// [`JournalError::Damaged`] if durable data is missing. [`JournalError::Replay`] if `replay` fails; nothing has
+    /// then been changed. See [`JournalError`] for the rest.
     ///
     /// # Panics
     /// When the configuration is not valid; see [`JournalConfig::validate`].
@@ -148,18 +151,18 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Whether the opening found, and cut off, a record that a power loss had torn. For tests that count them.
+    /// Whether recovery cut off a record that a power loss had torn. For tests.
     pub fn found_torn(&self) -> bool {
         self.torn
     }
 
-    /// Adds one record, made of several slices so that nobody has to join them first. Returns its position.
+    /// Appends one record, the concatenation of `parts`, and returns its position.
     ///
-    /// **Not durable**, and not even written, before [`Journal::sync`]. May sync earlier records when a segment is full.
+    /// The record is **not durable** before [`Journal::sync`]. A full segment causes a sync of the earlier records.
     ///
     /// # Errors
-    /// [`JournalError::TooLong`], [`JournalError::Full`], [`JournalError::NoSpace`]: nothing was added, the journal goes
-    /// on. Any other: the journal is poisoned.
+    /// After [`JournalError::TooLong`], [`JournalError::Full`] or [`JournalError::NoSpace`], nothing was appended and
+    /// the journal remains usable. Any other error poisons it.
     pub fn append(&mut self, parts: &[&[u8]]) -> Result<Position, JournalError> {
         self.check()?;
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
@@ -185,7 +188,7 @@ impl<D: Disk> Journal<D> {
     /// Makes everything appended durable, with one write and one sync for all of it. Returns [`Journal::durable`].
     ///
     /// # Errors
-    /// The journal is poisoned: nothing may be concluded about records since the last success.
+    /// Any error poisons the journal. Records since the last successful sync may or may not be durable.
     pub fn sync(&mut self) -> Result<Position, JournalError> {
         self.check()?;
         if self.durable == self.end {
@@ -197,7 +200,7 @@ impl<D: Disk> Journal<D> {
             self.written = self.end;
             self.tail.written();
         } else {
-            // A part was written behind, and no write makes another one durable.
+            // Some bytes were already written without a sync, and a durable write covers only its own bytes.
             self.write_behind()?;
             let result = self.segments.sync_newest();
             self.guard(result)?;
@@ -206,22 +209,22 @@ impl<D: Disk> Journal<D> {
         Ok(Position(self.durable))
     }
 
-    /// Records before `position` are no longer needed. Costs nothing: the space is used again when a segment is begun,
-    /// and until then a crash may deliver them again. See [`Journal::sync_head`].
+    /// Releases the records before `position`. Does no I/O: their space is reclaimed when the next segment starts, and
+    /// until then a crash may replay them. See [`Journal::sync_head`].
     ///
     /// A position above the end counts as the end.
     pub fn release_below(&mut self, position: Position) {
         self.head = self.head.max(position.0.min(self.end));
     }
 
-    /// Makes the releases so far durable: records before [`Journal::head`] are never delivered again. For those who use
-    /// what these records spoke of for something else; space of the journal itself needs no such call.
+    /// Makes all releases so far durable, so that records before [`Journal::head`] are never replayed. Call it before
+    /// reusing a resource that those records refer to. Reuse of the journal's own space does not need it.
     ///
     /// # Errors
     /// The journal is poisoned.
     pub fn sync_head(&mut self) -> Result<(), JournalError> {
         self.check()?;
-        // Only what is durable can be released for ever: the head must not overtake the log.
+        // Sync first: the durable head must not overtake the durable end of the log.
         self.sync()?;
         if self.segments.facts.head < self.head {
             let result = self.write_super(self.head);
@@ -238,7 +241,7 @@ impl<D: Disk> Journal<D> {
     /// Reads one record back, from memory or disk.
     ///
     /// # Errors
-    /// [`JournalError::Damaged`] when there is no whole record there; it must not have been released.
+    /// [`JournalError::Damaged`] if no complete record starts at `position`, which must not have been released.
     pub fn read(&self, position: Position) -> Result<Vec<u8>, JournalError> {
         if position.0 >= self.written && position.0 < self.end {
             let bytes = self.tail.from(position.0);
@@ -278,7 +281,7 @@ impl<D: Disk> Journal<D> {
         self.segments.usage(self.head)
     }
 
-    /// Whether an earlier failure has ended this journal's life; everything but reading then fails.
+    /// Whether an earlier failure has poisoned the journal. Everything except reading then fails.
     pub fn poisoned(&self) -> bool {
         self.poisoned
     }
@@ -287,12 +290,12 @@ impl<D: Disk> Journal<D> {
         if self.poisoned { Err(JournalError::Poisoned) } else { Ok(()) }
     }
 
-    /// Poisons the journal when something failed that leaves the disk in doubt.
+    /// Poisons the journal after an error that leaves the disk's state unknown.
     fn guard<T>(&mut self, result: Result<T, JournalError>) -> Result<T, JournalError> {
         result.inspect_err(|error| self.poisoned |= error.is_fatal())
     }
 
-    /// Hands what is not written to the kernel, without a sync.
+    /// Writes the buffered bytes, without a sync.
     fn write_behind(&mut self) -> Result<(), JournalError> {
         if self.written == self.end {
             return Ok(());
@@ -307,12 +310,12 @@ impl<D: Disk> Journal<D> {
     fn begin_segment(&mut self) -> Result<(), JournalError> {
         self.sync()?;
         let start = self.segments.start_of_next();
-        // With nothing live, the end of the segment behind is nobody's either.
+        // If no record is live, the head also skips the unused end of the previous segment.
         let head = if self.head == self.end { start } else { self.head };
         if !self.segments.has_room(head) {
             return Err(JournalError::Full(self.segments.usage(head)));
         }
-        // At every segment, so that a crash never delivers again what was released long ago.
+        // Persist the head at every new segment, so that a crash never replays records released long ago.
         if self.segments.any_released(head) {
             let result = self.write_super(head);
             self.guard(result)?;
@@ -336,16 +339,16 @@ impl<D: Disk> fmt::Debug for Journal<D> {
     }
 }
 
-/// What a fresh journal's superblock says.
+/// Returns the superblock of a new journal.
 fn first_facts(config: &JournalConfig) -> SuperFacts {
     SuperFacts { id: config.id, generation: 0, life: 0, head: 0, durable: 0, segment_bytes: config.segment_bytes }
 }
 
-/// Fills a buffer from a file; named so that errors can say what was being done.
+/// Reads `bytes` bytes from a file. `name` is used in errors.
 fn read_at<F: DiskFile>(file: &F, name: &str, bytes: u64, offset: u64) -> Result<Vec<u8>, JournalError> {
     let mut buffer = vec![0; bytes as usize];
     if buffer.is_empty() {
-        return Ok(buffer); // Perhaps beyond the end, where nothing is to be read.
+        return Ok(buffer); // The offset may be beyond the end of the file.
     }
     file.read_at(&mut buffer, offset).map_err(|error| JournalError::io("read", name, error))?;
     Ok(buffer)

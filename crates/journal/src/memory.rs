@@ -1,14 +1,14 @@
-//! A simulated [`Disk`]: what programs see and what a power loss leaves are kept apart.
+//! A simulated [`Disk`] that tracks separately what reads see and what survives a power loss.
 //!
-//! * Bytes: a page that was written is *seen* at once and becomes *durable* with the file's next sync. From time to
-//!   time a dirty page is written back by itself, as kernels do, so that versions in between can survive as well.
-//! * Names: creations, renames and removals are seen at once and durable with the next directory sync.
-//! * A power loss keeps, loses or tears every 512-byte sector that was not durable, each by itself, and keeps some of
-//!   the pending changes of names: a prefix, or any subset.
-//! * A sync that fails leaves its pages clean and *not* durable, so that whoever retries it is found out.
-//! * Everything is a function of the seed and the calls; nothing of the world is read.
+//! * A written page is visible at once, and durable after the file's next sync. Random dirty pages are also written
+//!   back early, as the kernel does, so intermediate versions can survive.
+//! * Creations, renames and removals are visible at once, and durable after the next directory sync.
+//! * A power loss independently keeps, loses or tears each 512-byte sector that is not durable. Of the pending name
+//!   changes it keeps a prefix or an arbitrary subset.
+//! * A failed sync leaves its pages clean and *not* durable, which exposes callers that retry it.
+//! * All behaviour is a function of the seed and the calls.
 //!
-//! Clones share one disk. After a crash every handle is dead until [`MemoryDisk::restart`] gives a new one.
+//! Clones share one disk. After a crash, every handle fails; [`MemoryDisk::restart`] returns a new one.
 
 mod content;
 mod state;
@@ -21,16 +21,16 @@ use state::State;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What ended the life of the process that used the disk.
+/// The kind of crash that precedes a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// The process died; the kernel and its page cache live on, nothing seen is lost.
+    /// The process died. The page cache survives, so nothing is lost.
     Process,
-    /// The power failed: what was not synced may be lost, kept or torn.
+    /// The power failed. Unsynced data may be lost, kept or torn.
     Power,
 }
 
-/// How many calls a disk has taken since it was made. They count through restarts.
+/// Counts of a disk's calls since it was created, across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Calls that change anything, syncs included.
@@ -57,7 +57,7 @@ pub struct MemoryFile {
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    // A panic elsewhere (a failed assertion of a test) says nothing about the state: every change is made in one piece.
+    // Every change is atomic, so the state is valid even if a failed test assertion poisoned the lock.
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -67,13 +67,13 @@ impl MemoryDisk {
         Self { state: Arc::new(Mutex::new(State::new(Prng::new(seed)))), life: 0 }
     }
 
-    /// Calls taken so far.
+    /// Returns the call counters.
     pub fn counters(&self) -> Counters {
         lock(&self.state).counters()
     }
 
-    /// Makes the power fail within the `nth` changing call from now (1 is the next): that call and all later ones
-    /// return errors, and a sync that is hit has not happened.
+    /// Fails the power during the `nth` modifying call from now (1 is the next). That call and all later ones return
+    /// errors. If it is a sync, it has no effect.
     pub fn crash_at_operation(&self, nth: u64) {
         lock(&self.state).crash_at_operation(nth);
     }
@@ -88,9 +88,9 @@ impl MemoryDisk {
         lock(&self.state).is_down()
     }
 
-    /// Ends the life of all handles and gives a disk with what is left. Pending crash points are forgotten.
+    /// Invalidates all handles, clears pending crash points, and returns a disk with the surviving data.
     ///
-    /// After a crash by a crash point the loss is one of power, whatever is asked for.
+    /// If a crash point has fired, the loss is [`Loss::Power`] regardless of `loss`.
     #[must_use]
     pub fn restart(&self, loss: Loss) -> Self {
         let life = lock(&self.state).restart(loss);
@@ -102,18 +102,17 @@ impl MemoryDisk {
         lock(&self.state).set_capacity(bytes);
     }
 
-    /// From now on syncs return `Ok` and do nothing: for proving that a test notices.
+    /// Makes syncs return `Ok` and do nothing, to prove that a test detects lost data.
     pub fn set_lying(&self, lying: bool) {
         lock(&self.state).set_lying(lying);
     }
 
-    /// The `nth` sync of a file from now (1 is the next) fails once; what it should have made durable never will be,
-    /// unless written again.
+    /// Fails the `nth` file sync from now (1 is the next). Its pages never become durable unless they are rewritten.
     pub fn fail_sync(&self, nth: u64) {
         lock(&self.state).fail_sync(nth);
     }
 
-    /// Flips the lowest bit of a byte, in what is seen and in what is durable, as a rotten medium does.
+    /// Simulates bit rot: flips the lowest bit of a byte, in both the visible and the durable copy.
     ///
     /// # Errors
     /// `NotFound`; `UnexpectedEof` beyond the end.
@@ -129,7 +128,7 @@ impl MemoryDisk {
         lock(&self.state).fail_reads(name, offset)
     }
 
-    /// All files as seen now, for golden tests and comparisons.
+    /// Returns the visible content of all files, for golden tests and comparisons.
     pub fn contents(&self) -> Vec<(String, Vec<u8>)> {
         lock(&self.state).contents()
     }
@@ -185,7 +184,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
-        // Everything is in memory; what fails is left to the read proper.
+        // Everything counts as cached. Errors are left for `read_at` to report.
         Ok(self.read_at(buffer, offset).is_ok())
     }
 

@@ -14,8 +14,8 @@ const GROUP_AND_OTHERS: u32 = 0o077;
 /// Removes all access of group and others from a directory and from everything in it.
 ///
 /// # Errors
-/// The first failure, with its path. The remaining entries are still processed, so files below a mount point that another user owns
-/// become private all the same.
+/// The first failure, with its path. The remaining entries are still processed, so files below a mount point that
+/// another user owns still become private.
 pub fn make_private(directory: &Path) -> io::Result<()> {
     restrict(directory, &fs::metadata(directory).map_err(|error| at(directory, &error))?)
 }

@@ -1,4 +1,4 @@
-//! Reads, writes and syncs of one call, all in flight at once through an io_uring. The one module of this crate with unsafe code.
+//! Runs a batch of reads, writes and syncs concurrently on an io_uring. This is the crate's only unsafe module.
 //!
 //! ```text
 //! run(operations) ──push──▶ in flight ──completion──▶ settled ──▶ handed back, one by one ── none left ──▶ returns
@@ -6,20 +6,24 @@
 //!                              └──── the rest of it ────┘ short
 //! ```
 //!
-//! Why it is sound. The kernel reads and writes memory that an entry points at until it has posted that entry's completion, so:
-//! * *A buffer outlives its operation.* [`Ring::run`] owns the operations (a read owns its buffer, a write borrows for longer than the
-//!   call) and hands one back only after its completion. It neither returns nor unwinds while the kernel has any: [`Flight`] waits in
-//!   its `drop`, before its operations are dropped, also when the caller's callback panics.
-//! * *Nothing is cancelled and no wait has a limit*, so there is no completion that could come later than we think.
-//! * *A wait that fails for good ends the process*: to go on would leave the kernel with memory that is about to be freed.
-//! * *An entry that the kernel has not taken is never submitted later*: a ring that refuses one is dropped, entry and all.
-//! * *Completions are never lost*: at most [`ENTRIES`] are in flight and the completion queue holds twice as many.
-//! * *A child gets neither*: the descriptor closes at `exec`, the rings' pages are not given to a fork.
-//! * *One thread at a time*: a ring is owned by the call that uses it.
+//! # Safety
 //!
-//! What it promises to callers: a transfer that ends short is continued, one that the ring cannot do without waiting is done by a plain call, a
-//! sync is given to the kernel once and its error handed back. A sync never rides on a write that may end short: it is an operation of
-//! its own, submitted after the write's full length was seen.
+//! The kernel may access an entry's memory until it posts that entry's completion. These rules make that sound:
+//! * *A buffer outlives its operation.* [`Ring::run`] owns the operations (a read owns its buffer, a write borrows for
+//!   longer than the call) and returns each only after its completion. It neither returns nor unwinds while the kernel
+//!   holds any: the `drop` of [`Flight`] waits before the operations are dropped, also if the callback panics.
+//! * *Nothing is cancelled and no wait times out*, so no completion can arrive unexpectedly late.
+//! * *A wait that fails permanently aborts the process*, because the kernel would otherwise access freed memory.
+//! * *An entry that the kernel did not take is never submitted later.* A ring that refuses one is dropped with it.
+//! * *Completions are never lost.* At most [`ENTRIES`] are in flight, and the completion queue holds twice as many.
+//! * *Child processes have no access.* The descriptor closes on `exec`, and `fork` does not copy the ring's pages.
+//! * *One thread uses a ring at a time*, because each call owns its ring.
+//!
+//! # Guarantees
+//!
+//! A short transfer is continued. A transfer that would block the ring is finished with a plain system call. A sync is
+//! submitted once, and its error is returned. A sync is never linked to a write, which could be short: it is a separate
+//! operation, submitted after the write has completed in full.
 
 #![allow(unsafe_code)]
 
@@ -32,34 +36,34 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
-/// Operations in flight at the most. By eye: deeper than disks go.
+/// Maximum operations in flight. Chosen by eye, to exceed the queue depth of disks.
 const ENTRIES: u32 = 64;
-/// Bytes of one transfer at the most; the rest follows as after a short one. A system call's own limit is just below 2 GiB. Small in tests, so
-/// that they meet short transfers all the time.
+/// Maximum size of one transfer; the rest follows as after a short transfer. The kernel's own limit is just below 2
+/// GiB. Small in tests, so that they exercise short transfers constantly.
 const TRANSFER_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 1 << 30 };
-/// `io_uring_enter` is to wait (`IORING_ENTER_GETEVENTS`).
+/// `IORING_ENTER_GETEVENTS`: makes `io_uring_enter` wait for completions.
 const GET_EVENTS: u32 = 1;
 
-/// What is to be done with a file.
+/// The kind of an operation, with its buffer.
 pub(crate) enum Transfer<'a> {
     /// Fill the buffer.
     Read(Vec<u8>),
-    /// Write all of it.
+    /// Write the whole slice.
     Write(&'a [u8]),
     /// `fdatasync`.
     Sync,
 }
 
-/// One operation.
+/// One read, write or sync of a batch.
 pub(crate) struct Operation<'a> {
     pub file: &'a File,
     pub offset: u64,
     pub transfer: Transfer<'a>,
-    /// Bytes of it that are done.
+    /// Bytes transferred so far.
     done: usize,
 }
 
-/// A ring that nobody uses: the kernel has nothing of it.
+/// An idle ring, with no operation in flight.
 pub(crate) struct Ring(IoUring);
 
 impl fmt::Debug for Ring {
@@ -68,14 +72,14 @@ impl fmt::Debug for Ring {
     }
 }
 
-/// Operations on their way.
+/// A batch of operations in flight.
 struct Flight<'r, 'a> {
     ring: &'r mut IoUring,
-    /// Handed back ones are gone. Their places, and the memory they point at, do not move meanwhile.
+    /// `None` once an operation has been returned. The slots and their buffers never move.
     operations: Vec<Option<Operation<'a>>>,
-    /// To be given to the ring.
+    /// Indexes of the operations that still have to be pushed.
     waiting: VecDeque<usize>,
-    /// Entries pushed whose completion was not taken.
+    /// The number of pushed entries whose completion has not been consumed.
     pushed: usize,
 }
 
@@ -92,7 +96,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Describes what is left of it to the kernel. The entry points into the operation's memory.
+    /// Builds the submission entry for the remaining bytes. It points into the operation's buffer.
     fn entry(&mut self) -> squeue::Entry {
         let fd = types::Fd(self.file.as_raw_fd());
         let (from, offset) = (self.done, self.offset + self.done as u64);
@@ -111,12 +115,12 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// What the kernel's answer means; none: there is more to do.
+    /// Handles a completion. Returns `None` if the transfer was short and must continue.
     fn settle(&mut self, answer: i32) -> Option<io::Result<()>> {
         if answer < 0 {
             let error = io::Error::from_raw_os_error(-answer);
             let again = matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock);
-            // A sync that failed has failed, whatever it says.
+            // A failed sync is never retried, whatever the error.
             return Some(if again && !matches!(self.transfer, Transfer::Sync) { self.finish() } else { Err(error) });
         }
         self.done += answer as usize;
@@ -130,7 +134,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Does what is left by plain calls.
+    /// Finishes the operation with plain system calls.
     fn finish(&mut self) -> io::Result<()> {
         let (from, offset) = (self.done, self.offset + self.done as u64);
         match &mut self.transfer {
@@ -143,7 +147,7 @@ impl<'a> Operation<'a> {
 
 impl Ring {
     pub(crate) fn new() -> io::Result<Self> {
-        // Without interrupting us while we compute; kernels before 5.19 do not know that wish.
+        // `COOP_TASKRUN` stops completions from interrupting this thread. Kernels before 5.19 reject the flag.
         match IoUring::builder().dontfork().setup_coop_taskrun().build(ENTRIES) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 IoUring::builder().dontfork().build(ENTRIES).map(Self)
@@ -152,7 +156,8 @@ impl Ring {
         }
     }
 
-    /// Whether rings can be made here, know what we need, and really work: a filter may allow one call of three.
+    /// Checks that a ring can be created, supports our operations and completes one. A seccomp filter may allow only
+    /// some of the three io_uring system calls.
     pub(crate) fn probe() -> Result<(), Refusal> {
         let mut ring = Self::new().map_err(Refusal::Setup)?.0;
         let mut known = Probe::new();
@@ -161,15 +166,15 @@ impl Ring {
         if let Some((name, _)) = needed.into_iter().find(|(_, code)| !known.is_supported(*code)) {
             return Err(Refusal::Missing(name));
         }
-        // SAFETY: an entry without memory.
+        // SAFETY: a no-op entry points to no memory.
         unsafe { ring.submission().push(&opcode::Nop::new().build()) }.expect("a new ring has room");
         ring.submit_and_wait(1).map_err(Refusal::Setup)?;
         let answered = ring.completion().next().is_some_and(|completion| completion.result() >= 0);
         if answered { Ok(()) } else { Err(Refusal::Missing("NOP")) }
     }
 
-    /// Carries operations out, as many at a time as the ring holds, in any order; `done` is given each with its place among them as it
-    /// ends. Returns the ring, unless it refused to work: then plain calls have done the rest.
+    /// Runs `operations` in any order, as many at a time as the ring holds. Calls `done` with each operation and its
+    /// index as it completes. Returns the ring, unless it failed and plain system calls had to do the rest.
     pub(crate) fn run<'a>(
         mut self,
         operations: Vec<Operation<'a>>,
@@ -205,7 +210,7 @@ impl<'a> Flight<'_, 'a> {
                 }
             }
         }
-        // The kernel has nothing and takes nothing more.
+        // The ring refuses submissions, and nothing is in flight.
         for index in 0..self.operations.len() {
             if let Some(mut operation) = self.operations[index].take() {
                 let result = operation.finish();
@@ -220,7 +225,8 @@ impl<'a> Flight<'_, 'a> {
             let Some(index) = self.waiting.pop_front() else { return };
             let operation = self.operations[index].as_mut().expect("waiting, so not handed back");
             let entry = operation.entry().user_data(index as u64);
-            // SAFETY: the entry points into `operations[index]`, which stays as it is until its completion was taken; see the module.
+            // SAFETY: the entry points into `operations[index]`, which is untouched until its completion is consumed.
+            // See the module documentation.
             unsafe { self.ring.submission().push(&entry) }.expect("no more are pushed than there is room");
             self.pushed += 1;
         }
@@ -232,17 +238,18 @@ impl<'a> Flight<'_, 'a> {
         Some((completion.user_data() as usize, completion.result()))
     }
 
-    /// Entries that the kernel has.
+    /// Returns the number of entries that the kernel has taken and not yet returned.
     fn taken(&mut self) -> usize {
         self.pushed - self.ring.submission().len()
     }
 
-    /// Submits what was pushed and waits for a completion. False: the ring refuses, and the kernel has nothing of it.
+    /// Submits the pushed entries and waits for a completion. Returns `false` if the ring refuses them and nothing is
+    /// in flight.
     fn wait(&mut self) -> bool {
         match self.ring.submit_and_wait(1) {
             Ok(_) => true,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => true,
-            // Short of memory, most likely: what the kernel has will end, and make room.
+            // Probably out of memory. The operations in flight will complete and free some.
             Err(_) if self.taken() > 0 => {
                 self.wait_for_taken();
                 true
@@ -251,7 +258,7 @@ impl<'a> Flight<'_, 'a> {
         }
     }
 
-    /// Waits until one of the entries that the kernel has is completed, and submits nothing.
+    /// Waits for one in-flight entry to complete, without submitting anything.
     fn wait_for_taken(&mut self) {
         while self.ring.completion().is_empty() {
             // SAFETY: submits no entry and passes no argument.
@@ -259,7 +266,7 @@ impl<'a> Flight<'_, 'a> {
             match waited {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     eprintln!(
-                        "io_uring_enter: {error}: cannot wait for what the kernel does with our memory; aborting"
+                        "io_uring_enter: {error}: cannot wait for I/O in flight; aborting to protect its buffers"
                     );
                     std::process::abort();
                 }
@@ -271,7 +278,7 @@ impl<'a> Flight<'_, 'a> {
 
 impl Drop for Flight<'_, '_> {
     fn drop(&mut self) {
-        // Only after a panic of the callback is there anything. What was not submitted dies with the ring, which `run` drops then.
+        // Entries remain only if the callback panicked. Unsubmitted ones are dropped with the ring.
         while self.taken() > 0 {
             self.wait_for_taken();
             while self.next_completion().is_some() {}
@@ -305,11 +312,11 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_that_ends_short_goes_on_where_it_ended() {
+    fn short_transfer_continues() {
         let file = file_of(b"0123456789");
         let mut read = Operation::new(&file, 1, Transfer::Read(vec![0; 9]));
         assert!(read.settle(4).is_none() && read.done == 4, "more to do");
-        // What is left is done by a plain call, from there on.
+        // A plain system call transfers the rest.
         assert!(read.settle(answer(Errno::AGAIN)).expect("ended").is_ok());
         let Transfer::Read(buffer) = &read.transfer else { unreachable!() };
         assert_eq!(*buffer, [&[0; 4][..], b"56789"].concat());
@@ -322,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_nothing_is_an_end_and_never_success() {
+    fn zero_length_completion_is_an_error() {
         let file = file_of(b"");
         let settled = Operation::new(&file, 0, Transfer::Read(vec![0; 9])).settle(0);
         assert_eq!(kind(settled), Some(io::ErrorKind::UnexpectedEof));
@@ -333,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_that_failed_is_not_tried_again_whatever_it_says() {
+    fn failed_sync_is_never_retried() {
         let file = file_of(b"");
         for errno in [Errno::IO, Errno::INTR, Errno::AGAIN, Errno::NOSPC] {
             let settled = Operation::new(&file, 0, Transfer::Sync).settle(answer(errno));
@@ -341,9 +348,9 @@ mod tests {
         }
     }
 
-    /// A pipe with nothing in it keeps its read in flight for as long as the test wants.
+    /// A read from an empty pipe stays in flight for as long as the test needs.
     #[test]
-    fn a_panic_of_the_callback_waits_for_what_the_kernel_still_has() {
+    fn panicking_callback_waits_for_io_in_flight() {
         let Ok(ring) = Ring::new() else { return };
         let file = file_of(b"x");
         let (reader, mut writer) = io::pipe().expect("a pipe");
@@ -374,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_refuses_leaves_the_work_to_plain_calls_and_is_gone() {
+    fn failed_ring_falls_back_and_is_dropped() {
         let file = file_of(b"0123456789");
         let Ok(ring) = Ring::new() else { return };
         let mut found = Vec::new();

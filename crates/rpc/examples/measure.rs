@@ -1,6 +1,6 @@
 //! Measures each transport on this machine: `cargo run --release -p holdfast-rpc --example measure [SECONDS]`.
 //!
-//! Client and server share one process and its two threads, so rates are of both ends together.
+//! The client and the server share one process with two threads, so the rates include the cost of both ends.
 
 use bytes::Bytes;
 use holdfast_rpc::ca::Authority;
@@ -73,7 +73,7 @@ async fn main() {
     }
 }
 
-/// Operations per second; microseconds of CPU per small operation, or seconds per GiB.
+/// Returns operations per second, and CPU cost: microseconds per small operation, or seconds per GiB for large ones.
 async fn measure(peer: &Peer, kind: u16, size: usize, width: usize, time: Duration) -> (f64, f64) {
     let (began, cpu) = (Instant::now(), cpu_seconds());
     let mut tasks = tokio::task::JoinSet::new();

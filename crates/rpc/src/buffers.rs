@@ -1,21 +1,21 @@
-//! Large bodies are read into recycled memory: fresh memory costs a page fault per 4 KiB, a third of what a byte costs over TCP.
+//! A buffer pool for large bodies. Fresh memory costs a page fault per 4 KiB, a third of the per-byte cost of TCP.
 //!
 //! Invariants:
-//! * At most [`FREE_BYTES_MAX`] lie unused, in the whole process.
-//! * A buffer is lent to one body at a time, and comes back when the last `Bytes` of it is dropped.
-//! * A body begins at a multiple of [`ALIGNMENT`], so that a disk can take it from there without a copy.
+//! * The process keeps at most [`FREE_BYTES_MAX`] in unused buffers.
+//! * A buffer holds one body at a time, and returns to the pool when its last `Bytes` is dropped.
+//! * A body starts at a multiple of [`ALIGNMENT`], so that direct I/O can write it without a copy.
 
 use bytes::Bytes;
 use std::sync::Mutex;
 
-/// Memory kept for later, in bytes: enough for what the connections of a busy process read at once.
+/// Maximum size of the pool: enough for the concurrent reads of a busy process.
 const FREE_BYTES_MAX: usize = 32 << 20;
-/// Smallest buffer, as a power of two. Smaller bodies share a reader's buffer.
+/// Base-2 logarithm of the smallest buffer. Smaller bodies share the reader's buffer.
 const LEAST: u32 = 14;
-/// Largest, as a power of two: a chunk. Larger messages are rare.
+/// Base-2 logarithm of the largest pooled buffer, one chunk. Larger messages are rare.
 const MOST: u32 = 22;
 
-/// Where bodies may begin, in bytes: what direct writes to any disk ask for at the most.
+/// Alignment of bodies in memory: the most that direct I/O requires on any disk.
 const ALIGNMENT: usize = 4096;
 
 static FREE: Mutex<Free> = Mutex::new(Free { bytes: 0, by_size: [const { Vec::new() }; (MOST - LEAST + 1) as usize] });
@@ -25,16 +25,16 @@ struct Free {
     by_size: [Vec<Vec<u8>>; (MOST - LEAST + 1) as usize],
 }
 
-/// Memory for one body while it is filled.
+/// A buffer that is being filled with one body.
 pub(crate) struct Buffer {
-    /// What aligns it, then the body.
+    /// The alignment padding, then the body.
     bytes: Vec<u8>,
     padding: usize,
     class: Option<usize>,
 }
 
 impl Buffer {
-    /// Empty, with room for `length` bytes.
+    /// Returns an empty buffer with capacity for `length` bytes.
     pub fn new(length: usize) -> Self {
         let power = length.next_power_of_two().ilog2().max(LEAST);
         if power > MOST {
@@ -50,7 +50,7 @@ impl Buffer {
     }
 
     fn aligned(mut bytes: Vec<u8>, class: Option<usize>) -> Self {
-        // It may also say that it cannot tell; alignment is a matter of speed alone.
+        // `align_offset` is allowed to fail. Alignment only affects speed.
         let padding = Some(bytes.as_ptr().align_offset(ALIGNMENT)).filter(|n| *n < ALIGNMENT).unwrap_or(0);
         bytes.resize(padding, 0);
         Self { bytes, padding, class }
@@ -61,12 +61,12 @@ impl Buffer {
         self.bytes.len() - self.padding
     }
 
-    /// Where more of the body goes.
+    /// Returns the vector to append the rest of the body to.
     pub fn rest(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
 
-    /// The body, once it is complete.
+    /// Converts the completed body to `Bytes`.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_comes_back_and_is_bounded() {
+    fn buffers_are_recycled_and_the_pool_is_bounded() {
         for length in [1, 16 << 10, (16 << 10) + 1, 1 << 20, 4 << 20, (4 << 20) + 1, 16 << 20] {
             let buffer = Buffer::new(length);
             assert!(buffer.len() == 0 && buffer.bytes.capacity() - buffer.padding >= length, "{length}");

@@ -5,7 +5,8 @@ use std::sync::OnceLock;
 
 static COMMIT: OnceLock<Commit> = OnceLock::new();
 
-/// Names the commit that this program was built from. Only the first call counts; it must come before any [`crate::Identity`] is made.
+/// Sets the commit that this program was built from. Only the first call counts, and it must precede the creation of
+/// any [`crate::Identity`].
 pub fn set_commit(commit: Commit) {
     COMMIT.get_or_init(|| commit);
 }

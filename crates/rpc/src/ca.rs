@@ -1,6 +1,7 @@
-//! The cluster's certificate authority: made once by `init`, kept where only operators reach, signs every process's certificate.
+//! The cluster's certificate authority. `init` creates it, only operators can read it, and it signs the certificate of
+//! every process.
 //!
-//! The authority's certificate follows from the cluster id and the key alone, so nothing but these two has to be kept to sign.
+//! Signing needs only the cluster id and the key, because the authority's parameters are derived from them.
 
 use crate::error::IdentityError;
 use crate::identity::{Identity, PeerIdentity};
@@ -32,7 +33,7 @@ pub struct Issued {
 }
 
 impl Authority {
-    /// Makes a new authority with a new key.
+    /// Creates an authority with a new key.
     ///
     /// # Errors
     /// [`IdentityError::Issue`] when the system has no randomness.
@@ -43,7 +44,7 @@ impl Authority {
         Ok(Self { cluster, certificate, issuer: Issuer::new(params, key) })
     }
 
-    /// Takes up an authority that [`Self::create`] made: its certificate and key, as PEM text.
+    /// Loads an authority that [`Self::create`] made, from its certificate and key in PEM.
     ///
     /// # Errors
     /// [`IdentityError`] when the key is damaged.
@@ -52,12 +53,12 @@ impl Authority {
         Ok(Self { cluster, certificate, issuer: Issuer::new(authority_params(cluster), key) })
     }
 
-    /// The authority's certificate, PEM: what every process trusts.
+    /// Returns the authority's certificate in PEM. Every process trusts it.
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// The authority's private key, PEM: who has it is the cluster.
+    /// Returns the authority's private key in PEM. It gives full control of the cluster.
     pub fn key(&self) -> String {
         self.issuer.key().serialize_pem()
     }
@@ -70,7 +71,7 @@ impl Authority {
         self.sign(who, CertificateParams::new(who.names(self.cluster))?)
     }
 
-    /// A certificate that is over.
+    /// Issues an expired certificate.
     #[cfg(test)]
     pub(crate) fn issue_expired(&self, who: PeerIdentity) -> Result<Issued, IdentityError> {
         let mut params = CertificateParams::new(who.names(self.cluster))?;
@@ -81,7 +82,7 @@ impl Authority {
     fn sign(&self, who: PeerIdentity, mut params: CertificateParams) -> Result<Issued, IdentityError> {
         params.distinguished_name = name(&who.to_string());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Every process dials some and may be dialled by others; the role in the name decides what it may ask for.
+        // A process can be both client and server. The role in its name decides what it may request.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate()?;
@@ -91,15 +92,15 @@ impl Authority {
 }
 
 impl Issued {
-    /// Ready for use.
+    /// Builds an [`Identity`] from the certificates and the key.
     ///
     /// # Errors
-    /// [`IdentityError`] when the parts do not fit together.
+    /// [`IdentityError`] if they do not match.
     pub fn identity(&self) -> Result<Identity, IdentityError> {
         Identity::from_pem(&self.certificate, &self.key, &self.authority)
     }
 
-    /// Writes `cert.pem`, `key.pem` (readable by the owner alone) and `ca.pem` into a directory that exists, durably.
+    /// Durably writes `cert.pem`, `key.pem` (mode 0600) and `ca.pem` into an existing directory.
     ///
     /// # Errors
     /// [`IdentityError::File`].
@@ -110,7 +111,7 @@ impl Issued {
         sync_directory(directory)
     }
 
-    /// Reads what [`Self::write`] wrote and takes it into use.
+    /// Loads an identity from the files that [`Self::write`] wrote.
     ///
     /// # Errors
     /// [`IdentityError`].

@@ -1,4 +1,5 @@
-//! The life of one connection: hello, then frames both ways until somebody ends it. One task reads, writes and keeps time.
+//! One connection: the hello exchange, then frames in both directions until either end closes. A single task reads,
+//! writes and runs the timers.
 
 use crate::dial::quic_refused;
 use crate::error::{ConnectError, Refusal};
@@ -17,17 +18,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// How long an end that has said everything waits for the other to close.
+/// How long an end that has finished sending waits for the other to close.
 const LINGER: Duration = Duration::from_millis(500);
-/// Stands in for a request without a deadline.
+/// The deadline assumed for a request that has none.
 const DEADLINE_NONE: Duration = Duration::from_secs(3600);
 
 /// Which end of a connection we are.
 #[derive(Clone, Copy)]
 pub(crate) enum Side {
-    /// We called, and expect somebody.
+    /// We dialled, and expect this peer.
     Dialled(Expect),
-    /// We were called.
+    /// We accepted the connection.
     Answered,
 }
 
@@ -42,12 +43,14 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Says hello and hears one. Afterwards both ends know, and where certificates exist have proved, who the other is.
+    /// Exchanges hellos. Afterwards each end knows the other's identity, which is authenticated if the transport has
+    /// certificates.
     ///
-    /// The end that dialled speaks first; the other's hello says that it is let in, or shows in what the two do not agree.
+    /// The dialling end sends first. The other end's hello either accepts the connection or reveals the mismatch.
     ///
     /// # Errors
-    /// [`ConnectError`] when the other end is not of our cluster, not whom we expect, or has no protocol level in common with us.
+    /// [`ConnectError`] if the other end belongs to another cluster, is not the expected peer, or has no protocol level
+    /// in common with us.
     pub async fn introduce(stream: Stream, shared: Arc<Shared>, side: Side) -> Result<Self, ConnectError> {
         let Stream { read, write, proven, covered, remote, quic, direct } = stream;
         #[cfg(feature = "faults")]
@@ -58,8 +61,8 @@ impl Connection {
         let (peer, build) = match side {
             Side::Dialled(expected) => {
                 let sent = writer.write(|| ()).await;
-                // What the other end said before it closed explains more than the failure to write.
-                let header = hear(&mut reader, &remote, sent.err()).await?;
+                // A message that the other end sent before closing explains more than our write error.
+                let header = read_hello(&mut reader, &remote, sent.err()).await?;
                 let (peer, build) = check_hello(&header, &shared, proven)?;
                 if !expected.accepts(peer) {
                     return Err(ConnectError::Stranger { address: remote, expected, found: peer });
@@ -67,7 +70,7 @@ impl Connection {
                 (peer, build)
             }
             Side::Answered => {
-                let heard = hear(&mut reader, &remote, None).await;
+                let heard = read_hello(&mut reader, &remote, None).await;
                 let checked = heard.and_then(|header| check_hello(&header, &shared, proven));
                 let may_know = matches!(
                     checked,
@@ -86,7 +89,7 @@ impl Connection {
         Ok(Self { shared, peer, reader, writer, quic, remote })
     }
 
-    /// Runs until either end is done. `ended` is told why and closes `shared`; after that the handler is told.
+    /// Runs until either end closes. Then calls `ended`, which must close `shared`, and finally notifies the handler.
     pub async fn run(self, handler: Option<&dyn Handler>, ended: impl FnOnce(End)) {
         let Self { shared, peer, mut reader, mut writer, quic, remote } = self;
         let link = Link { shared: shared.clone() };
@@ -94,7 +97,7 @@ impl Connection {
         if let Some(handler) = handler {
             handler.connected(&peer, &link);
         }
-        let _goodbye = Goodbye { handler, peer, link };
+        let _guard = DisconnectGuard { handler, peer, link };
         let reason = {
             let read = read_frames(&mut reader, &shared, peer, handler);
             tokio::pin!(read);
@@ -104,7 +107,7 @@ impl Connection {
                 () = shared.until_stopped() => "closed here".into(),
                 result = writer.run(&shared) => match result {
                     Err(error) => format!("cannot write: {}", whole(&error)).into(),
-                    // All is said. Reading on until the other end closes keeps the last answers from being cut off.
+                    // Everything is sent. Keep reading until the other end closes, so that its last replies arrive.
                     Ok(()) => tokio::time::timeout(LINGER, read).await.unwrap_or_else(|_| "closed here".into()),
                 },
             }
@@ -117,30 +120,30 @@ impl Connection {
     }
 }
 
-/// Tells the handler, also when the task is cancelled or the handler itself panicked.
-struct Goodbye<'a> {
+/// Notifies the handler of the disconnect, even if the task is cancelled or the handler panicked.
+struct DisconnectGuard<'a> {
     handler: Option<&'a dyn Handler>,
     peer: PeerIdentity,
     link: Link,
 }
 
-impl Drop for Goodbye<'_> {
+impl Drop for DisconnectGuard<'_> {
     fn drop(&mut self) {
-        // Does nothing where the connection came to its regular end.
+        // Does nothing if the connection ended normally.
         self.link.shared.close(&End::Closed("the connection was dropped".into()));
         let Some(handler) = self.handler else { return };
-        // A second panic while the first unwinds would end the process.
+        // A second panic during unwinding would abort the process.
         let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             handler.disconnected(&self.peer, &self.link);
         }));
         if told.is_err() {
-            tracing::error!(peer = %self.peer, "a handler panicked when told of a lost connection");
+            tracing::error!(peer = %self.peer, "a handler panicked while handling a disconnect");
         }
     }
 }
 
-/// The other end's first header; `earlier` is what went wrong before.
-async fn hear<R: AsyncRead + Unpin>(
+/// Reads the other end's first header. `earlier` is an error from sending our own hello.
+async fn read_hello<R: AsyncRead + Unpin>(
     reader: &mut Reader<R>,
     remote: &str,
     earlier: Option<io::Error>,
@@ -158,7 +161,7 @@ fn check_hello(
     proven: Option<PeerIdentity>,
 ) -> Result<(PeerIdentity, Build), ConnectError> {
     if header.kind != FrameKind::Hello || header.message_length != 0 || header.payload_length != 0 {
-        return Err(ConnectError::Hello("something else comes first"));
+        return Err(ConnectError::Hello("the first frame is not a hello"));
     }
     if header.cluster != shared.identity().cluster() {
         return Err(ConnectError::Cluster { theirs: header.cluster, ours: shared.identity().cluster() });
@@ -166,14 +169,15 @@ fn check_hello(
     let role = Role::from_u16(header.method).ok_or(ConnectError::Hello("unknown role"))?;
     let claimed = PeerIdentity { role, id: header.sender };
     if proven.is_some_and(|proven| proven != claimed) {
-        return Err(ConnectError::Hello("it claims to be another than it proves"));
+        return Err(ConnectError::Hello("its identity does not match its certificate"));
     }
     let build = Build::of_hello(header);
     shared.identity().build().common_level(build)?;
     Ok((claimed, build))
 }
 
-/// TLS 1.3 lets a client send before the server has judged its certificate, so the verdict arrives as a failed read.
+/// Classifies an I/O error during the hello. In TLS 1.3 a client can send before the server has checked its
+/// certificate, so a rejection arrives as a read error.
 fn refused(remote: &str, error: io::Error) -> ConnectError {
     let address = remote.into();
     let Some(inner) = error.get_ref() else { return ConnectError::Io { address, source: error } };
@@ -188,7 +192,7 @@ fn refused(remote: &str, error: io::Error) -> ConnectError {
     }
 }
 
-/// An error with its causes: QUIC hides there what happened.
+/// Formats an error with its sources, where QUIC puts the real cause.
 fn whole(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -215,7 +219,7 @@ async fn read_frames<R: AsyncRead + Unpin>(
             Err(Broken::Read(ReadError::End)) => return "closed by the other side".into(),
             Err(error) => {
                 if !matches!(&error, Broken::Read(ReadError::Io(_))) {
-                    tracing::warn!(peer = %peer, %error, "unusable bytes; closing the connection");
+                    tracing::warn!(peer = %peer, %error, "invalid frame; closing the connection");
                 }
                 return whole(&error).into();
             }
@@ -240,7 +244,7 @@ async fn read_frame<R: AsyncRead + Unpin>(
     let progress = || shared.touch_read();
     let header = reader.header(progress).await?;
     if header.cluster != shared.identity().cluster() || header.sender != peer.id {
-        return Err(Broken::Rule("a frame names another cluster or sender than the hello"));
+        return Err(Broken::Rule("a frame's cluster or sender differs from the hello's"));
     }
     let (message, payload) = reader.bodies(&header, progress).await?;
     match header.kind {
@@ -278,7 +282,7 @@ fn serve(
     }
     let units = units(message.len() as u64 + payload.len() as u64);
     let respond = Responder::new(shared.clone(), header.request, header.method, units);
-    // Its bytes are counted by the responder.
+    // The responder already accounts for the request's bytes.
     handler.handle(&peer, incoming(shared, header, message, payload, 0), respond);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What every transport promises, run over each of them.
+//! Contract tests, run over every transport.
 
 use crate::ca::Authority;
 use crate::{
@@ -20,21 +20,21 @@ pub(crate) const LONG: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(77);
 static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::create(CLUSTER).expect("keys"));
 
-/// Answered with what came.
+/// Echoed back.
 const ECHO: u16 = 1;
-/// Kept until the test answers.
+/// Held until the test answers it.
 const HOLD: u16 = 2;
 /// Dropped without an answer.
 const ABANDON: u16 = 3;
 
-/// Which of the ways a test runs over.
+/// The transport under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Quic,
     Tls,
     Plain,
     Unix,
-    /// The socket beside a port of TLS.
+    /// The local Unix socket of a TLS server.
     Local,
 }
 
@@ -48,7 +48,7 @@ impl Way {
     }
 }
 
-/// Runs each test over each way.
+/// Runs each test over each transport.
 macro_rules! contract {
     ($($name:ident),* $(,)?) => {
         contract!(@way quic Quic $($name)*);
@@ -83,7 +83,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    panic!("it never happens that {what}");
+    panic!("timed out waiting until {what}");
 }
 
 fn who(role: Role, id: u64) -> PeerIdentity {
@@ -104,7 +104,7 @@ fn client_identity() -> Identity {
     ONE.clone()
 }
 
-/// Remembers all, answers by kind.
+/// A handler that records everything and answers according to the request kind.
 #[derive(Default)]
 struct Recorder {
     seen: Mutex<Seen>,
@@ -147,12 +147,12 @@ impl Handler for Recorder {
     }
 
     fn disconnected(&self, _: &PeerIdentity, link: &Link) {
-        assert!(!link.is_open(), "the connection is closed before anybody is told");
+        assert!(!link.is_open(), "the connection is closed before the handler is notified");
         self.see(|seen| seen.disconnected += 1);
     }
 }
 
-/// A server that records, and a place for it.
+/// A recording server and its temporary directory.
 struct World {
     way: Way,
     directory: tempfile::TempDir,

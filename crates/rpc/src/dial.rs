@@ -1,4 +1,4 @@
-//! Reaching a peer: the four ways to get a byte stream to it.
+//! Outgoing connections over QUIC, TLS, plain TCP and Unix sockets.
 
 use crate::error::ConnectError;
 use crate::identity::{Expect, Identity, PeerIdentity};
@@ -12,12 +12,12 @@ use tokio::io::{BufReader, Interest};
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
 use tokio_rustls::TlsConnector;
 
-/// rustls reads 4 KiB at a time; this makes one system call of many such reads.
+/// Read buffer below rustls, which reads only 4 KiB at a time. It saves system calls.
 pub(crate) const TLS_READ_BYTES: usize = 128 << 10;
-/// rustls takes this much clear text before it wants to write records.
+/// How much plaintext rustls buffers before it must write records.
 pub(crate) const TLS_WRITE_BYTES: usize = 256 << 10;
-/// What a round trip is taken to be until one was measured. With the 333 ms that RFC 9002 has for the internet, a first packet that finds no server
-/// yet is sent again after a second.
+/// The initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the server is
+/// up would be retransmitted only after a second.
 const ROUND_TRIP_FIRST: Duration = Duration::from_millis(10);
 
 /// Connects to one address.
@@ -69,12 +69,12 @@ pub(crate) fn plain(stream: TcpStream, remote: String) -> io::Result<Stream> {
     })
 }
 
-/// Takes a socket file's connection, if the other end runs as our user or as root.
+/// Accepts a Unix socket connection if both ends run as the same user, or either runs as root.
 pub(crate) fn unix(stream: UnixStream, remote: String) -> io::Result<Stream> {
     let theirs = stream.peer_cred()?.uid();
     let ours = rustix::process::geteuid().as_raw();
     if theirs != ours && theirs != 0 && ours != 0 {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("it runs as user {theirs}, we as {ours}")));
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("peer has uid {theirs}, not {ours}")));
     }
     let (read, write) = stream.into_split();
     Ok(Stream {
@@ -113,14 +113,14 @@ async fn tls(identity: &Identity, tcp: TcpStream, remote: &str, expected: Expect
     })
 }
 
-/// What the other end's certificate says, which TLS has found to be signed by our cluster's authority.
+/// Returns the identity in the peer's certificate. TLS has already verified that our cluster's authority signed it.
 pub(crate) fn proven(
     chain: Option<&[rustls::pki_types::CertificateDer<'static>]>,
     identity: &Identity,
     remote: &str,
 ) -> Result<PeerIdentity, ConnectError> {
     let no = |reason: &str| ConnectError::Tls { address: remote.into(), reason: reason.into() };
-    let certificate = chain.and_then(<[_]>::first).ok_or_else(|| no("it shows no certificate"))?;
+    let certificate = chain.and_then(<[_]>::first).ok_or_else(|| no("the peer sent no certificate"))?;
     let (peer, cluster) =
         PeerIdentity::from_certificate(certificate).ok_or_else(|| no("its certificate names no role and id"))?;
     if cluster != identity.cluster() {
@@ -150,15 +150,15 @@ async fn quic(
     quic_stream(identity, connection, streams, remote.into())
 }
 
-/// Returns when a host says that nobody listens at a port (ICMP, RFC 1122 section 4.1.3.1); never, where it does not say so.
+/// Returns when the host reports that the port is closed (ICMP, RFC 1122 section 4.1.3.1). Otherwise never returns.
 ///
-/// Only a connected socket hears of that, which quinn's is not: who dials a server that has ended would wait until his time is up. A server
-/// drops the one byte that is sent, which is no packet of QUIC.
+/// Only a connected socket receives that error, and quinn's is not connected. Without this probe, dialling a dead
+/// server would take the full timeout. A live server drops the one-byte probe, which is not a QUIC packet.
 async fn port_closed(address: SocketAddr) -> io::Result<io::Error> {
     let any: IpAddr = if address.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(address).await?;
-    // Again and again: a server that is ending has its port a moment longer than it answers.
+    // Probe repeatedly: an exiting server keeps its port open briefly after it stops answering.
     let mut pause = ROUND_TRIP_FIRST;
     loop {
         socket.send(&[0]).await?;
@@ -170,7 +170,7 @@ async fn port_closed(address: SocketAddr) -> io::Result<io::Error> {
     }
 }
 
-/// Tells a refused identity from other failures: TLS alerts travel as codes of their own.
+/// Distinguishes a rejected identity from other failures. TLS alerts have their own range of QUIC error codes.
 pub(crate) fn quic_refused(address: String, error: &quinn::ConnectionError) -> ConnectError {
     let code = match error {
         quinn::ConnectionError::TransportError(ours) => ours.code.into(),
@@ -185,7 +185,7 @@ pub(crate) fn quic_refused(address: String, error: &quinn::ConnectionError) -> C
     }
 }
 
-/// Wraps the one stream that a QUIC connection of ours has.
+/// Wraps the single stream of a QUIC connection.
 pub(crate) fn quic_stream(
     identity: &Identity,
     connection: quinn::Connection,
@@ -207,7 +207,7 @@ pub(crate) fn quic_stream(
     })
 }
 
-/// An address of the family that our socket speaks; a socket of IPv6 speaks both.
+/// Resolves `remote` to an address that our socket can reach. An IPv6 socket reaches both families.
 async fn resolve(endpoint: &quinn::Endpoint, remote: &str) -> io::Result<SocketAddr> {
     let v6 = endpoint.local_addr()?.is_ipv6();
     let found = tokio::net::lookup_host(remote).await?.find(|address| v6 || address.is_ipv4());
@@ -222,7 +222,7 @@ pub(crate) fn quic_endpoint() -> io::Result<quinn::Endpoint> {
     quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime)
 }
 
-/// Bytes of a UDP socket's buffers: what a burst may hold while we are busy. The kernel may grant less.
+/// Requested size of a UDP socket's buffers, to absorb bursts while we are busy. The kernel may grant less.
 const UDP_BUFFER_BYTES: usize = 8 << 20;
 
 pub(crate) fn quic_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
@@ -231,7 +231,7 @@ pub(crate) fn quic_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // Smaller buffers cost retransmissions and nothing else.
+    // Smaller buffers only cost retransmissions.
     let _ = socket.set_recv_buffer_size(UDP_BUFFER_BYTES);
     let _ = socket.set_send_buffer_size(UDP_BUFFER_BYTES);
     socket.bind(&address.into())?;

@@ -1,4 +1,4 @@
-//! What can go wrong, and the answer to "may the request have been executed?".
+//! Error types. [`RpcError`] says whether a failed request may have been executed.
 
 use crate::identity::{Expect, PeerIdentity};
 use holdfast_types::ClusterId;
@@ -14,33 +14,33 @@ pub enum IdentityError {
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
-        /// Which file.
+        /// The file's path.
         path: std::path::PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A PEM file holds something else than it should.
+    /// A PEM file is malformed or has the wrong content.
     #[error("{what} is not usable PEM: {reason}")]
     Pem {
         /// Which part of the identity.
         what: &'static str,
-        /// Why.
+        /// The parser's message.
         reason: String,
     },
-    /// The certificate names nobody of a cluster.
+    /// The certificate does not identify a process of a Holdfast cluster.
     #[error("the certificate names no role and id of a Holdfast cluster")]
     Nameless,
-    /// The authority would not accept the certificate: it has expired, is not valid yet, or is another's.
+    /// The certificate has expired, is not valid yet, or was signed by another authority.
     #[error(
-        "the certificate {path} would be refused by everybody who trusts {authority}: {reason}. Check this host's clock, then have \
+        "the certificate {path} is not valid for the authority {authority}: {reason}. Check this host's clock, then have \
          the cluster's authority issue a new one"
     )]
     Refused {
-        /// The certificate.
+        /// The certificate's path.
         path: std::path::PathBuf,
-        /// The authority's.
+        /// The path of the authority's certificate.
         authority: std::path::PathBuf,
-        /// Why.
+        /// The verifier's message.
         reason: String,
     },
     /// TLS does not accept the key or certificates.
@@ -51,41 +51,41 @@ pub enum IdentityError {
     Issue(#[from] rcgen::Error),
 }
 
-/// Why there is no connection.
+/// An error in establishing a connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The address leads nowhere, or the connection broke while it was set up.
+    /// The address is unreachable, or the connection broke during setup.
     #[error("{address}: {source}")]
     Io {
-        /// Where.
+        /// The remote address.
         address: String,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// QUIC found nobody, or somebody who would not talk.
+    /// The QUIC handshake failed.
     #[error("{address}: {reason}")]
     Quic {
-        /// Where.
+        /// The remote address.
         address: String,
-        /// Why.
+        /// QUIC's message.
         reason: String,
     },
-    /// The other side does not prove what it must: another cluster's authority, another role or id, or it refuses us.
+    /// The peer's certificate has the wrong authority, role or id, or the peer rejected ours.
     #[error("{address}: identity not accepted: {reason}")]
     Tls {
-        /// Where.
+        /// The remote address.
         address: String,
-        /// Why.
+        /// TLS's message.
         reason: String,
     },
-    /// Somebody else than expected answers there.
+    /// The address belongs to an unexpected peer.
     #[error("{address}: expected {expected}, found {found}")]
     Stranger {
-        /// Where.
+        /// The remote address.
         address: String,
-        /// Who was expected.
+        /// The expected peer.
         expected: Expect,
-        /// Who answers.
+        /// The peer that answered.
         found: PeerIdentity,
     },
     /// A process of another cluster.
@@ -96,8 +96,8 @@ pub enum ConnectError {
         /// Our cluster.
         ours: ClusterId,
     },
-    /// What it says contradicts what its certificate proves, or it says something else first.
-    #[error("its first frame is not an honest hello: {0}")]
+    /// The peer's first frame is not a hello, or contradicts its certificate.
+    #[error("invalid hello: {0}")]
     Hello(&'static str),
     /// Not our protocol, or another version of it.
     #[error(transparent)]
@@ -105,30 +105,30 @@ pub enum ConnectError {
     /// Its build and ours have no protocol level in common.
     #[error(transparent)]
     Incompatible(#[from] Incompatible),
-    /// Nothing came of it in time.
+    /// The attempt timed out.
     #[error("no connection within {0:?}")]
     Timeout(Duration),
-    /// Our own identity is of no use.
+    /// This process's own identity is unusable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The address and the transport do not fit together.
+    /// The address is malformed, or does not suit the transport.
     #[error("{address}: {reason}")]
     Address {
-        /// Where.
+        /// The address as given.
         address: String,
-        /// Why.
+        /// The problem.
         reason: &'static str,
     },
 }
 
 impl ConnectError {
-    /// Whether the host answered that nobody listens there. A host that is gone, or out of reach, says nothing.
+    /// Whether the host reported that the port is closed. A dead or unreachable host reports nothing.
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
     }
 }
 
-/// A refusal by the other side's transport, as it travels. Numbers are never reused.
+/// The reason for which the peer's RPC layer refused a request. The numbers go on the wire and are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Refusal {
@@ -138,7 +138,7 @@ pub enum Refusal {
     Late = 2,
     /// Too much work is waiting. Not executed.
     Busy = 3,
-    /// The server is on its way out. Not executed.
+    /// The server is shutting down. Not executed.
     Closing = 4,
     /// The peer's build does not know the request, or its role does not serve it. Not executed.
     Unsupported = 5,
@@ -159,52 +159,52 @@ impl Refusal {
     }
 }
 
-/// Why a call has no answer.
+/// The reason why a call got no response.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RpcError {
     /// The peer cannot be reached. Never sent.
     #[error("{peer} cannot be reached: {source}")]
     Unreachable {
-        /// Whom we called.
+        /// The peer's name.
         peer: Arc<str>,
-        /// Why.
+        /// The connection error.
         source: Arc<ConnectError>,
     },
-    /// The connection ended. Sent or not.
+    /// The connection closed, before or after the request was sent.
     #[error("connection to {peer} closed: {reason}")]
     Closed {
-        /// Whom we called.
+        /// The peer's name.
         peer: Arc<str>,
-        /// Whether the request was on its way.
+        /// Whether the request may have been sent.
         sent: bool,
-        /// Why.
+        /// Why the connection closed.
         reason: Arc<str>,
     },
-    /// No answer in time. Sent or not.
+    /// The deadline passed, before or after the request was sent.
     #[error("no answer from {peer} within {waited:?}")]
     Deadline {
-        /// Whom we called.
+        /// The peer's name.
         peer: Arc<str>,
-        /// Whether the request was on its way.
+        /// Whether the request may have been sent.
         sent: bool,
-        /// The time it had.
+        /// The call's timeout.
         waited: Duration,
     },
-    /// Too many requests are under way already. Never sent.
-    #[error("too much is waiting for {peer}")]
+    /// Too many requests are in flight. Never sent.
+    #[error("too many requests in flight to {peer}")]
     Full {
-        /// Whom we called.
+        /// The peer's name.
         peer: Arc<str>,
     },
-    /// Our own mistake: larger than a frame may be. Never sent.
+    /// The request exceeds the frame limits, which is the caller's bug. Never sent.
     #[error(transparent)]
     TooLarge(FrameError),
-    /// The other side's transport says no.
+    /// The peer's RPC layer refused the request.
     #[error("{peer} refused: {refusal:?}")]
     Refused {
-        /// Whom we called.
+        /// The peer's name.
         peer: Arc<str>,
-        /// Why.
+        /// The peer's reason.
         refusal: Refusal,
     },
 }
@@ -233,7 +233,7 @@ impl RpcError {
         }
     }
 
-    /// Whether there is no connection now: another server is the better try.
+    /// Whether the connection is down, so that the caller should try another server.
     pub const fn is_connection_closed(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Closed { .. } => true,
@@ -243,16 +243,16 @@ impl RpcError {
     }
 }
 
-/// Why a one-way message was dropped on the spot.
+/// The reason why a one-way message was dropped immediately.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CastError {
     /// There is no connection.
     #[error("not connected")]
     NotConnected,
-    /// The queue has no room.
+    /// The send queue is full.
     #[error("queue is full")]
     Full,
-    /// Larger than a frame may be.
+    /// The message exceeds the frame limits.
     #[error(transparent)]
     TooLarge(#[from] FrameError),
 }

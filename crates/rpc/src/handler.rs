@@ -1,4 +1,4 @@
-//! What a process does with what arrives, and how it answers.
+//! The receiving side: [`Handler`], and the types for replying to a peer and calling it back.
 
 use crate::error::{CastError, Refusal, RpcError};
 use crate::identity::PeerIdentity;
@@ -11,56 +11,56 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Receives what peers send. All methods run on the connection's own task, one at a time and in the order of arrival, so they
-/// must hand work on and never block: while one runs, nothing else of that connection moves.
+/// Receives requests and messages from peers. Methods run on the connection's task, one at a time, in order of arrival.
+/// They must never block, because that stalls the whole connection.
 pub trait Handler: Send + Sync + 'static {
-    /// A peer is connected and has proved who it is. Comes before everything else of that connection.
+    /// Called when a peer has connected and identified itself, before any other method for that connection.
     fn connected(&self, from: &PeerIdentity, link: &Link) {
         let _ = (from, link);
     }
 
-    /// A request. `respond` may be completed later, from any thread, in any order.
+    /// Handles a request. `respond` may be completed later, from any thread, in any order.
     fn handle(&self, from: &PeerIdentity, request: Incoming, respond: Responder) {
         let _ = (from, request);
         respond.refuse(Refusal::Unsupported);
     }
 
-    /// A message that wants no answer.
+    /// Handles a one-way message.
     ///
-    /// As long as `message` lives its bytes count against the connection's bound, so a handler that queues it whole gets
-    /// back-pressure for nothing.
+    /// Its bytes count against the connection's limit until `message` is dropped, so a handler that queues the whole
+    /// value gets back-pressure for free.
     fn one_way(&self, from: &PeerIdentity, message: Incoming) {
         let _ = (from, message);
     }
 
-    /// Nobody listens where the peer should be: its process has ended, or was never there. Said after each attempt that finds it so.
+    /// Called after each connection attempt that finds the peer's port closed: its process has exited or never started.
     fn refused(&self) {}
 
-    /// The connection is gone. Comes last, once per [`Self::connected`].
+    /// Called last when a connection ends, once per [`Self::connected`].
     fn disconnected(&self, from: &PeerIdentity, link: &Link) {
         let _ = (from, link);
     }
 }
 
-/// What arrived.
+/// An incoming request or one-way message.
 #[derive(Debug)]
 pub struct Incoming {
-    /// Which message it is, see [`holdfast_wire::kind::Kind`].
+    /// The message type; see [`holdfast_wire::kind::Kind`].
     pub kind: u16,
-    /// The message. A small one shares the buffer it was read into (64 KiB): copy what is kept for long.
+    /// The message. A small one shares the 64 KiB read buffer, so copy it before keeping it for long.
     pub message: Bytes,
-    /// The payload, likewise.
+    /// The payload, which may also share the read buffer.
     pub payload: Bytes,
-    /// When the caller stops waiting. For one-way messages: meaningless.
+    /// When the caller stops waiting. Meaningless for one-way messages.
     pub deadline: Instant,
-    /// Trace it belongs to.
+    /// The trace that it belongs to.
     pub trace: TraceContext,
     /// The connection it came over.
     pub link: Link,
     pub(crate) _hold: Hold,
 }
 
-/// Counts bytes against the connection's bound as long as it lives.
+/// Counts bytes against the connection's limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Hold {
     shared: Arc<Shared>,
@@ -89,7 +89,7 @@ pub struct Response {
     pub payload: Bytes,
 }
 
-/// The duty to answer one request. Dropped without an answer, the caller learns that it was abandoned.
+/// A handle for answering one request. Dropping it unanswered sends [`Refusal::Abandoned`].
 #[derive(Debug)]
 pub struct Responder {
     hold: Hold,
@@ -103,19 +103,19 @@ impl Responder {
         Self { hold: Hold::new(shared, units), request, kind, answered: false }
     }
 
-    /// Answers. Never blocks: the answer is queued, or dropped when nobody waits for it any more.
+    /// Sends the response without blocking. It is queued, or dropped if the caller no longer waits.
     pub fn send(mut self, message: impl Into<Bytes>, payload: Bytes) {
         self.answered = true;
         self.hold.shared.answer(self.request, self.kind, message.into(), payload);
     }
 
-    /// Says no on the transport's level, before anything was done.
+    /// Refuses the request at the RPC level. Use it only before any work has been done.
     pub fn refuse(mut self, refusal: Refusal) {
         self.answered = true;
         self.hold.shared.refuse(self.request, refusal);
     }
 
-    /// Whether nobody waits for the answer: the caller gave up, or the connection is gone.
+    /// Whether the caller has cancelled the request or the connection has closed.
     pub fn cancelled(&self) -> bool {
         !self.hold.shared.is_serving(self.request)
     }
@@ -134,7 +134,7 @@ impl Drop for Responder {
     }
 }
 
-/// One connection, from either end: the way to call back a peer that cannot be dialled. Ends with the connection.
+/// A handle to one connection, from either end. It can call a peer that cannot be dialled, and does not reconnect.
 #[derive(Clone)]
 pub struct Link {
     pub(crate) shared: Arc<Shared>,
@@ -155,12 +155,12 @@ impl PartialEq for Link {
 impl Eq for Link {}
 
 impl Link {
-    /// Names the connection within this process; never reused.
+    /// Returns the connection's id, which is unique within this process and never reused.
     pub fn id(&self) -> u64 {
         self.shared.id()
     }
 
-    /// Who is at the other end.
+    /// Returns the identity of the other end.
     pub fn peer(&self) -> PeerIdentity {
         self.shared.peer().expect("a link is handed out after the hello")
     }
@@ -170,12 +170,12 @@ impl Link {
         self.shared.peer_build().expect("a link is handed out after the hello")
     }
 
-    /// Whether the connection still stands, as far as is known.
+    /// Whether the connection is still open, as far as this end knows.
     pub fn is_open(&self) -> bool {
         !self.shared.is_closed()
     }
 
-    /// Ends the connection; what is queued is dropped.
+    /// Closes the connection and drops its queued frames.
     pub fn close(&self) {
         self.shared.stop();
     }
@@ -183,7 +183,7 @@ impl Link {
     /// Queues a one-way message.
     ///
     /// # Errors
-    /// [`CastError`]: it was dropped.
+    /// [`CastError`] if the message was dropped.
     pub fn cast(&self, kind: u16, message: Bytes, payload: Bytes) -> Result<(), CastError> {
         self.shared.cast(kind, message, payload, TraceContext::default())
     }

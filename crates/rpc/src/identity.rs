@@ -1,8 +1,8 @@
-//! Who a process is, and whom it expects at the other end.
+//! The identity of this process, and the identity that it expects of a peer.
 //!
-//! A certificate proves role and id by its names: `metadata-1.<cluster>.holdfast` says which one, `metadata.<cluster>.holdfast`
-//! which role, `peer.<cluster>.holdfast` only the cluster. A caller checks the most precise name it knows, so no check of ours
-//! replaces TLS's own.
+//! A certificate has three DNS names: `metadata-1.<cluster>.holdfast` identifies the process,
+//! `metadata.<cluster>.holdfast` its role, and `peer.<cluster>.holdfast` only its cluster. A caller asks TLS to verify
+//! the most specific name that it knows, so we never replace TLS's own verification.
 
 use crate::build::this_build;
 use crate::error::IdentityError;
@@ -15,7 +15,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What a process is in its cluster.
+/// The role of a process in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum Role {
@@ -32,7 +32,7 @@ pub enum Role {
 impl Role {
     const ALL: [Self; 4] = [Self::Metadata, Self::Storage, Self::Client, Self::Admin];
 
-    /// The word for it, as it stands in names.
+    /// Returns the role's name as it appears in certificates.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Metadata => "metadata",
@@ -47,12 +47,12 @@ impl Role {
     }
 }
 
-/// One process of a cluster: what its certificate proves.
+/// The role and id of a process, as its certificate states them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerIdentity {
-    /// What it is.
+    /// The process's role.
     pub role: Role,
-    /// Which one: a server's, node's or client's number.
+    /// The server, node or client number.
     pub id: u64,
 }
 
@@ -63,12 +63,12 @@ impl fmt::Display for PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// The names of its certificate, the most precise first.
+    /// Returns the DNS names for its certificate, most specific first.
     pub(crate) fn names(self, cluster: ClusterId) -> [String; 3] {
         [Expect::Exactly(self), Expect::Role(self.role), Expect::Anyone].map(|expect| expect.name(cluster))
     }
 
-    /// Reads the most precise name of a certificate.
+    /// Parses the most specific name of a certificate.
     fn from_name(name: &str) -> Option<(Self, ClusterId)> {
         let (who, cluster) = name.strip_suffix(".holdfast")?.split_once('.')?;
         let (role, id) = who.split_once('-')?;
@@ -79,21 +79,21 @@ impl PeerIdentity {
         Some((Self { role, id: id.parse().ok()? }, ClusterId(u128::from_str_radix(cluster, 16).ok()?)))
     }
 
-    /// What a certificate says; whether the cluster's authority signed it is for TLS to check.
+    /// Reads the identity from a certificate, without verifying it. TLS checks the signature.
     pub(crate) fn from_certificate(certificate: &CertificateDer<'_>) -> Option<(Self, ClusterId)> {
         let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
         parsed.valid_dns_names().find_map(Self::from_name)
     }
 }
 
-/// Whom a caller accepts at the other end.
+/// The peers that a caller accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
     /// Any process of the cluster.
     Anyone,
     /// Any process of that role.
     Role(Role),
-    /// That one and no other.
+    /// Only this process.
     Exactly(PeerIdentity),
 }
 
@@ -123,7 +123,7 @@ impl Expect {
         ServerName::try_from(self.name(cluster)).expect("role, number and hexadecimal digits are a DNS name")
     }
 
-    /// Whether `peer` will do.
+    /// Whether `peer` meets this expectation.
     pub fn accepts(self, peer: PeerIdentity) -> bool {
         match self {
             Self::Anyone => true,
@@ -133,7 +133,7 @@ impl Expect {
     }
 }
 
-/// What this process is and how it proves it. Cheap to clone.
+/// This process's identity and credentials. Cheap to clone.
 #[derive(Clone)]
 pub struct Identity {
     inner: Arc<Inner>,
@@ -153,11 +153,12 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Reads `certificate`, `key` and the cluster's `authority`, all PEM files. Cluster, role and id come from the certificate.
+    /// Reads `certificate`, `key` and the cluster's `authority`, all PEM files. The certificate supplies the cluster,
+    /// role and id.
     ///
     /// # Errors
-    /// [`IdentityError`] when a file is missing, damaged, of another kind, or does not fit the others; and when the certificate has expired or
-    /// is not the authority's: nobody would talk to who has it, and say so only in a log of its own.
+    /// [`IdentityError`] if a file is missing, malformed or does not match the others. Also if the certificate has
+    /// expired or has another issuer: every peer would refuse it, and only their logs would say why.
     pub fn load(certificate: &Path, key: &Path, authority: &Path) -> Result<Self, IdentityError> {
         let read = |path: &Path| {
             std::fs::read_to_string(path).map_err(|source| IdentityError::File { path: path.into(), source })
@@ -167,7 +168,7 @@ impl Identity {
         let roots = certificates("authority", &authority_text)?;
         tls::check(&certificates("certificate", &certificate_text)?, roots).map_err(|error| {
             let reason = match error {
-                // TLS speaks of a peer's, but this one is ours.
+                // rustls's message would blame a peer, but this certificate is ours.
                 rustls::Error::InvalidCertificate(reason) => reason.to_string(),
                 other => other.to_string(),
             };
@@ -190,12 +191,12 @@ impl Identity {
         Ok(Self { inner: Arc::new(Inner { cluster, me, tls: Some(Arc::new(tls)), build: this_build() }) })
     }
 
-    /// An identity that proves nothing: enough for [`crate::Transport::Plain`], refused by every other.
+    /// Creates an identity without credentials. Only [`crate::Transport::Plain`] accepts it.
     pub fn unproven(cluster: ClusterId, me: PeerIdentity) -> Self {
         Self { inner: Arc::new(Inner { cluster, me, tls: None, build: this_build() }) }
     }
 
-    /// A liar: proves one thing and says another.
+    /// Returns an identity whose hello claims to be `me`, contradicting its certificate.
     #[cfg(test)]
     pub(crate) fn claiming(&self, me: PeerIdentity) -> Self {
         Self { inner: Arc::new(Inner { me, tls: self.inner.tls.clone(), ..*self.inner }) }
@@ -243,7 +244,7 @@ mod tests {
     use crate::ca::Authority;
 
     #[test]
-    fn a_certificate_that_nobody_would_accept_is_refused_by_its_file() {
+    fn invalid_certificate_fails_to_load_with_its_path() {
         let (cluster, me) = (ClusterId(0xfeed), PeerIdentity { role: Role::Metadata, id: 1 });
         let folder = tempfile::tempdir().expect("a folder");
         let ours = Authority::create(cluster).expect("made");
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lead_back_to_who_they_name() {
+    fn certificate_names_round_trip() {
         let cluster = ClusterId(0xfeed);
         for role in Role::ALL {
             let peer = PeerIdentity { role, id: 18_446_744_073_709_551_615 };

@@ -1,4 +1,4 @@
-//! One connection to a peer at a time, made when there is something to send and made again when it is lost.
+//! A lane: one connection to a peer at a time, opened on demand and reopened after it is lost.
 //!
 //! ```text
 //! Idle ──first frame──▶ Pausing ──▶ Dialling ──▶ Up ──lost──▶ Idle
@@ -6,12 +6,11 @@
 //! ```
 //!
 //! Invariants:
-//! * Each attempt at a connection has its own [`Shared`]: what was queued for one is completed with it, so nothing is sent twice.
-//! * A call made while the peer is unreachable shares the fate of the next attempt; that is at most
-//!   [`PeerOptions::pause_most`] away, so callers learn soon enough to go elsewhere, and a dead peer costs one attempt per pause
-//!   however many callers it has.
-//! * A peer whose build has no protocol level in common with ours is not dialled again for [`INCOMPATIBLE_PAUSE`]. Calls fail at once
-//!   meanwhile, with both builds.
+//! * Each connection attempt has its own [`Shared`]. Queued frames complete or fail with it, so none is sent twice.
+//! * A call to an unreachable peer succeeds or fails with the next attempt, at most [`PeerOptions::pause_most`] later.
+//!   Callers can therefore fail over quickly, and a dead peer costs one attempt per pause, however many callers it has.
+//! * A peer whose build has no protocol level in common with ours is not dialled again for [`INCOMPATIBLE_PAUSE`].
+//!   Meanwhile calls fail immediately, with an error that names both builds.
 
 use crate::connection::{Connection, Side};
 use crate::dial::{dial, quic_endpoint};
@@ -31,9 +30,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// The part of an attempt's time that the short way may take.
+/// The local socket gets the connect timeout divided by this.
 const LOCAL_SHARE: u32 = 2;
-/// How long an incompatible peer is left alone. Only an upgrade changes its answer, and that must not need a restart of this process.
+/// The pause before an incompatible peer is dialled again. Only an upgrade changes its answer, and this process must
+/// notice that without a restart.
 const INCOMPATIBLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// Cancels its call when dropped, unless it is done.
@@ -51,11 +51,11 @@ impl Drop for Ticket {
     }
 }
 
-/// Who says where names lead.
+/// The resolver for host names.
 pub(crate) enum Names {
-    /// This host.
+    /// The system resolver.
     Host,
-    /// A test: all of them to these.
+    /// For tests: resolves every name to these addresses.
     #[cfg(test)]
     Known(Vec<SocketAddr>),
 }
@@ -70,7 +70,7 @@ impl Names {
     }
 }
 
-/// Whom the lanes of a peer lead to.
+/// The destination and options that all lanes of a peer share.
 pub(crate) struct Target {
     pub identity: Identity,
     pub transport: Transport,
@@ -115,12 +115,12 @@ impl Lane {
         self.current.lock().expect("nothing panics under this lock").clone()
     }
 
-    /// Whether another attempt has taken the place of `shared`.
+    /// Whether a newer connection attempt has replaced `shared`.
     pub fn is_renewed(&self, shared: &Arc<Shared>) -> bool {
         !Arc::ptr_eq(shared, &self.shared())
     }
 
-    /// Ends an attempt or a connection. Calls made from now on go to the next.
+    /// Ends an attempt or a connection. New calls go to the next attempt.
     fn renew(&self, old: &Arc<Shared>, end: &End) {
         {
             let mut current = self.current.lock().expect("nothing panics under this lock");
@@ -206,7 +206,7 @@ fn fresh(target: &Target, units: &Arc<Semaphore>, dropped_casts: &Arc<AtomicU64>
     ))
 }
 
-/// The task of a lane.
+/// The task that connects a lane and runs its connection.
 struct Driver {
     lane: Arc<Lane>,
     backoff: Backoff,
@@ -214,14 +214,14 @@ struct Driver {
     endpoint: Option<quinn::Endpoint>,
     /// Which address the next attempt begins with.
     turn: usize,
-    /// Whether the last attempt failed, so that a dead peer fills one line of the log and not a thousand.
+    /// Whether the last attempt failed. A dead peer is logged only once.
     failing: bool,
     /// The builds, if the last attempt found them incompatible.
     incompatible: Option<Incompatible>,
 }
 
 impl Drop for Driver {
-    /// The end of the lane, also by a handler's panic.
+    /// Stops the lane, also after a handler's panic.
     fn drop(&mut self) {
         self.lane.stop("the peer was closed");
         if let Some(endpoint) = &self.endpoint {
@@ -247,7 +247,7 @@ impl Driver {
         }
     }
 
-    /// From one loss to the next.
+    /// Makes one connection attempt, and runs the connection until it ends.
     async fn live(&mut self) {
         let lane = self.lane.clone();
         let shared = lane.shared();
@@ -262,7 +262,7 @@ impl Driver {
         }
         let attempt = tokio::select! {
             attempt = self.attempt(&shared) => attempt,
-            _ = shared.run_timers() => unreachable!("nobody is silent before the hello"),
+            _ = shared.run_timers() => unreachable!("the idle timeout starts after the hello"),
         };
         let before = self.incompatible.take();
         match attempt {
@@ -277,7 +277,7 @@ impl Driver {
                 self.not_before = Instant::now() + self.backoff.failed();
                 self.turn += 1;
                 if !self.failing {
-                    tracing::warn!(peer = %lane.target.name, %error, "cannot connect; trying on");
+                    tracing::warn!(peer = %lane.target.name, %error, "cannot connect; retrying");
                 }
                 self.failing = true;
                 if let (true, Some(handler)) = (error.is_refused(), &lane.target.options.handler) {
@@ -315,7 +315,7 @@ impl Driver {
             match tokio::time::timeout(timeout, one).await.unwrap_or(Err(ConnectError::Timeout(timeout))) {
                 Ok(connection) => return Ok(connection),
                 Err(error @ ConnectError::Incompatible(_)) => return Err(error),
-                // That nobody listens is said of the peer only if it is so everywhere.
+                // Report "connection refused" only if every address refused.
                 Err(error) if failure.as_ref().is_none_or(ConnectError::is_refused) => failure = Some(error),
                 Err(_) => {}
             }
@@ -331,15 +331,15 @@ impl Driver {
         };
         let Target { identity, transport, expected, .. } = &*self.lane.target;
         let stream = dial(identity, *transport, address, *expected, self.endpoint.as_ref()).await?;
-        // A server that has just started may not have been there a moment ago, and this connection may last for months.
+        // A server that is just starting may have opened its local socket since the first try. Try again, because this
+        // connection may last for months.
         if absent && let Local::Up(connection) = self.attempt_local(shared, address).await {
             return Ok(*connection);
         }
         Connection::introduce(stream, shared.clone(), Side::Dialled(*expected)).await
     }
 
-    /// The short way, if the server is on this host and lets us in there. Whatever goes wrong, the network is tried next, and its error
-    /// is the one to be told.
+    /// Tries the server's local socket. After any failure the caller tries the network, and reports that error.
     async fn attempt_local(&self, shared: &Arc<Shared>, address: &Address) -> Local {
         let Target { identity, transport, expected, options, .. } = &*self.lane.target;
         let (Expect::Exactly(server), Some(port)) = (*expected, address.port()) else { return Local::Useless };
@@ -354,7 +354,7 @@ impl Driver {
             Ok(Ok(connection)) => Local::Up(Box::new(connection)),
             Ok(Err(ConnectError::Io { source, .. })) if source.kind() == ErrorKind::ConnectionRefused => Local::Absent,
             Ok(Err(error)) => {
-                tracing::trace!(%server, %error, "not let in on this host");
+                tracing::trace!(%server, %error, "local socket unusable");
                 Local::Useless
             }
             Err(_) => Local::Useless,
@@ -362,7 +362,7 @@ impl Driver {
     }
 }
 
-/// The places that addresses lead to at this moment. A name may lead to several hosts, of which one is the peer: that shows when they prove who they are.
+/// Resolves the target's addresses. A name may resolve to several hosts; the handshake shows which one is the peer.
 async fn places(target: &Target) -> Vec<Address> {
     let mut places = Vec::with_capacity(target.addresses.len());
     for address in &target.addresses {
@@ -373,17 +373,17 @@ async fn places(target: &Target) -> Vec<Address> {
             }
             Address::Network(_) | Address::Unix(_) => Vec::new(),
         };
-        // Who dials the name itself says what is wrong with it.
+        // With one result or none, dial the name itself, so that a resolver error reaches the caller.
         if found.len() > 1 { places.extend(found) } else { places.push(address.clone()) }
     }
     places
 }
 
-/// What became of an attempt at the short way.
+/// The result of trying the local socket.
 enum Local {
     Up(Box<Connection>),
-    /// Nobody has the name.
+    /// No process listens on it.
     Absent,
-    /// It is not to be tried, or whoever has the name is of no use.
+    /// It is disabled, or its listener is unusable.
     Useless,
 }

@@ -1,16 +1,17 @@
-//! Connections between Holdfast's processes: requests with deadlines, cancellation and payloads that are not copied, one-way
-//! messages in order, mutual identity, back-pressure, reconnection.
+//! Connections between Holdfast's processes: requests with deadlines, cancellation and zero-copy payloads, ordered
+//! one-way messages, mutual authentication, back-pressure and reconnection.
 //!
-//! One API over several transports ([`Transport`]): quinn for control, TCP with TLS 1.3 for data, and clear text where the
-//! operator says that the network is trusted. A [`Server`] gives what arrives to a [`Handler`]; a [`Peer`] calls one. Either end
-//! may call the other over a connection that exists ([`Link`]), which is how a server reaches a client that nobody can dial.
+//! One API over several transports ([`Transport`]): QUIC for control, TCP with TLS 1.3 for data, and clear text on
+//! networks that the operator trusts. A [`Server`] passes incoming requests to a [`Handler`], and a [`Peer`] calls a
+//! server. Either end can call the other over an existing connection ([`Link`]), which is how a server reaches a client
+//! that it cannot dial.
 //!
 //! Invariants:
-//! * A request is answered once: by an answer, by a refusal, or by an error that says whether it may have been executed
-//!   ([`RpcError::may_have_executed`]).
+//! * A request completes exactly once: with a response, a refusal, or an error that says whether it may have been
+//!   executed ([`RpcError::may_have_executed`]).
 //! * Frames of one connection are delivered in the order in which they were sent. Reconnection never repeats one.
-//! * Nothing waits without a bound: every call has a deadline, every queue a size, every silent connection an end.
-//! * Nothing but a Hello is read from a stranger.
+//! * Every call has a deadline, every queue a size limit, and every connection an idle timeout.
+//! * Only a hello is read from a peer that has not identified itself.
 //! * A connection exists only between builds that have a protocol level in common.
 
 mod buffers;

@@ -1,4 +1,4 @@
-//! Being reached: sockets that peers dial, one kind per transport.
+//! Listening sockets and incoming handshakes for each transport.
 
 use crate::dial::{TLS_READ_BYTES, TLS_WRITE_BYTES, plain, proven, quic_socket, quic_stream, transport_config, unix};
 use crate::error::ConnectError;
@@ -16,9 +16,9 @@ use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_rustls::TlsAcceptor;
 
-/// How long a closing QUIC endpoint waits for its peers to have heard of it.
+/// How long a closing QUIC endpoint waits for its peers to acknowledge the close.
 const CLOSE_PATIENCE: Duration = Duration::from_millis(300);
-/// Milliseconds to wait for a port of QUIC to become free; it has never taken more than a few.
+/// Milliseconds to wait for a QUIC port to become free. It has never taken more than a few.
 const FREE_WAITS: u32 = 1000;
 
 /// A listening socket.
@@ -30,18 +30,18 @@ pub(crate) enum Listener {
     Quic(quinn::Endpoint, Weak<dyn AsyncUdpSocket>),
 }
 
-/// Somebody who knocked; nothing is known about him yet.
-pub(crate) enum Knock {
+/// An accepted connection, before any handshake.
+pub(crate) enum Accepted {
     Tls(TcpStream, SocketAddr),
     Plain(TcpStream, SocketAddr),
     Unix(UnixStream),
-    /// At the socket beside a port.
+    /// On the server's local Unix socket.
     Local(UnixStream),
     Quic(Box<quinn::Incoming>),
 }
 
 impl Listener {
-    /// Listens; the address returned has the port that was chosen where 0 was asked for.
+    /// Starts listening. The returned address has the actual port if port 0 was requested.
     pub async fn bind(
         identity: &Identity,
         transport: Transport,
@@ -89,14 +89,14 @@ impl Listener {
         Ok((Self::Tls(listener), local.into()))
     }
 
-    /// Waits for the next who knocks; `None` when nobody can any more.
-    pub async fn accept(&self) -> io::Result<Option<Knock>> {
+    /// Accepts the next connection. Returns `None` once the endpoint is closed.
+    pub async fn accept(&self) -> io::Result<Option<Accepted>> {
         Ok(Some(match self {
-            Self::Tls(listener) => listener.accept().await.map(|(stream, from)| Knock::Tls(stream, from))?,
-            Self::Plain(listener) => listener.accept().await.map(|(stream, from)| Knock::Plain(stream, from))?,
-            Self::Unix(listener) => Knock::Unix(listener.accept().await?.0),
+            Self::Tls(listener) => listener.accept().await.map(|(stream, from)| Accepted::Tls(stream, from))?,
+            Self::Plain(listener) => listener.accept().await.map(|(stream, from)| Accepted::Plain(stream, from))?,
+            Self::Unix(listener) => Accepted::Unix(listener.accept().await?.0),
             Self::Quic(endpoint, _) => {
-                return Ok(endpoint.accept().await.map(|incoming| Knock::Quic(Box::new(incoming))));
+                return Ok(endpoint.accept().await.map(|incoming| Accepted::Quic(Box::new(incoming))));
             }
         }))
     }
@@ -106,10 +106,10 @@ impl Listener {
         match self {
             Self::Quic(endpoint, held) => {
                 endpoint.close(0u32.into(), b"");
-                // Peers that have gone too never confirm the end; the protocol would wait for them three probe timeouts long.
+                // Dead peers never acknowledge the close, and QUIC would wait three probe timeouts for them.
                 let _ = tokio::time::timeout(CLOSE_PATIENCE, endpoint.wait_idle()).await;
                 drop(endpoint);
-                // quinn's own task lets the socket go a moment later, and tells nobody.
+                // quinn's task releases the socket slightly later, without a notification.
                 for _ in 0..FREE_WAITS {
                     if held.strong_count() == 0 {
                         break;
@@ -128,7 +128,7 @@ impl Listener {
     }
 }
 
-/// Listens; where there is no IPv6, on the addresses of IPv4 alone.
+/// Binds `address`, falling back to IPv4 on hosts without IPv6.
 async fn bind(address: &str) -> io::Result<TcpListener> {
     let error = match TcpListener::bind(address).await {
         Ok(listener) => return Ok(listener),
@@ -140,26 +140,26 @@ async fn bind(address: &str) -> io::Result<TcpListener> {
     }
 }
 
-/// Where to listen instead, if all addresses were asked for by way of IPv6 and this kernel has none: `ipv6.disable=1`.
+/// Returns the IPv4 wildcard address if binding `[::]` failed because the kernel has no IPv6 (`ipv6.disable=1`).
 fn without_ipv6(address: &str, error: &io::Error) -> Option<SocketAddr> {
     let port = address.strip_prefix("[::]:")?.parse().ok()?;
-    // Who has IPv6 and cannot have the port is to hear of it.
-    let is_ours_to_say = matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied);
-    (!is_ours_to_say).then(|| (Ipv4Addr::UNSPECIFIED, port).into())
+    // These errors concern the port, not IPv6, so they must reach the user.
+    let is_port_error = matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied);
+    (!is_port_error).then(|| (Ipv4Addr::UNSPECIFIED, port).into())
 }
 
 fn warn_plain(local: SocketAddr) {
     if local.ip().is_loopback() {
-        tracing::warn!(address = %local, "serving in clear text, peers prove nothing; reachable from this host alone");
+        tracing::warn!(address = %local, "serving in clear text without authentication, on loopback only");
     } else {
         tracing::warn!(
             address = %local,
-            "SERVING IN CLEAR TEXT, PEERS PROVE NOTHING: whoever reaches this port can read and change everything"
+            "SERVING IN CLEAR TEXT WITHOUT AUTHENTICATION: any client of this port can read and change all data"
         );
     }
 }
 
-/// Removes a socket file that nobody listens on any more.
+/// Removes a socket file that has no listener.
 async fn remove_stale(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -170,8 +170,8 @@ async fn remove_stale(path: &Path) -> io::Result<()> {
     }
 }
 
-impl Knock {
-    /// Who claims to be there, for logs.
+impl Accepted {
+    /// Returns the remote address, for logs.
     pub fn remote(&self) -> String {
         match self {
             Self::Tls(_, from) | Self::Plain(_, from) => from.to_string(),
@@ -181,7 +181,7 @@ impl Knock {
         }
     }
 
-    /// Lets him in as far as the hello.
+    /// Runs the transport's handshake. The hello exchange comes next.
     pub async fn admit(self, identity: &Identity) -> Result<Stream, ConnectError> {
         let remote = self.remote();
         let broken = |source| ConnectError::Io { address: remote.clone(), source };
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_addresses_are_those_of_ipv4_where_there_is_no_other() {
+    fn wildcard_falls_back_to_ipv4() {
         let none = io::Error::from_raw_os_error(97); // EAFNOSUPPORT
         assert_eq!(without_ipv6("[::]:4100", &none), Some(([0, 0, 0, 0], 4100).into()));
         assert_eq!(without_ipv6("[::1]:4100", &none), None, "that is one address, and it is not there");

@@ -1,4 +1,4 @@
-//! The short way to a server on this host: a Unix socket beside its port, in the clear once both ends have proved who they are.
+//! The fast path to a server on this host: a Unix socket that carries clear text after a mutual TLS handshake.
 //!
 //! ```text
 //! dialler                                         server
@@ -8,13 +8,14 @@
 //!    │◀═══════════ frames, in the clear ════════════════▶│
 //! ```
 //!
-//! Who talks is proved as over the network; what is said afterwards travels through the kernel's memory, where nobody can read or
-//! change it, so encrypting it would protect nothing and cost more than all the rest.
+//! Peers authenticate as they do over the network. The data then stays in kernel memory, where other processes cannot
+//! read or change it, so encryption would protect nothing and dominate the cost.
 //!
-//! * The name is abstract: it belongs to a network namespace, so it reaches exactly as far as loopback does, and goes with its process.
-//! * Anybody may take the name. He cannot prove to be the server, and the dialler takes the network.
-//! * The server speaks the last word of the handshake, and the dialler the first word after it: no byte is read on the wrong side of
-//!   the change. The server sends no session tickets, which could arrive after it.
+//! * The socket has an abstract name. It is visible in one network namespace, like loopback, and disappears with its
+//!   process.
+//! * Any process can take the name, but it cannot authenticate as the server. The dialler then uses the network.
+//! * The server sends the last byte of the handshake and the dialler the first byte after it, so no clear text is read
+//!   as TLS or the reverse. The server sends no session tickets, which could arrive after the switch.
 
 use crate::dial::proven;
 use crate::error::ConnectError;
@@ -33,21 +34,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// What a server says when it has judged a certificate.
+/// The byte that a server sends once it has accepted the client's certificate.
 const LET_IN: u8 = 1;
-/// Bytes that may be on their way: a large request in few pieces. The kernel may grant less.
+/// Requested socket buffer size, so that a large request needs few writes. The kernel may grant less.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Where a server with this port listens: an abstract name, which a zero byte begins.
+/// Returns the local socket's name for a server with this port. The leading zero byte makes it abstract.
 fn name(cluster: ClusterId, server: PeerIdentity, port: u16) -> String {
     format!("\0holdfast-{cluster}-{server}-{port}")
 }
 
-/// Listens beside a port. `None`, and the network alone, when another process has the name.
+/// Listens on the local socket for `port`. Returns `None` if another process has the name.
 pub(crate) fn listen(identity: &Identity, port: u16) -> Option<UnixListener> {
     let name = name(identity.cluster(), identity.me(), port);
     UnixListener::bind(OsStr::from_bytes(name.as_bytes()))
-        .inspect_err(|error| tracing::warn!(port, %error, "no socket for callers on this host; they take the network"))
+        .inspect_err(|error| tracing::warn!(port, %error, "cannot bind the local socket; using the network"))
         .ok()
 }
 
@@ -60,14 +61,14 @@ pub(crate) async fn dial(identity: &Identity, server: PeerIdentity, port: u16) -
     let expected = crate::Expect::Exactly(server).server_name(identity.cluster());
     let mut tls = connector.connect(expected, socket).await.map_err(broken)?;
     if tls.read_u8().await.map_err(broken)? != LET_IN {
-        return Err(ConnectError::Hello("the socket on this host speaks something else"));
+        return Err(ConnectError::Hello("the local socket speaks another protocol"));
     }
     let (socket, session) = tls.into_inner();
     let proven = proven(session.peer_certificates(), identity, &shown(server))?;
     stream(socket, proven, shown(server)).map_err(broken)
 }
 
-/// Takes somebody who knocked, if he proves to be of our cluster.
+/// Accepts a connection if the client authenticates as a member of our cluster.
 pub(crate) async fn admit(identity: &Identity, socket: UnixStream) -> Result<Stream, ConnectError> {
     let broken = |source| ConnectError::Io { address: "local".into(), source };
     let acceptor = TlsAcceptor::from(identity.tls()?.local_server.clone());
@@ -86,11 +87,11 @@ fn shown(server: PeerIdentity) -> String {
 }
 
 fn stream(socket: UnixStream, proven: PeerIdentity, remote: String) -> io::Result<Stream> {
-    // Smaller buffers cost more system calls and nothing else.
+    // Smaller buffers only cost more system calls.
     let _ = SockRef::from(&socket).set_send_buffer_size(BUFFER_BYTES);
     let socket = Arc::new(socket);
     let (read, write) = (Box::new(Half(socket.clone())), Box::new(Half(socket.clone())));
-    // Bytes in the kernel's memory are as safe as those in ours: no sum of ours is needed on the way.
+    // Kernel memory is as reliable as our own, so payloads need no checksum here.
     Ok(Stream { read, write, proven: Some(proven), covered: true, remote, quic: None, direct: Some(Direct(socket)) })
 }
 
@@ -101,7 +102,7 @@ impl AsyncRead for Half {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             ready!(self.0.poll_read_ready(context))?;
-            // Not into initialized memory: filling it with zeros first would cost as much as reading.
+            // Read into uninitialized memory: zeroing it first would cost as much as the read.
             match self.0.try_read_buf(buffer) {
                 Ok(_) => return Poll::Ready(Ok(())),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -143,13 +144,12 @@ impl AsyncWrite for Half {
     }
 }
 
-/// The way to a socket for whoever has a small frame to send while nobody else is sending: on his own thread, which saves waking
-/// the connection's task for it.
+/// Sends a small frame on the caller's thread while the writer is idle, which saves waking the connection's task.
 #[derive(Debug)]
 pub(crate) struct Direct(Arc<UnixStream>);
 
 impl Direct {
-    /// Sends what the socket takes without waiting; returns how many bytes that was.
+    /// Sends as much as the socket accepts without blocking, and returns the number of bytes.
     pub fn send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self.0.try_write_vectored(slices) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),

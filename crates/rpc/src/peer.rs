@@ -1,4 +1,4 @@
-//! Calling a peer: a few connections ([`crate::lane`]) that are made when needed and made again when lost.
+//! The calling side: a [`Peer`] holds a few connections ([`crate::lane`]), opened on demand and reopened when lost.
 
 use crate::error::{CastError, RpcError};
 use crate::handler::{Handler, Link, Response};
@@ -16,14 +16,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How a peer is kept in touch with.
+/// Connection options of a [`Peer`].
 #[derive(Clone)]
 pub struct PeerOptions {
-    /// Connections. Frames of one lane stay in order; lanes know nothing of each other. Default: 1.
+    /// Number of connections. Frames are ordered within a lane, but not across lanes. Default: 1.
     pub lanes: usize,
-    /// Connect without being asked, and again whenever the connection is lost. Default: false.
+    /// Connect and reconnect immediately, without waiting for a call. Default: false.
     pub keep_connected: bool,
-    /// Use the socket that a server on this host has beside its port, if the transport is not plain and one certain peer is
+    /// Try the server's local Unix socket first. Applies only if the transport is not plain and one specific peer is
     /// expected. Default: false.
     pub local: bool,
     /// Time for one attempt, hello included. Default: 2 s.
@@ -32,13 +32,13 @@ pub struct PeerOptions {
     pub pause_least: Duration,
     /// Longest pause. Default: 1 s.
     pub pause_most: Duration,
-    /// Bytes of calls under way per lane, and of one-way messages queued. Default: 64 MiB.
+    /// Maximum bytes of calls in flight per lane, and of queued one-way messages. Default: 64 MiB.
     pub bytes_max: u64,
-    /// Silence after which we say that we live. Default: 1 s.
+    /// Maximum time without sending a frame or a heartbeat. Default: 1 s.
     pub heartbeat: Duration,
-    /// Silence after which the peer counts as gone. Default: 5 s.
+    /// The connection is closed after this long without receiving anything. Default: 5 s.
     pub idle_timeout: Duration,
-    /// Receives what the peer sends on its own account, and learns of connections made and lost. Default: none.
+    /// Receives the peer's own requests and messages, and connection events. Default: none.
     pub handler: Option<Arc<dyn Handler>>,
     /// Seed of the pauses' jitter. Default: from the peer's name and ours.
     pub seed: Option<u64>,
@@ -68,10 +68,10 @@ impl fmt::Debug for PeerOptions {
     }
 }
 
-/// A call with everything that can be said about it.
+/// A call with all its options.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Which message it is.
+    /// The message type.
     pub kind: u16,
     /// The message.
     pub message: Bytes,
@@ -79,13 +79,13 @@ pub struct Request {
     pub payload: Bytes,
     /// How long the caller waits, at most an hour.
     pub deadline: Duration,
-    /// Trace it belongs to.
+    /// The trace that it belongs to.
     pub trace: TraceContext,
-    /// Which connection; `None` takes the one with the least under way.
+    /// The lane to use. `None` picks the least loaded one.
     pub lane: Option<usize>,
 }
 
-/// A process that we call. Cheap to clone; its connections end with the last clone.
+/// A remote process to call. Cheap to clone; dropping the last clone closes its connections.
 #[derive(Clone)]
 pub struct Peer {
     inner: Arc<Inner>,
@@ -124,7 +124,7 @@ impl Peer {
         Self::found_by(Names::Host, identity, transport, addresses, expected.into(), options)
     }
 
-    /// The same, with who says where the names of `addresses` lead.
+    /// Like [`Self::new`], with a custom resolver.
     pub(crate) fn found_by(
         names: Names,
         identity: Identity,
@@ -184,7 +184,7 @@ impl Peer {
         self.call_request(Request { kind, message, payload, deadline, trace, lane: Some(lane) }).await
     }
 
-    /// Like [`Self::call`], with everything that can be said. Waits for room when too much is under way.
+    /// Like [`Self::call`], with all options. Waits while the lane's in-flight limit is reached.
     ///
     /// # Errors
     /// [`RpcError`].
@@ -199,12 +199,12 @@ impl Peer {
         };
         let result = receiver.await;
         ticket.done = true;
-        // The sender is dropped unused only when the runtime is going down.
+        // The sender is dropped unused only when the runtime shuts down.
         result.unwrap_or_else(|_| Err(lane.stopped(true)))
     }
 
-    /// Calls without waiting: `then` runs once, on the connection's task or, when the call fails at once, on this thread. It must
-    /// not block. Fails with [`RpcError::Full`] rather than wait for room.
+    /// Calls without waiting. `then` runs once and must not block. It runs on the connection's task, or on this thread
+    /// if the call fails immediately. At the in-flight limit, the call fails with [`RpcError::Full`].
     pub fn call_then(
         &self,
         kind: u16,
@@ -217,7 +217,7 @@ impl Peer {
         self.request_then(Request { kind, message, payload, deadline, trace, lane: None }, then);
     }
 
-    /// Like [`Self::call_then`], with everything that can be said.
+    /// Like [`Self::call_then`], with all options.
     pub fn request_then(&self, request: Request, then: impl FnOnce(Result<Response, RpcError>) + Send + 'static) {
         let lane = self.lane(request.lane);
         let draft = request.draft();
@@ -232,11 +232,11 @@ impl Peer {
         }
     }
 
-    /// Queues a one-way message on lane 0, in order. It is lost with the connection, or with the attempt at one; [`Handler`]'s
-    /// `connected` and `disconnected` tell when to send again, [`Self::dropped_casts`] how many went.
+    /// Queues a one-way message on lane 0, in order. It is lost if the connection or the connection attempt fails.
+    /// [`Handler`]'s `connected` and `disconnected` tell when to resend, and [`Self::dropped_casts`] counts the losses.
     ///
     /// # Errors
-    /// [`CastError`]: it was dropped on the spot.
+    /// [`CastError`] if the message was dropped immediately.
     pub fn cast(&self, kind: u16, message: Bytes, payload: Bytes) -> Result<(), CastError> {
         self.cast_traced(kind, message, payload, TraceContext::default())
     }
@@ -261,7 +261,7 @@ impl Peer {
         self.inner.dropped_casts.load(Ordering::Relaxed)
     }
 
-    /// Who is at the other end of lane 0, while it is connected.
+    /// Returns the peer's identity, while lane 0 is connected.
     pub fn connected_to(&self) -> Option<PeerIdentity> {
         self.link().map(|link| link.peer())
     }
@@ -271,13 +271,13 @@ impl Peer {
         self.inner.lanes.iter().find_map(|lane| lane.shared().peer_build())
     }
 
-    /// The connection of lane 0, while it stands.
+    /// Returns the connection of lane 0, while it is open.
     pub fn link(&self) -> Option<Link> {
         let shared = self.inner.lanes[0].shared();
         (shared.peer().is_some() && !shared.is_closed()).then_some(Link { shared })
     }
 
-    /// Ends all connections, also for other clones, and waits until their tasks are gone. What is under way fails.
+    /// Closes all connections, also for other clones, and waits for their tasks to end. Calls in flight fail.
     pub async fn close(&self) {
         for lane in &self.inner.lanes {
             lane.stop("the peer was closed");

@@ -1,4 +1,4 @@
-//! Frames out of a byte stream. A large body is read straight into one buffer of its own; small ones share a buffer.
+//! Reads frames from a byte stream. A large body is read directly into its own buffer; small ones share a buffer.
 
 use crate::buffers::Buffer;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -32,10 +32,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Self { io, buffer: BytesMut::new() }
     }
 
-    /// The next header; `progress` is called for whatever arrives.
+    /// Reads the next header. Calls `progress` whenever bytes arrive.
     pub async fn header(&mut self, progress: impl Fn()) -> Result<Header, ReadError> {
         if let Err(error) = self.fill(HEADER_BYTES, progress).await {
-            // Between two frames an end is an end; within one it is a cut.
+            // EOF between frames is a clean close. Within a frame it is an error.
             return Err(match error {
                 ReadError::End if !self.buffer.is_empty() => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
                 other => other,
@@ -45,7 +45,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(Header::decode(bytes[..].try_into().expect("split at its length"))?)
     }
 
-    /// The bodies that belong to a header, checked.
+    /// Reads and verifies the message and the payload that follow `header`.
     pub async fn bodies(&mut self, header: &Header, progress: impl Fn()) -> Result<(Bytes, Bytes), ReadError> {
         let message = self.body(header.message_length as usize, &progress).await.map_err(cut)?;
         let payload = self.body(header.payload_length as usize, &progress).await.map_err(cut)?;
@@ -85,7 +85,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// An end within a frame.
+/// Turns EOF within a frame into an error.
 fn cut(error: ReadError) -> ReadError {
     match error {
         ReadError::End => io::Error::from(io::ErrorKind::UnexpectedEof).into(),

@@ -1,10 +1,10 @@
-//! When to connect again: a backoff with jitter, so that those who failed together do not come back together. Pure: seeds are arguments.
-//! Requests are another matter: whoever makes them knows which of them may wait for others.
+//! Reconnection backoff, with jitter so that clients that failed together do not retry together. It is pure: the seed
+//! is an argument. Callers retry requests themselves, because only they know which requests may wait for others.
 
 use holdfast_types::prng::Prng;
 use std::time::Duration;
 
-/// Pauses that double from `least` to `most`, each drawn between half of that and all of it.
+/// Exponential backoff from `least` to `most`. Each pause is drawn from the upper half of the current value.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     least: Duration,
@@ -23,16 +23,16 @@ impl Backoff {
         Self { least, most, failures: 0, prng: Prng::new(seed) }
     }
 
-    /// Something failed: how long to wait now.
+    /// Records a failure, and returns how long to wait.
     pub fn failed(&mut self) -> Duration {
-        // Thirty doublings of a microsecond are a quarter of an hour: enough, and no overflow.
+        // Thirty doublings take a microsecond to over a quarter of an hour, and cannot overflow the shift.
         let full = self.least.saturating_mul(1 << self.failures.min(30)).min(self.most);
         self.failures = self.failures.saturating_add(1);
         let nanos = u64::try_from(full.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.prng.between(nanos / 2, nanos))
     }
 
-    /// Something succeeded.
+    /// Resets the pause after a success.
     pub fn reset(&mut self) {
         self.failures = 0;
     }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_most_with_jitter_from_the_seed() {
+    fn pauses_double_to_the_limit_with_seeded_jitter() {
         let pauses = |seed| {
             let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1), seed);
             (0..40).map(|_| backoff.failed()).collect::<Vec<_>>()

@@ -1,10 +1,10 @@
-//! Being called: one listening socket, its connections, and their end.
+//! The RPC server: a listening socket, its connections, and graceful shutdown.
 
 use crate::connection::{Connection, Side};
 use crate::error::ConnectError;
 use crate::handler::Handler;
 use crate::identity::Identity;
-use crate::listen::{Knock, Listener};
+use crate::listen::{Accepted, Listener};
 use crate::local;
 use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
@@ -19,23 +19,23 @@ use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// How a server treats its connections.
+/// Connection options of a [`Server`].
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
-    /// Bytes of calls of ours under way per connection, and of one-way messages queued; reading stops at twice as many bytes of
-    /// requests unanswered or answers not taken. Default: 64 MiB.
+    /// Per connection, the maximum bytes of our own calls in flight, and of queued one-way messages. Reading pauses at
+    /// twice this many bytes of unanswered requests or unsent responses. Default: 64 MiB.
     pub bytes_max: u64,
     /// Listen on a Unix socket, too, for callers on this host, unless the transport is plain. Default: false.
     pub local: bool,
-    /// Silence after which we say that we live. Default: 1 s.
+    /// Maximum time without sending a frame or a heartbeat. Default: 1 s.
     pub heartbeat: Duration,
-    /// Silence after which a peer counts as gone. Default: 5 s.
+    /// A connection is closed after this long without receiving anything. Default: 5 s.
     pub idle_timeout: Duration,
-    /// Time for a stranger to prove who he is. Default: 5 s.
+    /// Timeout of the handshake and the hello. Default: 5 s.
     pub hello_timeout: Duration,
-    /// Strangers at a time; further ones wait in the socket's queue. Default: 128.
+    /// Maximum concurrent handshakes; further connections wait in the socket's queue. Default: 128.
     pub strangers_max: usize,
-    /// Connections at a time; further ones are closed at once. Default: 16,384.
+    /// Maximum connections; further ones are closed immediately. Default: 16,384.
     pub connections_max: usize,
 }
 
@@ -53,7 +53,7 @@ impl Default for ServerOptions {
     }
 }
 
-/// A listening server. Dropping it ends everything at once; [`Self::shutdown`] lets answers out first.
+/// A listening server. Dropping it closes everything immediately; [`Self::shutdown`] sends pending responses first.
 #[derive(Debug)]
 pub struct Server {
     address: Address,
@@ -62,10 +62,10 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens at `address` (port 0: any) and gives what arrives to `handler`.
+    /// Listens on `address` (port 0 picks a free port) and passes incoming requests to `handler`.
     ///
     /// # Errors
-    /// [`ConnectError`] when the address is taken or the identity proves nothing where it must.
+    /// [`ConnectError`] if the address is in use, or the transport needs a certificate that the identity lacks.
     pub fn bind(
         transport: Transport,
         address: &Address,
@@ -73,7 +73,7 @@ impl Server {
         handler: Arc<dyn Handler>,
         options: ServerOptions,
     ) -> Pin<Box<dyn Future<Output = Result<Self, ConnectError>> + Send + '_>> {
-        // In a box, so that it is compiled once, here, and not in each program that calls it.
+        // Boxed, so that the future is compiled once here and not in every calling crate.
         Box::pin(Self::listen(transport, address, identity, handler, options))
     }
 
@@ -94,7 +94,7 @@ impl Server {
         Ok(Self { address, stop, task: Some(task) })
     }
 
-    /// Where it listens, with the port that was chosen.
+    /// Returns the bound address, with the actual port.
     pub fn local_address(&self) -> &Address {
         &self.address
     }
@@ -104,8 +104,8 @@ impl Server {
         self.address.port()
     }
 
-    /// Stops listening, refuses new requests, waits up to `grace` for the answers to those under way, closes every connection,
-    /// and returns when all tasks have ended.
+    /// Stops listening and refuses new requests. Waits up to `grace` for the requests in flight, then closes all
+    /// connections and waits for their tasks.
     pub async fn shutdown(mut self, grace: Duration) {
         self.stop.send_replace(Some(grace));
         if let Some(task) = self.task.take() {
@@ -118,7 +118,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(task) = &self.task {
-            // Its set of connections goes with it.
+            // Aborting the task also aborts its connections.
             task.abort();
         }
     }
@@ -132,17 +132,17 @@ struct Host {
     open: Mutex<Open>,
 }
 
-/// The connections there are, strangers included.
+/// All open connections, including those still in the handshake.
 #[derive(Default)]
 struct Open {
     connections: BTreeMap<u64, Arc<Shared>>,
     draining: bool,
 }
 
-/// Waits for the next who knocks at the socket for callers on this host; for ever where there is none.
-async fn accept_local(listener: Option<&UnixListener>) -> io::Result<Option<Knock>> {
+/// Accepts the next connection on the local socket. Never returns if there is no such socket.
+async fn accept_local(listener: Option<&UnixListener>) -> io::Result<Option<Accepted>> {
     match listener {
-        Some(listener) => listener.accept().await.map(|(stream, _)| Some(Knock::Local(stream))),
+        Some(listener) => listener.accept().await.map(|(stream, _)| Some(Accepted::Local(stream))),
         None => std::future::pending().await,
     }
 }
@@ -154,26 +154,26 @@ async fn accept(
     mut stopped: watch::Receiver<Option<Duration>>,
 ) {
     let mut connections = JoinSet::new();
-    let strangers = Arc::new(Semaphore::new(host.options.strangers_max));
+    let handshakes = Arc::new(Semaphore::new(host.options.strangers_max));
     let grace = loop {
-        let knock = async {
-            let permit = strangers.clone().acquire_owned().await.expect("never closed");
-            let knock = tokio::select! {
-                knock = listener.accept() => knock,
-                knock = accept_local(local.as_ref()) => knock,
+        let accepted = async {
+            let permit = handshakes.clone().acquire_owned().await.expect("never closed");
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                accepted = accept_local(local.as_ref()) => accepted,
             };
-            (permit, knock)
+            (permit, accepted)
         };
         tokio::select! {
-            (permit, knock) = knock => match knock {
-                Ok(Some(knock)) if connections.len() < host.options.connections_max => {
+            (permit, accepted) = accepted => match accepted {
+                Ok(Some(accepted)) if connections.len() < host.options.connections_max => {
                     let host = host.clone();
-                    connections.spawn(async move { host.receive(knock, permit).await });
+                    connections.spawn(async move { host.receive(accepted, permit).await });
                 }
-                Ok(Some(knock)) => tracing::warn!(remote = knock.remote(), "too many connections; closing this one"),
+                Ok(Some(accepted)) => tracing::warn!(remote = accepted.remote(), "too many connections; closing this one"),
                 Ok(None) => break Duration::ZERO,
                 Err(error) => {
-                    // Out of descriptors, most likely: those who leave make room.
+                    // Probably out of file descriptors. Wait for other connections to close.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -191,7 +191,7 @@ async fn accept(
     listener.close().await;
 }
 
-/// Takes a connection out of the list and ends it, also when its task is cancelled.
+/// Unregisters and closes a connection, even if its task is cancelled.
 struct Entry {
     host: Arc<Host>,
     shared: Arc<Shared>,
@@ -223,8 +223,8 @@ impl Host {
         open.connections.values().for_each(|shared| shared.drain());
     }
 
-    async fn receive(self: Arc<Self>, knock: Knock, permit: tokio::sync::OwnedSemaphorePermit) {
-        let remote = knock.remote();
+    async fn receive(self: Arc<Self>, accepted: Accepted, permit: tokio::sync::OwnedSemaphorePermit) {
+        let remote = accepted.remote();
         let bounds = Bounds {
             bytes_max: self.options.bytes_max,
             heartbeat: self.options.heartbeat,
@@ -236,7 +236,7 @@ impl Host {
         self.enter(&shared);
         let _entry = Entry { host: self.clone(), shared: shared.clone() };
         let admit = async {
-            let stream = knock.admit(&self.identity).await?;
+            let stream = accepted.admit(&self.identity).await?;
             Connection::introduce(stream, shared.clone(), Side::Answered).await
         };
         let timeout = self.options.hello_timeout;
@@ -244,7 +244,7 @@ impl Host {
         drop(permit);
         match admitted {
             Err(ConnectError::Incompatible(builds)) => tracing::warn!(remote, "incompatible peer: {builds}"),
-            Err(error) => tracing::info!(remote, %error, "turned away"),
+            Err(error) => tracing::info!(remote, %error, "handshake failed"),
             Ok(connection) => {
                 connection.run(Some(&*self.handler), |end| shared.close(&end)).await;
             }

@@ -1,4 +1,4 @@
-//! One connection, or one attempt at it: what its task shares with callers and responders.
+//! The state of one connection or connection attempt, shared by its task, callers and responders.
 //!
 //! ```text
 //! Waiting ──hello──▶ Up ──▶ Closed        Waiting: calls queue up, deadlines run
@@ -6,9 +6,9 @@
 //! ```
 //!
 //! Invariants:
-//! * A call is completed exactly once, outside of the lock.
-//! * Whoever adds work wakes the writer, or sends it himself; whoever frees room wakes the reader.
-//! * Bytes go out in the order of the queue: past the writer goes only what comes while it has nothing.
+//! * A call is completed exactly once, outside the lock.
+//! * Code that queues a frame wakes the writer or sends the frame itself. Code that frees capacity wakes the reader.
+//! * Bytes are sent in queue order. A frame bypasses the writer only while the writer is idle.
 
 use crate::error::{CastError, Refusal, RpcError};
 use crate::handler::Response;
@@ -29,15 +29,16 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 /// Bounds of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Bytes of requests sent and unanswered, and of one-way messages queued. Reading stops at twice as many unanswered ones.
+    /// Maximum bytes of our unanswered calls, and of queued one-way messages. Reading pauses at twice this many bytes
+    /// of unanswered incoming requests.
     pub bytes_max: u64,
-    /// Silence after which we say that we live.
+    /// Maximum time without sending a frame or a heartbeat.
     pub heartbeat: Duration,
-    /// Silence after which the other end counts as gone.
+    /// The connection is closed after this long without receiving anything.
     pub idle_timeout: Duration,
 }
 
-/// Largest frame that is sent on the thread of whoever sends it: copying it takes about as long as waking another thread.
+/// Largest frame that is sent on the caller's thread. Copying it takes about as long as waking another thread.
 const DIRECT_BYTES_MAX: u64 = 32 << 10;
 
 /// Largest frame, in bytes.
@@ -52,9 +53,9 @@ pub(crate) struct Shared {
     bounds: Bounds,
     units: Arc<Semaphore>,
     table: Mutex<Table>,
-    /// The way past the writer, and whether the transport covers payloads; where there is one.
+    /// The handle that bypasses the writer, if the transport has one, and whether the transport protects payloads.
     direct: OnceLock<(Direct, bool)>,
-    /// Work for the writer, or for whoever connects.
+    /// Wakes the writer, or the task that connects.
     pub work: Notify,
     timers: Notify,
     resume: Notify,
@@ -75,7 +76,7 @@ impl fmt::Debug for Shared {
 }
 
 impl Shared {
-    /// `target` names the other end until it has said who it is.
+    /// `target` names the other end until its hello arrives.
     pub fn new(
         identity: Identity,
         target: Arc<str>,
@@ -108,15 +109,15 @@ impl Shared {
         }
     }
 
-    /// The bound of a connection as a semaphore of units.
+    /// Creates the semaphore that limits a connection's calls in flight.
     pub fn semaphore(bounds: &Bounds) -> Arc<Semaphore> {
-        // Every frame that is allowed must fit, or it would wait for ever.
+        // The largest legal frame must fit, or it would wait forever.
         let least = units(FRAME_BYTES_MAX);
         Arc::new(Semaphore::new((bounds.bytes_max / UNIT_BYTES).max(least) as usize))
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().expect("no code of others runs under this lock")
+        self.table.lock().expect("no callback runs under this lock")
     }
 
     pub fn id(&self) -> u64 {
@@ -135,7 +136,7 @@ impl Shared {
         self.peer.get().map(|(_, build)| *build)
     }
 
-    /// Whom we talk to, for errors and logs.
+    /// Returns the peer's name, for errors and logs.
     pub fn name(&self) -> Arc<str> {
         self.name.get().unwrap_or(&self.target).clone()
     }
@@ -144,7 +145,7 @@ impl Shared {
         matches!(self.lock().phase, Phase::Closed(_))
     }
 
-    /// Both sides have said hello.
+    /// Marks the connection as established, after both hellos.
     pub fn up(&self, peer: PeerIdentity, build: Build, direct: Option<Direct>, covered: bool) {
         self.name.set(peer.to_string().into()).expect("one hello per connection");
         self.peer.set((peer, build)).expect("one hello per connection");
@@ -160,7 +161,7 @@ impl Shared {
         }
     }
 
-    /// Completes everything that waits with an error; later calls fail at once.
+    /// Fails all pending calls. Later calls fail immediately.
     pub fn close(&self, end: &End) {
         let (calls, queue) = {
             let mut table = self.lock();
@@ -200,7 +201,7 @@ impl Shared {
 
     // ---- our calls
 
-    /// Room for a call, if there is some now.
+    /// Reserves capacity for a call, without waiting.
     pub fn try_units(&self, draft: &Draft) -> Result<OwnedSemaphorePermit, RpcError> {
         check_lengths(&draft.message, &draft.payload).map_err(RpcError::TooLarge)?;
         self.units.clone().try_acquire_many_owned(draft.units()).map_err(|_| RpcError::Full { peer: self.name() })
@@ -212,7 +213,7 @@ impl Shared {
         if let Phase::Closed(end) = &table.phase {
             return Err(Box::new((self.ended(end, false), draft, completion, permit)));
         }
-        // Only calls that were cancelled while queued can bring it there: live ones are bounded by their permits.
+        // Only calls cancelled while queued can exceed this. Permits limit the live ones.
         if table.queued_bytes > 3 * self.bounds.bytes_max.max(FRAME_BYTES_MAX) {
             return Err(Box::new((RpcError::Full { peer: self.name() }, draft, completion, permit)));
         }
@@ -227,7 +228,7 @@ impl Shared {
         Ok(request)
     }
 
-    /// The caller gave up.
+    /// Cancels one of our calls.
     pub fn cancel(&self, request: u64) {
         let mut table = self.lock();
         let Some(call) = table.remove(request) else { return };
@@ -236,7 +237,7 @@ impl Shared {
         }
     }
 
-    /// An answer arrived. One that nobody waits for was cancelled or came too late.
+    /// Completes a call with its response. Ignores responses to cancelled or expired calls.
     pub fn answered(&self, request: u64, result: Result<Response, Refusal>) {
         let Some(call) = self.lock().remove(request) else { return };
         call.completion.run(result.map_err(|refusal| RpcError::Refused { peer: self.name(), refusal }));
@@ -259,7 +260,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Queues a frame and sees to it that it is sent: here and now if it is small and nobody is sending, else by the writer.
+    /// Queues a frame. Sends it immediately if it is small and the writer is idle; otherwise wakes the writer.
     fn put(&self, mut table: MutexGuard<'_, Table>, out: Out) {
         let direct = self.direct.get().filter(|_| table.is_quiet() && out.bytes() <= DIRECT_BYTES_MAX);
         let mut wake = table.push(out);
@@ -273,7 +274,7 @@ impl Shared {
         }
     }
 
-    /// Sends the one frame that is queued. What the socket does not take, also because it is broken, is the writer's to deal with.
+    /// Sends the only queued frame. Bytes that the socket does not accept, even due to an error, go to the writer.
     fn send_directly(&self, table: &mut Table, direct: &Direct, covered: bool) {
         let mut one = Vec::with_capacity(1);
         table.take(Instant::now(), &mut one);
@@ -296,7 +297,7 @@ impl Shared {
         header
     }
 
-    /// The frame that says who we are.
+    /// Builds our hello frame.
     pub fn hello(&self) -> Header {
         let mut hello = self.header(FrameKind::Hello, self.identity.me().role as u16, 0);
         self.identity.build().announce(&mut hello);
@@ -305,7 +306,7 @@ impl Shared {
 
     // ---- their requests
 
-    /// Registers a request. False when it is refused because we are closing; an error when its id is in use.
+    /// Registers an incoming request. Returns `false` while draining, and an error if its id is in use.
     pub fn begin(&self, request: u64) -> Result<bool, &'static str> {
         let mut table = self.lock();
         if table.draining {
@@ -318,7 +319,7 @@ impl Shared {
         self.lock().serving.contains(&request)
     }
 
-    /// The other end gave up a request.
+    /// Handles the peer's cancellation of a request.
     pub fn cancelled(&self, request: u64) {
         self.lock().serving.remove(&request);
         self.wake_if_drained();
@@ -349,7 +350,7 @@ impl Shared {
         }
     }
 
-    /// Refuses new requests; the writer ends once the last answer is out.
+    /// Refuses new requests. The writer stops after sending the last response.
     pub fn drain(&self) {
         self.lock().draining = true;
         self.wake_if_drained();
@@ -381,7 +382,7 @@ impl Shared {
         self.held.load(Ordering::SeqCst) > units_max || self.lock().queued_bytes > 2 * self.bounds.bytes_max
     }
 
-    /// Waits until what was read has been worked on, and answers have been taken by the other end.
+    /// Applies back-pressure: waits until enough incoming requests are processed and enough responses are sent.
     pub async fn until_room(&self) {
         if !self.overloaded() {
             return;
@@ -396,8 +397,8 @@ impl Shared {
 
     // ---- the writer
 
-    /// Moves what can be sent into `rest` (first) and `batch`; false when there is nothing and will be nothing. Whatever was taken
-    /// before has been handed to the transport.
+    /// Waits for output and moves it into `rest`, to be sent first, and `batch`. Returns `false` when there will be no
+    /// more. The caller must have passed all earlier output to the transport.
     pub async fn take(&self, rest: &mut Bytes, batch: &mut Vec<Out>) -> bool {
         loop {
             {
@@ -438,7 +439,7 @@ impl Shared {
         self.write_ms.store(self.now_ms(), Ordering::Relaxed);
     }
 
-    /// Ends calls whose time is over, says that we live; returns when the other end has been silent for too long.
+    /// Expires calls and sends heartbeats. Returns when the idle timeout passes.
     pub async fn run_timers(&self) -> Arc<str> {
         loop {
             let now = Instant::now();
@@ -471,7 +472,7 @@ impl Shared {
         if silent(&self.read_ms) > self.bounds.idle_timeout && !self.paused.load(Ordering::SeqCst) {
             return Some(format!("silent for {:?}", self.bounds.idle_timeout).into());
         }
-        // With something queued there is no need, and no use if the writer is stuck.
+        // Queued frames make a heartbeat unnecessary, and a stuck writer could not send it anyway.
         if silent(&self.write_ms) >= self.bounds.heartbeat / 2 && table.queue.is_empty() {
             table.push(Out::bare(self.header(FrameKind::Alive, 0, 0)));
             drop(table);

@@ -1,4 +1,4 @@
-//! Where a peer is and how to talk to it: what all transports have in common once they are connected.
+//! Addresses, transports, and the connected stream that every transport produces.
 
 use crate::error::ConnectError;
 use crate::identity::PeerIdentity;
@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// How bytes travel.
+/// The protocol that carries a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// QUIC over UDP, mutual TLS 1.3: for control, where many small messages share datagrams.
     Quic,
-    /// TCP with mutual TLS 1.3: for data, at half of QUIC's price per byte.
+    /// TCP with mutual TLS 1.3: for data, at half of QUIC's cost per byte.
     Tls,
-    /// Clear text over TCP, or over a Unix socket on one host. Over TCP nobody proves who he is: for trusted networks, and said
-    /// out loud in the log. Over a Unix socket the kernel vouches that both ends run as one user.
+    /// Clear text over TCP or a Unix socket. TCP peers are not authenticated, so it suits only trusted networks, and
+    /// the server logs a warning. On a Unix socket, both ends must run as the same user, or one of them as root.
     Plain,
 }
 
@@ -30,10 +30,10 @@ impl fmt::Display for Transport {
     }
 }
 
-/// Where a peer listens: `host:port` (resolved anew at every attempt) or `unix:/path`.
+/// A peer's address: `host:port`, resolved at every attempt, or `unix:/path`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
-    /// A host's name or number, and a port.
+    /// A host name or IP address, and a port.
     Network(String),
     /// A socket file on this host; [`Transport::Plain`] only.
     Unix(PathBuf),
@@ -48,7 +48,7 @@ impl FromStr for Address {
             return if path.starts_with('/') {
                 Ok(Self::Unix(path.into()))
             } else {
-                bad("a socket file is named by its whole path")
+                bad("a socket path must be absolute")
             };
         }
         match text.rsplit_once(':') {
@@ -83,19 +83,19 @@ impl fmt::Display for Address {
     }
 }
 
-/// A connected, not yet introduced pair of byte streams.
+/// A connected byte stream, before the hello exchange.
 pub(crate) struct Stream {
     pub read: Box<dyn AsyncRead + Send + Unpin>,
     pub write: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Who the other end is, where a certificate proves it.
+    /// The peer's identity, if a certificate authenticated it.
     pub proven: Option<PeerIdentity>,
-    /// Whether the transport itself notices damaged bytes (TLS records carry a tag), so that payloads need no sum of ours.
+    /// Whether the transport detects corruption itself, as TLS does, so that payloads need no checksum.
     pub covered: bool,
     /// The other end's address, for logs.
     pub remote: String,
     /// Keeps a QUIC connection open.
     pub quic: Option<quinn::Connection>,
-    /// A way past `write` for small frames.
+    /// Lets small frames bypass `write`.
     pub direct: Option<Direct>,
 }
 

@@ -1,5 +1,5 @@
-//! What waits on one connection: frames for the writer, calls for their answers, requests for ours. Plain data under
-//! [`crate::shared::Shared`]'s lock.
+//! The pending work of one connection: queued frames, our unanswered calls, and the peer's unanswered requests. Plain
+//! data under the lock of [`crate::shared::Shared`].
 //!
 //! Invariants:
 //! * A call is marked as sent before its first byte is handed to the transport.
@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-/// One unit of `Bounds::bytes_max`, in bytes. A frame costs one unit more than its bodies, so empty ones are bounded as well.
+/// The unit in which `Bounds::bytes_max` is counted. Each frame costs one extra unit, which also limits empty frames.
 pub(crate) const UNIT_BYTES: u64 = 1024;
-/// No call waits longer.
+/// The longest timeout of a call.
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(3600);
-/// Most bytes and frames that the writer takes at once: enough to fill a socket, few enough that a cancelled call is not sent.
+/// Limits of one batch for the writer: enough to fill a socket, yet small enough that cancelled calls stay unsent.
 const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_FRAMES: usize = 256;
 
@@ -48,7 +48,7 @@ pub(crate) fn units(bytes: u64) -> u64 {
     1 + bytes / UNIT_BYTES
 }
 
-/// Whom an answer goes to.
+/// The receiver of a call's result.
 pub(crate) enum Completion {
     Channel(oneshot::Sender<Result<Response, RpcError>>),
     Callback(Box<dyn FnOnce(Result<Response, RpcError>) + Send>),
@@ -57,7 +57,7 @@ pub(crate) enum Completion {
 impl Completion {
     pub fn run(self, result: Result<Response, RpcError>) {
         match self {
-            // A receiver that is gone has cancelled.
+            // A dropped receiver has cancelled the call.
             Self::Channel(sender) => drop(sender.send(result)),
             Self::Callback(then) => then(result),
         }
@@ -87,7 +87,7 @@ pub(crate) struct Call {
     deadline: Instant,
     pub waited: Duration,
     pub sent: bool,
-    /// Room in the bound; given back when the call is over.
+    /// The call's share of the in-flight limit, released when it completes.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -105,21 +105,21 @@ pub(crate) enum Phase {
     Closed(End),
 }
 
-/// All that waits.
+/// The pending work of a connection.
 pub(crate) struct Table {
     pub phase: Phase,
     pub queue: VecDeque<Out>,
     pub queued_bytes: u64,
-    /// The writer has taken something and not yet handed all of it to the transport.
+    /// The writer holds bytes that it has not yet passed to the transport.
     pub writing: bool,
-    /// What a socket did not take at once of a frame that was sent past the writer; goes before everything queued.
+    /// The unsent remainder of a frame that bypassed the writer. It is sent before all queued frames.
     pub rest: Bytes,
     request_last: u64,
     calls: HashMap<u64, Call>,
     deadlines: BTreeSet<(Instant, u64)>,
     /// When the timers wake next.
     armed: Option<Instant>,
-    /// Requests of the other end that we owe an answer.
+    /// The peer's requests that we have not answered yet.
     pub serving: BTreeSet<u64>,
     pub draining: bool,
 }
@@ -147,7 +147,7 @@ impl Table {
         }
     }
 
-    /// Registers a call; returns its request id, and whether its time is over before the timers wake.
+    /// Registers a call. Returns its request id, and whether it expires before the timers next wake.
     pub fn register(
         &mut self,
         completion: Completion,
@@ -162,7 +162,7 @@ impl Table {
         (request, self.armed.is_none_or(|armed| deadline < armed))
     }
 
-    /// Empties the table for good: what has to be completed, and what is dropped.
+    /// Closes the table. Returns the calls to fail and the frames to drop.
     pub fn close(&mut self, end: &End) -> (Vec<Call>, VecDeque<Out>) {
         self.phase = Phase::Closed(end.clone());
         self.deadlines.clear();
@@ -185,7 +185,7 @@ impl Table {
         idle
     }
 
-    /// Nobody is sending and nothing waits to be sent: the next frame may go past the writer.
+    /// Whether the writer is idle and the queue is empty, so that the next frame may bypass the writer.
     pub fn is_quiet(&self) -> bool {
         matches!(self.phase, Phase::Up) && !self.writing && self.queue.is_empty() && self.rest.is_empty()
     }
@@ -214,7 +214,7 @@ impl Table {
         }
     }
 
-    /// Takes out the calls whose time is over and tells the other end; returns when the next one's is.
+    /// Removes expired calls and queues their cancellations. Returns them, and the next deadline.
     pub fn expire(&mut self, now: Instant, cancel: impl Fn(u64) -> Header) -> (Vec<Call>, Option<Instant>) {
         let mut expired = Vec::new();
         self.armed = loop {

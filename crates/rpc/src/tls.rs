@@ -1,4 +1,4 @@
-//! TLS 1.3 both ways with the cluster's own authority, for TCP and for QUIC.
+//! Mutual TLS 1.3 with the cluster's own authority, for TCP and QUIC.
 
 use crate::error::IdentityError;
 use ::aws_lc_rs::hmac;
@@ -9,16 +9,16 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::sync::Arc;
 
-/// Names the protocol inside TLS, so that a connection to somebody else's port fails in the handshake.
+/// The ALPN protocol name. It makes a connection to an unrelated service fail in the handshake.
 const ALPN: &[u8] = b"holdfast/1";
-/// The same for a handshake after which both ends go on in the clear.
+/// The ALPN name of the local socket, which switches to clear text after the handshake.
 const ALPN_LOCAL: &[u8] = b"holdfast/1/local";
 
-/// Ready configurations, made once from an identity.
+/// The TLS configurations of one identity, built once.
 pub(crate) struct Configs {
     pub client: Arc<ClientConfig>,
     pub server: Arc<ServerConfig>,
-    /// For sockets on this host: another protocol, so that neither can be taken for the other.
+    /// For the local socket. Its own ALPN name keeps it from being confused with the network protocol.
     pub local_client: Arc<ClientConfig>,
     pub local_server: Arc<ServerConfig>,
     pub quic_client: Arc<QuicClientConfig>,
@@ -58,10 +58,10 @@ impl Configs {
         let (mut local_client, mut local_server) = (client.clone(), server.clone());
         local_client.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
         local_server.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
-        // What follows the handshake is not TLS, so nothing of TLS may come late.
+        // Clear text follows the handshake, so no TLS message may arrive late.
         local_server.send_tls13_tickets = 0;
 
-        // Both fail only when the suite for initial packets is missing, which `provider` has.
+        // Both fail only without the cipher suite for initial packets, which `provider` includes.
         let suite = |_| IdentityError::Tls(rustls::Error::General("no cipher suite for QUIC".into()));
         let quic_client = Arc::new(QuicClientConfig::try_from(client.clone()).map_err(suite)?);
         let quic_server = Arc::new(QuicServerConfig::try_from(server.clone()).map_err(suite)?);
@@ -70,10 +70,10 @@ impl Configs {
         Ok(Self { client, server, local_client, local_server, quic_client, quic_server, secret })
     }
 
-    /// What a QUIC server is known by to those who still talk to the process before it.
+    /// Returns a QUIC endpoint configuration whose stateless reset key survives restarts.
     ///
-    /// The reset key follows from the identity's key, so that a restarted server can reset connections that died with its
-    /// predecessor; with a new key it could not, and the other end would wait for its idle timeout.
+    /// The key is derived from the identity's key, so a restarted server can reset its predecessor's connections. With
+    /// a random key, their clients would wait for the idle timeout.
     pub fn quic_endpoint(&self) -> quinn::EndpointConfig {
         let reset = hmac::sign(&self.secret, b"holdfast quic reset");
         let mut config = quinn::EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset.as_ref())));
@@ -82,7 +82,7 @@ impl Configs {
     }
 }
 
-/// Whether the others accept a certificate now, as far as it goes by the authorities that we share with them.
+/// Checks that peers who trust `authorities` would accept this certificate now.
 pub fn check(
     chain: &[CertificateDer<'static>],
     authorities: Vec<CertificateDer<'static>>,
@@ -98,10 +98,11 @@ pub fn check(
     verifier.verify_client_cert(own, between, UnixTime::now()).map(drop)
 }
 
-/// Ids of QUIC connections. quinn's own carry a mark of the process that drew them, and packets without it get no reset.
+/// Generates random QUIC connection ids. quinn's default ids carry a per-process tag, and packets without that tag get
+/// no stateless reset.
 struct RandomIds;
 
-/// Bytes of an id: enough that two of one server never meet.
+/// Length of a connection id: enough to avoid collisions on one server.
 const ID_BYTES: usize = 8;
 
 impl quinn::ConnectionIdGenerator for RandomIds {
@@ -120,7 +121,7 @@ impl quinn::ConnectionIdGenerator for RandomIds {
     }
 }
 
-/// aws-lc-rs with AES-128 first: half the rounds of its default, and strong enough for a key that lives for one connection.
+/// aws-lc-rs, preferring AES-128: it is cheaper than the default AES-256, and strong enough for a per-connection key.
 fn provider() -> CryptoProvider {
     use aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     CryptoProvider {

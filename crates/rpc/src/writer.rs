@@ -1,4 +1,4 @@
-//! Frames into a byte stream: whatever is queued goes out in as few writes as possible; large bodies are not copied.
+//! Writes frames to a byte stream, in as few writes as possible and without copying large bodies.
 
 use crate::shared::Shared;
 use crate::table::Out;
@@ -24,7 +24,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Self { io, covered, scratch: BytesMut::new(), segments: VecDeque::new() }
     }
 
-    /// Sends what `shared` has until it has no more to say; then says so to the other end.
+    /// Sends the frames of `shared` until it has no more, then shuts down the write half.
     pub async fn run(&mut self, shared: &Shared) -> io::Result<()> {
         let (mut rest, mut batch) = (Bytes::new(), Vec::new());
         while shared.take(&mut rest, &mut batch).await {
@@ -55,7 +55,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Ok(())
     }
 
-    /// Sends what was encoded; `progress` is called whenever the transport took some.
+    /// Sends the encoded frames. Calls `progress` whenever the transport accepts bytes.
     pub async fn write(&mut self, progress: impl Fn()) -> io::Result<()> {
         if !self.scratch.is_empty() {
             self.segments.push_back(self.scratch.split().freeze());

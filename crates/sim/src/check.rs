@@ -1,8 +1,8 @@
-//! Judges histories.
+//! Consistency checkers for histories.
 //!
-//! * [`linearizable`]: is there *some* order of the calls that the model allows and real time does not contradict?
-//! * [`ordered`]: the service says itself in which order it applied the calls; is it one that real time allows?
-//! * [`register`]: the model of a register, and of a map of registers, checked key by key.
+//! * [`mod@linearizable`] searches for an order of the calls that both the model and real time allow.
+//! * [`ordered`] checks the order that the service itself reports against real time.
+//! * [`register`] is the model of a register. A map of registers is checked key by key.
 
 pub mod linearizable;
 pub mod ordered;

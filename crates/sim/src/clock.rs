@@ -1,10 +1,10 @@
-//! True time, which only the world knows, and the clocks of actors, which run a little fast or slow.
+//! True simulated time, and the actors' clocks, which drift from it.
 
 use holdfast_types::{Instant, Timestamp};
 use std::fmt;
 use std::time::Duration;
 
-/// Nanoseconds since the world began.
+/// True time, in nanoseconds since the simulation started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorldTime(pub u64);
 
@@ -36,13 +36,13 @@ impl fmt::Display for WorldTime {
 /// One actor's clock: it never goes back, and its rate may change.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// At this true time …
+    /// The true time of the last rate change.
     world: WorldTime,
-    /// … it showed this, in nanoseconds.
+    /// The clock's reading at that time, in nanoseconds.
     local: u64,
     /// How much faster than true time it runs, in parts per million.
     rate_ppm: i32,
-    /// Civil time at the beginning of the world by this clock, in nanoseconds since 1970.
+    /// The wall-clock time when this clock reads zero, in nanoseconds since 1970.
     civil_nanos: i128,
 }
 
@@ -59,29 +59,29 @@ impl Clock {
     pub fn new(rate_ppm: i32, offset: Duration) -> Self {
         check_rate(rate_ppm);
         let local = u64::try_from(offset.as_nanos()).expect("an offset of less than five centuries");
-        // Some day in 2026, so that stamps look like stamps.
+        // A day in 2026, so that timestamps look realistic.
         Self { world: WorldTime::default(), local, rate_ppm, civil_nanos: 1_790_000_000_000_000_000 }
     }
 
-    /// The same clock with civil time off by this many nanoseconds.
+    /// Offsets the wall-clock time by `nanos`.
     #[must_use]
     pub fn with_civil_error(mut self, nanos: i64) -> Self {
         self.civil_nanos += i128::from(nanos);
         self
     }
 
-    /// What it shows.
+    /// Returns the monotonic reading at true time `now`.
     pub fn read(&self, now: WorldTime) -> Instant {
         let elapsed = u128::from(now.0.saturating_sub(self.world.0));
         Instant(self.local.saturating_add(u64::try_from(elapsed * self.rate() / 1_000_000).unwrap_or(u64::MAX)))
     }
 
-    /// What it says of civil time.
+    /// Returns the wall-clock reading at true time `now`.
     pub fn read_civil(&self, now: WorldTime) -> Timestamp {
         Timestamp::from_nanos(self.civil_nanos + i128::from(self.read(now).0))
     }
 
-    /// The first true moment at which it shows at least `local`; never before `now`.
+    /// Returns the earliest true time, not before `now`, at which the clock reads at least `local`.
     pub fn when(&self, local: Instant, now: WorldTime) -> WorldTime {
         let wanted = u128::from(local.0.saturating_sub(self.local));
         let elapsed = (wanted * 1_000_000).div_ceil(self.rate());

@@ -1,7 +1,7 @@
-//! A nemesis: faults at random, within a budget, each taken back again, all healed at the end.
+//! A nemesis, which schedules random faults within a budget and heals them all by the end.
 //!
-//! It plans ahead: the plan is a list that can be printed, cut down and replayed. One nemesis per kind of actor (one for
-//! metadata servers, one for storage nodes, one for clients) keeps each kind within what the design claims to survive.
+//! It plans ahead, so the plan can be printed, shrunk and replayed. Use one nemesis per kind of actor (metadata
+//! servers, storage nodes, clients) to keep each kind within the faults that the design tolerates.
 
 use crate::clock::WorldTime;
 use crate::latency::Latency;
@@ -10,16 +10,16 @@ use crate::world::{Actor, World};
 use holdfast_types::prng::Prng;
 use std::time::Duration;
 
-/// Something that goes wrong, or right again.
+/// A fault, or the recovery from one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// An actor loses its memory; power or process is the harness's choice.
+    /// An actor loses its memory. The harness decides whether that is a power loss or a process crash.
     Crash(Actor),
-    /// It starts again.
+    /// A crashed actor restarts.
     Restart(Actor),
-    /// An actor stops without knowing.
+    /// An actor is paused, as by `SIGSTOP`.
     Stop(Actor),
-    /// It goes on.
+    /// A paused actor resumes.
     GoOn(Actor),
     /// One direction is cut.
     Block {
@@ -28,47 +28,47 @@ pub enum Fault {
         /// Receiver.
         to: Actor,
     },
-    /// One direction is whole again.
+    /// One direction is restored.
     Unblock {
         /// Sender.
         from: Actor,
         /// Receiver.
         to: Actor,
     },
-    /// A clock changes its rate. Not taken back: clocks drift.
+    /// A clock changes its rate. This fault is never undone.
     Drift {
         /// Whose clock.
         actor: Actor,
         /// Parts per million fast.
         rate_ppm: i32,
     },
-    /// One direction behaves differently; `None`: as all others again.
+    /// One direction of a link gets its own configuration.
     Link {
         /// Sender.
         from: Actor,
         /// Receiver.
         to: Actor,
-        /// How.
+        /// `None` restores the default.
         config: Option<LinkConfig>,
     },
 }
 
-/// How much may go wrong.
+/// Limits on the faults of one plan.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultBudget {
     /// Victims that are crashed, stopped, cut off or slow at the same time.
     pub at_once_max: usize,
-    /// Crashes in all.
+    /// Total crashes.
     pub crashes_max: u32,
-    /// Stops in all.
+    /// Total pauses.
     pub stops_max: u32,
-    /// Cuts in all: of one direction or both, from one peer, some or all.
+    /// Total partitions. Each cuts one or both directions between a victim and one, some or all peers.
     pub cuts_max: u32,
-    /// Slow and lossy links in all.
+    /// Total periods of slow, lossy links.
     pub slow_max: u32,
-    /// Changes of a clock's rate in all.
+    /// Total changes of a clock's rate.
     pub drifts_max: u32,
-    /// Clocks are at the most so much fast or slow, in parts per million.
+    /// Maximum drift of a clock in either direction, in parts per million.
     pub drift_ppm_max: u32,
     /// Quiet time between two faults.
     pub gap: Latency,
@@ -77,7 +77,7 @@ pub struct FaultBudget {
 }
 
 impl FaultBudget {
-    /// Nothing goes wrong. The start for a budget that names only what it allows.
+    /// A budget without faults, as a base for struct update syntax.
     pub fn none() -> Self {
         Self {
             at_once_max: 1,
@@ -112,12 +112,12 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// One that hurts `victims`; their links to `everyone` are its to cut.
+    /// Creates a nemesis that targets `victims` and their links to `everyone`.
     pub fn new(prng: Prng, victims: &[Actor], everyone: &[Actor], budget: FaultBudget) -> Self {
         Self { victims: victims.to_vec(), everyone: everyone.to_vec(), budget, prng }
     }
 
-    /// Schedules a plan in a world and returns it. After `until` everything is whole again, except for drift.
+    /// Schedules a plan in `world` and returns it. By `until`, all faults except drift are healed.
     pub fn unleash<M: Clone, L>(&mut self, world: &mut World<M, L>, until: WorldTime) -> Vec<(WorldTime, Fault)> {
         let plan = self.plan(world.now(), until);
         for (at, fault) in &plan {
@@ -126,7 +126,7 @@ impl Nemesis {
         plan
     }
 
-    /// Plans faults between two moments, in order of time. Each is taken back at the latest at `until`.
+    /// Plans faults between `from` and `until`, in time order. Each is undone by `until` at the latest.
     pub fn plan(&mut self, from: WorldTime, until: WorldTime) -> Vec<(WorldTime, Fault)> {
         let mut plan: Vec<(WorldTime, Fault)> = Vec::new();
         let mut busy: Vec<(Actor, WorldTime)> = Vec::new();
@@ -158,7 +158,7 @@ impl Nemesis {
         plan
     }
 
-    /// A kind that is left in the budget, which it is then taken from.
+    /// Draws a kind of fault from the remaining budget, and deducts it.
     fn draw_kind(&mut self) -> Option<Kind> {
         let budget = &mut self.budget;
         let mut left: Vec<(Kind, &mut u32)> = vec![
@@ -177,7 +177,7 @@ impl Nemesis {
         Some(kind)
     }
 
-    /// Faults that make up one of a kind, each with what takes it back.
+    /// Returns the events that make up one fault of this kind, each with the event that undoes it.
     fn draw(&mut self, kind: Kind, victim: Actor) -> Vec<(Fault, Option<Fault>)> {
         match kind {
             Kind::Crash => vec![(Fault::Crash(victim), Some(Fault::Restart(victim)))],
@@ -209,7 +209,7 @@ impl Nemesis {
         }
     }
 
-    /// Directions between the victim and one peer, some or all: outward, inward or both.
+    /// Draws the links between the victim and one, some or all peers: outbound, inbound or both.
     fn draw_links(&mut self, victim: Actor) -> Vec<(Actor, Actor)> {
         let mut peers: Vec<Actor> = self.everyone.iter().copied().filter(|actor| *actor != victim).collect();
         self.prng.shuffle(&mut peers);
@@ -240,7 +240,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_plan_keeps_its_budget_and_takes_everything_back() {
+    fn plan_stays_within_budget_and_heals_all_faults() {
         let actors: Vec<Actor> = (0..5).map(Actor).collect();
         let budget = FaultBudget {
             at_once_max: 2,

@@ -1,4 +1,4 @@
-//! What clients asked, what they were told, and in which order: the evidence that [`crate::check`] judges.
+//! A record of clients' calls and results, for the checkers in [`crate::check`].
 
 use crate::clock::WorldTime;
 use std::fmt;
@@ -10,26 +10,26 @@ pub struct CallId(pub usize);
 /// One call of a client.
 #[derive(Clone, Debug)]
 pub struct Call<I, O> {
-    /// Who called. Calls of one client may overlap, if the client is concurrent in itself.
+    /// The calling client. Calls of a concurrent client may overlap.
     pub client: u32,
-    /// What was asked.
+    /// The call's arguments.
     pub input: I,
-    /// When, for people.
+    /// The time of invocation, for reports only.
     pub invoked_at: WorldTime,
-    /// Place of the call in the order of all calls and returns: what counts as "before".
+    /// The invocation's position among all invocations and returns. The checkers use this order.
     pub invoked: u64,
-    /// The answer, if one ever came. A call without one may have taken effect at any time since, or never.
+    /// The result, if any. A call without one may have taken effect at any time after its invocation, or never.
     pub returned: Option<Return<O>>,
 }
 
-/// An answer.
+/// The result of a call.
 #[derive(Clone, Debug)]
 pub struct Return<O> {
-    /// What was answered.
+    /// The returned value.
     pub output: O,
-    /// When, for people.
+    /// The time of return, for reports only.
     pub at: WorldTime,
-    /// Place in the order of all calls and returns.
+    /// The return's position among all invocations and returns.
     pub order: u64,
 }
 
@@ -47,7 +47,7 @@ impl<I, O> Default for History<I, O> {
 }
 
 impl<I, O> History<I, O> {
-    /// An empty one.
+    /// Creates an empty history.
     pub fn new() -> Self {
         Self::default()
     }
@@ -57,18 +57,18 @@ impl<I, O> History<I, O> {
         self.next
     }
 
-    /// A client calls.
+    /// Records the invocation of a call.
     pub fn invoke(&mut self, now: WorldTime, client: u32, input: I) -> CallId {
         let invoked = self.order();
         self.calls.push(Call { client, input, invoked_at: now, invoked, returned: None });
         CallId(self.calls.len() - 1)
     }
 
-    /// The client learns the outcome. Calls whose outcome stays unknown (a timeout, a crash of the client) are never
-    /// returned; a call that proves that nothing happened returns as such, and the model allows that answer.
+    /// Records a call's result. Do not call it if the outcome is unknown, as after a timeout or a client crash. An
+    /// error that proves that nothing happened is a result, and the model must allow it.
     ///
     /// # Panics
-    /// When it has learned it already.
+    /// If the call has already returned.
     pub fn returned(&mut self, now: WorldTime, call: CallId, output: O) {
         let order = self.order();
         let call = &mut self.calls[call.0];
@@ -81,7 +81,7 @@ impl<I, O> History<I, O> {
         &self.calls
     }
 
-    /// How many returned.
+    /// Returns the number of calls that have a result.
     pub fn completed(&self) -> usize {
         self.calls.iter().filter(|call| call.returned.is_some()).count()
     }

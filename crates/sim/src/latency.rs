@@ -1,4 +1,4 @@
-//! How long something takes: evenly spread, with rare spikes. For links and for disks.
+//! Delays of links and disks: uniformly distributed, with rare spikes.
 
 use holdfast_types::prng::Prng;
 use std::time::Duration;
@@ -6,18 +6,18 @@ use std::time::Duration;
 /// A distribution of delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
-    /// Shortest.
+    /// The shortest delay.
     pub min: Duration,
-    /// Longest, spikes apart.
+    /// The longest delay, apart from spikes.
     pub max: Duration,
-    /// One in so many takes `spike` longer; `None`: there are no spikes.
+    /// One in this many delays has a spike. `None` means no spikes.
     pub spike_one_in: Option<u32>,
-    /// How much longer.
+    /// The time that a spike adds.
     pub spike: Duration,
 }
 
 impl Latency {
-    /// Evenly between two bounds.
+    /// A uniform distribution between two bounds.
     ///
     /// # Panics
     /// When `min` is above `max`.
@@ -26,12 +26,12 @@ impl Latency {
         Self { min, max, spike_one_in: None, spike: Duration::ZERO }
     }
 
-    /// Always the same.
+    /// A constant delay.
     pub fn exactly(delay: Duration) -> Self {
         Self::between(delay, delay)
     }
 
-    /// The same with spikes.
+    /// Adds spikes to the distribution.
     #[must_use]
     pub fn with_spikes(self, one_in: u32, spike: Duration) -> Self {
         Self { spike_one_in: Some(one_in), spike, ..self }

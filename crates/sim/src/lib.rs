@@ -1,13 +1,15 @@
-//! Worlds from seeds: the pieces of a deterministic simulation, generic over what its nodes are.
+//! Building blocks of a deterministic, seeded simulation, generic over the type of its nodes.
 //!
-//! * [`world`]: one queue of events in virtual time; actors that crash, restart, stop and go on; a trace to compare.
-//! * [`clock`]: clocks that drift apart. [`network`]: links that delay, lose, repeat, reorder and part.
-//! * [`faults`]: a nemesis that does all this at random, within a budget, and then heals.
-//! * [`history`]: what clients asked and were told, when. [`check`]: whether that was allowed.
+//! * [`world`]: an event queue in virtual time, with actors that crash, restart, pause and resume.
+//! * [`clock`]: drifting clocks.
+//! * [`network`]: links that delay, drop, duplicate and reorder messages, and partitions.
+//! * [`faults`]: a nemesis that injects these faults at random, within a budget, and then heals them.
+//! * [`history`] records clients' calls and results, and [`check`] checks them.
+//! * [`trace`]: a hash of all events, to compare runs.
 //!
 //! The simulated disk is `holdfast_journal::MemoryDisk`, the simulated table `holdfast_store::MemoryTable`.
 //!
-//! Pure, and a function of the seed: no clock, no thread, no map whose order could reach an event. A harness is a loop:
+//! A run is a pure function of its seed: it uses no real clock, thread or unordered map. A harness is a loop:
 //!
 //! ```
 //! use holdfast_sim::{Clock, Event, World, WorldTime};

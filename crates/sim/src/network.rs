@@ -1,9 +1,9 @@
-//! Links between actors: delay, loss, repetition, disorder, and partitions that may go one way only.
+//! Links between actors, with delay, loss, duplication, reordering and one-way partitions.
 //!
-//! * A *stream* link keeps order and repeats nothing, as a connection does. A message that is lost breaks the
-//!   connection: everything still under way is lost with it, and both ends are told, later.
-//! * A *datagram* link loses, repeats and reorders each message by itself; nobody is told.
-//! * A blocked direction loses what is sent and what is under way.
+//! * A *stream* link keeps order and never duplicates, like a TCP connection. A lost message breaks the connection: all
+//!   messages in flight are lost too, and both ends are notified later.
+//! * A *datagram* link drops, duplicates and reorders each message independently, without notification.
+//! * A blocked direction drops new messages and those in flight.
 
 use crate::clock::WorldTime;
 use crate::latency::Latency;
@@ -22,7 +22,7 @@ pub struct LinkConfig {
     pub repeat_ppm: u32,
     /// Datagrams instead of a stream.
     pub datagram: bool,
-    /// When the ends of a broken stream learn of it. Streams only.
+    /// The delay until the ends of a broken stream are notified. Streams only.
     pub broken_after: Latency,
 }
 
@@ -39,7 +39,7 @@ impl Default for LinkConfig {
     }
 }
 
-/// A message under way.
+/// A message in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flight {
     /// When it arrives, if nothing happens to the link until then.
@@ -53,16 +53,16 @@ pub struct Flight {
 pub enum Fate {
     /// It arrives, on datagram links perhaps twice.
     Arrives(Flight, Option<Flight>),
-    /// It is lost and nobody is told.
+    /// It is lost without notification.
     Lost,
-    /// It is lost and its stream with it; the ends learn of it at these moments: sender, receiver.
+    /// It is lost and breaks its stream. The sender and the receiver, in that order, are notified at these times.
     Broken(WorldTime, WorldTime),
 }
 
 /// One direction between two actors.
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
-    /// Set by itself.
+    /// Overrides the network's default.
     config: Option<LinkConfig>,
     blocked: bool,
     connection: u64,
@@ -73,13 +73,13 @@ struct Link {
 #[derive(Clone, Debug)]
 pub struct Network {
     default: LinkConfig,
-    /// By sender, then by receiver; what is missing is as good as new.
+    /// Indexed by sender, then by receiver. A missing entry is a default link.
     links: Vec<Vec<Link>>,
     prng: Prng,
 }
 
 impl Network {
-    /// Links that all behave alike, until told otherwise.
+    /// Creates a network whose links all start with the configuration `default`.
     pub fn new(default: LinkConfig, prng: Prng) -> Self {
         Self { default, links: Vec::new(), prng }
     }
@@ -100,7 +100,7 @@ impl Network {
         &mut of[to]
     }
 
-    /// Changes all links that were not set by themselves.
+    /// Changes all links that have no configuration of their own.
     pub fn set_default(&mut self, config: LinkConfig) {
         self.default = config;
     }
@@ -115,13 +115,13 @@ impl Network {
         self.get(from, to).config.unwrap_or(self.default)
     }
 
-    /// Cuts one direction; what is under way is lost.
+    /// Cuts one direction, and drops its messages in flight.
     pub fn block(&mut self, from: Actor, to: Actor) {
         self.get_mut(from, to).blocked = true;
         self.break_stream(from, to);
     }
 
-    /// Cuts both directions between everyone in `one` and everyone in `other`.
+    /// Cuts both directions between each actor in `one` and each actor in `other`.
     pub fn part(&mut self, one: &[Actor], other: &[Actor]) {
         for a in one {
             for b in other.iter().filter(|b| *b != a) {
@@ -146,14 +146,14 @@ impl Network {
         self.get(from, to).blocked
     }
 
-    /// Loses what is under way in one direction.
+    /// Drops the messages in flight in one direction.
     pub fn break_stream(&mut self, from: Actor, to: Actor) {
         let link = self.get_mut(from, to);
         link.connection += 1;
         link.last_arrival = WorldTime::default();
     }
 
-    /// Whether a message under way arrives after all.
+    /// Whether a message in flight on `connection` is still deliverable.
     pub fn arrives(&self, from: Actor, to: Actor, connection: u64) -> bool {
         let link = self.get(from, to);
         !link.blocked && link.connection == connection

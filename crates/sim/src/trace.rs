@@ -1,11 +1,11 @@
-//! A running hash over everything that happened: the same seed must give the same one, and two runs that differ show
-//! where, because the last entries can be kept as text.
+//! A running hash of all events, to check that a seed always gives the same run. The last entries can be kept as text,
+//! to show where two runs diverge.
 
 use holdfast_types::prng::mix;
 use std::collections::VecDeque;
 use std::fmt;
 
-/// What happened so far, as a number, and its end, as text.
+/// The hash of all events so far, and optionally the latest ones as text.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
     hash: u64,
@@ -15,7 +15,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Keeps the last `entries` as text, for printing when a run fails. 0, the beginning, keeps none and costs nothing.
+    /// Keeps the last `entries` as text, to print when a run fails. The default, 0, keeps none and costs nothing.
     pub fn keep(&mut self, entries: usize) {
         self.keep_max = entries;
         while self.kept.len() > entries {
@@ -48,7 +48,7 @@ impl Trace {
         self.note(&[folded], || text.to_owned());
     }
 
-    /// The hash. Equal for equal runs; different, but for bad luck of 1 in 2^64, for others.
+    /// Returns the hash. Different runs collide with a probability of 2^-64.
     pub fn hash(&self) -> u64 {
         self.hash
     }

@@ -1,10 +1,10 @@
-//! The queue of events in virtual time, and the actors it happens to.
+//! The event queue in virtual time, and the state of the actors.
 //!
-//! * Events happen in the order of their time, and of their making where times are equal.
-//! * Every actor has a *life*, raised by a crash: what was meant for an earlier life (timers, disk work, messages under
-//!   way) never happens. Of what the crashed one had sent, each connection's rest arrives or is lost as a whole.
-//! * A stopped actor (SIGSTOP: a zombie) misses nothing: its events wait, in order, until it goes on. Its clock runs.
-//! * Whatever happens is mixed into the trace.
+//! * Events are delivered in time order. Equal times keep the order in which they were scheduled.
+//! * Each actor has a *life* number, which a crash increments. Timers, disk work and messages addressed to an earlier
+//!   life are dropped. On each connection, the crashed actor's messages in flight all arrive or are all lost.
+//! * A stopped actor (a zombie, as after `SIGSTOP`) gets its events in order when it resumes. Its clock keeps running.
+//! * Every delivered event is mixed into the trace.
 
 mod queue;
 #[cfg(test)]
@@ -31,41 +31,41 @@ impl fmt::Display for Actor {
     }
 }
 
-/// Something that happens now. `M` is what actors send each other, `L` what happens within one: timers, finished disk
-/// work, steps of a client's script.
+/// An event that is due. `M` is the type of messages between actors. `L` is the type of an actor's local events:
+/// timers, completed disk work, steps of a client's script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event<M, L> {
     /// A message arrives.
     Message {
-        /// Who sent it.
+        /// The sender.
         from: Actor,
-        /// Who gets it.
+        /// The receiver.
         to: Actor,
-        /// What it says.
+        /// The content.
         message: M,
     },
-    /// Something of the actor's own is due.
+    /// A local event is due.
     Local {
-        /// Whose.
+        /// The actor that scheduled it.
         actor: Actor,
-        /// What.
+        /// The value that it scheduled.
         payload: L,
     },
     /// The actor learns that its stream to or from a peer broke: messages since some moment were lost.
     Broken {
-        /// Who learns it.
+        /// The actor that is notified.
         actor: Actor,
         /// The other end.
         peer: Actor,
     },
-    /// A fault that was scheduled is due. The harness calls [`World::apply`] and does its own part: forget the node's
-    /// memory, `restart` its disk.
+    /// A scheduled fault is due. The harness calls [`World::apply`], and does its own part, such as dropping the node's
+    /// memory and restarting its disk.
     Fault(Fault),
 }
 
 #[derive(Clone, Debug)]
 enum Pending<M, L> {
-    /// Without a connection it has arrived already, and no fault of a link takes it back.
+    /// If `connection` is `None`, the message has already arrived, and link faults no longer affect it.
     Message {
         from: Actor,
         to: Actor,
@@ -85,7 +85,7 @@ enum Pending<M, L> {
 
 #[derive(Clone, Debug)]
 struct Scheduled<M, L> {
-    /// Of the actor it happens to; 0 for faults.
+    /// The life of the target actor; 0 for faults.
     life: u64,
     pending: Pending<M, L>,
 }
@@ -106,7 +106,7 @@ pub struct World<M, L> {
     now: WorldTime,
     queue: Queue<Scheduled<M, L>>,
     actors: Vec<ActorState<M, L>>,
-    /// Ends that will learn of a broken stream, so that they learn it once.
+    /// Pending notifications of broken streams, so that each end gets only one.
     telling: BTreeSet<(Actor, Actor)>,
     network: Network,
     trace: Trace,
@@ -134,7 +134,7 @@ impl<M: Clone, L> World<M, L> {
         self.seed
     }
 
-    /// A generator for some part of the harness, independent of all others with another label and of what happens.
+    /// Returns a generator for one part of the harness. It is independent of other labels and of the run's events.
     pub fn prng(&self, label: u64) -> Prng {
         Prng::new(self.seed).fork(label.wrapping_add(1 << 32))
     }
@@ -151,17 +151,17 @@ impl<M: Clone, L> World<M, L> {
         self.now
     }
 
-    /// What an actor's clock shows: the only time that it may see.
+    /// Returns an actor's monotonic time. An actor must never see true time.
     pub fn local_now(&self, actor: Actor) -> Instant {
         self.state(actor).clock.read(self.now)
     }
 
-    /// What an actor's clock says of civil time.
+    /// Returns an actor's wall-clock time.
     pub fn civil_now(&self, actor: Actor) -> Timestamp {
         self.state(actor).clock.read_civil(self.now)
     }
 
-    /// Changes the rate of an actor's clock from now on; see [`Clock::set_rate`]. Timers that were set stay where they were.
+    /// Changes the rate of an actor's clock; see [`Clock::set_rate`]. Existing timers keep their true times.
     pub fn set_clock_rate(&mut self, actor: Actor, rate_ppm: i32) {
         let now = self.now;
         self.state_mut(actor).clock.set_rate(now, rate_ppm);
@@ -172,12 +172,12 @@ impl<M: Clone, L> World<M, L> {
         &mut self.network
     }
 
-    /// What happened so far; effects of the actors may be noted too.
+    /// Returns the trace, to which the harness may add the actors' effects.
     pub fn trace(&mut self) -> &mut Trace {
         &mut self.trace
     }
 
-    /// Events that may still happen.
+    /// Returns the number of queued events.
     pub fn pending(&self) -> usize {
         self.queue.len()
     }
@@ -194,28 +194,28 @@ impl<M: Clone, L> World<M, L> {
         self.queue.push(at.max(self.now), Scheduled { life, pending });
     }
 
-    /// Something of an actor's own happens after a true delay: finished disk work, a client's next step.
+    /// Schedules a local event after a delay in true time, such as completed disk work or a client's next step.
     pub fn after(&mut self, actor: Actor, delay: Duration, payload: L) {
         let life = self.state(actor).life;
         self.push(self.now + delay, life, Pending::Local { actor, payload });
     }
 
-    /// Something of an actor's own happens when its clock shows `local`: a timer.
+    /// Schedules a timer: a local event for when the actor's clock reads `local`.
     pub fn at_local(&mut self, actor: Actor, local: Instant, payload: L) {
         let state = self.state(actor);
         let (at, life) = (state.clock.when(local, self.now), state.life);
         self.push(at, life, Pending::Local { actor, payload });
     }
 
-    /// A fault happens at a true time.
+    /// Schedules a fault at a true time.
     pub fn schedule_fault(&mut self, at: WorldTime, fault: Fault) {
         self.push(at, 0, Pending::Fault(fault));
     }
 
-    /// Sends a message; the network decides what becomes of it. One to oneself arrives, after everything due now.
+    /// Sends a message through the network. A message to the sender itself always arrives, after the events due now.
     ///
     /// # Panics
-    /// When the sender is down: its effects belong to nobody.
+    /// If the sender is down.
     pub fn send(&mut self, from: Actor, to: Actor, message: M) {
         assert!(self.state(from).up, "{from} is down and sends to {to}");
         let life = self.state(to).life;
@@ -254,7 +254,7 @@ impl<M: Clone, L> World<M, L> {
         }
     }
 
-    /// The next event not after `until`, or `None`, with the time then being `until`.
+    /// Returns the next event up to `until`. If there is none, advances the time to `until` and returns `None`.
     pub fn next(&mut self, until: WorldTime) -> Option<Event<M, L>> {
         while let Some((at, scheduled)) = self.queue.pop(until) {
             self.now = at;
@@ -266,7 +266,7 @@ impl<M: Clone, L> World<M, L> {
         None
     }
 
-    /// Decides whether something that is due happens, waits or is dropped.
+    /// Delivers, defers or drops an event that is due.
     fn happen(&mut self, scheduled: Scheduled<M, L>) -> Option<Event<M, L>> {
         let actor = match &scheduled.pending {
             Pending::Message { to, .. } => *to,
@@ -292,7 +292,7 @@ impl<M: Clone, L> World<M, L> {
         }
         let state = self.state_mut(actor);
         if state.stopped {
-            // A message that has arrived sits in a socket.
+            // The message has arrived, and waits in the socket buffer.
             let mut scheduled = scheduled;
             if let Pending::Message { connection, .. } = &mut scheduled.pending {
                 *connection = None;
@@ -326,12 +326,12 @@ impl<M: Clone, L> World<M, L> {
         self.state(actor).up && !self.state(actor).stopped
     }
 
-    /// Which life an actor is in: how often it crashed.
+    /// Returns an actor's life number: how often it has crashed.
     pub fn life(&self, actor: Actor) -> u64 {
         self.state(actor).life
     }
 
-    /// Ends an actor's life. Peers with streams to it learn of it later. Nothing happens to one that is down.
+    /// Crashes an actor, unless it is down. Peers with streams to it are notified later.
     pub fn crash(&mut self, actor: Actor) {
         let state = self.state_mut(actor);
         if !state.up {
@@ -354,18 +354,18 @@ impl<M: Clone, L> World<M, L> {
         }
     }
 
-    /// Begins an actor's next life, with its clock going on. Nothing happens to one that is up.
+    /// Restarts an actor, unless it is up. Its clock has kept running.
     pub fn restart(&mut self, actor: Actor) {
         self.state_mut(actor).up = true;
     }
 
-    /// Stops an actor in the middle of whatever it does, without its knowing.
+    /// Pauses an actor without notifying it.
     pub fn stop(&mut self, actor: Actor) {
         let state = self.state_mut(actor);
         state.stopped = state.up;
     }
 
-    /// Lets a stopped actor go on; what it missed happens now, in order.
+    /// Resumes a stopped actor. Its deferred events are delivered now, in order.
     pub fn go_on(&mut self, actor: Actor) {
         let state = self.state_mut(actor);
         state.stopped = false;
@@ -375,7 +375,7 @@ impl<M: Clone, L> World<M, L> {
         }
     }
 
-    /// The world's part of a fault: lives, stops, links, clocks.
+    /// Applies a fault to the world's actors, links and clocks.
     pub fn apply(&mut self, fault: &Fault) {
         match fault {
             Fault::Crash(actor) => self.crash(*actor),

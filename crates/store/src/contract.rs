@@ -1,4 +1,4 @@
-//! What every table promises, run by each implementation.
+//! Contract tests that every [`Table`] implementation must pass.
 
 use crate::{Batch, FjallConfig, FjallTable, KeyRange, MemoryTable, Pair, Table, View};
 use bytes::Bytes;
@@ -6,11 +6,11 @@ use holdfast_types::prng::Prng;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// One implementation, with a way to close and open it again after a clean stop.
+/// A table implementation that can be closed cleanly and reopened.
 trait Fixture {
     fn table(&self) -> &dyn Table;
     fn reopen(&mut self);
-    /// Moves what is in memory to where reads come from disk, where there is such a thing.
+    /// Flushes memtables, if the implementation has any, so that reads come from disk.
     fn flush(&self) {}
 }
 
@@ -150,7 +150,7 @@ fn ranges_of_a_large_table_agree_with_a_model(fixture: &mut dyn Fixture) {
     agrees(fixture.table(), &model, &KeyRange::all(), &mut prng);
 }
 
-/// A range is the model's, forwards, backwards and from both ends.
+/// Asserts that a range matches the model when read forwards, backwards and from both ends.
 fn agrees(table: &dyn Table, model: &BTreeMap<Bytes, Bytes>, range: &KeyRange, prng: &mut Prng) {
     let expected: Vec<Pair> =
         model.iter().filter(|(key, _)| range.contains(key)).map(|(k, v)| (k.clone(), v.clone())).collect();
@@ -176,7 +176,7 @@ fn from_both_ends(table: &dyn Table, range: KeyRange, prng: &mut Prng) -> Vec<Pa
     front
 }
 
-fn views_do_not_move(fixture: &mut dyn Fixture) {
+fn snapshots_ignore_later_commits(fixture: &mut dyn Fixture) {
     let table = fixture.table();
     for n in 0..100u8 {
         put(table, &[n], b"old");
@@ -241,7 +241,8 @@ fn many_readers_and_a_writer(fixture: &mut dyn Fixture) {
                         let now = values.first().map_or(0, |v| u64::from_be_bytes(v[..].try_into().unwrap()));
                         assert!(now >= last, "the table went back from {last} to {now}");
                         last = now;
-                        // The keys are set in order, so one read after another may find a later commit, never an earlier.
+                        // A batch sets its keys in order. A later read may see a later commit, but never an earlier
+                        // one.
                         let singles = [4u8, 0].map(|key| table.get(&[key]).unwrap());
                         assert!(singles[0] <= singles[1], "the last key was set before the first: {singles:?}");
                     }
@@ -276,7 +277,7 @@ contract!(
     reads_its_writes,
     ranges_agree_with_a_model,
     ranges_of_a_large_table_agree_with_a_model,
-    views_do_not_move,
+    snapshots_ignore_later_commits,
     replacements_are_all_or_nothing,
     many_readers_and_a_writer,
 );

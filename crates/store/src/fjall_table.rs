@@ -1,18 +1,18 @@
-//! A table on disk, through fjall 3 (an LSM tree with its own journal).
+//! An on-disk table backed by fjall 3, an LSM tree with its own journal.
 //!
-//! * **One keyspace per table.** A crash must leave a prefix of the commits. Within one keyspace fjall gives that: a
-//!   memtable is flushed only after the journal that holds its commits was synced and sealed, and recovery stops at the
-//!   first batch that is not whole. Across keyspaces each tree is flushed by itself, so one tree could show commits
-//!   that the other lost with the journal's tail; nothing documented forbids it, and we do not depend on details.
-//! * Commits reach the kernel before they return (the death of the process loses nothing) and the disk at
-//!   [`Table::persist`] (a power loss may lose what came after).
-//! * Content lives in `content-N` below the table's directory; the file `CURRENT` names the one in force. A replacement
-//!   is built in a directory of its own, persisted, and put in force by renaming `CURRENT`.
-//! * Memory is bounded by [`FjallConfig`]: the cache, the memtables, the open files.
+//! * **One keyspace per table.** A crash must leave a prefix of the commits. fjall guarantees that within one keyspace:
+//!   it flushes a memtable only after syncing and sealing the journal that holds its commits, and recovery stops at the
+//!   first incomplete batch. Keyspaces are flushed independently, so one could keep commits that another lost with the
+//!   journal's tail. fjall's documentation does not rule that out.
+//! * A commit reaches the kernel before it returns, so a process crash loses nothing. It reaches the disk at
+//!   [`Table::persist`]; a power loss may lose later commits.
+//! * The data lives in a subdirectory `content-N`, and the file `CURRENT` names the active one. A replacement is built
+//!   in its own directory, persisted, and activated by renaming a new `CURRENT` into place.
+//! * [`FjallConfig`] bounds the cache, the memtables and the open files.
 //!
-//! What fjall does not tell: bit rot in the unsealed part of its journal is cut like a torn tail. The table is then an
-//! older prefix than was persisted; whoever keeps a log above it finds its applied index below the log's beginning and
-//! must refuse to go on.
+//! fjall silently treats corruption in the unsealed part of its journal as a torn tail. The table then holds fewer
+//! commits than were persisted. A caller that keeps a log will find its applied index before the start of the log, and
+//! must refuse to continue.
 
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
@@ -26,46 +26,46 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-/// Names the content in force.
+/// The file that names the active content directory.
 const CURRENT: &str = "CURRENT";
-/// Where the next `CURRENT` is written before it takes the name.
+/// Temporary name of the next `CURRENT`, before the rename.
 const CURRENT_NEW: &str = "CURRENT.new";
-/// Directories of contents begin with this, then a number.
+/// A content directory's name is this prefix and a number.
 const CONTENT_PREFIX: &str = "content-";
 /// The only keyspace.
 const KEYSPACE: &str = "table";
-/// Shorter keys and values are copied out of the cached block they lie in, so that keeping one does not pin 4 KiB.
+/// Shorter keys and values are copied out of their cached block, so that holding one does not pin 4 KiB.
 const COPY_BELOW_BYTES: usize = 1024;
 
-/// Full memtables that wait to be flushed; with one more fjall would stop writers.
+/// Maximum sealed memtables that wait for a flush. With one more, fjall would stall writers.
 const SEALED_MAX: usize = 3;
-/// The same of runs that wait to be compacted.
+/// The same limit for level-0 runs that wait for compaction.
 const RUNS_MAX: usize = 29;
-/// Bytes of one file of the tree. A merge keeps in memory what it reads until the file that it writes is finished (its index has the blocks'
-/// last keys, each a part of the block it came in), so this is what a merge takes. A table keeps what it was made with.
+/// Target size of an SST file. It bounds the memory of a compaction, which retains the blocks that it reads until the
+/// output file is finished (the output's index keys point into them). Fixed when a table is created.
 const FILE_BYTES: u64 = 16 << 20;
-/// Bytes of a block of a file, about.
+/// Approximate size of a block in an SST file.
 const BLOCK_BYTES: usize = 4 << 10;
-/// Blocks of what was flushed last that a commit reads into the cache.
+/// How many blocks of the last flushed memtable each commit reads into the cache.
 const READ_BACK: usize = 8;
-/// How often a writer looks whether one of them is.
+/// How often a stalled writer checks whether flushing and compaction have caught up.
 const FLUSH_PAUSE: Duration = Duration::from_millis(2);
 
-/// Bounds of a [`FjallTable`].
+/// Resource limits of a [`FjallTable`].
 #[derive(Clone, Copy, Debug)]
 pub struct FjallConfig {
-    /// Cache of blocks read from disk, in bytes.
+    /// Size of the block cache, in bytes.
     pub cache_bytes: u64,
-    /// A memtable of this many bytes is flushed; two or three exist at a time.
+    /// A memtable is flushed when it reaches this size. Two or three exist at a time.
     pub memtable_bytes: u64,
-    /// Open files at the most, at least 10.
+    /// Maximum open files, at least 10.
     pub files_open_max: usize,
     /// Threads that flush and compact, at least 1.
     pub worker_threads: usize,
 }
 
 impl Default for FjallConfig {
-    /// Small enough for a whole cluster in one process; by eye.
+    /// Small enough to run a whole cluster in one process. Chosen by eye.
     fn default() -> Self {
         Self { cache_bytes: 32 << 20, memtable_bytes: 8 << 20, files_open_max: 64, worker_threads: 1 }
     }
@@ -76,29 +76,29 @@ pub struct FjallTable {
     shared: Arc<Shared>,
 }
 
-/// What a table and its replacements in the making have in common.
+/// State shared by a table and its unfinished replacements.
 struct Shared {
     path: PathBuf,
     config: FjallConfig,
     live: RwLock<Arc<Content>>,
     next_number: AtomicU64,
-    /// Putting a new content in force failed halfway: nobody knows which one a restart will find, so no commit may be
-    /// acknowledged by either.
+    /// Set if activating a replacement failed halfway. A restart could then find either content, so neither may
+    /// acknowledge a commit.
     undecided: AtomicBool,
 }
 
-/// One open content. It lives while the table, a snapshot or a range uses it.
+/// An open content directory. It stays open while the table, a snapshot or a range uses it.
 struct Content {
     /// `None` only while dropping.
     open: Option<Open>,
     path: PathBuf,
     number: u64,
-    /// Not in force (any more): the last user removes the files.
+    /// Set while this content is not the active one. Dropping it then removes its files.
     retired: AtomicBool,
-    /// A memtable of so many bytes is flushed; whoever sees to that holds the lock.
+    /// The size at which a memtable is flushed. The thread that starts the flush holds `flushing`.
     memtable_bytes: u64,
     flushing: Mutex<()>,
-    /// A key of each block of the memtable that was flushed last, as far as they are still to be read back.
+    /// One key from each block of the last flushed memtable that has not been read back yet.
     flushed: Mutex<Vec<UserKey>>,
 }
 
@@ -108,10 +108,10 @@ struct Open {
 }
 
 impl FjallTable {
-    /// Opens a table, or makes an empty one where nothing is yet.
+    /// Opens a table, or creates an empty one if none exists.
     ///
     /// # Errors
-    /// [`StoreError`]; `InUse` when another process, or another `FjallTable` of this one, has it.
+    /// [`StoreError`]. It is `InUse` if another process or another `FjallTable` has the table open.
     pub fn open(path: &Path, config: FjallConfig) -> Result<Self, StoreError> {
         fs::create_dir_all(path).map_err(failed)?;
         let numbers = content_numbers(path)?;
@@ -123,7 +123,7 @@ impl FjallTable {
         if new {
             write_current(path, content.number)?;
         }
-        // Only now, under the lock of the content in force, are others known to be left over from a crash.
+        // We now hold the lock of the active content, so any other content is left over from a crash.
         for number in numbers.iter().filter(|number| **number != content.number) {
             fs::remove_dir_all(content_path(path, *number)).map_err(failed)?;
         }
@@ -133,7 +133,7 @@ impl FjallTable {
         Ok(Self { shared: Arc::new(Shared { path: path.to_owned(), config, live, next_number, undecided }) })
     }
 
-    /// Writes the memtable to a file and waits, so that tests read from disk.
+    /// Flushes the memtable and waits, so that tests read from disk.
     #[cfg(test)]
     pub(crate) fn flush_for_test(&self) -> Result<(), StoreError> {
         Ok(self.shared.live().parts().keyspace.rotate_memtable_and_wait()?)
@@ -142,14 +142,14 @@ impl FjallTable {
 
 impl Shared {
     fn live(&self) -> Arc<Content> {
-        // Writers only swap the pointer, so a poisoned lock still holds a whole value.
+        // Writers only swap the pointer, so a poisoned lock still holds a valid value.
         Arc::clone(&self.live.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The content in force, for changing it.
+    /// Returns the active content for writing.
     fn live_for_change(&self) -> Result<Arc<Content>, StoreError> {
         if self.undecided.load(Ordering::Acquire) {
-            return Err(StoreError::Failed("a replacement failed while it was put in force".into()));
+            return Err(StoreError::Failed("switching to a replacement table failed".into()));
         }
         Ok(self.live())
     }
@@ -161,7 +161,8 @@ impl std::fmt::Debug for FjallTable {
     }
 }
 
-/// No `CURRENT`: a fresh directory, or a crash during the very first opening. Anything else is damage, not emptiness.
+/// Opens a directory without `CURRENT`. It must be new, or left by a crash during the first open. Anything else is
+/// reported as damage, never treated as an empty table.
 fn adopt(path: &Path, numbers: &[u64], config: FjallConfig) -> Result<Content, StoreError> {
     if numbers.iter().any(|number| *number != 1) {
         return Err(damaged(format!("{} has contents but no {CURRENT}", path.display())));
@@ -174,7 +175,7 @@ fn adopt(path: &Path, numbers: &[u64], config: FjallConfig) -> Result<Content, S
 }
 
 impl Content {
-    /// Opens or makes a content.
+    /// Opens or creates a content directory.
     fn open(path: &Path, number: u64, config: FjallConfig, retired: bool) -> Result<Self, StoreError> {
         let path = content_path(path, number);
         let database = Database::builder(&path)
@@ -182,10 +183,11 @@ impl Content {
             .max_cached_files(Some(config.files_open_max.max(10)))
             .worker_threads(config.worker_threads.max(1))
             .open()?;
-        // `make_room` sees to that.
+        // The memtable size is unlimited here because `make_room` enforces it.
         let merges = Arc::new(Leveled::default().with_table_target_size(FILE_BYTES));
-        // Indexes and filters are cached as other blocks are, in pieces of their size: else those of files that are moved down as they are,
-        // which is what happens to rows that come in order, would stay in memory for good. A table keeps what it was made with.
+        // Cache indexes and filters like data blocks, in block-sized partitions. Otherwise they stay pinned in memory
+        // for files that compaction moves down unchanged, as it does with sequential keys. Fixed when a table is
+        // created.
         let (cached, in_pieces) = (|| PinningPolicy::all(false), || PartitioningPolicy::all(true));
         let options = || {
             KeyspaceCreateOptions::default()
@@ -202,7 +204,7 @@ impl Content {
         Ok(Self { open, path, number, retired, memtable_bytes: config.memtable_bytes, flushing, flushed })
     }
 
-    /// Bytes of commits that no file of the tree has yet.
+    /// Bytes of commits that are not yet in an SST file.
     #[cfg(test)]
     fn in_memory(&self) -> u64 {
         self.parts().database.write_buffer_size()
@@ -227,8 +229,8 @@ impl Content {
         Ok(())
     }
 
-    /// Reads some of what was flushed last: what was just written is soon asked for, and a cache that writes fill as well has its size within
-    /// minutes and not, as the rows grow, after months.
+    /// Reads a few blocks of the last flushed memtable into the cache. Recent rows are likely to be read soon. It also
+    /// brings the cache to its full size within minutes, rather than over months as the table grows.
     fn read_back(&self) {
         let keyspace = &self.parts().keyspace;
         let mut flushed = self.flushed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -237,29 +239,29 @@ impl Content {
         }
         let rest = flushed.len().saturating_sub(READ_BACK);
         for key in flushed.drain(rest..) {
-            // What cannot be read is found out by whoever needs it.
+            // A real read of this key will report the error.
             let _ = keyspace.get(&key);
         }
     }
 
-    /// Has a full memtable flushed, and waits while too many are.
+    /// Starts to flush a full memtable, and waits while too many flushes or compactions are pending.
     ///
-    /// fjall (3.1) would do that by itself, but asks for it with every commit above the limit, in the queue that its own thread empties and
-    /// fills: when a thousand commits have come while that one was busy it waits for itself, for ever, and nothing is flushed any more
-    /// (fjall-rs/fjall#323). So we ask, once for each memtable. Where it would hold writers up for as long as its thread does not flush,
-    /// which is for ever if that has failed, we look whether it has.
+    /// This replaces fjall 3.1's own flush trigger. That one enqueues a request on every commit above the limit, in a
+    /// queue that the worker thread both fills and drains. After a thousand commits during a busy period, the worker
+    /// deadlocks on its own queue (fjall-rs/fjall#323). We request one flush per memtable instead. fjall would also
+    /// stall writers forever after a worker failure, so we check for that while we wait.
     fn make_room(&self) -> Result<(), StoreError> {
         let Open { keyspace, database } = self.parts();
         let is_full = || keyspace.tree.active_memtable().size() > self.memtable_bytes;
         if !is_full() {
             return Ok(());
         }
-        let _alone = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_full() {
             return Ok(());
         }
         while keyspace.tree.sealed_memtable_count() >= SEALED_MAX || keyspace.tree.l0_run_count() >= RUNS_MAX {
-            // An error once its thread has failed.
+            // Returns an error if the worker thread has failed.
             database.persist(PersistMode::Buffer)?;
             std::thread::sleep(FLUSH_PAUSE);
         }
@@ -270,7 +272,7 @@ impl Content {
         Ok(())
     }
 
-    /// Of the active memtable, as it will lie in its file.
+    /// Returns one key for each block that the active memtable will occupy in its SST file.
     fn a_key_of_each_block(&self) -> Vec<UserKey> {
         let (mut keys, mut bytes) = (Vec::new(), BLOCK_BYTES);
         for row in self.parts().keyspace.tree.active_memtable().iter() {
@@ -286,13 +288,13 @@ impl Content {
 
 impl Drop for Content {
     fn drop(&mut self) {
-        // Threads of fjall end with the database; only then may its files go.
+        // Dropping the database stops fjall's threads. Only then may the files be removed.
         if let Some(Open { keyspace, database }) = self.open.take() {
             drop(keyspace);
             drop(database);
         }
         if *self.retired.get_mut() {
-            // A failure leaves a directory that the next opening removes.
+            // If this fails, the next open removes the directory.
             let _ = fs::remove_dir_all(&self.path);
         }
     }
@@ -300,7 +302,7 @@ impl Drop for Content {
 
 impl View for FjallTable {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        // Through a snapshot: fjall shows a batch key by key while it is being applied, and a commit is one step for us.
+        // Read through a snapshot: fjall exposes a batch key by key while applying it, but commits must be atomic.
         self.snapshot().get(key)
     }
 
@@ -336,7 +338,7 @@ impl Table for FjallTable {
 }
 
 struct FjallSnapshot {
-    // Before the content, so that it is let go first.
+    // Declared before `content`, so that it is dropped first.
     snapshot: fjall::Snapshot,
     content: Arc<Content>,
 }
@@ -351,12 +353,12 @@ impl View for FjallSnapshot {
             return Box::new(std::iter::empty());
         }
         let run = self.snapshot.range(&self.content.parts().keyspace, range.into_bounds());
-        Box::new(Run { run, _content: Arc::clone(&self.content) })
+        Box::new(RangeIter { run, _content: Arc::clone(&self.content) })
     }
 }
 
-/// A range in progress; it keeps its content open.
-struct Run {
+/// A range iterator that keeps its content open.
+struct RangeIter {
     run: fjall::Iter,
     _content: Arc<Content>,
 }
@@ -366,7 +368,7 @@ fn pair(guard: fjall::Guard) -> Result<Pair, StoreError> {
     Ok((detach(key), detach(value)))
 }
 
-impl Iterator for Run {
+impl Iterator for RangeIter {
     type Item = Result<Pair, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -374,7 +376,7 @@ impl Iterator for Run {
     }
 }
 
-impl DoubleEndedIterator for Run {
+impl DoubleEndedIterator for RangeIter {
     fn next_back(&mut self) -> Option<Self::Item> {
         self.run.next_back().map(pair)
     }
@@ -384,7 +386,7 @@ fn detach(slice: fjall::Slice) -> Bytes {
     if slice.len() < COPY_BELOW_BYTES { Bytes::copy_from_slice(&slice) } else { slice.into() }
 }
 
-/// A content in the making; retired until it is put in force, so that giving it up removes it.
+/// An unfinished replacement. Its content stays retired until activation, so dropping it removes the files.
 struct FjallReplacement {
     shared: Arc<Shared>,
     content: Content,
@@ -399,7 +401,7 @@ impl Replacement for FjallReplacement {
         let Self { shared, mut content } = *self;
         content.parts().database.persist(PersistMode::SyncAll)?;
         let mut live = shared.live.write().unwrap_or_else(PoisonError::into_inner);
-        // From here on both contents stay until it is certain which one is in force.
+        // From here on, keep both contents until it is certain which one is active.
         *content.retired.get_mut() = false;
         write_current(&shared.path, content.number).inspect_err(|_| shared.undecided.store(true, Ordering::Release))?;
         let old = std::mem::replace(&mut *live, Arc::new(content));
@@ -412,7 +414,7 @@ fn content_path(path: &Path, number: u64) -> PathBuf {
     path.join(format!("{CONTENT_PREFIX}{number}"))
 }
 
-/// Numbers of all contents, sorted.
+/// Returns the numbers of all content directories, sorted.
 fn content_numbers(path: &Path) -> Result<Vec<u64>, StoreError> {
     let mut numbers = Vec::new();
     for entry in fs::read_dir(path).map_err(failed)? {
@@ -429,14 +431,14 @@ fn read_current(path: &Path) -> Result<Option<u64>, StoreError> {
     match fs::read_to_string(path.join(CURRENT)) {
         Ok(text) => match text.strip_suffix('\n').and_then(|text| text.parse().ok()) {
             Some(number) => Ok(Some(number)),
-            None => Err(damaged(format!("{} says {text:?}", path.join(CURRENT).display()))),
+            None => Err(damaged(format!("{} has invalid content {text:?}", path.join(CURRENT).display()))),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(error)),
     }
 }
 
-/// Puts a content in force, durably.
+/// Durably activates a content directory.
 fn write_current(path: &Path, number: u64) -> Result<(), StoreError> {
     let write = || -> io::Result<()> {
         let mut file = File::create(path.join(CURRENT_NEW))?;
@@ -464,7 +466,7 @@ impl From<fjall::Error> for StoreError {
     fn from(error: fjall::Error) -> Self {
         use fjall::Error;
         let full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        // The system did as it was asked, and what was there is not what was written: too short, nonsense, or gone.
+        // The system call worked, but the data is truncated, invalid or missing.
         let wrong = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::NotFound)
         };
@@ -476,7 +478,7 @@ impl From<fjall::Error> for StoreError {
             Error::Storage(fjall::LsmError::Io(io)) if full(io) => Self::Full(error.into()),
             Error::Storage(fjall::LsmError::Io(io)) if wrong(io) => Self::Damaged(error.into()),
             Error::Storage(fjall::LsmError::Io(_)) => Self::Failed(error.into()),
-            // Checksums, tags, versions, files that are gone: and whatever a later fjall adds is not trusted either.
+            // Bad checksums, tags or versions, and missing files. Errors that a later fjall adds count as damage too.
             _ => Self::Damaged(error.into()),
         }
     }

@@ -1,12 +1,12 @@
-//! The ordered table under the metadata service's rows and the storage node's chunk index.
+//! The ordered key-value table that stores the metadata service's rows and the storage node's chunk index.
 //!
-//! * [`table`]: the trait. Cores call it synchronously; it is the one place where a core reads what it does not hold.
-//! * [`memory`]: in memory, for simulation, with power losses from a seed. Pure.
-//! * [`fjall_table`]: on disk, through fjall 3 (feature `fjall`, for servers: with it the crate is not pure).
+//! * [`table`]: the trait. Cores call it synchronously; it is their only way to read state that they do not hold.
+//! * [`memory`]: a pure in-memory table for simulation, with seeded power losses.
+//! * [`fjall_table`]: the on-disk table for servers. It needs the feature `fjall`, which makes this crate impure.
 //!
-//! Durability is the log's work, not the table's: a commit is atomic and ordered but not durable, and after a crash the
-//! table holds *a prefix of its commits*, at least up to the last `persist`. Whoever commits its log position together
-//! with its rows finds out where to replay from.
+//! The caller's log provides durability. A commit is atomic and ordered but not durable: after a crash the table holds
+//! *a prefix of its commits*, at least up to the last `persist`. A caller that commits its log position together with
+//! its rows knows where to start replaying.
 
 #[cfg(test)]
 mod contract;

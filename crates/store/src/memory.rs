@@ -1,7 +1,7 @@
-//! A table in memory for simulation: the same promises as on disk, and power losses drawn from a seed.
+//! An in-memory table for simulation, with the guarantees of the on-disk table and seeded power losses.
 //!
-//! * A snapshot or a range shares the whole map; the first commit while one is alive copies it once.
-//! * What every commit since the last persist replaced is kept, so that a crash can take commits back, newest first.
+//! * A snapshot or a range shares the whole map. The first commit during its lifetime copies the map once.
+//! * Each commit since the last persist has an undo record, so that a crash can roll commits back, newest first.
 
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
@@ -11,10 +11,10 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 type Map = BTreeMap<Bytes, Bytes>;
-/// What a commit replaced, key by key.
+/// The previous values of the keys that one commit changed.
 type Undo = Vec<(Bytes, Option<Bytes>)>;
 
-/// A table in memory. Clones share it, which is how a simulated restart finds its disk again.
+/// An in-memory table. Clones share their state, so a simulated server finds its data after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryTable {
     state: Arc<Mutex<State>>,
@@ -23,7 +23,7 @@ pub struct MemoryTable {
 #[derive(Debug, Default)]
 struct State {
     map: Arc<Map>,
-    /// What each commit since the last persist replaced: applied in reverse it takes the commit back.
+    /// One undo record for each commit since the last persist, oldest first.
     undo: Vec<Undo>,
     persists: u64,
 }
@@ -35,12 +35,12 @@ impl MemoryTable {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic elsewhere says nothing about the state: every change is made in one piece.
+        // Every change is atomic, so a poisoned lock still holds a valid state.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The power fails: the content goes back to the last persist plus a prefix, of random length, of the commits since.
-    /// Returns how many commits were lost. What is left is durable: it was read from the medium.
+    /// Simulates a power loss, which keeps a random prefix of the commits since the last persist. The surviving commits
+    /// become durable. Returns the number of commits lost.
     pub fn crash(&self, prng: &mut Prng) -> usize {
         let mut state = self.state();
         let lost = match prng.below(4) {
@@ -52,24 +52,24 @@ impl MemoryTable {
         let undone = state.undo.split_off(kept);
         let map = Arc::make_mut(&mut state.map);
         for undo in undone.into_iter().rev() {
-            take_back(map, undo);
+            roll_back(map, undo);
         }
         state.undo.clear();
         lost
     }
 
-    /// Persists so far, for tests that count.
+    /// Returns the number of persists so far. For tests.
     pub fn persists(&self) -> u64 {
         self.state().persists
     }
 
-    /// Commits since the last persist.
+    /// Returns the number of commits since the last persist.
     pub fn commits_at_risk(&self) -> usize {
         self.state().undo.len()
     }
 }
 
-/// Applies a batch and returns what takes it back.
+/// Applies a batch and returns its undo record.
 fn apply(map: &mut Map, batch: Batch) -> Undo {
     let change = |(key, value): (Bytes, Option<Bytes>)| {
         let old = match value {
@@ -81,8 +81,7 @@ fn apply(map: &mut Map, batch: Batch) -> Undo {
     batch.into_changes().map(change).collect()
 }
 
-/// Takes a batch back.
-fn take_back(map: &mut Map, undo: Undo) {
+fn roll_back(map: &mut Map, undo: Undo) {
     for (key, old) in undo {
         match old {
             Some(old) => map.insert(key, old),
@@ -163,10 +162,10 @@ impl Replacement for MemoryReplacement {
     }
 }
 
-/// Walks a shared map from both ends: each step seeks anew, so nothing is borrowed.
+/// A double-ended iterator over a shared map. Each step seeks again, so it borrows nothing.
 struct Cursor {
     map: Arc<Map>,
-    /// What is left; `None` when the ends have met.
+    /// The remaining range, or `None` once the two ends have met.
     left: Option<KeyRange>,
 }
 
@@ -211,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_power_loss_leaves_a_prefix_that_holds_all_that_was_persisted() {
+    fn power_loss_keeps_a_prefix_with_all_persisted_commits() {
         let mut lengths = std::collections::BTreeSet::new();
         for seed in 0..100 {
             let table = MemoryTable::new();

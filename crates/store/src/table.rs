@@ -1,8 +1,8 @@
-//! The trait of an ordered table, and the words it uses.
+//! The [`Table`] trait and its supporting types.
 //!
-//! * Keys and values are bytes; keys are ordered as bytes are. A key has 1 to 65,535 bytes, a value less than 4 GiB.
-//! * Commits are applied one after the other, each whole or not at all, also across a crash.
-//! * After a crash the table holds a prefix of its commits that includes all before the last finished `persist`.
+//! * Keys and values are byte strings, and keys sort bytewise. A key has 1 to 65,535 bytes, a value less than 4 GiB.
+//! * Commits are applied in order. Each is atomic, also across a crash.
+//! * After a crash the table holds a prefix of its commits, including all before the last completed `persist`.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -12,26 +12,25 @@ use std::sync::Arc;
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
 
-/// A lazy run of pairs in key order; `next_back` (or `rev`) walks it from its end. Holds a consistent view until dropped.
+/// A lazy, double-ended iterator over pairs in key order. It holds a consistent view until it is dropped.
 pub type Pairs = Box<dyn DoubleEndedIterator<Item = Result<Pair, StoreError>> + Send>;
 
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 65_535;
 
-/// Why a table could not answer.
+/// An error from a table.
 ///
-/// Nothing of a failed commit is seen until the table is opened again; then it is there whole or not at all, as with a
-/// crash.
+/// A failed commit is invisible until the table is reopened. It is then either complete or absent, as after a crash.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The disk is full. The table takes no more commits until it is opened again with room: watch the space
-    /// (`Disk::space`) and refuse growth long before.
+    /// The disk is full. The table refuses commits until it is reopened with free space. Callers should watch
+    /// `Disk::space` and refuse growth long before that.
     #[error("the table's disk is full")]
     Full(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// Stored bytes are not what was written. The table must not be used any more: absence may be a lie.
+    /// Stored data is corrupt. Stop using the table: keys that exist may appear to be absent.
     #[error("the table is damaged")]
     Damaged(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// Reading or writing failed, or an earlier write did. The table accepts no more commits until it is opened again.
+    /// A read or write failed, now or earlier. The table refuses commits until it is reopened.
     #[error("the table's disk failed")]
     Failed(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// Another process has the table open.
@@ -39,7 +38,7 @@ pub enum StoreError {
     InUse,
 }
 
-/// Reading: the table as it is now, or a snapshot of it.
+/// Read access to a table or to a snapshot of it.
 pub trait View: Send + Sync {
     /// The value of a key.
     ///
@@ -47,44 +46,45 @@ pub trait View: Send + Sync {
     /// [`StoreError`]
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// All pairs of a range in order, as of this call: later commits do not show.
+    /// Returns the pairs of a range in key order, as of this call. Later commits are not visible.
     fn range(&self, range: KeyRange) -> Pairs;
 }
 
 /// An ordered table that one process owns. Object-safe; shared as `Arc<dyn Table>`.
 pub trait Table: View {
-    /// Applies a batch as one step, seen by every later read. **Not durable** before [`Table::persist`]; a crash keeps
-    /// a prefix of all commits.
+    /// Applies a batch atomically. Every later read sees it. It is **not durable** before [`Table::persist`]; a crash
+    /// keeps a prefix of all commits.
     ///
     /// # Errors
-    /// [`StoreError`], which says what is left of the batch.
+    /// [`StoreError`], whose documentation says what becomes of the batch.
     fn commit(&self, batch: Batch) -> Result<(), StoreError>;
 
-    /// A consistent view of now; cheap. Hold it for seconds, not hours: it pins old versions.
+    /// Returns a cheap, consistent snapshot. Hold it for seconds, not hours, because it pins old versions.
     fn snapshot(&self) -> Arc<dyn View>;
 
     /// Everything committed before this call is durable on return.
     ///
     /// # Errors
-    /// [`StoreError`]; nothing may be concluded about commits since the last success, and no later call succeeds.
+    /// [`StoreError`]. Commits since the last success may or may not be durable, and all later calls fail.
     fn persist(&self) -> Result<(), StoreError>;
 
-    /// Starts to build a whole new content beside the present one, for a snapshot that streams in.
+    /// Starts to build a complete replacement beside the current content, for example from an incoming Raft snapshot.
     ///
-    /// Dropped, or cut short by a crash, it leaves the present content alone. One at a time.
+    /// If the replacement is dropped or a crash interrupts it, the current content is unchanged. Only one replacement
+    /// may exist at a time.
     ///
     /// # Errors
     /// [`StoreError`]
     fn replace(&self) -> Result<Box<dyn Replacement>, StoreError>;
 
-    /// Space taken, in bytes, approximately.
+    /// Returns the approximate disk usage, in bytes.
     ///
     /// # Errors
     /// [`StoreError`]
     fn bytes_on_disk(&self) -> Result<u64, StoreError>;
 }
 
-/// New content for a [`Table`], unseen until [`Replacement::finish`].
+/// New content for a [`Table`], invisible until [`Replacement::finish`].
 pub trait Replacement: Send {
     /// Adds to the new content.
     ///
@@ -92,15 +92,15 @@ pub trait Replacement: Send {
     /// [`StoreError`]
     fn commit(&mut self, batch: Batch) -> Result<(), StoreError>;
 
-    /// Puts the new content in place of the old, in one step, durable on return. Commits made to the table in between
-    /// are gone with the old content; snapshots taken before keep showing it.
+    /// Atomically and durably replaces the table's content. Commits made to the table in the meantime are discarded
+    /// with the old content. Existing snapshots still show the old content.
     ///
     /// # Errors
-    /// [`StoreError`]; the old content may then still be there after a restart, or the new one, never a mixture.
+    /// [`StoreError`]. A restart may then find the old content or the new one, but never a mixture.
     fn finish(self: Box<Self>) -> Result<(), StoreError>;
 }
 
-/// Changes that are applied as one. For one key the last change counts.
+/// A set of changes that is applied atomically. The last change to a key wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     changes: BTreeMap<Bytes, Option<Bytes>>,
@@ -115,7 +115,7 @@ impl Batch {
     /// Sets a key.
     ///
     /// # Panics
-    /// When the key is empty or longer than [`KEY_BYTES_MAX`]: keys are made by our own code.
+    /// If the key is empty or longer than [`KEY_BYTES_MAX`]. Our own code builds all keys, so that is a bug.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.change(key.into(), Some(value.into()));
     }
@@ -133,13 +133,13 @@ impl Batch {
         self.changes.insert(key, value);
     }
 
-    /// What the batch says of a key: `None` nothing, `Some(None)` removed, `Some(Some(value))` set. Lets a core read its
-    /// own uncommitted changes.
+    /// Looks up a key: `None` if the batch does not change it, `Some(None)` if it removes it, `Some(Some(value))` if it
+    /// sets it. Lets a core read its own uncommitted changes.
     pub fn get(&self, key: &[u8]) -> Option<Option<&Bytes>> {
         self.changes.get(key).map(Option::as_ref)
     }
 
-    /// All changes in key order; `None` removes.
+    /// Iterates over all changes in key order. A value of `None` is a removal.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&Bytes, Option<&Bytes>)> {
         self.changes.iter().map(|(key, value)| (key, value.as_ref()))
     }
@@ -150,12 +150,12 @@ impl Batch {
         self.changes.range(bounds.into_bounds()).map(|(key, value)| (key, value.as_ref()))
     }
 
-    /// All changes in key order, taken out.
+    /// Consumes the batch and returns its changes in key order.
     pub fn into_changes(self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
         self.changes.into_iter()
     }
 
-    /// Changed keys.
+    /// Returns the number of changed keys.
     pub fn len(&self) -> usize {
         self.changes.len()
     }
@@ -165,12 +165,12 @@ impl Batch {
         self.changes.is_empty()
     }
 
-    /// Bytes of keys and values, for those who bound a batch.
+    /// Returns the total size of the keys and values, so that callers can limit a batch.
     pub fn bytes(&self) -> usize {
         self.changes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum()
     }
 
-    /// Adds the changes of `later`, which win.
+    /// Adds the changes of `later`, which override existing ones.
     pub fn merge(&mut self, later: Batch) {
         self.changes.extend(later.changes);
     }
@@ -179,9 +179,9 @@ impl Batch {
 /// A range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
-    /// Where it begins.
+    /// The lower bound.
     pub start: Bound<Bytes>,
-    /// Where it ends.
+    /// The upper bound.
     pub end: Bound<Bytes>,
 }
 
@@ -211,12 +211,12 @@ impl KeyRange {
         Self { start: Bound::Included(prefix), end }
     }
 
-    /// Keys that begin with `prefix` and come strictly after `key`: how a listing goes on where it stopped.
+    /// Keys that begin with `prefix` and come strictly after `key`. Used to resume a listing.
     pub fn prefix_after(prefix: impl Into<Bytes>, key: impl Into<Bytes>) -> Self {
         Self { start: Bound::Excluded(key.into()), end: Self::prefix(prefix).end }
     }
 
-    /// Whether the bounds alone leave no key. (A `BTreeMap` would panic on some of these.)
+    /// Whether the bounds exclude every key. `BTreeMap::range` would panic on some such bounds.
     pub fn is_empty(&self) -> bool {
         match (&self.start, &self.end) {
             (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
@@ -227,7 +227,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether a key lies in it.
+    /// Whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         (match &self.start {
             Bound::Unbounded => true,
@@ -246,7 +246,7 @@ impl KeyRange {
     }
 }
 
-/// The least key above all keys with this prefix; none when the prefix is only 0xff.
+/// Returns the smallest key above all keys with this prefix, or `None` if the prefix consists only of 0xff.
 fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let keep = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=keep].to_vec();

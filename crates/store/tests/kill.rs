@@ -1,4 +1,4 @@
-//! The death of the process at any moment leaves a prefix of the commits, with all that was persisted.
+//! Killing the process at any moment leaves a prefix of the commits that includes all persisted ones.
 //!
 //! The test runs itself as a child that commits until it is killed, then opens what is left.
 
@@ -10,12 +10,12 @@ use std::process::{Command, Stdio};
 
 const CHILD_DIRECTORY: &str = "HOLDFAST_STORE_TEST_CHILD_DIRECTORY";
 
-/// Small memtables, so that flushes and compactions are under way when the kill comes.
+/// Uses small memtables, so that the kill interrupts flushes and compactions.
 fn open(path: &Path) -> FjallTable {
     FjallTable::open(path, FjallConfig { memtable_bytes: 64 << 10, ..FjallConfig::default() }).expect("opens")
 }
 
-/// Commit `n` writes row `n`, the counter, and removes the row ten before.
+/// Commit `n` writes row `n` and the counter, and removes row `n - 10`.
 fn commit(table: &FjallTable, n: u64) {
     let mut batch = Batch::new();
     batch.put(&b"counter"[..], n.to_be_bytes().to_vec());
@@ -31,7 +31,7 @@ fn counter(table: &FjallTable) -> u64 {
     value.map_or(0, |v| u64::from_be_bytes(v[..].try_into().expect("eight bytes")))
 }
 
-/// Not a test of its own: the body of the child. Does nothing in an ordinary run.
+/// The body of the child process. Does nothing in an ordinary test run.
 #[test]
 fn child() {
     let Some(directory) = std::env::var_os(CHILD_DIRECTORY) else { return };
@@ -46,7 +46,7 @@ fn child() {
 }
 
 #[test]
-fn a_killed_process_leaves_a_prefix_with_all_that_was_persisted() {
+fn kill_keeps_a_prefix_with_all_persisted_commits() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     for round in 1..=4 {
         let mut child = Command::new(std::env::current_exe().expect("this test"))

@@ -1,9 +1,9 @@
-//! `/healthz`, `/readyz` and `/metrics` over HTTP, for whoever watches a process.
+//! The HTTP endpoints `/healthz`, `/readyz` and `/metrics`.
 //!
-//! * `/healthz` says whether the process works at all (restart it if not), `/readyz` whether it can serve now (send it nothing if not);
-//!   both answer 200, or 503 with the reason.
-//! * Nothing here changes anything, and nothing secret is shown. It is in the clear: it listens on loopback unless somebody says else.
-//! * A slow or silent reader costs one of a few connections for a bounded time.
+//! * `/healthz` reports liveness (restart the process if it fails) and `/readyz` readiness (send it no requests if it
+//!   fails). Both answer 200, or 503 with the reason.
+//! * The endpoints are read-only and expose no secrets. They are not encrypted, so they listen on loopback by default.
+//! * A slow or idle client holds one of a few connections, for a bounded time.
 
 use crate::metrics::{Registry, text};
 use bytes::Bytes;
@@ -22,33 +22,33 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// Where it listens when nobody says else: a free port of loopback.
+/// The default listen address: a free port on loopback.
 pub const ADDRESS_DEFAULT: &str = "127.0.0.1:0";
-/// Instead of an address: do not listen.
+/// The address value that disables the endpoints.
 pub const OFF: &str = "off";
-/// Connections at a time; further ones wait. By eye.
+/// Maximum concurrent connections; further clients wait. Chosen by eye.
 const CONNECTIONS_MAX: usize = 16;
-/// A connection ends after so long, whatever it does.
-const CONNECTION_LIFE: Duration = Duration::from_secs(30);
-/// What scrapers expect of an exposition with units and `# EOF`.
+/// A connection is closed after this time, even if it is active.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The OpenMetrics content type. Scrapers need it to accept units and `# EOF`.
 const EXPOSITION: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Says how a process is.
+/// The liveness and readiness checks of a process.
 pub trait Health: Send + Sync + 'static {
-    /// It works.
+    /// Checks that the process works.
     ///
     /// # Errors
-    /// Why not: it should be started again.
+    /// The reason why the process should be restarted.
     fn alive(&self) -> Result<(), String>;
 
-    /// It can serve now.
+    /// Checks that the process can serve requests now.
     ///
     /// # Errors
-    /// What it waits for.
+    /// What the process is waiting for.
     fn ready(&self) -> Result<(), String>;
 }
 
-/// Listens until it is dropped.
+/// A running telemetry server. Dropping it stops the listener.
 #[derive(Debug)]
 pub struct Endpoint {
     address: SocketAddr,
@@ -56,7 +56,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Where it listens, with the port that was chosen.
+    /// Returns the bound address, with the actual port.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -68,7 +68,7 @@ impl Drop for Endpoint {
     }
 }
 
-/// Why it cannot listen.
+/// The telemetry address could not be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen for telemetry on {address}: {source}; choose another `telemetry-address`, or \"off\"")]
 pub struct ListenError {
@@ -81,7 +81,7 @@ struct Served {
     health: Arc<dyn Health>,
 }
 
-/// Listens on `HOST:PORT` (port 0: a free one). `"off"`: does not, and returns `None`.
+/// Serves the endpoints on `HOST:PORT`; port 0 picks a free port. Returns `None` if `address` is `"off"`.
 ///
 /// # Errors
 /// [`ListenError`]
@@ -105,7 +105,7 @@ pub async fn serve(
     Ok(Some(Endpoint { address: bound, task }))
 }
 
-/// Listens; where there is no IPv6, on the addresses of IPv4 alone.
+/// Binds `address`, falling back to IPv4 on hosts without IPv6.
 async fn bind(address: &str) -> io::Result<TcpListener> {
     let error = match TcpListener::bind(address).await {
         Ok(listener) => return Ok(listener),
@@ -117,29 +117,29 @@ async fn bind(address: &str) -> io::Result<TcpListener> {
     }
 }
 
-/// Where to listen instead, if all addresses were asked for by way of IPv6 and this kernel has none: `ipv6.disable=1`.
+/// Returns the IPv4 wildcard address if binding `[::]` failed because the kernel has no IPv6 (`ipv6.disable=1`).
 fn without_ipv6(address: &str, error: &io::Error) -> Option<SocketAddr> {
     let port = address.strip_prefix("[::]:")?.parse().ok()?;
-    // Who has IPv6 and cannot have the port is to hear of it.
-    let is_ours_to_say = matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied);
-    (!is_ours_to_say).then(|| (Ipv4Addr::UNSPECIFIED, port).into())
+    // These errors concern the port, not IPv6, so they must reach the user.
+    let is_port_error = matches!(error.kind(), io::ErrorKind::AddrInUse | io::ErrorKind::PermissionDenied);
+    (!is_port_error).then(|| (Ipv4Addr::UNSPECIFIED, port).into())
 }
 
 async fn accept(listener: TcpListener, served: Arc<Served>) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        // Never closed.
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
+        // The semaphore is never closed.
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
                 let served = Arc::clone(&served);
                 tokio::spawn(async move {
-                    let _ = tokio::time::timeout(CONNECTION_LIFE, connection(stream, served)).await;
+                    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection(stream, served)).await;
                     drop(permit);
                 });
             }
             Err(error) => {
-                // No descriptors left, for instance: others need the time more than we do.
+                // Probably out of file descriptors. Back off instead of spinning.
                 tracing::debug!(%error, "telemetry connection not accepted");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -175,7 +175,7 @@ impl Served {
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EXPOSITION));
                 response
             }
-            _ => plain(StatusCode::NOT_FOUND, "there are /healthz, /readyz and /metrics\n".into()),
+            _ => plain(StatusCode::NOT_FOUND, "not found; try /healthz, /readyz or /metrics\n".into()),
         }
     }
 }
@@ -202,7 +202,7 @@ mod tests {
         }
 
         fn ready(&self) -> Result<(), String> {
-            if self.1.load(Ordering::Relaxed) { Ok(()) } else { Err("nobody leads".into()) }
+            if self.1.load(Ordering::Relaxed) { Ok(()) } else { Err("no leader".into()) }
         }
     }
 
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_page_says_what_it_should() {
+    async fn endpoints_report_health_and_metrics() {
         let mut registry = Registry::default();
         let counter = Counter::<u64>::default();
         registry.register("holdfast_test_things", "Things that were counted", counter.clone());
@@ -230,7 +230,7 @@ mod tests {
         assert!(at.ip().is_loopback() && at.port() != 0, "{at}");
         assert!(get(at, "/healthz").await.starts_with("HTTP/1.1 200"));
         let waiting = get(at, "/readyz").await;
-        assert!(waiting.starts_with("HTTP/1.1 503") && waiting.ends_with("nobody leads\n"), "{waiting}");
+        assert!(waiting.starts_with("HTTP/1.1 503") && waiting.ends_with("no leader\n"), "{waiting}");
         health.1.store(true, Ordering::Relaxed);
         assert!(get(at, "/readyz").await.starts_with("HTTP/1.1 200"));
         let metrics = get(at, "/metrics").await;
@@ -241,14 +241,14 @@ mod tests {
         );
         health.0.store(false, Ordering::Relaxed);
         assert!(get(at, "/healthz").await.starts_with("HTTP/1.1 503"));
-        // Garbage gets an error, or nothing; the next request an answer.
+        // A malformed request must not affect the next one.
         let _ = ask(at, "\u{0}\u{1}\u{2}garbage\r\n\r\n").await;
         assert!(get(at, "/metrics").await.starts_with("HTTP/1.1 200"));
         drop(endpoint);
     }
 
     #[test]
-    fn all_addresses_are_those_of_ipv4_where_there_is_no_other() {
+    fn wildcard_falls_back_to_ipv4() {
         let none = io::Error::from_raw_os_error(97); // EAFNOSUPPORT
         assert_eq!(without_ipv6("[::]:4100", &none), Some(([0, 0, 0, 0], 4100).into()));
         assert_eq!(without_ipv6("[::1]:4100", &none), None, "that is one address, and it is not there");
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_is_taken_is_named_and_off_is_off() {
+    async fn bind_error_names_the_address_and_off_disables() {
         let health = || Arc::new(Switch(AtomicBool::new(true), AtomicBool::new(true)));
         let first = serve(ADDRESS_DEFAULT, Registry::default(), health()).await.expect("listens").expect("not off");
         let taken = first.address().to_string();

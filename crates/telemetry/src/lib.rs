@@ -1,7 +1,7 @@
-//! What a process tells of itself: logs to standard error, set up once per process; metrics and health over HTTP ([`http`], [`metrics`]);
-//! which operations were slow ([`slow`]).
+//! Logging to standard error, metrics and health checks over HTTP ([`http`], [`metrics`]), and the slow-operation log
+//! ([`slow`]).
 //!
-//! `HOLDFAST_LOG` chooses what is logged, in the syntax of `tracing-subscriber`'s filters (`info,holdfast_rpc=debug`);
+//! `HOLDFAST_LOG` sets the log filter, in `tracing-subscriber` syntax (`info,holdfast_rpc=debug`).
 //! `HOLDFAST_LOG_FORMAT=json` writes one JSON object per line instead of text.
 
 pub mod build;
@@ -13,35 +13,35 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Names the variable that chooses what is logged.
+/// The environment variable that sets the log filter.
 pub const FILTER_VARIABLE: &str = "HOLDFAST_LOG";
-/// Names the variable that chooses how.
+/// The environment variable that sets the log format.
 pub const FORMAT_VARIABLE: &str = "HOLDFAST_LOG_FORMAT";
 
-/// What is logged when nobody says otherwise: our own events, and of others only what somebody should know.
+/// The default filter: `info` for Holdfast, `warn` for its noisier dependencies.
 const FILTER_DEFAULT: &str =
     "info,quinn=warn,quinn_proto=warn,quinn_udp=warn,rustls=warn,raft=warn,fjall=warn,lsm_tree=warn,slog=warn";
 
-/// Why logging could not be set up.
+/// An error in setting up logging.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// The filter is not one.
+    /// The log filter is invalid.
     #[error("{FILTER_VARIABLE}={text:?} is not a log filter: {source}")]
     Filter {
-        /// What was given.
+        /// The variable's value.
         text: String,
-        /// Why.
+        /// The parser's error.
         source: tracing_subscriber::filter::ParseError,
     },
-    /// The format is not one.
+    /// The log format is unknown.
     #[error("{FORMAT_VARIABLE}={0:?} is neither \"text\" nor \"json\"")]
     Format(String),
-    /// The process has set up its logging already.
-    #[error("logging was set up before: {0}")]
+    /// Logging is already set up in this process.
+    #[error("logging is already set up: {0}")]
     Twice(#[from] tracing_subscriber::util::TryInitError),
 }
 
-/// What the environment asks for.
+/// Log settings from the environment.
 #[derive(Debug)]
 struct Settings {
     filter: EnvFilter,
@@ -62,11 +62,11 @@ impl Settings {
     }
 }
 
-/// Sends this process's logs to standard error. `role` is written once, so that merged logs can be told apart;
-/// `None` is for a command that ends soon, in front of its user.
+/// Sends this process's logs to standard error. `role` is logged once, to identify the process in merged logs.
+/// Short-lived commands pass `None`.
 ///
 /// # Errors
-/// [`TelemetryError`] when the environment asks for something unknown, or on a second call.
+/// [`TelemetryError`] if an environment variable is invalid, or on a second call.
 pub fn init(role: Option<&str>) -> Result<(), TelemetryError> {
     let variable = |name| std::env::var(name).ok();
     let settings = Settings::new(variable(FILTER_VARIABLE).as_deref(), variable(FORMAT_VARIABLE).as_deref())?;
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_in_the_environment_are_named() {
+    fn errors_quote_the_invalid_value() {
         assert!(!Settings::new(None, None).expect("defaults").json);
         assert!(Settings::new(Some("debug,holdfast_rpc=trace"), Some("json")).expect("good").json);
         let error = Settings::new(Some("info,=,="), None).expect_err("no filter");

@@ -1,7 +1,7 @@
-//! What processes count, and how it is named: one registry per process part, read by `/metrics`.
+//! Metric types and naming rules. Each part of a process registers its metrics in a registry that `/metrics` serves.
 //!
-//! Each crate that counts has one file `metrics.rs` that registers everything with its meaning and unit. Names begin with
-//! `holdfast_`, then the part, then what is counted, then the unit; [`offences`] holds them to that.
+//! Each crate registers its metrics, with help text and unit, in one file named `metrics.rs`. A name consists of
+//! `holdfast_`, the component, the quantity and the unit. Tests check names with [`offences`].
 
 pub use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -10,25 +10,25 @@ pub use prometheus_client::registry::{Registry, Unit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Upper bounds of latency buckets, in seconds: from what memory answers to what a user complains about, by factors of about 2.
+/// Upper bounds of the latency buckets, in seconds. Each is about twice the previous one.
 const BUCKETS: [f64; 18] = [
     0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
     30.0,
 ];
 
-/// One label and its value.
-type Which = [(&'static str, &'static str); 1];
+/// A label set with one label.
+type Label = [(&'static str, &'static str); 1];
 
-/// How long each of some operations (or stages, or anything that has a name) took, and how many failed.
+/// A latency histogram and a failure counter for each of a fixed set of named operations or stages.
 ///
-/// Observing costs a look-up of the name among a few dozen and some atomic additions.
+/// An observation costs one lookup among a few dozen names and a few atomic additions.
 #[derive(Debug)]
 pub struct Times {
     operations: BTreeMap<&'static str, (Histogram, Counter)>,
 }
 
 impl Times {
-    /// Registers `NAME_seconds{label}` and `NAME_failures_total{label}`, with a row for each of `names` from the start.
+    /// Registers `NAME_seconds{label}` and `NAME_failures_total{label}`, and creates a series for each of `names`.
     pub fn register(
         registry: &mut Registry,
         name: &'static str,
@@ -36,9 +36,9 @@ impl Times {
         label: &'static str,
         names: impl IntoIterator<Item = &'static str>,
     ) -> Self {
-        let took: Family<Which, Histogram, fn() -> Histogram> =
+        let took: Family<Label, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new(BUCKETS));
-        let failed: Family<Which, Counter> = Family::default();
+        let failed: Family<Label, Counter> = Family::default();
         registry.register_with_unit(name, help, Unit::Seconds, took.clone());
         registry.register(format!("{name}_failures"), format!("{help}, those that failed"), failed.clone());
         let row = |name| {
@@ -48,7 +48,7 @@ impl Times {
         Self { operations: names.into_iter().map(row).collect() }
     }
 
-    /// One operation is over. A name that was not registered is not counted.
+    /// Records one finished operation. Ignores a name that was not registered.
     pub fn observe(&self, name: &str, took: Duration, failed: bool) {
         let Some((histogram, failures)) = self.operations.get(name) else { return };
         histogram.observe(took.as_secs_f64());
@@ -58,7 +58,7 @@ impl Times {
     }
 }
 
-/// Registers when this part of the process was started: now, in seconds since 1970.
+/// Registers a start-time gauge, set to the current Unix time in seconds.
 pub fn start_time(registry: &mut Registry, name: &'static str, help: &'static str) {
     let start = Gauge::<i64>::default();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
@@ -66,7 +66,7 @@ pub fn start_time(registry: &mut Registry, name: &'static str, help: &'static st
     registry.register_with_unit(name, help, Unit::Seconds, start);
 }
 
-/// All that a registry holds, as Prometheus reads it.
+/// Encodes a registry in the OpenMetrics text format.
 pub fn text(registry: &Registry) -> String {
     let mut text = String::new();
     // Writing to a string does not fail.
@@ -74,20 +74,20 @@ pub fn text(registry: &Registry) -> String {
     text
 }
 
-/// What is wrong with the names of a registry: the same twice, no meaning, another prefix. For tests.
+/// Lists duplicate names, missing help texts and wrong prefixes in a registry. For tests.
 pub fn offences(registry: &Registry, prefix: &str) -> Vec<String> {
     let text = text(registry);
     let (mut seen, mut offences) = (BTreeSet::new(), Vec::new());
     for line in text.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
         let (name, help) = line.split_once(' ').unwrap_or((line, ""));
         if !seen.insert(name) {
-            offences.push(format!("{name} is there twice"));
+            offences.push(format!("{name} is registered twice"));
         }
         if !name.starts_with(prefix) {
             offences.push(format!("{name} does not begin with {prefix}"));
         }
         if help.trim_end_matches('.').len() < 10 {
-            offences.push(format!("{name} has no meaning"));
+            offences.push(format!("{name} has no help text"));
         }
     }
     if seen.is_empty() {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_there_twice_or_says_nothing_is_an_offence() {
+    fn duplicate_or_undocumented_metrics_are_reported() {
         let mut registry = Registry::default();
         registry.register("holdfast_test_a", "A thing that is counted", Counter::<u64>::default());
         registry.register("holdfast_test_a", "A thing that is counted", Counter::<u64>::default());

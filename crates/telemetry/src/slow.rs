@@ -1,13 +1,13 @@
-//! Which operations are slow enough to be logged, and how many of them at the most.
+//! The threshold and rate limit of the slow-operation log.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-/// Lines a second at the most: what is slow is slow for many at a time, and the log must not make it worse.
+/// Maximum lines per second. Many operations tend to be slow at once, and logging must not slow them further.
 const LINES_PER_SECOND: u32 = 10;
 
-/// Decides; the line itself is written by whoever knows where the time went.
+/// Decides which operations to log. The caller writes the line, because it knows where the time went.
 #[derive(Debug)]
 pub struct SlowLog {
     threshold: Duration,
@@ -22,13 +22,13 @@ struct Budget {
 }
 
 impl SlowLog {
-    /// Logs what took `threshold` or longer.
+    /// Selects operations that take `threshold` or longer.
     pub fn new(threshold: Duration) -> Self {
         let budget = Budget { second: Instant::now(), left: LINES_PER_SECOND, suppressed: 0 };
         Self { threshold, budget: Mutex::new(budget) }
     }
 
-    /// Whether something that took so long is to be logged, and how many were not since the last that was.
+    /// Returns `Some(n)` if the operation should be logged, where `n` lines were suppressed since the last one.
     pub fn wants(&self, took: Duration) -> Option<u64> {
         if took < self.threshold {
             return None;
@@ -52,11 +52,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_slow_is_logged_but_not_without_bound() {
+    fn slow_log_is_rate_limited() {
         let log = SlowLog::new(Duration::from_millis(100));
         assert_eq!(log.wants(Duration::from_millis(99)), None);
         let logged = (0..1000).filter(|_| log.wants(Duration::from_millis(100)).is_some()).count();
-        // The loop may run over the end of a second.
+        // The loop may cross into a new second.
         assert!((10..=30).contains(&logged), "{logged}");
     }
 }

@@ -1,16 +1,16 @@
-//! CRC-32 (IEEE) of 4 KiB blocks: the sum that travels with every byte from the client to the disk and back.
+//! CRC-32 (IEEE) checksums of 4 KiB blocks. They protect data end to end, from the client to the disk and back.
 
 use crate::limits::BLOCK_BYTES;
 
-/// CRC-32 of some bytes.
+/// Returns the CRC-32 of `bytes`.
 pub fn crc32(bytes: &[u8]) -> u32 {
     crc32fast::hash(bytes)
 }
 
-/// Sums of consecutive pieces of `bytes`, cut at multiples of [`BLOCK_BYTES`] of the chunk.
+/// Returns the checksums of `bytes`, split at the chunk's [`BLOCK_BYTES`] boundaries.
 ///
-/// `offset` is the position of the first byte within its chunk; the first and the last piece may be shorter than a block,
-/// and their sums cover just the bytes given.
+/// `offset` is the position of the first byte within its chunk. The first and last pieces may be shorter than a block;
+/// their checksums cover only the bytes given.
 pub fn piece_sums(offset: u32, bytes: &[u8]) -> Vec<u32> {
     let block = BLOCK_BYTES as usize;
     let head = (block - offset as usize % block) % block;

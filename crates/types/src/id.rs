@@ -1,4 +1,4 @@
-//! Who and what: identifiers, each a type of its own so that they cannot be exchanged by mistake.
+//! Identifiers. Each has its own type, so the compiler rejects a mix-up.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -10,15 +10,15 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The number alone, for encoding.
+            /// Returns the raw number, for encoding.
             pub const fn get(self) -> $inner {
                 self.0
             }
 
-            /// The one after this.
+            /// Returns the next value.
             ///
             /// # Panics
-            /// On overflow, which a 32- or 64-bit counter of ours never reaches in practice.
+            /// On overflow, which these 32- and 64-bit counters do not reach in practice.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -40,7 +40,7 @@ macro_rules! number {
 }
 pub(crate) use number;
 
-/// A cluster, drawn at random by `init`. Every frame carries it, so that two clusters never mix.
+/// A cluster's id, drawn at random by `init`. Every frame carries it, so that two clusters never mix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
@@ -51,11 +51,11 @@ impl fmt::Display for ClusterId {
 }
 
 number!(
-    /// A metadata server. Never reused: a server with a new, empty log gets a new one. 0 is nobody.
+    /// A metadata server. Never reused: a server with a new, empty log gets a new id. 0 means none.
     ServerId(u64), "m"
 );
 number!(
-    /// A storage node. 0 is nobody.
+    /// A storage node. 0 means none.
     NodeId(u64), "s"
 );
 number!(
@@ -63,7 +63,7 @@ number!(
     DiskId(u32), "d"
 );
 number!(
-    /// One start of a disk's store: every start takes a greater one, so what a restart forgot is never assumed.
+    /// One start of a disk's store. It rises with each start, so peers never rely on state that a restart lost.
     Incarnation(u64), "i"
 );
 number!(
@@ -83,7 +83,7 @@ number!(
     GroupId(u32), "g"
 );
 number!(
-    /// One Raft group of the metadata service: 0 is the cluster, 1 the volumes.
+    /// One Raft group of the metadata service. Shard 0 holds the cluster's state, shard 1 the volumes.
     ShardId(u32), "shard"
 );
 number!(
@@ -96,14 +96,14 @@ number!(
 );
 
 impl InodeId {
-    /// The root directory of every volume, as FUSE wants it.
+    /// The root directory of every volume. FUSE requires the value 1.
     pub const ROOT: Self = Self(1);
 }
 
 impl ShardId {
-    /// Nodes, views, map, sessions' ids, volumes.
+    /// The shard that holds nodes, views, the cluster map, session ids and the list of volumes.
     pub const CLUSTER: Self = Self(0);
-    /// Namespaces of all volumes in the first release.
+    /// The shard that holds the namespaces of all volumes.
     pub const VOLUMES: Self = Self(1);
 }
 
@@ -114,14 +114,14 @@ impl SessionId {
     pub const SERVICE: Self = Self(u64::MAX);
 }
 
-/// A member of a view: a disk in one of its lives.
+/// A member of a view: one incarnation of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId {
     /// The node that holds the disk.
     pub node: NodeId,
     /// The disk within the node.
     pub disk: DiskId,
-    /// Which start of the disk's store.
+    /// The incarnation of the disk's store.
     pub incarnation: Incarnation,
 }
 
@@ -133,20 +133,18 @@ impl fmt::Display for MemberId {
 
 /// A 4 MiB slice of an inode's data.
 ///
-/// `generation` rises when the file is truncated to zero, so the old content is purged and never cut;
-/// `born` is the snapshot number it was written under (0 today).
-/// The order of the fields is the order of keys: all chunks of one generation of an inode are neighbours.
+/// The field order is the key order, so all chunks of one generation of an inode are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkKey {
     /// Volume of the inode.
     pub volume: VolumeId,
     /// Inode whose data this is.
     pub inode: InodeId,
-    /// Which content of the inode.
+    /// Rises when the file is truncated to zero, so the old chunks are purged rather than trimmed.
     pub generation: crate::Generation,
-    /// Which slice.
+    /// Position of the chunk within the file.
     pub index: ChunkIndex,
-    /// Snapshot number it was written under.
+    /// The snapshot number that the chunk was written under. Always 0, because snapshots are not implemented.
     pub born: crate::SnapshotNumber,
 }
 
@@ -159,14 +157,14 @@ impl fmt::Display for ChunkKey {
 impl GroupId {
     /// The group of a chunk: `(hash(volume, inode) + index) mod groups`.
     ///
-    /// Consecutive chunks of a file fall on consecutive groups, and different files start at different ones.
+    /// Consecutive chunks of a file map to consecutive groups, and different files start at different groups.
     ///
     /// # Panics
     /// When `groups` is not a power of two.
     pub fn of(volume: VolumeId, inode: InodeId, index: ChunkIndex, groups: u32) -> Self {
         assert!(groups.is_power_of_two(), "groups {groups} is not a power of two");
         let hash = crate::prng::mix(crate::prng::mix(volume.0) ^ inode.0);
-        // Truncation is meant: only the low bits count.
+        // The cast truncates on purpose: only the low bits matter.
         Self((hash.wrapping_add(index.0) & u64::from(groups - 1)) as u32)
     }
 }

@@ -1,6 +1,6 @@
-//! Words that every part of Holdfast shares: identifiers, sizes, times, names, checksums, limits.
+//! Basic types that all Holdfast crates share: identifiers, sizes, times, names, checksums and limits.
 //!
-//! Pure: nothing here waits, reads a clock or opens a file.
+//! This crate is pure: it does no I/O and reads no clock.
 
 pub mod checksum;
 pub mod id;

@@ -1,17 +1,17 @@
-//! Every bound, in one place; bounds that must agree are compared at compile time.
+//! Shared limits and timeouts. Relations between them are checked at compile time.
 
 use crate::size::{KIB, MIB};
 use std::time::Duration;
 
-/// A chunk: the slice of a file that one group holds, in bytes. Large enough that a stream costs few messages.
+/// Size of a chunk, the slice of a file that one group stores. Large enough that streaming needs few messages.
 pub const CHUNK_BYTES: u64 = 4 * MIB;
-/// A block: the grain of checksums, in bytes. The page size of the kernels we serve.
+/// Size of a block, the unit of checksums. Equal to the page size of the supported kernels.
 pub const BLOCK_BYTES: u64 = 4 * KIB;
-/// Blocks of a chunk.
+/// Blocks per chunk.
 pub const CHUNK_BLOCKS: u64 = CHUNK_BYTES / BLOCK_BYTES;
 /// Largest write or read in one data request, in bytes.
 pub const DATA_REQUEST_BYTES_MAX: u64 = CHUNK_BYTES;
-/// Largest message part of a frame, in bytes (the payload is apart).
+/// Largest message part of a frame, in bytes, excluding the payload.
 pub const MESSAGE_BYTES_MAX: u64 = 16 * MIB;
 /// Largest payload part of a frame, in bytes.
 pub const PAYLOAD_BYTES_MAX: u64 = CHUNK_BYTES;
@@ -28,57 +28,58 @@ pub const XATTR_VALUE_BYTES_MAX: usize = 64 * KIB as usize;
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
 /// Most hard links of a file.
 pub const LINKS_MAX: u32 = 1 << 31;
-/// Locks that one session may hold on one file; more are refused with `ENOLCK`. By eye: a database locks a few, a test some thousands.
+/// Maximum locks that one session may hold on one file; more are refused with `ENOLCK`. Chosen by eye: a database takes
+/// a few, a test a few thousand.
 pub const LOCKS_PER_FILE_MAX: u32 = 65_536;
 /// Largest file, in bytes.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 /// Longest volume name, in bytes.
 pub const VOLUME_NAME_BYTES_MAX: usize = 128;
 
-/// Answers kept for one session until it says that it has them; then back-pressure.
+/// Maximum unacknowledged replies in one session's reply cache. Beyond it, the server applies back-pressure.
 pub const ANSWERS_PER_SESSION_MAX: usize = 4096;
-/// Changed chunks that a group remembers, so that a short absence copies only those.
+/// Maximum changed chunks that a group tracks, so that a member that was briefly away copies only those.
 pub const GROUP_CHANGES_MAX: usize = 65_536;
-/// Replicas of a group at the most.
+/// Maximum replicas of a group.
 pub const REPLICAS_MAX: usize = 7;
-/// Groups of a pool: at the least and at the most; always a power of two.
+/// Minimum number of groups in a pool. The number is always a power of two.
 pub const GROUPS_MIN: u32 = 1;
-/// See [`GROUPS_MIN`].
+/// Maximum number of groups in a pool.
 pub const GROUPS_MAX: u32 = 65_536;
 
-/// A session silent for longer may lose what it holds to somebody who wants it.
+/// A session that has not renewed for this long may lose its leases and locks to a session that requests them.
 pub const SESSION_TTL: Duration = Duration::from_secs(10);
 /// How often a session renews: a third of its TTL.
 pub const SESSION_RENEWAL: Duration = Duration::from_millis(3_333);
-/// A shared lease on names and attributes that was not renewed for so long is over. Shorter than a session's TTL: a host that dies while it
-/// keeps something in memory holds up whoever wants to change that for as long.
+/// Lifetime of a read lease on names and attributes. Shorter than [`SESSION_TTL`], because a host that dies holding a
+/// read lease blocks conflicting changes for this long.
 pub const LEASE_TTL: Duration = Duration::from_secs(4);
-/// How often a session that shares its volume renews: a third of that.
+/// How often a session on a shared volume renews: a third of [`LEASE_TTL`].
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(1_333);
-/// Clocks of two hosts may drift apart by this much within one TTL.
+/// The most that two hosts' clocks may drift apart within one TTL.
 pub const DRIFT_MARGIN: Duration = Duration::from_millis(500);
-/// How long un-flushed data stays in the client.
+/// How long the client buffers a write before it flushes it.
 pub const WRITEBACK_DELAY: Duration = Duration::from_secs(1);
 
-/// Sessions of which a chunk remembers the last contended change: with more, a change whose answer was lost in a change of views cannot
-/// be told from one that was never made, and fails. By eye: 2 KiB in a chunk's row.
+/// Maximum sessions whose last contended write a chunk records. Beyond that, a retry whose reply was lost in a view
+/// change cannot be told from a write that never happened, so it fails. Chosen by eye: 2 KiB in a chunk's row.
 pub const CONTENDERS_MAX: usize = 128;
 
-/// Raft leader's heartbeat.
+/// Interval of the Raft leader's heartbeats.
 pub const RAFT_HEARTBEAT: Duration = Duration::from_millis(100);
-/// Shortest wait for a leader's word before standing for election; the longest is twice this.
+/// Minimum Raft election timeout. The maximum is twice this.
 pub const RAFT_ELECTION_MIN: Duration = Duration::from_millis(500);
 
-/// Storage nodes' heartbeat.
+/// Interval of the storage nodes' heartbeats.
 pub const NODE_HEARTBEAT: Duration = Duration::from_millis(500);
-/// A node silent for longer, in the leader's own ticks, is taken out of its views: five heartbeats, so that writers of a host that froze
-/// wait less than three seconds.
+/// The leader removes a node from its views after this long without a heartbeat, measured in the leader's own ticks.
+/// Five heartbeats, so that a frozen node stalls writers for less than three seconds.
 pub const NODE_TTL: Duration = Duration::from_millis(2500);
-/// How long a primary waits for a member before it asks for it to be taken out.
+/// How long a primary waits for a member before it requests the member's removal from the view.
 pub const MEMBER_PATIENCE: Duration = Duration::from_secs(2);
-/// A disk that is away for longer is given up, if nothing else is configured: what it held is made again on others.
+/// Default time after which an absent disk is marked out and its data is rebuilt on other disks.
 pub const OUT_AFTER: Duration = Duration::from_secs(600);
-/// How long a group with no member of its last view waits for the others after a power loss.
+/// After a power loss, how long a group with no running member of its last view waits for the others to return.
 pub const REFORM_PATIENCE: Duration = Duration::from_secs(3);
 
 const _: () = assert!(CHUNK_BYTES.is_multiple_of(BLOCK_BYTES));

@@ -9,22 +9,22 @@ use std::fmt;
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct FileName(Box<[u8]>);
 
-/// Why bytes are not a file name.
+/// The reason why a byte string is not a valid file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Longer than 255 bytes.
-    #[error("a name may have {NAME_BYTES_MAX} bytes, this one has {0}")]
+    #[error("the name has {0} bytes; the limit is {NAME_BYTES_MAX}")]
     TooLong(usize),
     /// Empty, `.`, `..`, or with a `/` or NUL byte.
-    #[error("a name is not empty, not '.' or '..', and has no '/' or NUL byte")]
+    #[error("a name must not be empty, '.' or '..', or contain '/' or a NUL byte")]
     Invalid,
 }
 
 impl FileName {
-    /// Checks and takes bytes as a name.
+    /// Validates `bytes` as a file name.
     ///
     /// # Errors
-    /// [`NameError`] when they are not one.
+    /// [`NameError`] if the name is invalid.
     pub fn new(bytes: &[u8]) -> Result<Self, NameError> {
         if bytes.len() > NAME_BYTES_MAX {
             return Err(NameError::TooLong(bytes.len()));
@@ -35,7 +35,7 @@ impl FileName {
         Ok(Self(bytes.into()))
     }
 
-    /// The bytes.
+    /// Returns the name as bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

@@ -10,7 +10,7 @@ pub const fn mix(value: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A seeded generator; the same seed gives the same numbers for ever.
+/// A seeded generator. The sequence for a given seed never changes.
 #[derive(Clone, Debug)]
 pub struct Prng {
     state: u64,
@@ -54,7 +54,7 @@ impl Prng {
         &from[self.below(from.len() as u64) as usize]
     }
 
-    /// A generator for an independent stream named by `label`, without disturbing this one's later numbers.
+    /// Derives an independent generator for `label`, without advancing this one.
     #[must_use]
     pub fn fork(&self, label: u64) -> Self {
         Self::new(mix(self.state ^ mix(label)))

@@ -1,4 +1,4 @@
-//! Bytes and ranges.
+//! Size units, and splitting of byte ranges into chunks.
 
 /// 1024 bytes.
 pub const KIB: u64 = 1 << 10;
@@ -10,11 +10,11 @@ pub const GIB: u64 = 1 << 30;
 /// The part of a byte range that falls into one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Which chunk.
+    /// The chunk that holds the piece.
     pub index: crate::ChunkIndex,
-    /// First byte within the chunk.
+    /// Offset of the first byte within the chunk.
     pub offset: u32,
-    /// Bytes, at least 1.
+    /// Length in bytes, at least 1.
     pub length: u32,
     /// Position of the piece's first byte within the whole range.
     pub at: u64,

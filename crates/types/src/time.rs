@@ -5,9 +5,9 @@ use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A moment of one process's monotonic clock, in nanoseconds since a point of its own.
+/// A reading of one process's monotonic clock, in nanoseconds since an arbitrary origin.
 ///
-/// Comparable only with moments of the same clock. The clock counts time while suspended (`CLOCK_BOOTTIME`).
+/// Comparable only with readings of the same clock. The clock counts time spent suspended (`CLOCK_BOOTTIME`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant(pub u64);
 
@@ -32,7 +32,7 @@ impl Sub<Duration> for Instant {
     }
 }
 
-/// A point in civil time, as files carry it: seconds since 1970 (may be negative) and nanoseconds.
+/// A wall-clock time, as stored in inodes: seconds since 1970 (may be negative) and nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp {
     /// Whole seconds since the epoch, rounded down.

@@ -1,4 +1,4 @@
-//! Numbers that only rise: terms, indexes, epochs, versions.
+//! Monotonic counters: terms, indexes, epochs and versions.
 
 use crate::id::number;
 use serde::{Deserialize, Serialize};
@@ -29,22 +29,22 @@ number!(
     Generation(u64), "gen"
 );
 number!(
-    /// Snapshot number of a volume. 0 until snapshots exist.
+    /// Snapshot number of a volume. Always 0, because snapshots are not implemented.
     SnapshotNumber(u64), "snap"
 );
 number!(
-    /// Generation that an orchestrator gives to an instance (a container): a greater one fences the lesser.
+    /// The generation that an orchestrator gives to an instance (a container). A higher one fences the lower ones.
     InstanceGeneration(u64), "inst"
 );
 
-/// Number of an operation of a group: the epoch it was numbered in and its count.
+/// Identifies an operation of a group: the epoch in which it was numbered, and its count.
 ///
 /// Ordered by epoch first: the same count in two epochs names two different operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OpNumber {
-    /// Epoch of the view whose primary gave the number.
+    /// Epoch of the view whose primary assigned the number.
     pub epoch: Epoch,
-    /// Position in the group's run of operations.
+    /// Position in the group's sequence of operations.
     pub count: OpCount,
 }
 

@@ -1,9 +1,9 @@
-//! Why a journal could not do something, and whether it can go on.
+//! Journal errors, and which of them are fatal.
 
 use super::{Position, Usage};
 use std::io;
 
-/// What the caller's replay function may answer: its own error, handed back in [`JournalError::Replay`].
+/// An error from the caller's replay function, returned in [`JournalError::Replay`].
 pub type ReplayError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Errors of a journal.
@@ -12,66 +12,66 @@ pub enum JournalError {
     /// A call to the disk failed. The journal is poisoned: a failed sync is never retried.
     #[error("cannot {doing} {file}")]
     Io {
-        /// What was being done: "write", "sync" and so on.
+        /// The operation, such as "write" or "sync".
         doing: &'static str,
-        /// Which file.
+        /// The file's name.
         file: String,
-        /// What the disk said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Bytes that were durable are not what was written. Nothing was changed.
+    /// Durable data is corrupt or missing. Nothing was changed.
     #[error("{file} is damaged at byte {offset} (position {position}): {what}")]
     Damaged {
-        /// Which file.
+        /// The file's name.
         file: String,
-        /// Where in the file, in bytes.
+        /// Byte offset in the file.
         offset: u64,
-        /// Where in the log.
+        /// Position in the log.
         position: Position,
-        /// What is wrong there.
+        /// A description of the damage.
         what: String,
     },
     /// The files belong to another journal. Nothing was changed.
     #[error("{file} belongs to journal {found:032x}, not to {expected:032x}")]
     Foreign {
-        /// Which file.
+        /// The file's name.
         file: String,
-        /// Whose it is.
+        /// The journal id in the file.
         found: u128,
-        /// Whose it should be.
+        /// The configured journal id.
         expected: u128,
     },
-    /// A later release wrote this. Nothing was changed.
+    /// A later release wrote this file. Nothing was changed.
     #[error("{file} has format {format}, which this release does not know")]
     UnknownFormat {
-        /// Which file.
+        /// The file's name.
         file: String,
-        /// Number of its format.
+        /// The file's format version.
         format: u16,
     },
-    /// All segments hold live records. Release some; the journal goes on.
+    /// All segments hold live records. The journal remains usable after a release.
     #[error("the journal is full: {} of {} bytes hold live records", .0.used_bytes, .0.capacity_bytes)]
     Full(Usage),
-    /// The disk has no room for one more segment. Release records or make room; the journal goes on.
+    /// The disk has no space for another segment. The journal remains usable after a release, or once space is free.
     #[error("no room on the disk for another segment")]
     NoSpace(#[source] io::Error),
-    /// The record is too long; the journal goes on.
-    #[error("a record of {bytes} bytes; the longest has {bytes_max}")]
+    /// The record is too long. The journal remains usable.
+    #[error("the record has {bytes} bytes; the limit is {bytes_max}")]
     TooLong {
-        /// Length of its payload.
+        /// Length of the payload.
         bytes: u64,
-        /// Longest payload.
+        /// Maximum length of a payload.
         bytes_max: u64,
     },
-    /// An earlier call failed; open the journal anew.
-    #[error("the journal failed before and takes no more records until it is opened again")]
+    /// An earlier call failed. The journal must be reopened.
+    #[error("the journal accepts no records after an earlier failure; it must be reopened")]
     Poisoned,
     /// The caller's replay function refused a record. Nothing was changed.
-    #[error("the record at {position} was refused")]
+    #[error("cannot replay the record at {position}")]
     Replay {
-        /// Which record.
+        /// The record's position.
         position: Position,
-        /// Why.
+        /// The replay function's error.
         source: ReplayError,
     },
 }
@@ -81,7 +81,7 @@ impl JournalError {
         Self::Io { doing, file: file.to_owned(), source }
     }
 
-    /// Whether the journal takes no more records after this.
+    /// Whether the journal refuses all records after this error.
     pub fn is_fatal(&self) -> bool {
         match self {
             Self::Io { .. } | Self::Damaged { .. } | Self::Foreign { .. } | Self::UnknownFormat { .. } => true,

@@ -1,26 +1,26 @@
-//! The bytes of a journal on disk. All numbers are little-endian; every structure begins with what identifies it.
+//! The journal's on-disk format. All numbers are little-endian, and every structure starts with what identifies it.
 //!
 //! ```text
-//! NAME.super                two copies, 4 KiB apart, written in turn: a torn write spoils one of them only
+//! NAME.super                two copies, 4 KiB apart, written alternately: a torn write damages only one
 //!   0  magic "HFJSUPER"     40  life u32          64  segment_bytes u64
 //!   8  crc32 of 12..72      44  zero u32
-//!  12  format u16, zero u16 48  head u64          first live position; what lies below may be gone
+//!  12  format u16, zero u16 48  head u64          first live position; earlier records may be gone
 //!  16  journal id u128      56  durable u64       a position that was durable when this was written
-//!  32  generation u64                             the valid copy with the greater one counts
+//!  32  generation u64                             the valid copy with the higher generation wins
 //!
-//! NAME.000000 …             segments of `segment_bytes`: written once as zeros, then used again and again
+//! NAME.000000 …             segments of `segment_bytes`: zero-filled once, then reused
 //!   0  magic "HFJSEGMT"     16  journal id u128
-//!   8  crc32 of 12..48      32  sequence u64      which stretch of positions the file holds now
-//!  12  format u16, zero u16 40  previous_end u64  where the records of the segment before end: it was complete and
+//!   8  crc32 of 12..48      32  sequence u64      the range of positions that the file now holds
+//!  12  format u16, zero u16 40  previous_end u64  end of the previous segment's records, which were all
 //!                                                 synced before this header was written
 //! 4096 records, each beginning at a multiple of 8:
 //!   0  crc32 of the journal id, 4..32 and the payload
 //!   4  length u32           of the payload
-//!   8  position u64         of this record; never used twice for different places, so what an earlier use of the
-//!                           file left cannot be taken for a record of now
-//!  16  durable u64          a position that was durable before this was written: a hole below it is damage, not a tear
-//!  24  life u32             which opening of the journal wrote it; never falls along the log, so what an earlier life
-//!                           wrote beyond the cut of its torn tail cannot follow a record of this life
+//!   8  position u64         of this record; unique to one location, so stale data from an earlier use of the
+//!                           file cannot pass for a current record
+//!  16  durable u64          a position that was already durable: a gap below it is damage, not a torn write
+//!  24  life u32             counts opens of the journal and never falls along the log, so a record that an earlier
+//!                           life wrote beyond its torn tail cannot follow a record of this life
 //!  28  zero u32
 //!  32  payload, then zeros up to a multiple of 8
 //! ```
@@ -38,8 +38,8 @@ pub enum Format {
     V1 = 1,
 }
 
-/// Distance of the two superblocks, and the room before the first record of a segment, in bytes. No disk of today has
-/// larger sectors, so a torn write of one thing never reaches another.
+/// Distance between the two superblocks, and the offset of a segment's first record. No current disk has larger
+/// sectors, so a torn write of one structure never damages another.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 /// Records begin at multiples of this, in bytes.
 pub(super) const ALIGNMENT: u64 = 8;
@@ -47,7 +47,7 @@ pub(super) const RECORD_HEADER_BYTES: u64 = size_of::<RecordHeader>() as u64;
 
 const SUPER_MAGIC: [u8; 8] = *b"HFJSUPER";
 const SEGMENT_MAGIC: [u8; 8] = *b"HFJSEGMT";
-/// Where sums of superblocks and segment headers begin: after the magic and the sum.
+/// The checksum of a superblock or segment header covers the bytes from here on, after the magic and the checksum.
 const SUM_FROM: usize = 12;
 
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -92,17 +92,17 @@ pub(super) struct RecordHeader {
 const _: () = assert!(size_of::<Superblock>() == 72 && size_of::<SegmentHeader>() == 48);
 const _: () = assert!(size_of::<RecordHeader>() == 32 && RECORD_HEADER_BYTES.is_multiple_of(ALIGNMENT));
 
-/// What a block of bytes that should be a superblock or a segment header turned out to be.
+/// The result of decoding a superblock or a segment header.
 #[derive(Debug)]
 pub(super) enum Found<T> {
-    /// Not one, or a torn one.
+    /// Absent or torn.
     Nothing,
-    /// One that a later release wrote.
+    /// Written by a later release, in this format version.
     Unknown(u16),
     Valid(T),
 }
 
-/// The common checks of both kinds.
+/// Checks the magic, checksum and format version of a superblock or segment header.
 fn found<T: FromBytes + Immutable + KnownLayout>(bytes: &[u8], magic: [u8; 8]) -> Found<T> {
     let Some(bytes) = bytes.get(..size_of::<T>()) else { return Found::Nothing };
     let sum = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
@@ -120,7 +120,7 @@ fn sum(bytes: &[u8]) -> U32 {
     crc32fast::hash(&bytes[SUM_FROM..]).into()
 }
 
-/// What a superblock says.
+/// The decoded fields of a superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SuperFacts {
     pub(super) id: u128,
@@ -186,12 +186,12 @@ impl SegmentHeader {
     }
 }
 
-/// Bytes that a record with such a payload takes.
+/// Returns the size on disk of a record with this payload size.
 pub(super) fn record_bytes(payload_bytes: u64) -> u64 {
     (RECORD_HEADER_BYTES + payload_bytes).next_multiple_of(ALIGNMENT)
 }
 
-/// What is the same for all records that are written between two syncs.
+/// The header fields that all records between two syncs share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stamp {
     pub(super) id: u128,
@@ -199,7 +199,8 @@ pub(super) struct Stamp {
     pub(super) life: u32,
 }
 
-/// The sum of a record. The id is in it so that bytes from elsewhere, a client's data included, cannot pose as one.
+/// Returns a record's checksum. It covers the journal id, so that foreign bytes, including a client's data, cannot pass
+/// for a record.
 fn record_sum<'a>(id: u128, header: &RecordHeader, payload: impl Iterator<Item = &'a [u8]>) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&id.to_le_bytes());
@@ -229,7 +230,7 @@ pub(super) fn encode_record(into: &mut Vec<u8>, parts: &[&[u8]], position: u64, 
     into.resize(start + record_bytes(length as u64) as usize, 0);
 }
 
-/// A valid record found in some bytes.
+/// A decoded, valid record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record<'a> {
     pub(super) payload: &'a [u8],
@@ -237,10 +238,10 @@ pub(super) struct Record<'a> {
     pub(super) life: u32,
 }
 
-/// The record that begins with `bytes` and belongs at `position`; `None` when there is no such, or not a whole one.
+/// Decodes the record at the start of `bytes`. Returns `None` unless it is complete and belongs at `position`.
 pub(super) fn decode_record(bytes: &[u8], id: u128, position: u64) -> Option<Record<'_>> {
     let (header, rest) = RecordHeader::ref_from_prefix(bytes).ok()?;
-    // The position first: it is what tells most wrong places apart, without summing.
+    // Check the position first: it rejects most candidates without computing a checksum.
     if header.position.get() != position {
         return None;
     }

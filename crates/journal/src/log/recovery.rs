@@ -1,13 +1,13 @@
-//! What an opening concludes from the files it finds.
+//! Recovers a journal from its files when it is opened.
 //!
-//! 1. The valid superblock with the greater generation says where the log begins and how long it was at least.
-//! 2. Segments from there on must follow one another without a gap. Each but the newest must hold whole records up to
-//!    the end that its successor's header states: it was synced before that header was written.
-//! 3. In the newest, the first place without a whole record is the end, unless something proves that more was durable:
-//!    the superblock, or a later record. Then it is damage.
-//! 4. The newest segment, header and records, is written and synced once more before anyone builds on it: it may be in
-//!    the page cache only, and after a failed sync of an earlier process not even dirty there.
-//! 5. A superblock with a new life is made durable; nothing is appended before.
+//! 1. The valid superblock with the higher generation gives the log's head and its minimum length.
+//! 2. From the head on, segments must be consecutive. Each but the newest must hold complete records up to the end that
+//!    its successor's header states, because it was synced before that header was written.
+//! 3. In the newest segment, the log ends at the first incomplete record. If the superblock or a later record proves
+//!    that more was durable, that is damage.
+//! 4. The newest segment's header and records are rewritten and synced before use. They may exist only in the page
+//!    cache, and after an earlier process's failed sync the pages are not even dirty.
+//! 5. A superblock with a new life (the count of opens) is made durable before anything is appended.
 
 use super::format::{
     ALIGNMENT, BLOCK_BYTES, Found, RECORD_HEADER_BYTES, SegmentHeader, SuperFacts, Superblock, decode_record,
@@ -18,7 +18,7 @@ use super::{JournalConfig, JournalError, Position, ReplayError, first_facts, rea
 use crate::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;
 
-/// What [`recover`] found and made.
+/// The result of [`recover`].
 pub(super) struct Recovered<D: Disk> {
     pub(super) segments: Segments<D>,
     pub(super) head: u64,
@@ -27,11 +27,11 @@ pub(super) struct Recovered<D: Disk> {
     pub(super) torn: bool,
 }
 
-/// The end of the log as far as it was walked.
+/// The progress of a walk through the log.
 struct Walk {
     end: u64,
     life: u32,
-    /// Behind the end lies the beginning of a record that is not whole.
+    /// An incomplete record starts at `end`.
     torn: bool,
 }
 
@@ -62,7 +62,8 @@ pub(super) fn recover<D: Disk>(
     }
     let life = facts.life.max(walk.life) + 1;
     segments.write_super(|facts| (facts.life, facts.durable) = (life, walk.end))?;
-    // Names first: the superblock's before any segment's, and all before anything is said to be in the log.
+    // Sync the names now: the superblock's must be durable before any segment's, and all of them before any record
+    // counts as logged.
     segments.disk.sync_directory().map_err(|error| JournalError::io("sync directory of", &name, error))?;
     if facts.generation == 0 {
         for _ in 0..config.segments_min {
@@ -127,13 +128,13 @@ fn open_super<D: Disk>(
             Err(JournalError::Foreign { file: name.to_owned(), found: facts.id, expected: config.id })
         }
         Some(facts) => Ok((file, facts)),
-        // The power failed while the journal was being made.
+        // The power failed while the journal was being created.
         None if no_segments => Ok((file, first_facts(config))),
-        None => Err(lost("no copy of the superblock is whole")),
+        None => Err(lost("both copies of the superblock are invalid")),
     }
 }
 
-/// Sorts the files into live and free ones. Returns what each live header says of the end before it.
+/// Sorts the segment files into live and free ones. Returns each live header's `previous_end`, by sequence.
 fn open_segments<D: Disk>(
     segments: &mut Segments<D>,
     files: Vec<(u32, String)>,
@@ -161,7 +162,7 @@ fn open_segments<D: Disk>(
                 }
             }
             Found::Nothing if bytes_len < segments.facts.segment_bytes => {
-                // The power failed while the file was being made.
+                // The power failed while the file was being created.
                 let Slot { name, file } = slot;
                 drop(file);
                 segments.disk.remove(&name).map_err(|error| JournalError::io("remove", &name, error))?;
@@ -193,7 +194,8 @@ fn check_length<D: Disk>(
     })
 }
 
-/// A file without a whole header is free, unless live records show that it once had one: headers are synced before.
+/// Checks that a file without a valid header is free. Headers are synced before records, so a live record in it proves
+/// that the header was damaged.
 fn check_no_live_record<D: Disk>(segments: &Segments<D>, slot: &Slot<D::File>) -> Result<(), JournalError> {
     let bytes = read_at(&slot.file, &slot.name, segments.body_bytes(), BLOCK_BYTES)?;
     let position = u64::from_le_bytes(std::array::from_fn(|at| bytes[8 + at]));
@@ -206,7 +208,7 @@ fn check_no_live_record<D: Disk>(segments: &Segments<D>, slot: &Slot<D::File>) -
     Ok(())
 }
 
-/// Walks all live segments, hands their records out, and makes the newest durable.
+/// Replays the records of all live segments, and makes the newest segment durable.
 fn walk<D: Disk>(
     segments: &Segments<D>,
     previous_ends: &BTreeMap<u64, u64>,
@@ -227,7 +229,7 @@ fn walk<D: Disk>(
         walk_segment(segments, bytes, complete_up_to, &mut walk, replay)?;
         if let Some(complete) = complete_up_to {
             if walk.end != complete {
-                let what = format!("no whole record, but the segment was complete up to {complete}");
+                let what = format!("no valid record, but the segment was complete up to {complete}");
                 return Err(damaged(segments, walk.end, what));
             }
         } else {
@@ -242,7 +244,7 @@ fn walk<D: Disk>(
     Ok(walk)
 }
 
-/// Hands out the whole records at the beginning of `bytes`, up to a known end or the first place without one.
+/// Replays the records at the start of `bytes`, up to `complete_up_to` or the first incomplete record.
 fn walk_segment<D: Disk>(
     segments: &Segments<D>,
     bytes: &[u8],
@@ -253,7 +255,7 @@ fn walk_segment<D: Disk>(
     let mut left = bytes;
     while complete_up_to.is_none_or(|complete| walk.end < complete) {
         let Some(record) = decode_record(left, segments.facts.id, walk.end) else { break };
-        // What an earlier life wrote beyond its torn tail does not follow a record of a later one.
+        // A record from an earlier life is left over from beyond that life's torn tail.
         if record.life < walk.life {
             break;
         }
@@ -267,19 +269,19 @@ fn walk_segment<D: Disk>(
     Ok(())
 }
 
-/// Whether the place where the log ends holds the start of a record that was on its way when the power failed.
+/// Whether a record that a power loss interrupted starts at the end of the log.
 fn begins_a_record(bytes: &[u8], end: u64) -> bool {
     bytes.get(8..16).is_some_and(|stated| stated == end.to_le_bytes()) && end > 0
 }
 
-/// Looks for a later record that says that `end` was durable when it was written.
+/// Fails if a later record proves that the data at `end` was durable.
 fn check_nothing_durable_beyond<D: Disk>(segments: &Segments<D>, bytes: &[u8], end: u64) -> Result<(), JournalError> {
     let mut at = ALIGNMENT;
     while let Some(later) = bytes.get(at as usize..).filter(|later| later.len() as u64 >= RECORD_HEADER_BYTES) {
         if let Some(record) = decode_record(later, segments.facts.id, end + at)
             && record.durable > end
         {
-            let what = format!("no whole record, but the one at {} says that it was durable", end + at);
+            let what = format!("no valid record, but the record at {} shows that it was durable", end + at);
             return Err(damaged(segments, end, what));
         }
         at += ALIGNMENT;

@@ -1,7 +1,7 @@
-//! The files of a journal: which one holds which stretch of positions, which are free, and the superblock.
+//! A journal's files: the live segments, the free segments and the superblock.
 //!
-//! * Live segments have consecutive sequences; all but the newest are complete and synced.
-//! * A free file's header is older than the durable head, torn, or zero: recovery never takes it for a live one.
+//! * Live segments have consecutive sequence numbers. All but the newest are complete and synced.
+//! * A free file's header is older than the durable head, torn or zero, so recovery never treats it as live.
 
 use super::format::{BLOCK_BYTES, RECORD_HEADER_BYTES, SegmentHeader, SuperFacts, Superblock, decode_record};
 use super::{JournalError, Usage, read_at};
@@ -20,10 +20,10 @@ pub(super) struct Segments<D: Disk> {
     pub(super) disk: D,
     pub(super) name: String,
     pub(super) segments_max: u32,
-    /// As last written, durably.
+    /// The last superblock that was made durable.
     pub(super) facts: SuperFacts,
     pub(super) super_file: D::File,
-    /// By sequence.
+    /// Keyed by sequence number.
     pub(super) live: BTreeMap<u64, Slot<D::File>>,
     pub(super) free: Vec<Slot<D::File>>,
     /// Number in the name of the next file.
@@ -73,7 +73,7 @@ impl<D: Disk> Segments<D> {
         self.newest().map_or(self.next_sequence, |(sequence, _)| sequence + 1)
     }
 
-    /// First position of the segment that would be begun now.
+    /// Returns the first position of the next segment.
     pub(super) fn start_of_next(&self) -> u64 {
         self.sequence_of_next() * self.body_bytes()
     }
@@ -85,17 +85,17 @@ impl<D: Disk> Segments<D> {
         Usage { used_bytes: used * self.facts.segment_bytes, capacity_bytes }
     }
 
-    /// Whether one more segment may be begun, with everything below `head` given up.
+    /// Whether another segment may be started, once everything below `head` is released.
     pub(super) fn has_room(&self, head: u64) -> bool {
         self.sequence_of_next() - self.sequence_of(head) < u64::from(self.segments_max)
     }
 
-    /// Whether segments lie below `head` that the durable head still calls live.
+    /// Whether any segment below `head` is still live according to the durable head.
     pub(super) fn any_released(&self, head: u64) -> bool {
         self.live.first_key_value().is_some_and(|(sequence, _)| *sequence < self.sequence_of(head))
     }
 
-    /// Writes the superblock, changed, in place of the older copy. Durable on return.
+    /// Applies `change` to the superblock and overwrites the older copy. Durable on return.
     pub(super) fn write_super(&mut self, change: impl FnOnce(&mut SuperFacts)) -> Result<(), JournalError> {
         let mut facts = self.facts;
         change(&mut facts);
@@ -111,7 +111,7 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Moves segments below the durable head to the free ones.
+    /// Moves the segments below the durable head to the free list.
     fn free_released(&mut self) {
         let kept = self.live.split_off(&self.sequence_of(self.facts.head));
         let released = std::mem::replace(&mut self.live, kept);
@@ -121,7 +121,7 @@ impl<D: Disk> Segments<D> {
         self.free.extend(released.into_values());
     }
 
-    /// Begins the next segment, in a free file or a new one. Durable on return, as an empty segment.
+    /// Starts the next segment, in a free file or a new one. The empty segment is durable on return.
     pub(super) fn begin(&mut self, previous_end: u64) -> Result<(), JournalError> {
         let sequence = self.sequence_of_next();
         let slot = match self.free.pop() {
@@ -134,7 +134,7 @@ impl<D: Disk> Segments<D> {
         Ok(())
     }
 
-    /// Says in a file which segment it holds. Not durable.
+    /// Writes a segment header, without a sync.
     pub(super) fn write_header(
         &self,
         slot: &Slot<D::File>,
@@ -145,7 +145,7 @@ impl<D: Disk> Segments<D> {
         slot.file.write_at(&header, 0).map_err(|error| JournalError::io("write", &slot.name, error))
     }
 
-    /// Makes a file of zeros, durable in name and bytes. On failure no trace is left, as far as the disk allows.
+    /// Creates a zero-filled file whose name and data are durable. On failure, tries to remove the file.
     pub(super) fn make_slot(&mut self) -> Result<Slot<D::File>, JournalError> {
         let name = slot_name(&self.name, self.next_file);
         let make = || -> io::Result<D::File> {
@@ -162,7 +162,7 @@ impl<D: Disk> Segments<D> {
                 Ok(Slot { name, file })
             }
             Err(error) => {
-                // If this fails too, the next opening removes the file.
+                // If this fails too, recovery removes the file.
                 let _ = self.disk.remove(&name);
                 Err(match error.kind() {
                     ErrorKind::StorageFull | ErrorKind::QuotaExceeded => JournalError::NoSpace(error),
@@ -181,7 +181,7 @@ impl<D: Disk> Segments<D> {
             .map_err(|error| JournalError::io("write", &slot.name, error))
     }
 
-    /// As [`Segments::write_newest`], durable on return: whole blocks, for one request to the disk.
+    /// Like [`Segments::write_newest`], but durable on return. Takes whole blocks, so that it needs one disk request.
     pub(super) fn write_newest_durable(&self, blocks: &[u8], position: u64) -> Result<(), JournalError> {
         let (sequence, slot) = self.newest().expect("records are appended to a segment");
         let last = position + blocks.len() as u64 - 1;
@@ -194,7 +194,7 @@ impl<D: Disk> Segments<D> {
             .map_err(|error| JournalError::io("write", &slot.name, error))
     }
 
-    /// What the newest segment holds of the block that `end` lies in, before `end`.
+    /// Reads the newest segment from the last block boundary up to `end`.
     pub(super) fn read_begun_block(&self, end: u64) -> Result<Vec<u8>, JournalError> {
         let begun = end % BLOCK_BYTES;
         match self.newest() {
@@ -211,7 +211,7 @@ impl<D: Disk> Segments<D> {
         slot.file.sync_data().map_err(|error| JournalError::io("sync", &slot.name, error))
     }
 
-    /// The payload of the record at a position; `None` when there is no whole record.
+    /// Reads the payload of the record at `position`. Returns `None` if no complete record is there.
     pub(super) fn read(&self, position: u64) -> Result<Option<Vec<u8>>, JournalError> {
         let Some(slot) = self.live.get(&self.sequence_of(position)) else { return Ok(None) };
         let offset = self.offset_of(position);

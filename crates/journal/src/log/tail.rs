@@ -1,27 +1,27 @@
-//! The end of the log in memory: what is not written yet, and before it the beginning of the block in which that starts.
+//! The log's write buffer: the unwritten bytes, preceded by the written part of their first block.
 //!
 //! ```text
 //! ── durable ──────────────────┬─ not written ─┐
 //!         │ block             │ block         │ block
 //!         └ first: a multiple of 4096           └ end; zeros up to the next block when it is written
 //! ```
-//! A block that is written a second time begins with the bytes it had, so whatever a power loss leaves of it, sector by sector, leaves those.
-//! It begins at a whole block in memory, too: only such bytes can go past the page cache.
+//! A rewritten block starts with the same bytes as before, so a torn rewrite cannot damage them.
+//! The buffer is also block-aligned in memory, as direct I/O requires.
 
 use super::format::BLOCK_BYTES;
 
-/// Bytes that end where the log ends.
+/// A block-aligned buffer that holds the end of the log.
 pub(super) struct Tail {
-    /// Never grows in place: that could move it.
+    /// Must never reallocate by itself, which would lose the alignment.
     memory: Vec<u8>,
-    /// Where the bytes begin in it.
+    /// Offset in `memory` of the first byte, at a block boundary.
     start: usize,
     /// Position of the first byte.
     first: u64,
 }
 
 impl Tail {
-    /// A tail that begins with these bytes; they lie within one block.
+    /// Creates a tail at position `first` that holds `begun`, which lies within one block.
     pub(super) fn new(first: u64, begun: &[u8]) -> Self {
         let mut tail = Self { memory: Vec::new(), start: 0, first };
         tail.append(begun.len() as u64, |into| into.extend_from_slice(begun));
@@ -33,11 +33,11 @@ impl Tail {
         self.first + (self.memory.len() - self.start) as u64
     }
 
-    /// Lets so many bytes be added.
+    /// Reserves space for `bytes` more bytes, and calls `add` to append them.
     pub(super) fn append(&mut self, bytes: u64, add: impl FnOnce(&mut Vec<u8>)) {
         let needed = self.memory.len() + bytes as usize;
         if needed > self.memory.capacity() {
-            // One block more to begin at a whole one, and one for the zeros behind the end.
+            // One extra block for alignment, and one for the zero padding.
             let room = needed + 2 * BLOCK_BYTES as usize;
             let mut memory: Vec<u8> = Vec::with_capacity(room.max(self.memory.capacity() * 2));
             let start = memory.as_ptr().align_offset(BLOCK_BYTES as usize);
@@ -47,7 +47,7 @@ impl Tail {
         }
         let place = self.memory.as_ptr();
         add(&mut self.memory);
-        assert_eq!(place, self.memory.as_ptr(), "no more was added than was said");
+        assert_eq!(place, self.memory.as_ptr(), "`add` exceeded the reserved space");
     }
 
     /// The bytes from a position on.
@@ -55,18 +55,18 @@ impl Tail {
         &self.memory[self.start + (position - self.first) as usize..]
     }
 
-    /// All of it as whole blocks, with zeros behind the end, and the position of the first.
+    /// Calls `write` with the buffer, zero-padded to whole blocks, and with its first position.
     pub(super) fn as_blocks<T>(&mut self, write: impl FnOnce(&[u8], u64) -> T) -> T {
-        assert!(self.first.is_multiple_of(BLOCK_BYTES), "whole blocks begin at one");
+        assert!(self.first.is_multiple_of(BLOCK_BYTES), "the tail must start at a block boundary");
         let zeros = (self.end().next_multiple_of(BLOCK_BYTES) - self.end()) as usize;
         self.append(zeros as u64, |memory| memory.resize(memory.len() + zeros, 0));
         let result = write(&self.memory[self.start..], self.first);
-        // The next record goes there.
+        // Remove the padding, because the next record goes there.
         self.memory.truncate(self.memory.len() - zeros);
         result
     }
 
-    /// Forgets the whole blocks, which were written.
+    /// Discards the complete blocks after they have been written.
     pub(super) fn written(&mut self) {
         let begun = (self.end() % BLOCK_BYTES) as usize;
         let length = self.memory.len();
@@ -80,9 +80,9 @@ impl Tail {
 mod tests {
     use super::*;
 
-    /// Of every length, so that the memory moves at every possible moment.
+    /// Uses many lengths, so that reallocation happens at every possible point.
     #[test]
-    fn blocks_are_whole_begin_at_one_in_memory_and_end_in_zeros() {
+    fn blocks_are_aligned_and_zero_padded() {
         for step in (1..6000).step_by(7) {
             let mut tail = Tail::new(3 * BLOCK_BYTES, b"begun");
             let mut expected = b"begun".to_vec();

@@ -24,7 +24,7 @@ fn open(disk: &MemoryDisk) -> Result<(Journal<MemoryDisk>, Records), JournalErro
 }
 
 #[test]
-fn what_was_synced_is_replayed_in_order_and_can_be_read_back() {
+fn synced_records_replay_in_order() {
     let disk = MemoryDisk::new(1);
     let (mut journal, records) = open(&disk).unwrap();
     assert!(records.is_empty());
@@ -57,7 +57,7 @@ fn many_appends_cost_one_write_and_one_sync() {
 }
 
 #[test]
-fn a_full_journal_goes_on_after_a_release_and_space_is_bounded() {
+fn full_journal_reuses_released_segments() {
     let disk = MemoryDisk::new(1);
     let (mut journal, _) = open(&disk).unwrap();
     let record = [5u8; 2000];
@@ -105,7 +105,7 @@ fn everything_can_be_released_again_and_again() {
 }
 
 #[test]
-fn a_full_disk_refuses_one_record_and_nothing_else() {
+fn full_disk_does_not_poison_the_journal() {
     let disk = MemoryDisk::new(1);
     let (mut journal, _) = open(&disk).unwrap();
     disk.set_capacity(Some(2 * 8192 + 8192));
@@ -125,7 +125,7 @@ fn a_full_disk_refuses_one_record_and_nothing_else() {
 }
 
 #[test]
-fn a_failed_sync_ends_the_journal_and_what_a_restart_replays_is_durable() {
+fn failed_sync_poisons_until_reopened() {
     for nth in 1..=12 {
         let disk = MemoryDisk::new(nth);
         let (mut journal, _) = open(&disk).unwrap();
@@ -137,7 +137,7 @@ fn a_failed_sync_ends_the_journal_and_what_a_restart_replays_is_durable() {
             failed |= result.is_err();
         }
         assert!(failed && journal.poisoned());
-        // The process dies, the page cache lives: what is replayed now must be there after a power loss as well.
+        // The process dies but the page cache survives. Records replayed now must also survive a power loss.
         let disk = disk.restart(Loss::Process);
         let (mut journal, replayed) = open(&disk).unwrap();
         journal.append(&[b"next"]).unwrap();
@@ -149,7 +149,7 @@ fn a_failed_sync_ends_the_journal_and_what_a_restart_replays_is_durable() {
 }
 
 #[test]
-fn what_an_opening_replays_is_durable_without_another_append() {
+fn replayed_records_are_durable() {
     for seed in 0..40 {
         let disk = MemoryDisk::new(seed);
         let (mut journal, _) = open(&disk).unwrap();
@@ -171,7 +171,7 @@ fn what_an_opening_replays_is_durable_without_another_append() {
 }
 
 #[test]
-fn a_refused_record_stops_the_opening_and_changes_nothing() {
+fn replay_error_fails_the_open_without_changes() {
     let disk = MemoryDisk::new(1);
     let (mut journal, _) = open(&disk).unwrap();
     let position = journal.append(&[b"x"]).unwrap();
@@ -184,7 +184,7 @@ fn a_refused_record_stops_the_opening_and_changes_nothing() {
 }
 
 #[test]
-fn another_journal_and_a_later_format_are_refused_by_name() {
+fn foreign_journal_and_later_format_are_refused() {
     let disk = MemoryDisk::new(1);
     open(&disk).unwrap().0.append(&[b"x"]).unwrap();
     let other = JournalConfig { id: 8, ..small() };
@@ -203,7 +203,7 @@ fn another_journal_and_a_later_format_are_refused_by_name() {
 }
 
 #[test]
-fn a_real_directory_holds_a_journal_and_one_process_at_a_time() {
+fn journal_works_in_a_locked_real_directory() {
     let directory = tempfile::tempdir().unwrap();
     let disk = || DirectoryDisk::open(directory.path(), Syncing::Real);
     let mut positions = Vec::new();
@@ -227,7 +227,7 @@ fn a_real_directory_holds_a_journal_and_one_process_at_a_time() {
     }
 }
 
-/// Frozen: a change of this text is a change of the format and needs a new version.
+/// Frozen. A change to this file is a format change and needs a new version.
 const FORMAT_1: &str = include_str!("testdata/format-1.txt");
 
 #[test]

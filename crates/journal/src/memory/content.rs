@@ -1,16 +1,15 @@
-//! The bytes of one simulated file, seen and durable.
+//! The visible and the durable content of one simulated file.
 //!
-//! * A page that is not dirty may still differ from its durable copy: its sync failed. It survives a power loss as the
-//!   durable copy says.
-//! * Bytes of a page beyond the file's length are zero in what is seen, so that an extension reads as zeros.
+//! * A clean page may differ from its durable copy, if its sync failed. A power loss restores the durable copy.
+//! * Visible bytes beyond the file's length are zero, so that an extension reads as zeros.
 
 use holdfast_types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-/// Grain of caching, in bytes.
+/// Size of a cache page, in bytes.
 pub(super) const PAGE_BYTES: u64 = 4096;
-/// Grain of tearing, in bytes.
+/// Size of a sector, the unit of torn writes, in bytes.
 const SECTOR_BYTES: usize = 512;
 
 type Page = [u8; PAGE_BYTES as usize];
@@ -38,7 +37,7 @@ pub(super) enum Fate {
     Lost,
     /// All of it is kept.
     Kept,
-    /// Each sector by itself is lost, kept or torn.
+    /// Each sector is independently lost, kept or torn.
     Each,
 }
 
@@ -103,7 +102,7 @@ impl Content {
         self.extend(offset + bytes.len() as u64);
     }
 
-    /// Lengthens; never cuts.
+    /// Extends the file to at least `bytes`.
     fn extend(&mut self, bytes: u64) {
         if bytes > self.seen_len {
             self.seen_len = bytes;
@@ -129,7 +128,7 @@ impl Content {
         self.extend(bytes);
     }
 
-    /// Makes a range read as zeros; whole pages give their space back.
+    /// Zeroes a range, and frees the pages that it covers completely.
     pub(super) fn zero(&mut self, offset: u64, length: u64) {
         let end = offset + length;
         let touched: Vec<u64> = self.seen.range(pages_of(offset, length)).map(|(number, _)| *number).collect();
@@ -146,7 +145,7 @@ impl Content {
         }
     }
 
-    /// All that is seen becomes durable, but for pages whose earlier sync failed.
+    /// Makes the visible content durable, except for pages whose earlier sync failed.
     pub(super) fn sync(&mut self) {
         for number in std::mem::take(&mut self.dirty) {
             self.write_back(number);
@@ -160,18 +159,18 @@ impl Content {
         }
     }
 
-    /// The sync failed: dirty pages are forgotten as dirty and stay what they were on the medium.
+    /// Simulates a failed sync: marks dirty pages clean without writing them.
     pub(super) fn fail_sync(&mut self) {
         self.dirty.clear();
         self.dirty_len = false;
     }
 
-    /// One dirty page, chosen by the seed, reaches the medium without being asked for.
+    /// Simulates background writeback of one random dirty page.
     pub(super) fn write_back_one(&mut self, prng: &mut Prng) {
         if self.dirty.is_empty() {
             return;
         }
-        // Near the end of the dirty pages, so that the choice is cheap however many there are.
+        // Choose among the last few dirty pages, so that the cost does not grow with their number.
         let nth = prng.below(self.dirty.len().min(8) as u64) as usize;
         if let Some(number) = self.dirty.iter().rev().nth(nth).copied() {
             self.dirty.remove(&number);
@@ -194,7 +193,7 @@ impl Content {
         }
     }
 
-    /// The power failed: what is left becomes what is seen.
+    /// Simulates a power loss. The surviving content becomes the visible content.
     pub(super) fn lose_power(&mut self, fate: Fate, prng: &mut Prng) {
         for number in std::mem::take(&mut self.dirty) {
             match fate {
@@ -212,7 +211,7 @@ impl Content {
             self.durable_len = self.seen_len;
         }
         self.dirty_len = false;
-        // A length that was lost hides what was written beyond it, for ever.
+        // If the new length is lost, data beyond the old length is lost for good.
         let len = self.durable_len;
         self.durable.split_off(&len.div_ceil(PAGE_BYTES));
         if let Some(page) = self.durable.get_mut(&(len / PAGE_BYTES)) {
@@ -241,7 +240,7 @@ impl Content {
         }
     }
 
-    /// All bytes as seen.
+    /// Returns the visible content.
     pub(super) fn bytes(&self) -> Vec<u8> {
         let mut out = vec![0; self.seen_len as usize];
         self.read(&mut out, 0);

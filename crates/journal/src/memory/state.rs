@@ -1,4 +1,4 @@
-//! The whole of a simulated disk: names, files, counters and the faults that are due.
+//! The state of a simulated disk: names, files, counters and pending faults.
 
 use super::content::{Content, Fate, PAGE_BYTES};
 use super::{Counters, Loss};
@@ -7,12 +7,12 @@ use holdfast_types::prng::Prng;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 
-/// Chance, one in so many writes, that the kernel writes a dirty page back by itself.
+/// On average, one in this many writes triggers background writeback of a dirty page.
 const WRITE_BACK_ONE_IN: u64 = 16;
-/// What an unlimited disk says it has, in bytes.
+/// The capacity that an unlimited disk reports, in bytes.
 const UNLIMITED_BYTES: u64 = 1 << 50;
 
-/// A change of names that no directory sync has covered yet.
+/// A name change that no directory sync has covered yet.
 #[derive(Clone, Debug)]
 enum Change {
     Create(String, u64),
@@ -120,12 +120,12 @@ impl State {
         self.lying = lying;
     }
 
-    /// Refuses handles of an earlier life and everything while down.
+    /// Refuses handles from before the last restart, and all handles while the disk is down.
     fn check(&self, life: u64) -> io::Result<()> {
         if self.down || life != self.life { Err(down()) } else { Ok(()) }
     }
 
-    /// Counts a changing call. True: the power fails within it, after its effect was seen and before it returns.
+    /// Counts a modifying call. Returns `true` if the power fails during it, after its effect has become visible.
     fn begin(&mut self, life: u64) -> io::Result<bool> {
         self.check(life)?;
         self.counters.operations += 1;
@@ -215,7 +215,7 @@ impl State {
         self.finish(crash)
     }
 
-    /// Forgets files that no name, durable or seen, and no handle refers to.
+    /// Drops files that no handle and no name, visible or durable, refers to.
     fn collect(&mut self) {
         let State { files, names, names_durable, .. } = self;
         let named: std::collections::BTreeSet<u64> = names.values().chain(names_durable.values()).copied().collect();
@@ -366,7 +366,7 @@ impl State {
             Fate::Kept => changes.len(),
             Fate::Each => self.prng.below(changes.len() as u64 + 1) as usize,
         };
-        // Journaling file systems keep a prefix; POSIX promises not even that.
+        // Journaling file systems keep a prefix, but POSIX does not require that.
         let any_subset = matches!(fate, Fate::Each) && self.prng.chance(1, 2);
         for (at, change) in changes.into_iter().enumerate() {
             if if any_subset { self.prng.chance(1, 2) } else { at < prefix } {
@@ -377,7 +377,7 @@ impl State {
     }
 }
 
-/// Applies one surviving change; one that builds on a lost one has no effect.
+/// Applies one surviving change. It has no effect if it depends on a lost change.
 fn apply(names: &mut BTreeMap<String, u64>, change: Change) {
     match change {
         Change::Create(name, key) => {

@@ -8,7 +8,7 @@ fn read(file: &MemoryFile, offset: u64, length: usize) -> Vec<u8> {
     out
 }
 
-/// Runs one seed per power loss and collects what was left of `build`'s file "a" (None: no such name).
+/// Runs `build` and a power loss under 200 seeds. Collects the surviving contents of file "a" (`None` if it is gone).
 fn outcomes(build: impl Fn(&MemoryDisk)) -> std::collections::BTreeSet<Option<Vec<u8>>> {
     (0..200)
         .map(|seed| {
@@ -21,7 +21,7 @@ fn outcomes(build: impl Fn(&MemoryDisk)) -> std::collections::BTreeSet<Option<Ve
 }
 
 #[test]
-fn what_was_synced_with_its_name_survives_every_power_loss() {
+fn synced_data_and_names_survive_power_loss() {
     let left = outcomes(|disk| {
         let file = disk.create("a").unwrap();
         file.write_at(&[7; 2 * PAGE], 0).unwrap();
@@ -32,7 +32,7 @@ fn what_was_synced_with_its_name_survives_every_power_loss() {
 }
 
 #[test]
-fn what_was_not_synced_is_lost_kept_or_torn_and_a_name_may_go_too() {
+fn unsynced_data_is_lost_kept_or_torn() {
     let left = outcomes(|disk| {
         let file = disk.create("a").unwrap();
         file.write_at(&[1; PAGE], 0).unwrap();
@@ -46,7 +46,7 @@ fn what_was_not_synced_is_lost_kept_or_torn_and_a_name_may_go_too() {
 }
 
 #[test]
-fn a_version_between_two_writes_can_be_the_one_that_survives() {
+fn an_intermediate_version_can_survive() {
     let left = outcomes(|disk| {
         let file = disk.create("a").unwrap();
         disk.sync_directory().unwrap();
@@ -60,7 +60,7 @@ fn a_version_between_two_writes_can_be_the_one_that_survives() {
 }
 
 #[test]
-fn a_failed_sync_never_becomes_a_success_by_trying_again() {
+fn retrying_a_failed_sync_does_not_save_the_data() {
     let disk = MemoryDisk::new(0);
     let file = disk.create("a").unwrap();
     disk.sync_directory().unwrap();
@@ -103,7 +103,7 @@ fn a_crash_point_hits_its_call_and_ends_every_handle() {
 }
 
 #[test]
-fn the_death_of_the_process_loses_nothing() {
+fn process_crash_loses_nothing() {
     let disk = MemoryDisk::new(3);
     disk.create("a").unwrap().write_at(b"x", 5000).unwrap();
     let disk = disk.restart(Loss::Process);
@@ -124,7 +124,7 @@ fn a_full_disk_refuses_and_holes_give_space_back() {
 }
 
 #[test]
-fn a_cut_file_reads_zeros_when_extended_again_even_after_power_loss() {
+fn truncated_data_does_not_return_after_power_loss() {
     let left = outcomes(|disk| {
         let file = disk.create("a").unwrap();
         disk.sync_directory().unwrap();
@@ -138,7 +138,7 @@ fn a_cut_file_reads_zeros_when_extended_again_even_after_power_loss() {
 }
 
 #[test]
-fn damage_is_seen_at_once_and_an_unreadable_page_heals_when_written() {
+fn injected_damage_is_visible_and_a_write_clears_read_errors() {
     let disk = MemoryDisk::new(0);
     let file = disk.create("a").unwrap();
     file.write_at(&[4; 8], 0).unwrap();

@@ -1,4 +1,4 @@
-//! Time that runs out, callers that give up, servers that go.
+//! Deadlines, cancellation and server failures.
 
 use super::{ECHO, HOLD, LONG, Way, World, contract, echo, server_identity, text, until};
 use crate::{CastError, Peer, PeerOptions, Refusal, RpcError, ServerOptions};
@@ -11,11 +11,11 @@ contract!(
     a_deadline_ends_the_wait_and_reaches_the_server,
     the_server_learns_how_much_time_is_left,
     a_dropped_call_is_cancelled_at_the_server,
-    calls_under_way_fail_when_the_server_dies_and_later_ones_reach_its_successor,
-    a_killed_servers_successor_ends_the_wait,
+    calls_in_flight_fail_and_later_calls_reach_the_restarted_server,
+    restarted_server_resets_old_connections,
     an_absent_server_is_reported_as_never_reached,
     a_shutdown_lets_answers_out_and_refuses_new_work,
-    everybody_is_told_when_a_peer_goes,
+    server_is_notified_when_a_peer_disconnects,
     a_closed_peer_fails_at_once,
     a_panicking_handler_costs_its_connection_and_no_other,
     silence_ends_a_connection_and_heartbeats_prevent_it,
@@ -29,7 +29,7 @@ async fn a_deadline_ends_the_wait_and_reaches_the_server(way: Way) {
     assert!(matches!(error, RpcError::Deadline { sent: true, .. }) && error.may_have_executed(), "{error}");
     assert!(!error.is_connection_closed());
     until("the server knows", || world.recorder.see(|seen| seen.held[0].1.cancelled())).await;
-    // An answer that comes too late disturbs nothing.
+    // A late reply is harmless.
     let (_, respond) = world.recorder.see(|seen| seen.held.remove(0));
     respond.send(text("late"), Bytes::new());
     echo(&peer, "still here").await.expect("answered");
@@ -54,7 +54,7 @@ async fn a_dropped_call_is_cancelled_at_the_server(way: Way) {
         tokio::pin!(call);
         let arrived = until("it has arrived", || world.recorder.see(|seen| !seen.held.is_empty()));
         tokio::select! {
-            _ = &mut call => panic!("nobody answers"),
+            _ = &mut call => panic!("a held call must not complete"),
             () = arrived => {}
         }
         assert!(!world.recorder.see(|seen| seen.held[0].1.cancelled()));
@@ -63,7 +63,7 @@ async fn a_dropped_call_is_cancelled_at_the_server(way: Way) {
     echo(&peer, "still here").await.expect("answered");
 }
 
-async fn calls_under_way_fail_when_the_server_dies_and_later_ones_reach_its_successor(way: Way) {
+async fn calls_in_flight_fail_and_later_calls_reach_the_restarted_server(way: Way) {
     let mut world = World::start(way).await;
     let address = world.address();
     let peer = world.peer();
@@ -76,7 +76,7 @@ async fn calls_under_way_fail_when_the_server_dies_and_later_ones_reach_its_succ
     let error = waiting.await.expect("joined").expect_err("the server is gone");
     assert!(matches!(error, RpcError::Closed { sent: true, .. }), "{error}");
     assert!(error.may_have_executed() && error.is_connection_closed());
-    until("nobody waits at the server", || world.recorder.see(|seen| seen.held[0].1.cancelled())).await;
+    until("the call is cancelled", || world.recorder.see(|seen| seen.held[0].1.cancelled())).await;
 
     world.serve(&address, server_identity(), ServerOptions::default()).await;
     let answer = loop {
@@ -88,8 +88,8 @@ async fn calls_under_way_fail_when_the_server_dies_and_later_ones_reach_its_succ
     assert_eq!(answer.message, text("you again"));
 }
 
-/// A runtime that is torn down says goodbye to nobody, like a killed process; for TCP the kernel does it.
-async fn a_killed_servers_successor_ends_the_wait(way: Way) {
+/// Tearing down a runtime sends no close message, like killing a process. For TCP, the kernel closes the socket.
+async fn restarted_server_resets_old_connections(way: Way) {
     let mut world = World::start(way).await;
     let address = world.address();
     world.stop().await;
@@ -103,7 +103,7 @@ async fn a_killed_servers_successor_ends_the_wait(way: Way) {
         doomed.spawn(bind)
     };
     let server = bind.await.expect("joined").expect("bound");
-    // Only the reset can be in time.
+    // With such a long idle timeout, only the stateless reset can end the call in time.
     let patient = PeerOptions { idle_timeout: 2 * LONG, ..PeerOptions::default() };
     let addresses = vec![address.clone()];
     let peer = Peer::new(super::client_identity(), way.transport(), addresses, Some(server_identity().me()), patient);
@@ -127,11 +127,11 @@ async fn an_absent_server_is_reported_as_never_reached(way: Way) {
     let peer = world.peer_with(short);
     world.stop().await;
     for _ in 0..3 {
-        let error = echo(&peer, "anybody?").await.expect_err("nobody");
+        let error = echo(&peer, "hello").await.expect_err("no server");
         assert!(matches!(error, RpcError::Unreachable { .. }), "{error}");
         assert!(!error.may_have_executed() && error.is_connection_closed());
         if matches!(way, Way::Quic) {
-            assert!(error.to_string().contains("refused"), "its host says so, and nobody waits for a timeout: {error}");
+            assert!(error.to_string().contains("refused"), "expected a refusal, not a timeout: {error}");
         }
     }
     peer.cast(ECHO, text("into the void"), Bytes::new()).expect("queued for the next attempt");
@@ -166,7 +166,7 @@ async fn a_shutdown_lets_answers_out_and_refuses_new_work(way: Way) {
     assert_eq!(world.recorder.see(|seen| seen.disconnected), 1);
 }
 
-async fn everybody_is_told_when_a_peer_goes(way: Way) {
+async fn server_is_notified_when_a_peer_disconnects(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer();
     echo(&peer, "hello").await.expect("answered");
@@ -196,7 +196,7 @@ async fn a_closed_peer_fails_at_once(way: Way) {
     assert!(matches!(peer.cast(ECHO, Bytes::new(), Bytes::new()), Err(CastError::NotConnected)));
 }
 
-/// Panics when told to.
+/// A handler that panics on the message "panic".
 struct Fragile;
 
 impl crate::Handler for Fragile {
@@ -233,7 +233,7 @@ async fn silence_ends_a_connection_and_heartbeats_prevent_it(way: Way) {
     let heartbeat = Duration::from_millis(80);
     let world = World::start_with(way, ServerOptions { idle_timeout, heartbeat, ..ServerOptions::default() }).await;
     let lively = world.peer_with(PeerOptions { heartbeat, idle_timeout, ..PeerOptions::default() });
-    // Says nothing on its own within the server's patience.
+    // Sends no heartbeat within the server's idle timeout.
     let quiet = world.peer_with(PeerOptions { heartbeat: LONG, ..PeerOptions::default() });
     echo(&lively, "a").await.expect("answered");
     echo(&quiet, "b").await.expect("answered");

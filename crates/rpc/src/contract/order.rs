@@ -1,4 +1,4 @@
-//! What arrives in order, and what need not.
+//! Ordering guarantees.
 
 use super::{ECHO, HOLD, LONG, Recorder, Way, World, contract, echo, text, until};
 use crate::{CastError, PeerOptions};
@@ -44,7 +44,7 @@ async fn answers_come_in_any_order(way: Way) {
     }
     until("all are held", || world.recorder.see(|seen| seen.held.len()) == 10).await;
     let held = world.recorder.see(|seen| std::mem::take(&mut seen.held));
-    // From a thread of no runtime, the last first.
+    // Answer in reverse order, from a thread outside the runtime.
     let answer =
         move || held.into_iter().rev().for_each(|(request, respond)| respond.send(request.message, Bytes::new()));
     std::thread::spawn(answer).join().expect("answered");
@@ -74,7 +74,7 @@ async fn one_way_messages_are_dropped_when_the_queue_is_full(way: Way) {
     let peer = world.peer_with(PeerOptions { bytes_max: 1 << 20, ..PeerOptions::default() });
     let chunk = Bytes::from(vec![0; 256 << 10]);
     let mut dropped = 0;
-    // No await: on this thread nothing is taken from the queue of a peer that is only being dialled.
+    // No await here, so the queue fills while the peer is still being dialled.
     for _ in 0..1_000 {
         match peer.cast(ECHO, Bytes::new(), chunk.clone()) {
             Ok(()) => {}

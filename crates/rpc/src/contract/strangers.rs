@@ -1,4 +1,4 @@
-//! Those who do not belong: other clusters, other authorities, other protocols, liars.
+//! Peers that must be refused: other clusters, authorities and protocols, and false identities.
 
 use super::{CLUSTER, LONG, Way, World, client_identity, contract, echo, identity, text, who};
 use crate::ca::Authority;
@@ -15,9 +15,9 @@ contract!(
     another_cluster_is_refused,
     another_authority_is_refused_with_a_clear_error,
     another_server_than_expected_is_refused,
-    of_the_places_of_a_name_that_of_the_expected_server_is_taken,
+    name_with_several_addresses_reaches_the_expected_server,
     an_expired_certificate_is_refused_and_named,
-    garbage_on_the_port_disturbs_nobody,
+    garbage_does_not_affect_other_connections,
     a_broken_frame_costs_its_connection_alone,
 );
 
@@ -43,7 +43,7 @@ async fn another_cluster_is_refused(way: Way) {
     let world = World::start(way).await;
     let neighbour = world.peer();
     echo(&neighbour, "hello").await.expect("answered");
-    // The same authority's key, so that the cluster's name alone makes the difference.
+    // Use the same authority key, so that only the cluster id differs.
     let authority = &super::AUTHORITY;
     let other = Authority::open(ClusterId(78), authority.certificate().into(), &authority.key()).expect("opened");
     let me = who(Role::Client, 9);
@@ -69,10 +69,10 @@ async fn another_authority_is_refused_with_a_clear_error(way: Way) {
     let world = World::start(way).await;
     let forger = Authority::create(CLUSTER).expect("keys");
     let forged = forger.issue(who(Role::Client, 9)).expect("issued");
-    // Trusts its own authority: it is the client that refuses.
+    // This client trusts only its own authority, so it refuses the server.
     let error = refusal(&stranger(&world, forged.identity().expect("usable"), Expect::Anyone)).await;
     assert!(matches!(&*error, ConnectError::Tls { .. }), "{error}");
-    // Trusts ours, but shows a certificate that ours did not sign: it is the server that refuses.
+    // This client trusts our authority, but its certificate is forged, so the server refuses it.
     let mixed = Identity::from_pem(&forged.certificate, &forged.key, super::AUTHORITY.certificate()).expect("usable");
     let error = refusal(&stranger(&world, mixed, Expect::Anyone)).await;
     assert!(matches!(&*error, ConnectError::Tls { .. }), "{error}");
@@ -91,10 +91,10 @@ async fn another_server_than_expected_is_refused(way: Way) {
     }
 }
 
-/// As behind one name that leads to all servers.
-async fn of_the_places_of_a_name_that_of_the_expected_server_is_taken(way: Way) {
+/// Covers one DNS name that resolves to all servers.
+async fn name_with_several_addresses_reaches_the_expected_server(way: Way) {
     if way == Way::Unix {
-        // A socket file is one place.
+        // A socket path has only one address.
         return;
     }
     let (world, mut other) = (World::start(way).await, World::start(way).await);
@@ -121,7 +121,7 @@ async fn an_expired_certificate_is_refused_and_named(way: Way) {
     assert!(world.recorder.see(|seen| seen.connected.is_empty()), "it was served");
 }
 
-async fn garbage_on_the_port_disturbs_nobody(way: Way) {
+async fn garbage_does_not_affect_other_connections(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer();
     echo(&peer, "before").await.expect("answered");
@@ -140,7 +140,7 @@ async fn garbage_on_the_port_disturbs_nobody(way: Way) {
     assert_eq!(world.recorder.see(|seen| seen.connected.len()), 1);
 }
 
-/// Throws bytes at a port and waits until the server has had enough.
+/// Sends raw bytes to the test server. On a stream, waits until the server closes it.
 async fn knock(address: &Address, way: Way, bytes: &[u8]) {
     match (way, address) {
         (Way::Quic, Address::Network(name)) => {
@@ -163,7 +163,7 @@ async fn throw(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) {
     let _ = stream.read_to_end(&mut rest).await;
 }
 
-/// A member of the cluster whose bytes are damaged on the way; only where no TLS would notice first.
+/// Damages the frames of a legitimate peer. Only for transports without TLS, which would detect it first.
 async fn a_broken_frame_costs_its_connection_alone(way: Way) {
     if proves(way) {
         return;
@@ -198,10 +198,10 @@ async fn a_broken_frame_costs_its_connection_alone(way: Way) {
     echo(&peer, "after").await.expect("answered");
     let served = world.recorder.see(|seen| seen.requests.iter().map(|(_, m)| m.clone()).collect::<Vec<_>>());
     assert_eq!(served, [text("before"), text("after")], "no damaged request was served");
-    // The same bytes, undamaged, are: the test would notice a server that refuses everything.
+    // Control: the undamaged bytes are served, so the server does not simply refuse everything.
     knock(&world.address(), way, &whole).await;
     super::until("it is served", || world.recorder.see(|seen| seen.requests.len()) == 3).await;
-    // Whole frames in the name of another sender or cluster than the hello's.
+    // Valid frames whose sender or cluster differs from the hello's.
     let mut other = request;
     other.sender = 10;
     let mut elsewhere = request;
@@ -226,7 +226,7 @@ fn a_certificate_cannot_claim_another_id_in_its_hello() {
     });
 }
 
-/// The server of a world, at an address where nobody listens: reached, if at all, by the socket beside its port.
+/// Returns a peer whose network address has no listener, so it can reach the server only through the local socket.
 fn elsewhere(world: &World, local: bool) -> Peer {
     let port = world.server.as_ref().expect("serving").local_port().expect("a port");
     let address = format!("127.0.0.2:{port}").parse().expect("an address");
@@ -251,7 +251,7 @@ fn a_server_on_this_host_is_reached_without_the_network() {
 }
 
 #[test]
-fn on_this_host_too_nobody_is_let_in_without_a_certificate_of_the_cluster() {
+fn local_socket_requires_a_cluster_certificate() {
     super::run(async {
         let world = World::start(Way::Local).await;
         let forger = Authority::create(CLUSTER).expect("keys");
@@ -270,9 +270,9 @@ fn on_this_host_too_nobody_is_let_in_without_a_certificate_of_the_cluster() {
 }
 
 #[test]
-fn whoever_takes_a_servers_name_on_this_host_is_passed_by() {
+fn squatted_local_socket_falls_back_to_the_network() {
     super::run(async {
-        // Its own socket is not asked for, so the name is free for somebody else.
+        // This server does not listen on its local socket, so the test can take the name.
         let world = World::start(Way::Tls).await;
         let port = world.server.as_ref().expect("serving").local_port().expect("a port");
         let name = format!("\0holdfast-{CLUSTER}-{}-{port}", super::server_identity().me());
@@ -282,7 +282,7 @@ fn whoever_takes_a_servers_name_on_this_host_is_passed_by() {
             let expected = Expect::Exactly(super::server_identity().me());
             let peer = Peer::new(client_identity(), world.way.transport(), vec![world.address()], expected, options);
             let call = tokio::spawn(async move { echo(&peer, "hello").await });
-            let (mut stream, _) = squatter.accept().await.expect("somebody knocks");
+            let (mut stream, _) = squatter.accept().await.expect("the peer dials");
             stream.write_all(answer).await.expect("sent");
             call.await.expect("no panic").expect("answered, over the network");
         }

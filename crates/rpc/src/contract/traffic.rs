@@ -15,9 +15,9 @@ contract!(
     sizes_around_every_boundary_travel_whole,
     many_requests_are_in_flight_on_several_lanes,
     callbacks_run_once_per_call,
-    what_nobody_answers_is_said_to_be_abandoned,
-    what_is_too_large_is_refused_before_it_is_sent,
-    more_than_fits_waits_for_room,
+    dropped_request_is_reported_as_abandoned,
+    oversized_request_is_refused_before_sending,
+    calls_beyond_the_limit_wait,
     reading_pauses_while_a_server_is_flooded,
     a_server_calls_back_over_the_link,
 );
@@ -94,7 +94,7 @@ async fn callbacks_run_once_per_call(way: Way) {
     assert_eq!(right.load(Ordering::SeqCst), 500);
 }
 
-async fn what_nobody_answers_is_said_to_be_abandoned(way: Way) {
+async fn dropped_request_is_reported_as_abandoned(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer();
     let error = peer.call(ABANDON, text("a"), Bytes::new(), LONG).await.expect_err("no answer");
@@ -106,7 +106,7 @@ async fn what_nobody_answers_is_said_to_be_abandoned(way: Way) {
     echo(&peer, "c").await.expect("the connection is none the worse");
 }
 
-async fn what_is_too_large_is_refused_before_it_is_sent(way: Way) {
+async fn oversized_request_is_refused_before_sending(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer();
     let payload = Bytes::from(vec![0; PAYLOAD_BYTES_MAX as usize + 1]);
@@ -116,8 +116,8 @@ async fn what_is_too_large_is_refused_before_it_is_sent(way: Way) {
     assert_eq!(world.recorder.see(|seen| seen.connected.len()), 0, "nothing was worth a connection");
 }
 
-/// Room for one largest frame, so that 24 MiB of calls cannot be under way at once.
-async fn more_than_fits_waits_for_room(way: Way) {
+/// The limit is one maximum-size frame, so 24 MiB of calls cannot be in flight at once.
+async fn calls_beyond_the_limit_wait(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer_with(PeerOptions { bytes_max: 0, ..PeerOptions::default() });
     let chunk = Bytes::from(vec![1; 4 << 20]);
@@ -135,7 +135,7 @@ async fn more_than_fits_waits_for_room(way: Way) {
     let mut answered = 0;
     while answered < 6 {
         until("a call waits for an answer", || held() > 0).await;
-        assert!(held() <= 4, "{} calls of 4 MiB are under way", held());
+        assert!(held() <= 4, "{} calls of 4 MiB are in flight", held());
         answered += 1;
         let (_, respond) = world.recorder.see(|seen| seen.held.remove(0));
         respond.send(Bytes::new(), Bytes::new());
@@ -158,7 +158,7 @@ async fn reading_pauses_while_a_server_is_flooded(way: Way) {
     }
     let held = || world.recorder.see(|seen| seen.held.len());
     until("the server has what it may hold", || held() >= 4).await;
-    // Longer than the server's idle timeout: a pause of its own is not the other end's silence.
+    // Longer than the server's idle timeout: while it pauses reading, it must not consider the peer idle.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert!(held() <= 5, "{} MiB are held", held());
     let mut answered = 0;

@@ -1,14 +1,13 @@
-//! Is there an order of the calls, each taking effect at one moment between its invocation and its return, that a
-//! sequential model allows?
+//! A linearizability checker. It searches for an order that a sequential model allows, in which each call takes effect
+//! between its invocation and its return.
 //!
-//! The search of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with the memory of Lowe ("Testing for
-//! linearizability", 2017): place any call that may come next, remember which calls led to which state, turn back where
-//! none may. Exponential at worst, quick where few calls overlap: check key by key.
+//! This is the backtracking search of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with Lowe's
+//! memoization ("Testing for linearizability", 2017). It is exponential in the worst case and fast when few calls
+//! overlap, so check key by key.
 //!
-//! Calls that were never answered overlap with everything after them, so a run with faults would drown in them. Hence
-//! the search goes by how many of them it takes to have happened: none, one, two. A way to place the same answered calls
-//! and reach the same state with *fewer* of the unanswered leaves every choice open that one with more leaves; so what is
-//! reached with a superset of what reached it before is dropped.
+//! An unanswered call overlaps with everything after it, and a run with faults has many. The search therefore assumes
+//! first that none of them took effect, then one, then two. A node is pruned if a subset of its unanswered calls has
+//! already reached the same state with the same answered calls, because that node has every choice that this one has.
 
 use crate::history::{Call, History};
 use std::collections::BTreeMap;
@@ -16,36 +15,36 @@ use std::fmt::Debug;
 
 /// A sequential specification.
 pub trait Model {
-    /// What is asked.
+    /// The arguments of a call.
     type Input;
-    /// What is answered.
+    /// The result of a call.
     type Output;
-    /// What the object holds. Compared and remembered often: keep it small.
+    /// The object's state. It is compared and stored often, so keep it small.
     type State: Clone + Ord;
 
-    /// What it holds at first.
+    /// Returns the initial state.
     fn initial(&self) -> Self::State;
 
-    /// The state after a call with this answer; `None` when the model does not allow the answer. Without an answer (the
-    /// client never learned it) whatever the model would answer is fine.
+    /// Returns the state after a call, or `None` if the model does not allow `output`. If the client never got an
+    /// output, any output is allowed.
     fn step(&self, state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
 }
 
 /// What the search found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is such an order.
+    /// A valid order exists.
     Linearizable,
-    /// There is none. The text names the longest order found and the calls that fit nowhere.
+    /// No valid order exists. The text shows the end of the longest order found, and the calls that cannot follow it.
     Violation(String),
-    /// The bound was reached before an answer: make the history smaller, never read this as "fine".
+    /// The search reached its step limit. Shorten the history; never treat this as a pass.
     Undecided {
         /// Steps that were made.
         steps: u64,
     },
 }
 
-/// Steps after which a search gives up: some seconds, and some hundred MB at worst.
+/// The step limit of a search: a few seconds, and at worst a few hundred MB.
 pub const STEPS_MAX: u64 = 1_000_000;
 
 /// Checks a whole history against one object.
@@ -57,7 +56,7 @@ where
     search(model, &history.calls().iter().collect::<Vec<_>>(), STEPS_MAX)
 }
 
-/// Checks a history of many independent objects, each by itself: linearizability is local.
+/// Checks each of many independent objects separately, which suffices because linearizability is compositional.
 pub fn linearizable_by_key<M: Model, K: Ord + Debug>(
     model: &M,
     history: &History<M::Input, M::Output>,
@@ -81,16 +80,16 @@ where
     Verdict::Linearizable
 }
 
-/// One way to place some of the calls.
+/// A search node: a valid order for some of the calls.
 struct Node<S> {
-    /// All answered calls before this one (in the order of invocation) are placed …
+    /// All answered calls before this index, in order of invocation, are placed.
     prefix: usize,
-    /// … and of the others these.
+    /// The other answered calls that are placed.
     beyond: Vec<usize>,
     /// Unanswered calls that are placed, sorted.
     taken: Vec<usize>,
     state: S,
-    /// Where it comes from: the node before and the call placed, for telling people.
+    /// The parent node and the call placed last, for the violation report.
     parent: Option<(usize, CallRef)>,
 }
 
@@ -123,7 +122,7 @@ where
     let root = Node { prefix: 0, beyond: vec![], taken: vec![], state: model.initial(), parent: None };
     let (nodes, seen) = (vec![root], BTreeMap::new());
     let mut search = Search { model, answered, unanswered, nodes, seen, best: 0, steps: 0 };
-    // Nodes of this round (with so many unanswered calls taken), and those that were looked at.
+    // The unexpanded nodes of this round. Each round takes one more unanswered call.
     let mut open = vec![0];
     while !open.is_empty() {
         let mut closed = Vec::new();
@@ -156,8 +155,8 @@ where
         self.answered[answered].returned.as_ref().map_or(u64::MAX, |answer| answer.order)
     }
 
-    /// Answered calls that may come next, and the moment before which an unanswered one must have begun to do so: the
-    /// first return of a call not yet placed.
+    /// Returns the answered calls that may come next, and the earliest return of an unplaced call. An unanswered call
+    /// may come next only if it was invoked before that return.
     fn candidates(&self, node: &Node<M::State>) -> (Vec<usize>, u64) {
         let mut first_return = u64::MAX;
         let mut candidates = Vec::new();
@@ -176,7 +175,7 @@ where
     fn place_answered(&mut self, from: usize) -> Vec<usize> {
         let (candidates, _) = self.candidates(&self.nodes[from]);
         let mut found = Vec::new();
-        // Backwards: the last one pushed is looked at first, and the order of invocation is the best guess.
+        // In reverse, because the last node pushed is expanded first and invocation order is the best guess.
         for call in candidates.into_iter().rev() {
             self.steps += 1;
             let (node, record) = (&self.nodes[from], self.answered[call]);
@@ -206,7 +205,7 @@ where
             self.steps += 1;
             let Err(at) = node.taken.binary_search(&call) else { continue };
             let Some(state) = self.model.step(&node.state, &record.input, None) else { continue };
-            // One that changes nothing may as well not have happened.
+            // A call without effect can be treated as never having happened.
             if state == node.state {
                 continue;
             }
@@ -218,7 +217,7 @@ where
         found
     }
 
-    /// Adds a node unless one that leaves at least its choices is known.
+    /// Adds a node, unless a known node has all of its choices.
     fn add(&mut self, node: Node<M::State>) -> Option<usize> {
         let known = self.seen.entry((node.prefix, node.beyond.clone(), node.state.clone())).or_default();
         let subset = |small: &Vec<usize>| small.iter().all(|call| node.taken.binary_search(call).is_ok());
@@ -235,9 +234,9 @@ where
         Some(index)
     }
 
-    /// Tells how far the search came, for people: the end of the longest order, and what could not follow.
+    /// Reports the end of the longest order found, and the calls that cannot follow it.
     fn violation(&self) -> Verdict {
-        /// Calls shown of the order and of what is left.
+        /// Maximum calls shown in each list.
         const SHOWN: usize = 12;
         let best = &self.nodes[self.best];
         let placed = best.prefix + best.beyond.len();

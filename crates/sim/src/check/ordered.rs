@@ -1,16 +1,16 @@
-//! Does the order that a service claims to have applied calls in respect real time?
+//! Checks that the order in which a service claims to have applied calls respects real time.
 //!
-//! Cheap, for histories of any length. With a replay of the calls through a model in that same order (the caller's
-//! part) it proves linearizability without a search.
+//! It is cheap for histories of any length. If the caller also replays the calls through a model in that order, the two
+//! checks prove linearizability without a search.
 
 use crate::history::History;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-/// Where a call took effect, by its answer.
+/// The point at which a call took effect, according to its output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    /// It is the change with this index; no other is.
+    /// The call is the only change with this index.
     Change(u64),
     /// It read the state just after the change with this index.
     Read(u64),
@@ -24,21 +24,21 @@ impl Place {
     }
 }
 
-/// How real time was contradicted. The texts show the calls.
+/// A violation of real-time order. The strings describe the calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OrderError {
     /// The later call began after the earlier had returned, and took effect before it.
     WentBack {
-        /// Returned first.
+        /// The call that returned first.
         earlier: String,
-        /// Began after that.
+        /// The call that was invoked after that.
         later: String,
     },
     /// Two calls claim to be the same change.
     SameChange {
-        /// One.
+        /// The first of the two calls.
         first: String,
-        /// The other.
+        /// The second of the two calls.
         second: String,
     },
 }
@@ -46,7 +46,7 @@ pub enum OrderError {
 /// Checks all calls whose answer has a place (errors may have none).
 ///
 /// # Errors
-/// [`OrderError`], of the first call in the order of returns that contradicts an earlier one.
+/// [`OrderError`] for the first call, in order of return, that contradicts an earlier one.
 pub fn order_respects_real_time<I: Debug, O: Debug>(
     history: &History<I, O>,
     place: impl Fn(&I, &O) -> Option<Place>,
@@ -67,7 +67,7 @@ pub fn order_respects_real_time<I: Debug, O: Debug>(
         moments.push((answer.order, at, Some(place)));
     }
     moments.sort_by_key(|(order, ..)| *order);
-    // The furthest place among returned calls, and for each running call what that was when it began.
+    // The highest index among returned calls, and its value at the time when each open call was invoked.
     let mut furthest: Option<(u64, usize)> = None;
     let mut floors: BTreeMap<usize, Option<(u64, usize)>> = BTreeMap::new();
     for (_, at, place) in moments {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_calls_may_take_effect_in_either_order_and_others_may_not() {
+    fn only_overlapping_calls_may_be_reordered() {
         use Place::{Change, Read};
         assert_eq!(judge(&[(1, 4, Change(2)), (2, 3, Change(1))]), Ok(()), "they overlap");
         assert!(matches!(judge(&[(1, 2, Change(2)), (3, 4, Change(1))]), Err(OrderError::WentBack { .. })));

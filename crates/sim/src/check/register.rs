@@ -2,37 +2,37 @@
 
 use super::linearizable::Model;
 
-/// What is asked of a register.
+/// An operation on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterInput<V> {
-    /// What does it hold?
+    /// Returns the value.
     Read,
-    /// Hold this.
+    /// Sets the value.
     Write(V),
-    /// Hold `new` if it holds `expected`.
+    /// Sets the value to `new` if it equals `expected`.
     CompareAndSet {
-        /// `None`: if it was never written.
+        /// `None` matches a register that was never written.
         expected: Option<V>,
         /// The new value.
         new: V,
     },
 }
 
-/// What it answers.
+/// The result of a register operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterOutput<V> {
-    /// To a read: the value, if it was ever written.
+    /// From a read: the value, if it was ever written.
     Value(Option<V>),
-    /// To a write.
+    /// From a write.
     Done,
-    /// To a compare-and-set: whether it was set.
+    /// From a compare-and-set: whether it succeeded.
     Set(bool),
 }
 
-/// The model. Values are cheap to clone and to compare.
+/// The register model. Values should be cheap to clone and compare.
 #[derive(Clone, Debug)]
 pub struct Register<V> {
-    /// What it holds at first.
+    /// The initial value.
     pub initial: Option<V>,
 }
 

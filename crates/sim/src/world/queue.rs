@@ -1,15 +1,15 @@
-//! What is to happen, in the order of its time, and of its making where times are equal.
+//! A priority queue of events, ordered by time and then by insertion.
 //!
-//! Events are large and there are many: they lie still in slots, and only their names are kept in order.
+//! Events are large and numerous, so they stay in slots and the heap holds only their keys.
 
 use crate::clock::WorldTime;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Events that are to happen.
+/// The scheduled events.
 #[derive(Clone, Debug)]
 pub(super) struct Queue<T> {
-    /// When, which one in the order of their making, and where it lies.
+    /// Each event's time, insertion number and slot.
     order: BinaryHeap<Reverse<(WorldTime, u64, usize)>>,
     slots: Vec<Option<T>>,
     free: Vec<usize>,
@@ -23,7 +23,7 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Adds one, after all others of the same time.
+    /// Adds an event, after all others with the same time.
     pub(super) fn push(&mut self, at: WorldTime, event: T) {
         self.made += 1;
         let slot = match self.free.pop() {
@@ -37,7 +37,7 @@ impl<T> Queue<T> {
         self.order.push(Reverse((at, self.made, slot)));
     }
 
-    /// Takes the first out, if it is not after `until`.
+    /// Removes the earliest event, unless it is after `until`.
     pub(super) fn pop(&mut self, until: WorldTime) -> Option<(WorldTime, T)> {
         let Reverse((at, _, slot)) = *self.order.peek()?;
         if at > until {
@@ -49,7 +49,6 @@ impl<T> Queue<T> {
         Some((at, event))
     }
 
-    /// How many there are.
     pub(super) fn len(&self) -> usize {
         self.order.len()
     }
@@ -60,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_in_the_order_of_their_time_and_then_of_their_making() {
+    fn events_pop_by_time_then_insertion_order() {
         let mut queue = Queue::default();
         for (at, event) in [(3, 'd'), (1, 'a'), (2, 'b'), (2, 'c')] {
             queue.push(WorldTime(at), event);
         }
         assert_eq!(queue.pop(WorldTime(0)), None);
         assert_eq!(queue.pop(WorldTime(2)), Some((WorldTime(1), 'a')));
-        // The slot of the first is used again, and says nothing about the order.
+        // This reuses the first event's slot, which must not affect the order.
         queue.push(WorldTime(2), 'x');
         let rest: Vec<_> = std::iter::from_fn(|| queue.pop(WorldTime(9))).map(|(_, event)| event).collect();
         assert_eq!((rest, queue.len()), (vec!['b', 'c', 'x', 'd'], 0));

@@ -22,7 +22,8 @@ fn two() -> (Plain, Actor, Actor) {
     (world, a, b)
 }
 
-/// Everything until a moment, as short text: `m7` a message, `l7` a local event, `b` broken, each with its actor.
+/// Runs until `until` and lists the events, each with its actor: `m7` a message, `l7` a local event, `b` a broken
+/// stream.
 fn run(world: &mut Plain, until: WorldTime) -> Vec<String> {
     std::iter::from_fn(|| world.next(until))
         .map(|event| match event {
@@ -35,7 +36,7 @@ fn run(world: &mut Plain, until: WorldTime) -> Vec<String> {
 }
 
 #[test]
-fn time_rules_and_then_the_order_of_making() {
+fn events_run_by_time_then_scheduling_order() {
     let (mut world, a, b) = two();
     world.after(a, 5 * MS, 1);
     world.after(b, 3 * MS, 2);
@@ -80,7 +81,7 @@ fn a_crash_ends_timers_and_messages_and_the_peer_learns_of_it() {
 }
 
 #[test]
-fn what_a_crashed_sender_had_under_way_arrives_as_a_whole_or_not_at_all() {
+fn crashed_senders_messages_all_arrive_or_none() {
     let mut seen = BTreeSet::new();
     for seed in 0..20 {
         let mut world = Plain::new(seed);
@@ -94,7 +95,7 @@ fn what_a_crashed_sender_had_under_way_arrives_as_a_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_stopped_actor_gets_everything_late_in_order_even_across_a_partition() {
+fn stopped_actor_gets_its_events_in_order_on_resume() {
     let (mut world, a, b) = two();
     world.stop(b);
     world.send(a, b, 1);
@@ -108,7 +109,7 @@ fn a_stopped_actor_gets_everything_late_in_order_even_across_a_partition() {
 }
 
 #[test]
-fn a_block_goes_one_way_and_takes_what_is_under_way() {
+fn block_is_one_way_and_drops_messages_in_flight() {
     let (mut world, a, b) = two();
     world.send(a, b, 1);
     world.apply(&Fault::Block { from: a, to: b });
@@ -124,7 +125,7 @@ fn a_block_goes_one_way_and_takes_what_is_under_way() {
     world.apply(&Fault::Block { from: a, to: b });
     world.apply(&Fault::Unblock { from: a, to: b });
     world.send(a, b, 6);
-    assert_eq!(run(&mut world, at(3000)), ["a1 m6"], "however short the block, it took what was under way");
+    assert_eq!(run(&mut world, at(3000)), ["a1 m6"], "even a brief block drops messages in flight");
 }
 
 #[test]
@@ -143,7 +144,7 @@ fn streams_keep_order_and_datagrams_do_anything() {
 }
 
 #[test]
-fn a_lossy_stream_loses_runs_and_says_so() {
+fn lossy_stream_breaks_and_notifies() {
     let mut world = Plain::new(9);
     world.network().set_default(LinkConfig { loss_ppm: 100_000, ..LinkConfig::default() });
     let (a, b) = (world.add_actor(Clock::exact()), world.add_actor(Clock::exact()));
@@ -153,8 +154,8 @@ fn a_lossy_stream_loses_runs_and_says_so() {
     assert!(events.len() - broken < 95 && broken >= 2, "{events:?}");
 }
 
-/// A toy service: one server holds a register and a write takes effect when its message arrives; or, wrongly, when asked
-/// to, is answered from a copy that lags behind.
+/// A toy service: one server holds a register, and a write takes effect when it arrives. With `wrong` set, some reads
+/// are answered from a stale copy.
 struct Toy {
     value: Option<u32>,
     stale: Option<u32>,
@@ -169,10 +170,10 @@ enum Talk {
     Answer(u32, RegisterOutput<u32>),
 }
 
-/// A client's timer that begins a call; any other is the deadline of the call with that number.
+/// The local event that starts a client's next call. Any other value is the deadline of the call with that number.
 const NEXT: u32 = u32::MAX;
 
-/// Runs the toy under faults; the verdict and the trace.
+/// Runs the toy service under faults. Returns the verdict, the trace hash and the number of completed calls.
 fn toy(seed: u64, wrong: bool) -> (Verdict, u64, usize) {
     let mut world: World<Talk, u32> = World::new(seed);
     let actors: Vec<Actor> = (0..4).map(|n| world.add_actor(Clock::new(n * 100, Duration::ZERO))).collect();
@@ -205,7 +206,7 @@ fn toy(seed: u64, wrong: bool) -> (Verdict, u64, usize) {
             }
             // The call was answered in time.
             Event::Local { payload, .. } if payload != NEXT && !toy.open.contains_key(&payload) => {}
-            // A client's next call; what it still waits for is given up, its outcome unknown.
+            // Start the client's next call. A call that timed out is abandoned, with an unknown outcome.
             Event::Local { actor, payload } => {
                 toy.open.remove(&payload);
                 let number = toy.history.calls().len() as u32;

@@ -7,7 +7,7 @@ fn batch(key: &[u8], value: &[u8]) -> Batch {
 }
 
 #[test]
-fn a_second_opener_is_told_that_the_table_is_in_use() {
+fn second_open_fails_with_in_use() {
     let directory = tempfile::tempdir().unwrap();
     let table = FjallTable::open(directory.path(), FjallConfig::default()).unwrap();
     let second = FjallTable::open(directory.path(), FjallConfig::default());
@@ -17,7 +17,7 @@ fn a_second_opener_is_told_that_the_table_is_in_use() {
 }
 
 #[test]
-fn a_table_that_lost_its_pointer_is_damaged_and_not_empty() {
+fn missing_current_file_is_reported_as_damage() {
     let directory = tempfile::tempdir().unwrap();
     let open = || FjallTable::open(directory.path(), FjallConfig::default());
     open().unwrap().commit(batch(b"k", b"v")).unwrap();
@@ -39,7 +39,7 @@ fn contents_left_over_from_a_crash_are_removed() {
     assert_eq!(content_numbers(directory.path()).unwrap(), [1, 2]);
     drop((replacement, table));
     assert_eq!(content_numbers(directory.path()).unwrap(), [1], "given up");
-    // What a process leaves that died while a replacement streamed in.
+    // Left by a process that died while it received a replacement.
     fs::create_dir(content_path(directory.path(), 9)).unwrap();
     let table = open();
     assert_eq!(content_numbers(directory.path()).unwrap(), [1]);
@@ -48,7 +48,7 @@ fn contents_left_over_from_a_crash_are_removed() {
     assert_eq!(content_numbers(directory.path()).unwrap().len(), 1, "the replaced content is gone");
 }
 
-/// The thread that flushes may be busy with something else for many commits: what they leave in memory stays bounded, and is flushed.
+/// The flush thread may be busy for many commits. Their memory must stay bounded, and be flushed eventually.
 #[test]
 fn many_small_commits_do_not_pile_up_in_memory() {
     const MEMTABLE: u64 = 128 << 10;
@@ -57,7 +57,7 @@ fn many_small_commits_do_not_pile_up_in_memory() {
     let table = FjallTable::open(directory.path(), config).unwrap();
     let mut most = 0;
     for number in 0..200_000u64 {
-        // Anywhere in the table, so that each flush is followed by a compaction.
+        // Random keys, so that a compaction follows each flush.
         let key = number.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes();
         table.commit(batch(&key, &[7; 64])).unwrap();
         most = most.max(table.shared.live().in_memory());

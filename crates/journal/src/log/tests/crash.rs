@@ -2,17 +2,17 @@
 
 use super::*;
 
-/// What the caller of a journal knows.
+/// A model of what the journal has promised its caller.
 #[derive(Default)]
 struct Model {
     appended: Records,
-    /// So many of them were synced.
+    /// The number of appended records that were synced.
     acknowledged: usize,
     released: Position,
 }
 
 impl Model {
-    /// Compares a replay with what was promised; from then on what was replayed is what there is.
+    /// Checks a replay against the model, then adopts the replayed records as the model's state.
     fn check(&mut self, replayed: &Records, context: &str) {
         let from = match replayed.first() {
             Some(first) => self.appended.iter().position(|record| record == first).expect(context),
@@ -27,12 +27,13 @@ impl Model {
         self.acknowledged = to;
     }
 
-    /// Works until something fails. Returns whether it got through.
+    /// Runs a random workload for `steps` steps, or until an operation fails.
     fn work(&mut self, journal: &mut Journal<MemoryDisk>, prng: &mut Prng, steps: u64) -> Result<(), JournalError> {
         for _ in 0..steps {
             for _ in 0..prng.between(1, 3) {
                 let mut bytes = vec![0; prng.below(1500) as usize];
-                // Half of all records are alike, so that stale ones can pass for new ones if anything lets them.
+                // Half of the records look alike, so that a stale one would pass for a new one if the checks allowed
+                // it.
                 if prng.chance(1, 2) {
                     bytes.truncate(100)
                 } else {
@@ -70,7 +71,7 @@ impl Model {
     }
 }
 
-/// Opens, with crashes during the opening too, and checks.
+/// Reopens the journal, sometimes crashing during recovery, and checks the replay.
 fn recover(
     mut disk: MemoryDisk,
     model: &mut Model,
@@ -95,8 +96,8 @@ fn recover(
     unreachable!("the last attempts do not crash")
 }
 
-/// One world: work, crash at the given point, recover, work, crash anywhere, recover.
-/// Returns whether the crash point was reached.
+/// Runs the workload up to the armed crash point, then through several recoveries and random crashes. Returns whether
+/// the armed crash point was reached.
 fn world(seed: u64, arm: impl Fn(&MemoryDisk)) -> bool {
     let context = format!("seed {seed}");
     let mut prng = Prng::new(seed);
@@ -146,7 +147,7 @@ fn a_crash_at_any_sync_loses_nothing_that_was_synced() {
 }
 
 #[test]
-fn a_disk_that_lies_about_syncs_is_found_out() {
+fn skipped_syncs_lose_records() {
     let lost = (0..50)
         .filter(|seed| {
             let disk = MemoryDisk::new(*seed);
@@ -163,14 +164,14 @@ fn a_disk_that_lies_about_syncs_is_found_out() {
 }
 
 #[test]
-fn what_an_earlier_life_left_beyond_its_torn_tail_never_comes_back() {
+fn records_beyond_a_torn_tail_never_return() {
     let mut torn = 0;
     for seed in 0..300 {
         let disk = MemoryDisk::new(seed);
         let (mut journal, _) = open(&disk).unwrap();
         journal.append(&[b"kept"]).unwrap();
         journal.sync().unwrap();
-        // Unsynced: each may be lost by itself. They fill a page each, so that they are lost page by page.
+        // These records are not synced, so each may be lost independently of the others.
         for n in 0..3u8 {
             journal.append(&[&[n; 600]]).unwrap();
         }
@@ -180,7 +181,7 @@ fn what_an_earlier_life_left_beyond_its_torn_tail_never_comes_back() {
         let (mut journal, before) = open(&disk).unwrap();
         torn += usize::from(before.len() < 4);
         if before.len() == 1 {
-            // The same record at the same place as in the life before: its sum is the same, but for the life.
+            // The same record at the same position as in the previous life. Only the life differs.
             journal.append(&[&[0; 600]]).unwrap();
             journal.sync().unwrap();
             let (_, after) = open(&disk.restart(Loss::Power)).unwrap();

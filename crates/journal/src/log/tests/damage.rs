@@ -1,8 +1,8 @@
-//! Rot below what was durable is named; it never makes the log shorter in silence.
+//! Corruption of durable data is reported with its location. It never shortens the log silently.
 
 use super::*;
 
-/// A log of several segments, closed in order: name of the file and offset of every record.
+/// Writes and closes a log of several segments. Returns each record's position, file and offset.
 fn written(segments: u64) -> (MemoryDisk, Vec<(Position, String, u64)>) {
     let disk = MemoryDisk::new(5);
     let (mut journal, _) = open(&disk).unwrap();
@@ -18,7 +18,7 @@ fn written(segments: u64) -> (MemoryDisk, Vec<(Position, String, u64)>) {
 }
 
 #[test]
-fn a_rotten_record_with_durable_ones_after_it_is_named() {
+fn corrupt_record_before_durable_ones_is_reported() {
     let (_, places) = written(3);
     assert!(places.len() > 12);
     for (index, (position, file, offset)) in places.iter().enumerate() {
@@ -27,7 +27,7 @@ fn a_rotten_record_with_durable_ones_after_it_is_named() {
             disk.flip_bit(file, offset + within).unwrap();
             let result = open(&disk);
             if index + 1 == places.len() {
-                // Nothing later bears witness: indistinguishable from a torn write, and documented as such.
+                // Nothing proves that the last record was durable, so this looks like a torn write, as documented.
                 assert_eq!(result.unwrap().1.len(), index);
                 continue;
             }
@@ -42,7 +42,7 @@ fn a_rotten_record_with_durable_ones_after_it_is_named() {
 }
 
 #[test]
-fn the_last_record_is_witnessed_by_the_superblock_of_the_next_opening() {
+fn corrupt_last_record_is_reported_after_a_reopen() {
     let (disk, places) = written(2);
     drop(open(&disk).unwrap());
     let (position, file, offset) = places.last().unwrap();
@@ -51,7 +51,7 @@ fn the_last_record_is_witnessed_by_the_superblock_of_the_next_opening() {
 }
 
 #[test]
-fn a_rotten_or_missing_header_of_a_live_segment_is_named() {
+fn corrupt_or_missing_segment_header_is_reported() {
     let (_, places) = written(3);
     let mut files: Vec<String> = places.into_iter().map(|(_, file, _)| file).collect();
     files.dedup();
@@ -69,7 +69,7 @@ fn a_rotten_or_missing_header_of_a_live_segment_is_named() {
 }
 
 #[test]
-fn one_rotten_superblock_is_survived_and_two_are_named() {
+fn one_corrupt_superblock_is_tolerated_but_not_two() {
     let (disk, places) = written(2);
     drop(open(&disk).unwrap()); // Now both copies are there.
     disk.flip_bit("log.super", 20).unwrap();

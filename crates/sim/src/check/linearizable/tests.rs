@@ -5,8 +5,8 @@ use holdfast_types::prng::Prng;
 
 type Registers = History<RegisterInput<u32>, RegisterOutput<u32>>;
 
-/// Reads a drawing: one line per client; `w1` or `r1` begins at its column and ends at the next `.`; a call that never
-/// ends has no `.`. `r-` reads nothing.
+/// Parses a timeline with one line per client. A call (`w1`, `r1`) starts at its column and returns at the next `.`, if
+/// there is one. `r-` reads no value.
 fn history(drawing: &[&str]) -> Registers {
     let mut history = History::new();
     let mut open = vec![None; drawing.len()];
@@ -83,7 +83,7 @@ fn a_violation_names_the_call_that_fits_nowhere() {
     assert!(text.contains("2 of 3 answered calls") && text.contains("Read -> Value(Some(1))"), "{text}");
 }
 
-/// Every order of the calls that real time allows, tried one after the other.
+/// The reference checker: tries every order that real time allows.
 fn brute_force(history: &Registers) -> bool {
     fn go(model: &Register<u32>, state: Option<u32>, history: &Registers, placed: &mut Vec<usize>) -> bool {
         let calls = history.calls();
@@ -163,7 +163,7 @@ fn which_of_two_unanswered_calls_happened_is_left_open() {
     };
     call(Read, RegisterOutput::Value(Some(1)));
     call(Write(2), RegisterOutput::Done);
-    // Only the plain write can have done this; so the first 1 was the other's.
+    // Only the plain write explains this read, so the first read saw the compare-and-set.
     call(Read, RegisterOutput::Value(Some(1)));
     assert_eq!(linearizable(&Register::default(), &history), Verdict::Linearizable);
 }
@@ -186,7 +186,7 @@ fn keys_are_judged_apart_and_a_long_history_is_quick() {
         let mut history = History::new();
         for n in 0..2000 {
             for key in 0..3 {
-                // Two overlapping calls each, one of which never returns now and then.
+                // Two overlapping calls per key. Some of the reads never return.
                 let write = history.invoke(WorldTime(n), 0, (key, RegisterInput::Write(n as u32)));
                 let read = history.invoke(WorldTime(n), 1, (key, RegisterInput::Read));
                 history.returned(WorldTime(n), write, RegisterOutput::Done);
@@ -204,7 +204,7 @@ fn keys_are_judged_apart_and_a_long_history_is_quick() {
 }
 
 #[test]
-fn a_search_that_gives_up_says_so() {
+fn step_limit_gives_undecided() {
     let mut history = Registers::new();
     let calls: Vec<_> = (0..12).map(|n| history.invoke(WorldTime(0), n, RegisterInput::Write(n))).collect();
     for call in calls {
