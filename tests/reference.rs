@@ -56,7 +56,7 @@ fn words(kind: &str) -> &str {
         "bool" => "true or false",
         "Size" => "size, \"64 MiB\"",
         "Span" => "duration, \"250 ms\"",
-        "Vec<(String, String)>" => "list of pairs of texts",
+        "Vec<(String, String)>" => "list of string pairs",
         "IoChoice" => "\"auto\", \"io_uring\" or \"threads\"",
         "TlsFiles" | "ScrubConfig" | "RebuildConfig" | "DiskFaults" | "ClockFaults" | "ConnectionFaults" => "table",
         "f64" => "number",
@@ -68,7 +68,7 @@ fn words(kind: &str) -> &str {
 }
 
 fn table(page: &mut String, source: &str, name: &str) {
-    page.push_str("| key | value | must be there | meaning |\n| --- | --- | --- | --- |\n");
+    page.push_str("| key | value | required | meaning |\n| --- | --- | --- | --- |\n");
     for Key { name, kind, doc, optional } in keys(source, name) {
         let must = if optional { "no" } else { "yes" };
         let doc = doc.replace('|', "\\|");

@@ -255,7 +255,7 @@ spec:
       app.kubernetes.io/name: holdfast
       app.kubernetes.io/instance: holdfast
       app.kubernetes.io/component: csi-node
-  # Mounts outlive this pod, and take up the program of the next (docs/decisions/0033).
+  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: { maxUnavailable: 1 }

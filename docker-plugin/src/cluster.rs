@@ -179,7 +179,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let point = self.point(&volume.name)?;
         let facts = self.facts_of(&volume.name).await?;
         let attachment = self.attach(volume).await?;
-        // An engine that disables a plugin hides its mounts: containers of this host that come later need a second one (decision 0033).
+        // An engine that disables a plugin hides its mounts: containers of this host that come later need a second one (docs/docker.md).
         let options = vec!["noexclusive".into()];
         let how = MountHow { read_only: volume.read_only, options, ..MountHow::default() };
         self.mounts.mount(&facts, &attachment, &point, &how).await?;

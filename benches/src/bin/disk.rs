@@ -1,7 +1,7 @@
 //! Ways of reading and writing a disk, in pairs: each row's ways take turns in one run, so that a machine that changes its speed does so for all.
 //!
 //! `cargo run --release -p holdfast-benches --bin disk -- DIRECTORY [ROUNDS]`; of each way the median round, and the processor's time of the
-//! whole process per operation. docs/decisions/0010-io-uring-disk.md quotes it.
+//! whole process per operation. docs/performance.md quotes it.
 
 use holdfast_journal::disk::{Disk, DiskFile, Read, Write};
 use holdfast_journal::{DirectoryDisk, IoBackend, Syncing};

@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 /// The contents of `cluster.toml`, its paths made absolute or relative to the working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterFile {
-    /// Which cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// Certificate and key of whoever uses the file, and the cluster's authority.
+    /// The client's credentials, and the cluster's authority.
     pub tls: TlsFiles,
     /// Metadata servers; at least one.
     pub metadata: Vec<MetadataAddress>,
@@ -32,11 +32,11 @@ pub struct ClusterFile {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// Certificate of the cluster's authority.
+    /// The certificate of the cluster's authority (PEM).
     pub authority: PathBuf,
-    /// Our certificate.
+    /// The client's certificate (PEM).
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key of `certificate` (PEM).
     pub key: PathBuf,
 }
 
@@ -46,8 +46,8 @@ pub struct TlsFiles {
 pub struct MetadataAddress {
     /// Its id.
     pub id: u64,
-    /// `HOST:PORT` of its control transport. A name is looked up at each connection. It may lead to all metadata servers, and be the same
-    /// for each: the one that proves to have the id is taken.
+    /// The server's `HOST:PORT` (UDP). A host name is resolved at each connection. All servers may share one name that
+    /// resolves to all of them; their certificates tell them apart.
     pub address: String,
 }
 

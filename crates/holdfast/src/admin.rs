@@ -264,7 +264,7 @@ fn line(volume: &VolumeRecord) -> String {
     format!("{} bytes={bytes} inodes={inodes} open={} open_wait={}", volume.name, open.rule, open.wait)
 }
 
-/// `status --json`; the shape is in docs/operations.md and only grows.
+/// `status --json`; the shape is in docs/monitoring.md and only grows.
 #[derive(Serialize)]
 struct Report {
     healthy: bool,

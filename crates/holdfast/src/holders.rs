@@ -21,7 +21,7 @@ const TO_THE_END: u64 = i64::MAX as u64;
 /// Inodes with locks asked for at once.
 const INODES: u32 = 100;
 
-/// A line of `leases --json` and `locks --json`; the shape is in docs/operations.md and only grows.
+/// A line of `leases --json` and `locks --json`; the shape is in docs/monitoring.md and only grows.
 #[derive(Serialize)]
 struct Report<'a> {
     volume: &'a str,

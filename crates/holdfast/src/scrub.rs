@@ -19,7 +19,7 @@ const SAY_EVERY: Duration = Duration::from_secs(2);
 /// Questions in a row that a node may leave unanswered while it is waited for.
 const SILENT_MAX: u32 = 60;
 
-/// The report; the JSON shape is in docs/operations.md and only grows.
+/// The report; the JSON shape is in docs/monitoring.md and only grows.
 #[derive(Default, Serialize)]
 struct Report {
     /// Every group was scrubbed at least once, and whatever was found is repaired.

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to take one out that does not answer.
 const FENCE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// `sessions --json`; the shape is in docs/operations.md and only grows.
+/// `sessions --json`; the shape is in docs/monitoring.md and only grows.
 #[derive(Serialize)]
 pub struct SessionReport<'a> {
     id: u64,

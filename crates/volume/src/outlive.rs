@@ -1,4 +1,4 @@
-//! How a mount gets away from the plugin that starts it (docs/decisions/0033).
+//! How a mount gets away from the plugin that starts it (docs/design-plugins.md).
 //!
 //! ```text
 //! plugin ─▶ nsenter ─▶ unshare ─▶ holdfast mount --background ─▶ supervisor ─▶ worker

@@ -20,7 +20,7 @@ pub struct ChunkRequest {
     /// Least map version that the server must have.
     pub map_min: MapVersion,
     /// Of a session that reads: not 0 if nobody else can have changed these bytes since another read of the file confirmed this epoch of the
-    /// group (decision 0025); it is the term of the lease, which is for people who look. 0: the other members are to confirm it first. Of the
+    /// group (docs/design.md, "Reads"); it is the term of the lease, which is for people who look. 0: the other members are to confirm it first. Of the
     /// service itself: the term in which the sender leads the volumes; one below the map's `service_term` is refused.
     pub term: Term,
     /// Snapshot number of the volume.
@@ -33,7 +33,7 @@ pub struct ChunkRequest {
     /// wrote meanwhile. A session has one such change of a chunk under way at a time.
     pub contended: bool,
     /// Of a write by a session that has the volume alone: once it is durable, so is the file up to its end. The chunk remembers that, until the
-    /// session says it itself or is over (decision 0026).
+    /// session says it itself or is over (docs/design.md, "File sizes").
     pub ends: bool,
     /// It was sent before, and may have been done.
     pub repeated: bool,

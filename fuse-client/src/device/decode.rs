@@ -4,7 +4,7 @@
 //! [`Malformed`] and answered `EIO`, so that one surprise does not end the mount. Requests recorded from a kernel are the unit tests;
 //! `tests/fuzz` cuts, flips and replaces their bytes.
 //!
-//! Fields are taken one after the other in the header's order, as decision 0004 says why: no structure is laid over the bytes.
+//! Fields are read in the header's order with a cursor, not through overlaid structures; docs/design-mount.md says why.
 
 use super::abi::{self, op, set};
 use super::protocol::{Caller, NewAttributes, Operation, Request, timestamp};

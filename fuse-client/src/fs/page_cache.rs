@@ -1,4 +1,4 @@
-//! The kernel's pages while other hosts have the volume, too (docs/decisions/0035).
+//! The kernel's pages while other hosts have the volume, too (docs/design-mount.md).
 //!
 //! They last as long as the lease on their file. A recall takes the attributes back at once and has a thread drop the pages; nobody elsewhere waits
 //! for that thread. `read(2)` goes past them, unless nobody may write to the file.

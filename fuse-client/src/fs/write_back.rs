@@ -1,4 +1,4 @@
-//! The kernel's write-back cache, on exclusive mounts that ask for it (docs/decisions/0034).
+//! The kernel's write-back cache, on exclusive mounts that ask for it (docs/design-mount.md).
 //!
 //! The kernel keeps what is written, and owns the sizes and times of files. It hands pages over at `close` and `fsync`, so only files that are open
 //! for writing have any that are dirty. `write(2)` still asks for attributes that have expired: that is where a zombie gets its error.

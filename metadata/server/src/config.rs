@@ -16,60 +16,62 @@ pub use holdfast_config::ConfigError;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {
-    /// Cluster it belongs to, 32 hexadecimal digits.
+    /// The cluster id: 32 hexadecimal digits.
     pub cluster: String,
-    /// Its id; one of `servers`.
+    /// This server's id, which must be listed in `servers`.
     pub id: u64,
-    /// `HOST:PORT` it listens on (UDP), and under which others reach it. A name is looked up at each connection: it may lead elsewhere later.
+    /// The `HOST:PORT` (UDP) at which other processes reach this server. A host name is resolved at each connection.
     pub address: String,
-    /// `HOST:PORT` that it listens on, where that is not what others reach it under: behind a name that leads to its container, say. If not
-    /// given, `address`.
+    /// The `HOST:PORT` to bind if it differs from `address`, for example inside a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_address: Option<String>,
-    /// Directory of its log and tables.
+    /// The directory of the Raft logs and tables.
     pub data: PathBuf,
-    /// Certificate of the cluster's authority (PEM).
+    /// The certificate of the cluster's authority (PEM).
     pub authority: PathBuf,
-    /// Its own certificate (PEM).
+    /// This process's certificate (PEM).
     pub certificate: PathBuf,
-    /// The key of its certificate (PEM).
+    /// The private key of `certificate` (PEM).
     pub key: PathBuf,
-    /// Copies of each chunk.
+    /// The number of copies of each chunk.
     pub replicas: u32,
-    /// Groups of the pool: a power of two.
+    /// The number of placement groups: a power of two.
     pub groups: u32,
-    /// The pool forms, once, when so many storage nodes have come.
+    /// A new cluster waits for this many storage nodes before it first places its groups.
     pub storage_expected: u32,
-    /// A storage disk that is away for longer is given up: what it held is copied to others. Default "10 min", at least "1 s".
+    /// When a storage disk has been away this long, its data is rebuilt on other disks. Default "10 min", at least "1
+    /// s".
     #[serde(default = "default_out_after")]
     pub out_after: Span,
-    /// Memory for cached blocks of the tables; the server needs about 100 MiB beside it. Default "64 MiB", at least "1 MiB".
+    /// The block cache of the tables. The server needs about 100 MiB more. Default "64 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
-    /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (HTTP, in the clear), or "off". Default "127.0.0.1:0": a free port, which the
-    /// line `ready` names; `holdfast init` chooses one that stays.
+    /// The `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (plain HTTP), or "off". Default "127.0.0.1:0", a free
+    /// port that the `ready` line reports. `holdfast init` writes a fixed port.
     #[serde(default = "default_telemetry_address")]
     pub telemetry_address: String,
-    /// Requests that take so long are logged with where the time went. Default "1 s".
+    /// Requests that take at least this long are logged, with the time of each stage. Default "1 s".
     #[serde(default = "default_slow_operation")]
     pub slow_operation: Span,
-    /// For tests of the tests only: acknowledge without syncing. Loses data at a power cut.
+    /// Acknowledges writes without syncing them, so a power cut loses data. Only for the control run of the power-loss
+    /// test.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub test_skip_sync: bool,
-    /// Allows a first start where `data` is not there yet, in place of the file `START`: for disks that are made when the server starts.
+    /// Allows a first start without the file `START`, for a `data` volume that is created when the server starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_start: Option<FirstStart>,
-    /// All metadata servers, itself included.
+    /// All metadata servers, including this one.
     pub servers: Vec<Server>,
 }
 
-/// A permission to start without data. It ends: later on an empty directory is one that was lost, and its server must not forget what it promised.
+/// Permission to start without data. It expires, because a later empty directory means that the server has lost its
+/// votes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct FirstStart {
-    /// "form": it makes the cluster, with the others in `servers`; "join": the cluster catches it up.
+    /// "form" creates the cluster together with the other `servers`. "join" joins an existing cluster.
     pub how: Start,
-    /// Until when, in seconds since 1970.
+    /// When the permission expires, in seconds since 1970.
     pub until: u64,
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// How often it is looked at.
 const EVERY: Duration = Duration::from_millis(100);
-/// Less than this part of the file system free is little; by design section 4.
+/// Space is low when less than this fraction of the file system is free.
 const PART: u64 = 10;
 /// So much is enough on a large one. By eye: a hundred times what log and tables write before they are persisted.
 const ENOUGH: u64 = 4 << 30;

@@ -16,62 +16,63 @@ pub use holdfast_journal::IoChoice;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Config {
-    /// Cluster it belongs to, 32 hexadecimal digits.
+    /// The cluster id: 32 hexadecimal digits.
     pub cluster: String,
-    /// Its id within the cluster, above 0.
+    /// This node's id: unique in the cluster, and above 0.
     pub id: u64,
-    /// `HOST:PORT` it listens on (TCP), and under which others reach it. A name is looked up at each connection: it may lead elsewhere later.
+    /// The `HOST:PORT` (TCP) at which other processes reach this node. A host name is resolved at each connection.
     pub address: String,
-    /// `HOST:PORT` that it listens on, where that is not what others reach it under: behind a name that leads to its container, say. If not
-    /// given, `address`.
+    /// The `HOST:PORT` to bind if it differs from `address`, for example inside a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_address: Option<String>,
-    /// Certificate of the cluster's authority (PEM).
+    /// The certificate of the cluster's authority (PEM).
     pub authority: PathBuf,
-    /// Its own certificate (PEM).
+    /// This process's certificate (PEM).
     pub certificate: PathBuf,
-    /// The key of its certificate (PEM).
+    /// The private key of `certificate` (PEM).
     pub key: PathBuf,
-    /// Memory for cached blocks of each disk's index. Default "32 MiB", at least "1 MiB".
+    /// The block cache of each disk's index. Default "32 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
-    /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (HTTP, in the clear), or "off". Default "127.0.0.1:0": a free port, which the
-    /// line `ready` names; `holdfast init` chooses one that stays.
+    /// The `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (plain HTTP), or "off". Default "127.0.0.1:0", a free
+    /// port that the `ready` line reports. `holdfast init` writes a fixed port.
     #[serde(default = "default_telemetry_address")]
     pub telemetry_address: String,
-    /// Requests that take so long are logged with where the time went. Default "1 s".
+    /// Requests that take at least this long are logged, with the time of each stage. Default "1 s".
     #[serde(default = "default_slow_operation")]
     pub slow_operation: Span,
-    /// Leave the views at a planned stop, so that the others go on at once. False where all nodes stop together (`up`): then nobody
-    /// has to be caught up at the next start. Default true.
+    /// Leaves the views on a planned stop, so that the other nodes continue immediately. Set it to false if all nodes
+    /// stop together, as in `holdfast up`, to avoid a resync at the next start. Default true.
     #[serde(default = "default_leave_on_stop")]
     pub leave_on_stop: bool,
-    /// For tests of the tests only: acknowledge without syncing. Loses data at a power cut.
+    /// Acknowledges writes without syncing them, so a power cut loses data. Only for the control run of the power-loss
+    /// test.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub test_skip_sync: bool,
-    /// Failure domains from the widest to the narrowest, for instance `["rack", "r1"]`.
+    /// Failure domains, widest first, for example `[["zone", "a"], ["rack", "r1"]]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<(String, String)>,
-    /// How what is stored is read again, so that damage is found while another copy is sound.
+    /// Settings of the periodic check for damaged data.
     #[serde(default)]
     pub scrub: ScrubConfig,
-    /// How fast this node gives others what they lack, after they were away or when groups move to them.
+    /// Limits on copying data to replicas that are new or were away.
     #[serde(default)]
     pub rebuild: RebuildConfig,
-    /// Its disks, at least one.
+    /// This node's disks, at least one.
     pub disks: Vec<DiskConfig>,
     /// The metadata servers, at least one.
     pub metadata: Vec<MetadataServer>,
 }
 
-/// Scrubs: every block is read and compared with its checksum, every chunk with the other members' copies, and what is damaged is repaired.
+/// A scrub verifies every checksum, compares the replicas of every chunk, and repairs damage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ScrubConfig {
-    /// Every group that this node is primary of is scrubbed so often. Default "168 h", at least "1 min".
+    /// The interval between scrubs of each group whose primary is this node. Default "168 h", at least "1 min".
     #[serde(default = "default_scrub_every")]
     pub every: Span,
-    /// Bytes per second that a disk is read at the most for scrubs, those of other nodes included. Default "16 MiB", at least "1 MiB".
+    /// The maximum bytes per second read from each disk for scrubs, including those that other nodes lead. Default "16
+    /// MiB", at least "1 MiB".
     #[serde(default = "default_scrub_rate")]
     pub rate: Size,
 }
@@ -82,14 +83,15 @@ impl Default for ScrubConfig {
     }
 }
 
-/// Copies to nodes that were away, or that groups move to, go as fast as these take them, and make way for clients.
+/// Copies to new or returning replicas run as fast as the receiver allows, and yield to clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct RebuildConfig {
-    /// Bytes per second that this node copies to others at the most. Default "1 GiB", at least "1 MiB".
+    /// The maximum bytes per second that this node copies to others. Default "1 GiB", at least "1 MiB".
     #[serde(default = "default_rebuild_rate")]
     pub rate: Size,
-    /// Percent of that rate, and of the time, that copies have while clients keep this node busy; what clients wait for is copied at full speed. Default 40, from 1 to 100.
+    /// The percentage of `rate`, and of the time, that copies get while clients keep this node busy. Copies that
+    /// clients wait for are not throttled. Default 40, from 1 to 100.
     #[serde(default = "default_rebuild_share")]
     pub share: u32,
 }
@@ -104,12 +106,12 @@ impl Default for RebuildConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct DiskConfig {
-    /// Its number within the node; stays with the directory.
+    /// The disk's id: unique within the node, and tied to the directory.
     pub id: u32,
-    /// Its directory.
+    /// The disk's data directory.
     pub path: PathBuf,
-    /// How it is read and written: "io_uring"; "threads", that is plain system calls; or "auto": io_uring where it works, threads where the
-    /// kernel or a container forbids it. Default "auto".
+    /// The I/O backend. "threads" uses plain system calls. "auto" uses io_uring unless the kernel or a container
+    /// forbids it. Default "auto".
     #[serde(default, skip_serializing_if = "IoChoice::is_auto")]
     pub io: IoChoice,
 }
@@ -144,12 +146,12 @@ fn default_scrub_rate() -> Size {
     Size(16 << 20)
 }
 
-/// More than most disks and links carry: whoever wants less for copies says so.
+/// Faster than most disks and links, so copies are effectively unlimited by default.
 fn default_rebuild_rate() -> Size {
     Size(1 << 30)
 }
 
-/// By eye: clients have the greater part, and redundancy is back in a few times what it takes without them.
+/// Chosen by eye: clients get the larger share, and a rebuild takes only a few times as long as on an idle node.
 fn default_rebuild_share() -> u32 {
     40
 }

@@ -229,7 +229,7 @@ impl Sim {
     }
 
     /// Something does not go on. That is no mistake where a block went bad on a disk, was changed in part, and both other members were lost
-    /// before anybody found it (decision 12): nobody knows what it was. The run ends then; [`super::Totals::missing`] has these runs be rare.
+    /// before anybody found it (docs/limits.md): nobody knows what it was. The run ends then; [`super::Totals::missing`] has these runs be rare.
     pub(super) fn stands_still(&mut self, reason: String) -> Result<(), String> {
         let mut cores = self.nodes.iter().filter_map(|node| node.life.as_ref()).map(|life| &life.core);
         if !cores.any(|core| core.damaged_for_good().next().is_some()) {

@@ -1,5 +1,5 @@
 //! `cargo xtask rebuild`: replaces one of four storage nodes, and takes back one that was away, while somebody works. Progress goes to
-//! standard error; the page that is kept in `benches/baselines` to standard output. It fails when more was copied than may be.
+//! standard error; the results to standard output. It fails when more was copied than may be.
 
 use std::path::PathBuf;
 use std::sync::Arc;

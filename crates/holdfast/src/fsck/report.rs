@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// How often progress is said.
 const SAY_EVERY: Duration = Duration::from_secs(2);
 
-/// The report; the JSON shape is in docs/operations.md and only grows.
+/// The report; the JSON shape is in docs/monitoring.md and only grows.
 #[derive(Default, Serialize)]
 pub(super) struct Report {
     clean: bool,

@@ -13,7 +13,7 @@ spec:
   selector:
     matchLabels:
       {{- include "holdfast.selector" $about | nindent 6 }}
-  # Mounts outlive this pod, and take up the program of the next (docs/decisions/0033).
+  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: { maxUnavailable: 1 }

@@ -2,7 +2,7 @@
 //!
 //! * A disk that is away is counted in the leader's own ticks, from when its node is silent; a new leader begins anew.
 //! * Silence that may be a cut, or a loss of power everywhere, counts nothing: what is cut off has everything. Believed is that of a quarter of the
-//!   pool, of one node, and of one whole failure domain (decision 0029).
+//!   pool, of one node, and of one whole failure domain (docs/operations.md, "Rebuilds").
 //! * What a group has lost is made again on another disk when its disk has been away for `out_after`, or is removed.
 
 use super::lead::Work;

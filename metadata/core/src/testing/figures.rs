@@ -1,4 +1,4 @@
-//! Figures that are kept in `benches/baselines`: tests print them, and in their full size the build server's page shows them.
+//! Prints the figures that docs/performance.md quotes. The CI page shows those of the long runs.
 
 use std::io::Write as _;
 

@@ -1,4 +1,4 @@
-//! Groups in a small world of their own: what section 6 of the design promises.
+//! Groups in a small world of their own: the replication rules of docs/design.md.
 
 mod alone;
 mod authority;

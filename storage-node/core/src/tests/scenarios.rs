@@ -1,4 +1,4 @@
-//! The histories that section 12 of the design names, as far as storage nodes alone can tell them, and a few more.
+//! The hard scenarios of docs/testing.md that need only storage nodes, and a few more.
 
 use super::client::Outgoing;
 use super::world::World;
