@@ -6,7 +6,7 @@
 
 use crate::options::{Access, Wanted};
 use crate::volumes::{Created, Failure, Usage, Used, User, Volume, Volumes};
-use holdfast_mounts::{Mounted, TYPE, place_of};
+use holdfast_mounts::{Mounted, place_of};
 use holdfast_volume::{
     Attachment, Capacity, Cluster, Launcher, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, volume_name,
 };
@@ -216,13 +216,13 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
     fn mounted_at(&self, name: &str) -> Option<PathBuf> {
         let point = self.point(name).ok()?;
         let source = holdfast_mounts::source_of(&volume_name(name).ok()?);
-        holdfast_mounts::mounted_at(&point).filter(|there| there.kind == TYPE && there.source == source)?;
+        holdfast_mounts::mounted_at(&point).filter(|there| there.is_holdfast() && there.source == source)?;
         Some(point)
     }
 
     fn mounted(&self) -> Vec<String> {
         let ours = |point: &Path| point.parent() == Some(&self.directory);
-        let there = holdfast_mounts::mounted().into_iter().filter(|there| there.kind == TYPE && ours(&there.point));
+        let there = holdfast_mounts::mounted().into_iter().filter(|there| there.is_holdfast() && ours(&there.point));
         // A name that is not as Docker's are stands there in our way of writing; no request is open for one.
         let mut names: Vec<String> =
             there.filter_map(|there| there.source.strip_prefix("holdfast:").map(str::to_owned)).collect();

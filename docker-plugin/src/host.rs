@@ -9,7 +9,6 @@
 //! host's own alone; where one of them may have left a mount, that holds.
 
 use crate::requests::Requests;
-use holdfast_mounts::TYPE;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -66,7 +65,7 @@ pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Re
 fn may_have_mounts(mounts: &Path, requests: &Requests) -> bool {
     // As the kernel's table has it.
     let below = holdfast_mounts::absolute(mounts).unwrap_or_else(|_| mounts.to_path_buf());
-    let ours = |there: &holdfast_mounts::Mounted| there.kind == TYPE && there.point.starts_with(&below);
+    let ours = |there: &holdfast_mounts::Mounted| there.is_holdfast() && there.point.starts_with(&below);
     requests.volumes().next().is_some() || holdfast_mounts::mounted().iter().any(ours)
 }
 

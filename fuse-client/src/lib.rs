@@ -4,13 +4,14 @@
 //! without FUSE → `holdfast_client` the cluster as one object. A callback answers from memory on the spot or enqueues; it never
 //! blocks.
 //!
-//! `run` a mount from beginning to end · `config` · `options` the text after `-o` · `mount` · `device/` · `fs/` · `inodes`, `pages` what the
+//! `run` a mount from beginning to end · `config` · `options` the text after `-o` · `mount`, `mounted` · `device/` · `fs/` · `inodes`, `pages` what the
 //! kernel knows · `handles` open files · `attrs` · `invalidate` making the kernel forget · `syncfs` making it write · `memfd` the
-//! write buffer's memory · `errno` the one table · `sync` locks ·
+//! write buffer's memory · `errno` the one table · `sync` locks · `barrier` syncs and unmounts that wait ·
 //! `supervisor`, `survival/` what outlives this process · `aftermath`, `lost` what becomes of bytes that cannot be sent any more.
 
 mod aftermath;
 pub mod attrs;
+mod barrier;
 mod config;
 pub mod device;
 pub mod errno;
@@ -21,6 +22,7 @@ mod invalidate;
 mod lost;
 mod memfd;
 pub mod mount;
+mod mounted;
 pub mod options;
 mod pages;
 mod run;
@@ -34,7 +36,8 @@ pub use config::Config;
 pub use invalidate::Invalidator;
 pub use lost::OnLost;
 pub use mount::{MountError, repair};
+pub use mounted::Mounted;
 pub use options::{OptionError, Options, Quarantine};
-pub use run::{Error, FLUSH_DEADLINE, Mounted, Ready, Running, run, run_supervised};
+pub use run::{Error, FLUSH_DEADLINE, Ready, Running, run, run_supervised};
 pub use supervisor::{Keeper, supervise};
-pub use syncfs::{SYNCFS_SUBCOMMAND, syncfs};
+pub use syncfs::{SYNCFS_SUBCOMMAND, sync_mount, syncfs};

@@ -41,6 +41,10 @@ pub struct Options {
     pub relatime: bool,
     /// Changes of names and attributes are durable when they are answered.
     pub dirsync: bool,
+    /// `close` waits as `fsync` does. Implies `dirsync`.
+    pub flush_on_close: bool,
+    /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
+    pub fuseblk: bool,
     /// The volume is mounted nowhere else for as long as this mount lives.
     pub exclusive: bool,
     /// The kernel keeps what is written, too. On exclusive mounts only.
@@ -94,6 +98,8 @@ impl Default for Options {
             execute: true,
             relatime: true,
             dirsync: false,
+            flush_on_close: false,
+            fuseblk: true,
             exclusive: false,
             writeback_cache: false,
             instance: None,
@@ -157,6 +163,8 @@ pub const KNOWN: &[&str] = &[
     "relatime",
     "noatime",
     "dirsync",
+    "flush_on_close",
+    "nofuseblk",
     "exclusive",
     "noexclusive",
     "writeback_cache",
@@ -237,6 +245,8 @@ impl Options {
             ("noexec", None) => self.execute = false,
             ("noatime", None) => self.relatime = false,
             ("dirsync", None) => self.dirsync = true,
+            ("flush_on_close", None) => (self.flush_on_close, self.dirsync) = (true, true),
+            ("nofuseblk", None) => self.fuseblk = false,
             ("exclusive", None) => self.exclusive = true,
             ("noexclusive", None) => self.exclusive = false,
             ("writeback_cache", None) => (self.writeback_cache, self.exclusive) = (true, true),

@@ -3,23 +3,22 @@
 //! Invariants:
 //! * The mount appears only once the volume is attached: whoever sees it can use it.
 //! * However the mount ends (umount(8), SIGTERM), what was written is flushed before the session is given up, within
-//!   [`FLUSH_DEADLINE`]. `umount(8)` itself returns earlier: the kernel does not wait for a FUSE server there; the end of this
-//!   process, or of [`run`], says that all is durable. (Another host's mount waits for it.)
+//!   [`FLUSH_DEADLINE`]. On a `fuseblk` mount `umount(8)` returns when the data is durable or quarantined. On a plain one it returns
+//!   earlier, and the end of this process, or of [`run`], says that all is durable. (Another host's mount waits for it.)
 //! * Caching stops only after the kernel has forgotten what it cached.
 
 use crate::aftermath::Aftermath;
+use crate::barrier::Barriers;
 use crate::config::Config;
-use crate::device::{Keep, Notifier, Session, SessionError, is_cut_off};
-use crate::fs::{Belief, FileSystem, Server, Shared, Volume};
+use crate::device::{Notifier, SessionError, is_cut_off};
+use crate::fs::{Belief, FileSystem, Shared, Volume};
 use crate::invalidate::Invalidator;
 use crate::lost::OnLost;
-use crate::memfd::Arena;
 use crate::mount::{self, Mount, MountError};
-use crate::options::Options;
+use crate::mounted::{Mounted, write_buffer};
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, LogError, Store, Surviving};
 use crate::sync::lock;
-use bytes::Bytes;
 use holdfast_client::{
     Client, ClientError, Expired, Metrics, MountError as ConnectError, MountOptions, Notice, Notices,
 };
@@ -30,18 +29,18 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// How long the flush at the end may take.
 pub const FLUSH_DEADLINE: Duration = Duration::from_secs(60);
+/// How long `umount` waits for the session to close once the data is durable. A closed session spares the next host a wait.
+const CLOSE_PATIENCE: Duration = Duration::from_millis(500);
 /// How long an unmount that we were asked for waits for open files to be closed before it uses force.
 const BUSY_PATIENCE: Duration = Duration::from_secs(3);
 /// How long the serving threads may take to end once the mount is gone.
 const END_PATIENCE: Duration = Duration::from_secs(5);
-/// Memory for un-flushed writes, in bytes, unless the mount's options say otherwise; the client's own default.
-const WRITE_BUFFER_BYTES: u64 = 256 << 20;
 /// How often interrupted calls are looked at: with the patience for a caller that is asked to end, well within a second.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -229,8 +228,10 @@ async fn end(
     keeper: Option<&Keeper>,
 ) -> Result<(), Error> {
     health.ends();
-    let mut flushed = flush(&client).await;
-    if let Ok(Served { heed, aftermath }) = served.as_mut() {
+    let barriers = served.as_ref().map_or_else(|_| Arc::default(), |served| served.barriers.clone());
+    let deadline = barriers.flush_deadline();
+    let mut flushed = flush(&client, &barriers, deadline).await;
+    if let Ok(Served { heed, aftermath, .. }) = served.as_mut() {
         if !client.is_over() {
             // The cluster takes nothing, and this is the last that anybody hears of it.
             let (lost, changes, aftermath) = (client.unflushed(), client.changes_left(), aftermath.clone());
@@ -240,11 +241,13 @@ async fn end(
                 flushed = Err(Error::Unflushed { kept });
             }
             heed.abort();
-        } else {
-            // It has heard, or is about to hear, that the session is over, and may be keeping what was lost with it.
+        } else if timeout_at(deadline, &mut *heed).await.is_err() {
+            // It has heard that the session is over and is keeping what was lost, which `umount` does not wait for any longer.
+            barriers.release();
             let _ = heed.await;
         }
     }
+    barriers.release();
     if let Some(keeper) = keeper {
         keeper.over();
     }
@@ -257,6 +260,7 @@ struct Served {
     /// The task that heeds the cluster; it ends with the session.
     heed: JoinHandle<()>,
     aftermath: Arc<Aftermath>,
+    barriers: Arc<Barriers>,
 }
 
 /// Calls that take so long are logged unless the mount's options say otherwise.
@@ -316,6 +320,7 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<Belief>) {
     options.times_above = config.options.writeback_cache;
     options.relatime = config.options.relatime;
     options.dirsync = config.options.dirsync;
+    options.flush_on_close = config.options.flush_on_close;
     options.block_when_over = config.options.on_lost == OnLost::Block;
     let belief = Arc::new(Belief::default());
     options.believes = Some(belief.clone());
@@ -328,7 +333,7 @@ async fn serve(
     fs: Shared<Client>,
     notices: Notices,
     health: &Arc<MountHealth>,
-    mut stopped: watch::Receiver<bool>,
+    stopped: watch::Receiver<bool>,
     mounted: Mounted,
 ) -> Result<Served, Error> {
     let aftermath = Arc::new(Aftermath {
@@ -343,9 +348,24 @@ async fn serve(
         health: health.clone(),
     });
     let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), aftermath.clone()));
-    let sync =
-        tokio::spawn(crate::syncfs::every(config.options.delay_of_each_cache(), fs.clone(), mounted.mount.clone()));
+    let (barriers, period) = (mounted.barriers.clone(), config.options.delay_of_each_cache());
+    let sync = tokio::spawn(crate::syncfs::every(period, fs.clone(), mounted.mount.clone(), barriers.clone()));
+    let (client, mount) = (fs.volume().clone(), mounted.mount.clone());
+    let watch = tokio::spawn(barriers.clone().watch(move || client.is_over(), move || mount.is_detached()));
     let sweep = tokio::spawn(sweep(fs.clone()));
+    tokio::select! {
+        // The kernel keeps the connection open, and `umount` waiting, until the flush is over.
+        () = barriers.destroyed() => tracing::info!("unmounting"),
+        () = disconnected(mounted, &fs, stopped) => {}
+    }
+    for task in [sweep, sync, watch] {
+        task.abort();
+    }
+    Ok(Served { heed, aftermath, barriers })
+}
+
+/// Waits until the kernel has closed the connection. Unmounts when `stopped` becomes true.
+async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch::Receiver<bool>) {
     let ended = mounted.ended.clone();
     tokio::select! {
         () = ended.notified() => tracing::info!("unmounted"),
@@ -366,112 +386,6 @@ async fn serve(
     // They end when the mount is gone; one that was only taken out of sight (by an ordinary user) is gone when its last file is closed.
     if timeout(END_PATIENCE, apart(move || mounted.session.join())).await.is_err() {
         tracing::warn!("files are still open in the mount: they are cut off when this process ends");
-    }
-    sweep.abort();
-    sync.abort();
-    Ok(Served { heed, aftermath })
-}
-
-/// A file system mounted and served: the part of a mount that needs no cluster.
-pub struct Mounted {
-    mount: Mount,
-    session: Session,
-    ended: Arc<Notify>,
-    /// What another process needs to go on.
-    store: Option<Arc<Store>>,
-}
-
-impl Mounted {
-    /// Mounts and serves. Blocks for a moment.
-    ///
-    /// # Errors
-    /// [`Error::Mount`], [`Error::Session`]; nothing stays mounted then.
-    pub fn start<V: Volume>(point: &Path, volume: &str, options: &Options, fs: Shared<V>) -> Result<Self, Error> {
-        Self::start_surviving(point, volume, options, fs, None)
-    }
-
-    /// As [`Self::start`]; another process can go on with it.
-    fn start_surviving<V: Volume>(
-        point: &Path,
-        volume: &str,
-        options: &Options,
-        fs: Shared<V>,
-        surviving: Option<&Surviving>,
-    ) -> Result<Self, Error> {
-        let (mount, channel) = Mount::new(point, volume, options)?;
-        let ended = Arc::new(Notify::new());
-        let signal = ended.clone();
-        let served = Session::negotiate(channel, options.writeback_cache).and_then(|mut session| {
-            fs.set_kernel(Notifier::new(session.channel(), session.negotiated())).map_err(SessionError::Thread)?;
-            let Some(surviving) = surviving else {
-                session.serve(Arc::new(Server(fs)), keep(options), move || signal.notify_one())?;
-                return Ok(session);
-            };
-            surviving.begin(&mut session, &mount)?;
-            fs.remember(&surviving.store);
-            let (keep, witness) = (keep_in(surviving.store.arena()), Some(surviving.store.clone() as _));
-            session.serve_all(Arc::new(Server(fs)), keep, witness, (Vec::new(), || {}), move || signal.notify_one())?;
-            Ok(session)
-        });
-        match served {
-            Ok(session) => {
-                let store = surviving.map(|surviving| surviving.store.clone());
-                Ok(Self { mount, session, ended, store })
-            }
-            Err(error) => {
-                if let Err(error) = mount.unmount_by_force() {
-                    tracing::warn!(%error, "mount left behind");
-                }
-                Err(error.into())
-            }
-        }
-    }
-
-    /// Serves on what an earlier process had mounted: first what that one has left, then, after `called`, what comes.
-    fn resume<V: Volume>(earlier: Earlier, fs: Shared<V>, called: impl FnOnce()) -> Result<Self, Error> {
-        let Earlier { store, mount, mut session, left, .. } = earlier;
-        let ended = Arc::new(Notify::new());
-        let signal = ended.clone();
-        fs.set_kernel(Notifier::new(session.channel(), session.negotiated()))?;
-        fs.take_over(&store);
-        let (keep, witness) = (keep_in(store.arena()), Some(store.clone() as _));
-        session.serve_all(Arc::new(Server(fs)), keep, witness, (left, called), move || signal.notify_one())?;
-        Ok(Self { mount, session, ended, store: Some(store) })
-    }
-
-    /// The mount.
-    pub fn mount(&self) -> &Mount {
-        &self.mount
-    }
-
-    /// For telling the kernel to forget.
-    pub fn notifier(&self) -> Notifier {
-        Notifier::new(self.session.channel(), self.session.negotiated())
-    }
-
-    /// Waits until it is unmounted. Blocks.
-    pub fn join(self) {
-        self.session.join();
-    }
-}
-
-fn write_buffer(options: &Options) -> u64 {
-    options.write_buffer_bytes.unwrap_or(WRITE_BUFFER_BYTES)
-}
-
-fn keep_in(arena: &Arc<Arena>) -> Keep {
-    let arena = arena.clone();
-    Arc::new(move |data| arena.keep(data))
-}
-
-/// Where the data of writes are kept until they are flushed.
-fn keep(options: &Options) -> Keep {
-    match Arena::new(write_buffer(options)) {
-        Ok(arena) => keep_in(&arena),
-        Err(error) => {
-            tracing::warn!(%error, "no memory file for the write buffer: the heap serves");
-            Arc::new(Bytes::copy_from_slice)
-        }
     }
 }
 
@@ -498,11 +412,21 @@ fn take_down(mount: &Mount, fs: &Shared<Client>) -> Result<(), MountError> {
     }
 }
 
-async fn flush(client: &Client) -> Result<(), Error> {
-    match timeout(FLUSH_DEADLINE, client.unmount()).await {
-        Ok(result) => result.map_err(Error::Flush),
-        Err(_) => Err(Error::FlushDeadline),
-    }
+/// Flushes and closes the session. `umount` returns once the data is durable, even if the cluster is unreachable for the rest.
+async fn flush(client: &Client, barriers: &Barriers, deadline: Instant) -> Result<(), Error> {
+    let release = async {
+        if client.sync_all().await.is_ok() {
+            tokio::time::sleep(CLOSE_PATIENCE).await;
+            barriers.release();
+        }
+        std::future::pending().await
+    };
+    let closed = tokio::select! {
+        biased;
+        never = release => never,
+        closed = timeout_at(deadline, client.unmount()) => closed,
+    };
+    closed.map_err(|_| Error::FlushDeadline)?.map_err(Error::Flush)
 }
 
 /// Does what the cluster asks of the mount as a whole.

@@ -52,6 +52,9 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Exit status of a Rust program that panicked.
 const PANICKED: i32 = 101;
 
+/// The worker of a `fuseblk` mount hands over its mount namespace under this name, followed by the number of the mount's device.
+pub(crate) const NAMESPACE_OF: &str = "namespace-of-";
+
 /// Which program workers are.
 struct Program {
     /// As this one was called.
@@ -188,6 +191,8 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
             program.judge(end, soon);
         }
         ends_soon = if soon { ends_soon.saturating_add(1) } else { 0 };
+        // `umount` of a `fuseblk` mount waits for a worker, and must not wait for ever when none can start.
+        begin.ends |= ends_soon >= ENDS_WITHOUT_PAUSE && is_detached(&held);
         begin.failed = end == End::Fault && lived < SUSPICIOUS && !upgraded;
         if lived >= ENDS_PATIENCE || upgraded {
             // That one was at it.
@@ -209,6 +214,11 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
             begin.ends |= tokio::time::timeout(pause, signals.end.told()).await.is_ok();
         }
     }
+}
+
+/// Whether the mount is `fuseblk` and has left the mount table.
+fn is_detached(held: &Held) -> bool {
+    held.keys().filter_map(|name| name.strip_prefix(NAMESPACE_OF)).any(|device| !holdfast_mounts::is_mounted(device))
 }
 
 /// Starts a worker, and hands it what is held.

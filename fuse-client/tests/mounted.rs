@@ -90,7 +90,7 @@ fn mount_shows_its_type_and_volume() {
     let Some(here) = Here::new("mounted::mount_shows_its_type_and_volume", Pace::AtOnce, LONG) else { return };
     let line = here.shell("grep \"$PWD \" /proc/mounts");
     assert!(line.starts_with("holdfast:test "), "{line}");
-    assert!(line.contains(" fuse.holdfast rw,nosuid,nodev,"), "{line}");
+    assert!(line.contains(" fuseblk.holdfast rw,nosuid,nodev,"), "{line}");
     assert!(line.contains("default_permissions,allow_other"), "{line}");
 }
 

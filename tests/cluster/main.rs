@@ -6,6 +6,7 @@ mod backup;
 mod bad_input;
 mod chaos;
 mod coherence;
+mod durable_sync;
 mod exclusive;
 mod fsck;
 mod full_disk;

@@ -1,4 +1,4 @@
-//! What an unmount, a sync of everything and the death of a mount's process leave behind, and what they do not wait for.
+//! What an unmount and the death of a mount's process leave behind, and what they do not wait for.
 
 use crate::fsck::fsck;
 use holdfast_tests::{Cluster, Options, can_mount, until};
@@ -26,13 +26,13 @@ fn used(at: &Path) -> anyhow::Result<u64> {
 }
 
 #[test]
-fn umount_returns_before_all_is_flushed_and_the_end_of_the_process_says_that_it_is() {
-    let name = "mount_ends::umount_returns_before_all_is_flushed_and_the_end_of_the_process_says_that_it_is";
+fn umount_of_a_plain_mount_returns_early_and_its_process_exits_when_all_is_flushed() {
+    let name = "mount_ends::umount_of_a_plain_mount_returns_early_and_its_process_exits_when_all_is_flushed";
     if !can_mount(name, &[]) {
         return;
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
-    let mount = cluster.mount().expect("mounted");
+    let mount = cluster.mount_on("client", "nofuseblk").expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     std::fs::write(at.join("f"), vec![5; 3 * MIB]).expect("written");
     let file = File::options().write(true).open(at.join("f")).expect("opened");
@@ -54,31 +54,6 @@ fn umount_returns_before_all_is_flushed_and_the_end_of_the_process_says_that_it_
     cluster.mounted(mount).restart().expect("mounted again");
     let found = std::fs::read(at.join("f")).expect("read");
     assert!(found[..MIB].iter().all(|byte| *byte == 6) && found[MIB..].iter().all(|byte| *byte == 5));
-    cluster.mounted(mount).unmount().expect("unmounts");
-}
-
-#[test]
-fn syncfs_does_not_wait_for_the_write_buffer_and_fsync_does() {
-    if !can_mount("mount_ends::syncfs_does_not_wait_for_the_write_buffer_and_fsync_does", &[]) {
-        return;
-    }
-    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
-    let mount = cluster.mount().expect("mounted");
-    let file = File::create(cluster.mounted(mount).path().join("f")).expect("made");
-    file.sync_all().expect("synced");
-    storage(&mut cluster, false);
-    file.write_all_at(&vec![7; MIB], 0).expect("buffered");
-    // Linux does not pass it on to a FUSE mount (device/mod.rs); if it returned only now because it did, this would hang.
-    rustix::fs::syncfs(&file).expect("returns at once");
-    let (sender, synced) = std::sync::mpsc::channel();
-    let waiting = file.try_clone().expect("cloned");
-    let waits = std::thread::spawn(move || sender.send(waiting.sync_all()).expect("received"));
-    // It cannot have returned, however long one looks; a moment is given to one that would not wait.
-    assert!(synced.recv_timeout(Duration::from_millis(300)).is_err(), "fsync returned before any byte was durable");
-    storage(&mut cluster, true);
-    synced.recv_timeout(LIMIT).expect("returns").expect("durable");
-    waits.join().expect("no panic");
-    drop(file);
     cluster.mounted(mount).unmount().expect("unmounts");
 }
 

@@ -304,7 +304,7 @@ fn what_was_written_before_an_unmount_arrives_though_process_after_process_fails
     if !can_mount("what_was_written_before_an_unmount_arrives_though_process_after_process_fails", &["umount"]) {
         return;
     }
-    let (mut cluster, mount, bytes) = with_bytes_under_way("quarantine=off");
+    let (mut cluster, mount, bytes) = with_bytes_under_way("quarantine=off,nofuseblk");
     let at = cluster.mounted(mount).path().to_path_buf();
     rustix::mount::unmount(&at, rustix::mount::UnmountFlags::empty()).expect("unmounted, and not flushed");
     nobody_can_go_on(&mut cluster, mount);

@@ -38,14 +38,14 @@ fn mount_knows_the_type_and_a_remount_changes_what_may_be_written() {
     let text = with_helpers(
         &cluster(),
         "mount -t holdfast holdfast:main $m -o cluster=$c,cache=32M,noatime
-         grep \" $m fuse.holdfast rw,nosuid,nodev\" /proc/mounts > /dev/null
+         grep \" $m fuseblk.holdfast rw,nosuid,nodev\" /proc/mounts > /dev/null
          echo one > $m/f; exec 7>> $m/g; exec 7>&-
          mount -o remount,ro $m
-         grep \" $m fuse.holdfast ro,nosuid,nodev\" /proc/mounts > /dev/null
+         grep \" $m fuseblk.holdfast ro,nosuid,nodev\" /proc/mounts > /dev/null
          ! touch $m/new 2> $f/said; grep 'Read-only file system' $f/said > /dev/null
          ! (echo no > $m/f) 2> /dev/null; cat $m/f
          mount -o remount,rw,noexec $m
-         grep \" $m fuse.holdfast rw,nosuid,nodev,noexec\" /proc/mounts > /dev/null
+         grep \" $m fuseblk.holdfast rw,nosuid,nodev,noexec\" /proc/mounts > /dev/null
          echo two >> $m/f; cat $m/f; umount $m
          mount -i -t tmpfs none $m; ! $f/sbin/mount.holdfast main $m -o remount,ro 2> $f/said; umount $m
          grep 'no Holdfast volume is mounted' $f/said > /dev/null",
@@ -107,6 +107,9 @@ fn the_examples_for_systemd_are_accepted() {
             command.args([value("What"), value("Where"), "-f", "-o", value("Options")]);
             let said = run(&mut command, LIMIT).expect("ends");
             assert!(said.success, "{}: {}", path.display(), said.stderr);
+        } else if let Some(line) = value("ExecStop").strip_prefix("/usr/bin/holdfast ") {
+            let said = run(command.args(line.split(' ')).arg("--help"), LIMIT).expect("ends");
+            assert!(said.success, "{}: {}", path.display(), said.stderr);
         } else {
             let line = value("ExecStart").strip_prefix("/usr/bin/holdfast ").expect("our binary").to_owned();
             command.args(line.split(' '));
@@ -117,5 +120,5 @@ fn the_examples_for_systemd_are_accepted() {
         }
         seen += 1;
     }
-    assert_eq!(seen, 4);
+    assert_eq!(seen, 5);
 }

@@ -67,7 +67,7 @@ class Side:
         self.root = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         os.chmod(path, 0o777)
         # Not so when it is tried out on two local directories.
-        self.is_mount = any(line.split()[1:3] == [os.path.realpath(path), "fuse.holdfast"] for line in open("/proc/mounts"))
+        self.is_mount = any(line.split()[1] == os.path.realpath(path) and line.split()[2].endswith(".holdfast") for line in open("/proc/mounts"))
         self.open = {}
         # Inodes whose set-group-id bit a write may have taken or not; and the last time of change that was seen of each.
         self.blurred, self.changed = set(), {}

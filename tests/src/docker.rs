@@ -235,7 +235,7 @@ impl DockerHost {
     /// When the host is gone.
     pub fn mounted(&self) -> Result<Vec<String>> {
         let table = std::fs::read_to_string(format!("/proc/{}/mountinfo", self.machine.first()?))?;
-        let of = |line: &str| line.split_once(" - fuse.holdfast holdfast:").map(|(_, rest)| rest.to_owned());
+        let of = |line: &str| line.split_once(".holdfast holdfast:").map(|(_, rest)| rest.to_owned());
         let first = |rest: String| rest.split(' ').next().map(str::to_owned);
         // Not what else this machine has mounted: its mounts were copied when the host was made.
         let folder = self.folder.to_string_lossy();

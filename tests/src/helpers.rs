@@ -9,7 +9,7 @@ use anyhow::Result;
 use crate::command::holdfast;
 
 /// Names under which mount(8) calls the binary.
-pub const HELPERS: [&str; 2] = ["mount.holdfast", "mount.fuse.holdfast"];
+pub const HELPERS: [&str; 3] = ["mount.holdfast", "mount.fuse.holdfast", "mount.fuseblk.holdfast"];
 
 /// A command that runs `program` where mount(8) finds our helpers. `folder` is the test's own; arguments are the caller's to add.
 ///

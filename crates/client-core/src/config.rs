@@ -43,6 +43,8 @@ pub struct Config {
     pub request_bytes: u64,
     /// How long a written byte may wait before it is sent.
     pub writeback_delay: Duration,
+    /// Closing a handle that may write waits as `fsync` does.
+    pub flush_on_close: bool,
     /// When the session is over calls wait until they are cancelled, and do not fail: for programs that take an error worse than a halt.
     pub block_when_over: bool,
     /// What another core needs to go on after this one is said in effects ([`crate::Effect::Remember`]).
@@ -108,6 +110,7 @@ impl Config {
             read_ahead_bytes: 8 * MIB,
             request_bytes: 1024 * KIB,
             writeback_delay: WRITEBACK_DELAY,
+            flush_on_close: false,
             block_when_over: false,
             remember: false,
             told_above: false,

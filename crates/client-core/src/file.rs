@@ -163,6 +163,8 @@ pub(crate) struct File {
     pub number_next: u64,
     /// Every write up to this number is durable and published.
     pub published_to: u64,
+    /// Every acknowledged write below this number is as durable as `fsync` makes it.
+    pub synced_below: u64,
     /// End of the durable bytes whose size is not yet published.
     pub unpublished_end: u64,
     /// When the first write of the durable bytes beyond the published size was made, as far as is known.
@@ -251,6 +253,7 @@ impl File {
             sending_cost: 0,
             number_next: 1,
             published_to: 0,
+            synced_below: 0,
             unpublished_end: 0,
             unpublished_since: now,
             stored_to: 0,

@@ -319,6 +319,9 @@ impl ClientCore {
     pub(crate) fn flush(&mut self, id: CallId, handle: HandleId) {
         let Some(open) = self.handles.get(&handle) else { return self.complete(id, Err(ClientError::BadHandle)) };
         let inode = open.inode;
+        if open.mode.write && self.config.flush_on_close {
+            return self.start(id, Call::Fsync { inode, data_only: false });
+        }
         let error = self.files.get_mut(&inode).and_then(|file| file.error.take());
         if let Some(error) = &error {
             self.touched.insert(inode);

@@ -73,6 +73,11 @@ impl Buffer {
 /// neither synchronizes nor closes must be able to go on.
 const WRITES_REFUSED: u8 = 2;
 
+/// Whether a sync of the whole mount waits for a file. What `fsync` has covered is durable, though its size may be unpublished.
+fn is_unsynced(file: &File) -> bool {
+    file.synced_below < file.number_next && (!file.is_clean() || file.needs_publish(false))
+}
+
 impl ClientCore {
     /// Counts what a file holds in the buffer.
     pub(crate) fn recount(&mut self, inode: InodeId) {
@@ -182,6 +187,10 @@ impl ClientCore {
         let covered = need.is_none_or(|need| self.pay(need));
         let file = self.files.get_mut(&inode).expect("as above");
         let number = file.number_next;
+        if through && !is_unsynced(file) {
+            // It is acknowledged only once it is durable.
+            file.synced_below = number + 1;
+        }
         file.number_next += 1;
         let content = Content::Bytes(offset, data.clone());
         if self.notes.on {
@@ -247,7 +256,7 @@ impl ClientCore {
 
     pub(crate) fn sync_files(&mut self, id: CallId) {
         let mut count = 0;
-        for file in self.files.values_mut().filter(|f| !f.is_clean() || f.needs_publish(false)) {
+        for file in self.files.values_mut().filter(|file| is_unsynced(file)) {
             file.await_sync(file.number_next - 1, false, Waiter::All(id));
             self.touched.insert(file.inode);
             count += 1;
@@ -452,6 +461,8 @@ impl ClientCore {
         let is_done = |sync: &Sync| sync.target < oldest && !file.is_unpublished_for(sync, alone);
         let (done, rest): (Vec<Sync>, Vec<Sync>) = syncs.into_iter().partition(is_done);
         file.syncs = rest;
+        let synced = done.iter().filter(|sync| !sync.data_only).map(|sync| sync.target + 1);
+        file.synced_below = synced.fold(file.synced_below, u64::max);
         for sync in done {
             self.sync_done(sync.waiter, Ok(()));
         }

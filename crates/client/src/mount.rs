@@ -51,6 +51,8 @@ pub struct MountOptions {
     pub relatime: bool,
     /// Changes of names and attributes are durable when they are answered, also while no other host has the volume.
     pub dirsync: bool,
+    /// See [`Config::flush_on_close`].
+    pub flush_on_close: bool,
     /// See [`Config::times_above`].
     pub times_above: bool,
     /// Where calls and messages are counted.
@@ -88,6 +90,7 @@ impl MountOptions {
             block_when_over: false,
             relatime: true,
             dirsync: false,
+            flush_on_close: false,
             times_above: false,
             metrics: Arc::new(Metrics::unseen()),
             remembers: None,
@@ -553,6 +556,7 @@ fn prepare(cluster: &ClusterFile, options: &MountOptions) -> Result<(Config, Box
     if options.dirsync {
         config.early_changes = 0;
     }
+    config.flush_on_close = options.flush_on_close;
     config.times_above = options.times_above;
     config.relatime = options.relatime;
     config.block_when_over = options.block_when_over;

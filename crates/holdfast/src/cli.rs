@@ -54,6 +54,11 @@ pub enum Command {
         /// Created if it is missing.
         directory: PathBuf,
     },
+    /// Wait until everything written to this host's mounts is durable, also where sync(1) does not wait.
+    Sync {
+        /// A file or directory of each mount to sync. Default: all mounts.
+        paths: Vec<PathBuf>,
+    },
     /// Have the kernel hand a mount what it keeps of written bytes: for the mount's own use.
     #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]
     Syncfs {

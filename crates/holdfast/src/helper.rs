@@ -1,7 +1,7 @@
 //! `mount.holdfast`: what mount(8) calls for `mount -t holdfast`, for lines of `/etc/fstab` and for `mount -o remount`.
 //!
-//! It is this program under another name: a link `/sbin/mount.holdfast` (and `/sbin/mount.fuse.holdfast`, which mount(8) looks for
-//! when it remounts what the kernel calls `fuse.holdfast`). Without the second link `mount.fuse3` of Debian's fuse3 is called, which in
+//! It is this program under another name: a link `/sbin/mount.holdfast` (and `/sbin/mount.fuse.holdfast` and
+//! `/sbin/mount.fuseblk.holdfast`, which mount(8) looks for when it remounts the kernel's types of those names). Without the second link `mount.fuse3` of Debian's fuse3 is called, which in
 //! turn calls `holdfast holdfast:VOLUME DIRECTORY -o OPTIONS`; that is understood, too.
 //!
 //! A volume's source is written `holdfast:VOLUME`, as the table of mounts shows it, so that `mount -a` knows what is mounted
@@ -17,6 +17,8 @@ use std::process::ExitCode;
 
 /// Where the cluster's description is looked for when neither `-o cluster=` nor `$HOLDFAST_CLUSTER` names it.
 const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
+/// Names under which mount(8) calls this program.
+const NAMES: [&str; 3] = ["mount.holdfast", "mount.fuse.holdfast", "mount.fuseblk.holdfast"];
 /// What a source begins with.
 pub const PREFIX: &str = "holdfast:";
 
@@ -63,7 +65,7 @@ struct Sorted {
 /// Whether this program was called as a helper of mount(8).
 pub fn is_called(arguments: &[OsString]) -> bool {
     let name = arguments.first().and_then(|program| Path::new(program).file_name());
-    let as_helper = name.is_some_and(|name| name == OsStr::new("mount.holdfast") || name == "mount.fuse.holdfast");
+    let as_helper = name.and_then(OsStr::to_str).is_some_and(|name| NAMES.contains(&name));
     as_helper || arguments.get(1).is_some_and(|source| source.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
 }
 

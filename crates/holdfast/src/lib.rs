@@ -19,6 +19,7 @@ mod scrub;
 mod sessions;
 mod signals;
 mod storage;
+mod sync;
 mod up;
 mod upgrade;
 mod version;
@@ -80,6 +81,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::Mount(_) => mount::foreground(arguments),
         Command::DockerPlugin(plugin) => runtime(Some("docker-plugin"))?.block_on(role::docker_plugin(plugin)),
         Command::Csi(csi) => runtime(Some("csi"))?.block_on(role::csi(&csi)),
+        Command::Sync { paths } => sync::run(paths),
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)

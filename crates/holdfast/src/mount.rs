@@ -98,6 +98,11 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
         let said = std::io::read_to_string(logged).unwrap_or_default();
         bail!("the mount did not start ({status}): {}", said.lines().last().unwrap_or("it said nothing").trim());
     }
+    // The log is not where the user looks for this warning.
+    let said = std::io::read_to_string(logged).unwrap_or_default();
+    for warning in said.lines().filter(|line| line.contains(holdfast_fuse_client::mount::FLUSH_ADVICE)) {
+        let _ = writeln!(std::io::stderr(), "{warning}");
+    }
     if verbose {
         print!("{line}");
     }

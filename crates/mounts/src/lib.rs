@@ -9,7 +9,7 @@ mod process;
 mod table;
 
 pub use process::{is_served, sees_all_processes};
-pub use table::{Mounted, device_of, mounted, mounted_at, mounted_in, place_at, place_of, seen_through};
+pub use table::{Mounted, device_of, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of, seen_through};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
@@ -19,6 +19,8 @@ use std::time::Duration;
 
 /// Type of a mount of ours, as `mount(8)` shows it: what the kernel takes as `fuse`, with a surname.
 pub const TYPE: &str = "fuse.holdfast";
+/// The type of a mount of ours over a loop device, where `sync` and `umount` wait. [`Mounted::is_holdfast`] knows both types.
+pub const BLOCK_TYPE: &str = "fuseblk.holdfast";
 /// How long a file system may take to say that it lives.
 const ALIVE_PATIENCE: Duration = Duration::from_secs(5);
 

@@ -43,6 +43,11 @@ pub fn mounted_in(process: &OsStr) -> Vec<Mounted> {
 }
 
 impl Mounted {
+    /// Whether it is a Holdfast volume, of either type.
+    pub fn is_holdfast(&self) -> bool {
+        self.kind == crate::TYPE || self.kind == crate::BLOCK_TYPE
+    }
+
     /// Whether nothing can be changed through it.
     pub fn is_read_only(&self) -> bool {
         self.options.split(',').any(|word| word == "ro")
@@ -80,6 +85,11 @@ fn within<'a>(mounts: impl Iterator<Item = &'a Mounted>, path: &Path) -> Option<
 /// The number of the device that is mounted on exactly this path, `MAJOR:MINOR`.
 pub fn device_of(point: &Path) -> Option<String> {
     mounted_at(point).map(|mounted| mounted.device)
+}
+
+/// Whether the device `MAJOR:MINOR` is mounted anywhere in this process's namespace.
+pub fn is_mounted(device: &str) -> bool {
+    mounted().iter().any(|mounted| mounted.device == device)
 }
 
 /// Lines are `id parent device root point options [tags] - type source options`.

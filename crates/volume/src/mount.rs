@@ -18,7 +18,7 @@ use crate::lifecycle::Volumes;
 use crate::outlive::Launcher;
 use crate::publish::remove_aside;
 use crate::turns::{Turn, Turns};
-use holdfast_mounts::{Mounted, TYPE, source_of};
+use holdfast_mounts::{Mounted, source_of};
 use holdfast_types::SessionId;
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::namespace::VolumeFacts;
@@ -210,10 +210,12 @@ impl<C: Cluster> Mounts<C> {
             return Err(VolumeError::Pending { what: format!("the mount of volume {name:?} on {}", point.display()) });
         };
         let ended = ended.map_err(|error| failed(error.to_string()))?;
+        let said = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
         if ended.status.success() {
+            // For example, that `sync` does not wait because this container has no loop devices.
+            said.lines().for_each(|warning| tracing::warn!(volume = name, "{warning}"));
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
         if said.contains("mount option") {
             return Err(VolumeError::Invalid { reason: said });
         }
@@ -438,7 +440,7 @@ pub(crate) async fn mounted_at(point: &Path) -> Option<Mounted> {
 
 /// Whether a mount is one of that volume.
 pub(crate) fn is_volume(there: &Mounted, name: &str) -> bool {
-    there.kind == TYPE && there.source == source_of(name)
+    there.is_holdfast() && there.source == source_of(name)
 }
 
 /// Whether what is mounted there last is that volume; none of it may be beneath something else.

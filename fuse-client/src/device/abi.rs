@@ -8,6 +8,8 @@ pub const MAJOR: u32 = 7;
 pub const MINOR: u32 = 40;
 /// Oldest minor version we accept (Linux 5.4).
 pub const MINOR_LEAST: u32 = 31;
+/// From this minor version on the kernel sends `SYNCFS` to `fuseblk` mounts (Linux 6.18).
+pub const MINOR_BLOCK_SYNCFS: u32 = 45;
 /// From this minor version on the kernel forgets all names at once when told `INC_EPOCH` (Linux 6.16).
 pub const MINOR_EPOCH: u32 = 44;
 
@@ -49,7 +51,7 @@ pub mod init {
         DO_READDIRPLUS = 1 << 13, READDIRPLUS_AUTO = 1 << 14, ASYNC_DIO = 1 << 15, WRITEBACK_CACHE = 1 << 16, PARALLEL_DIROPS = 1 << 18,
         POSIX_ACL = 1 << 20,
         MAX_PAGES = 1 << 22, CACHE_SYMLINKS = 1 << 23, HANDLE_KILLPRIV_V2 = 1 << 28, SETXATTR_EXT = 1 << 29, INIT_EXT = 1 << 30,
-        HAS_EXPIRE_ONLY = 1 << 35, DIRECT_IO_ALLOW_MMAP = 1 << 36,
+        HAS_EXPIRE_ONLY = 1 << 35, DIRECT_IO_ALLOW_MMAP = 1 << 36, HAS_SYNCFS = 1 << 43,
     );
 }
 

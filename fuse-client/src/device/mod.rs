@@ -1,7 +1,8 @@
 //! The kernel protocol, and no decisions.
 //!
 //! `abi` numbers · `protocol` requests and answers as values · `decode`, `encode` bytes · `transport` how they travel · `channel` one
-//! descriptor of `/dev/fuse` · `session` negotiation and the serving threads · `notify` what we tell the kernel unasked · `reply` the duty to answer.
+//! descriptor of `/dev/fuse` · `session` negotiation and the serving threads · `notify` what we tell the kernel unasked · `reply` the duty to answer ·
+//! `kernel` loop devices, for `fuseblk`.
 //!
 //! This is our own reader of the descriptor, not fuser's loop, because with `fuser` 0.18
 //! * a time of `i64::MIN` seconds panics in its decoder, outside of any guard of ours: two `utimensat` calls of any user end both
@@ -23,9 +24,8 @@
 //! | `SETUPMAPPING`, `REMOVEMAPPING` | Shared memory with a virtual machine (virtiofs) only |
 //! | `CUSE_INIT` | Character devices only |
 //!
-//! `ACCESS` is decoded and answered `ENOSYS` by the file system: with `default_permissions` the kernel decides, and never sends it. `SYNCFS` is
-//! served although Linux sends it to virtiofs (and fuseblk) only, so that `syncfs(2)` flushes our write buffer on the day that it does;
-//! until then, what `sync(2)` leaves in it follows within `writeback_delay`.
+//! `ACCESS` is decoded and answered `ENOSYS` by the file system: with `default_permissions` the kernel decides, and never sends it. `DESTROY`
+//! comes to `fuseblk` mounts only. `SYNCFS` comes to those since Linux 6.18, and to plain mounts where the kernel offers `HAS_SYNCFS`.
 //!
 //! What carries the bytes is behind [`Transport`]; the file system sees only [`Service`], [`protocol`] and [`Reply`].
 //!
@@ -37,6 +37,7 @@ pub mod abi;
 mod channel;
 pub mod decode;
 pub mod encode;
+pub(crate) mod kernel;
 mod notify;
 pub mod protocol;
 mod reply;

@@ -27,6 +27,7 @@ pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
 /// * `AUTO_INVAL_DATA`: a `read` of cached pages re-checks the file once its attributes have expired;
 /// * `CACHE_SYMLINKS` is safe: a symlink's target never changes, and inode numbers are never reused;
 /// * `HANDLE_KILLPRIV_V2`: we clear set-id bits as Linux does, so the kernel need not ask before each write;
+/// * `HAS_SYNCFS`: `sync(2)` waits for us, also on a mount that is not `fuseblk`;
 /// * `POSIX_LOCKS`, `FLOCK_LOCKS`: locks exclude other hosts, too;
 /// * `POSIX_ACL`: the kernel checks by access control lists; `DONT_MASK` with it, for the mask does not count where a directory has a
 ///   default list, and `SETXATTR_EXT`, which tells that a change of a list takes the set-group-id bit;
@@ -51,6 +52,7 @@ const WANTED: u64 = init::ASYNC_READ
     | init::CACHE_SYMLINKS
     | init::HANDLE_KILLPRIV_V2
     | init::INIT_EXT
+    | init::HAS_SYNCFS
     | init::HAS_EXPIRE_ONLY
     | init::DIRECT_IO_ALLOW_MMAP;
 
@@ -337,7 +339,6 @@ impl<T: Transport> Serving<T> {
                     tracing::error!(%malformed, "malformed request");
                     reply.error(Errno::IO);
                 }
-                Ok(Request { operation: Operation::Destroy, .. }) => reply.done(),
                 Ok(Request { operation: Operation::Unknown(opcode), .. }) => {
                     tracing::debug!(opcode, "operation not offered");
                     reply.error(Errno::NOSYS);

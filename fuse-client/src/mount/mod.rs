@@ -4,16 +4,22 @@
 //! `fusermount3`, with the same check and, unless asked and allowed by `/etc/fuse.conf`, for oneself only. Programs' set-id bits
 //! and device files are not honoured unless asked for (`suid`, `dev`): whoever may write to the cluster must not become root here.
 //!
+//! Root mounts a writable volume as `fuseblk` if it can get a loop device (see `block`), and otherwise as plain `fuse`.
+//!
 //! Invariants:
 //! * Nothing here touches a live mount that it did not make: [`repair`] takes away only mounts of ours whose server is gone.
 //! * Nothing here asks a mounted file system anything it would have to answer, except [`repair`], in a thread that may be left behind.
 
+mod block;
 mod helper;
 
-use crate::device::Channel;
+pub(crate) use block::namespace;
+
+use crate::device::abi::{MINOR_BLOCK_SYNCFS, init};
+use crate::device::{Channel, Negotiated, kernel};
 use crate::options::{OptionError, Options};
 use holdfast_mounts::{TYPE, is_dead};
-use rustix::fd::AsRawFd;
+use rustix::fd::{AsRawFd, OwnedFd};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
@@ -26,6 +32,9 @@ const REPAIRS_MAX: usize = 16;
 const RELEASE_PATIENCE: Duration = Duration::from_secs(2);
 /// Read-ahead of the kernel, in KiB: as much as one request may carry. (Its default of 128 makes eight requests of one.)
 const READ_AHEAD_KIB: u32 = 1024;
+
+/// The end of the warning that `sync` or `umount` does not wait on a mount.
+pub const FLUSH_ADVICE: &str = "Use fsync or `holdfast sync`, or mount with -o flush_on_close";
 
 /// Why a file system cannot be mounted, or unmounted.
 #[derive(Debug, thiserror::Error)]
@@ -98,6 +107,8 @@ pub struct Mount {
     by_helper: bool,
     /// Number of its device, which no other has while this one is there.
     device: Option<String>,
+    /// Why it is not `fuseblk`, if this process made it.
+    plain_because: Option<String>,
 }
 
 impl Mount {
@@ -112,27 +123,28 @@ impl Mount {
             return Err(MountError::Point { point, source });
         }
         match direct(&point, volume, options) {
-            Ok(channel) => {
-                raise_read_ahead(&point);
-                Ok((Self::made(point, false), channel))
+            Ok((channel, plain_because)) => {
+                let mount = Self::made(point, false, plain_because);
+                mount.raise_read_ahead();
+                Ok((mount, channel))
             }
             // Not root, or root without the privilege.
             Err(MountError::Refused { errno: Errno::PERM, .. } | MountError::Device(Errno::ACCESS | Errno::PERM)) => {
                 let channel = helper::mount(&point, volume, options)?;
-                Ok((Self::made(point, true), channel))
+                Ok((Self::made(point, true, Some("fuseblk needs CAP_SYS_ADMIN".into())), channel))
             }
             Err(error) => Err(error),
         }
     }
 
-    fn made(point: PathBuf, by_helper: bool) -> Self {
+    fn made(point: PathBuf, by_helper: bool, plain_because: Option<String>) -> Self {
         let device = holdfast_mounts::device_of(&point);
-        Self { point, by_helper, device }
+        Self { point, by_helper, device, plain_because }
     }
 
     /// A mount that an earlier process has made.
     pub fn again(point: PathBuf, by_helper: bool, device: Option<String>) -> Self {
-        Self { point, by_helper, device }
+        Self { point, by_helper, device, plain_because: None }
     }
 
     /// Number of its device, `MAJOR:MINOR`.
@@ -143,6 +155,45 @@ impl Mount {
     /// Whether something else is mounted there now, or nothing: then there is nothing to take away.
     pub(crate) fn is_gone(&self) -> bool {
         self.device.is_some() && holdfast_mounts::device_of(&self.point) != self.device
+    }
+
+    /// Whether this namespace shows it nowhere, not even through a bind mount.
+    pub(crate) fn is_detached(&self) -> bool {
+        self.device().is_some_and(|device| !holdfast_mounts::is_mounted(device))
+    }
+
+    /// The number of its loop device, if it is `fuseblk`. Other mounts have major number 0.
+    pub(crate) fn block_device(&self) -> Option<&str> {
+        self.device().filter(|device| !device.starts_with("0:"))
+    }
+
+    /// Opens its loop device, if it is `fuseblk`.
+    pub(crate) fn open_block_device(&self) -> Option<OwnedFd> {
+        block::open(self.block_device()?).ok()
+    }
+
+    /// The warning for a new mount on which the kernel lets `sync` or `umount` return before the data is durable.
+    pub(crate) fn durability_warning(&self, kernel: Negotiated) -> Option<String> {
+        let (calls, reason) = match (self.plain_because.as_deref(), kernel.has(init::HAS_SYNCFS)) {
+            (None, has_syncfs) if has_syncfs || kernel.minor >= MINOR_BLOCK_SYNCFS => return None,
+            (None, _) => ("sync does", "that needs Linux 6.18"),
+            (Some(reason), true) => ("umount does", reason),
+            (Some(reason), false) => ("sync and umount do", reason),
+        };
+        Some(format!(
+            "{calls} not wait until writes to {} are durable ({reason}). {FLUSH_ADVICE}",
+            self.point.display()
+        ))
+    }
+
+    /// Lets the kernel read ahead a whole request. Only speed depends on it.
+    fn raise_read_ahead(&self) {
+        let Some(device) = self.device() else { return };
+        let suffix = if self.block_device().is_some() { "-fuseblk" } else { "" };
+        let setting = format!("/sys/class/bdi/{device}{suffix}/read_ahead_kb");
+        if let Err(error) = std::fs::write(setting, READ_AHEAD_KIB.to_string()) {
+            tracing::debug!(%error, "kernel's read-ahead stays as it is");
+        }
     }
 
     /// Whether `fusermount3` made it.
@@ -166,7 +217,7 @@ impl Mount {
         if self.by_helper {
             return helper::unmount(&self.point, false).map_err(|_| MountError::InUse { point: self.point.clone() });
         }
-        match rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW) {
+        match kernel::unmount(&self.point, UnmountFlags::NOFOLLOW) {
             // Not mounted: somebody was faster.
             Ok(()) | Err(Errno::INVAL) => Ok(()),
             Err(Errno::BUSY) => Err(MountError::InUse { point: self.point.clone() }),
@@ -196,8 +247,8 @@ impl Mount {
     }
 }
 
-/// Mounts with our own privilege.
-fn direct(point: &Path, volume: &str, options: &Options) -> Result<Channel, MountError> {
+/// Mounts with our own privilege. Also returns why the mount is not `fuseblk`, if it is not.
+fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Option<String>), MountError> {
     let channel = Channel::open().map_err(MountError::Device)?;
     let user = rustix::process::getuid();
     let mut data = format!(
@@ -209,11 +260,22 @@ fn direct(point: &Path, volume: &str, options: &Options) -> Result<Channel, Moun
     if options.allow_other.unwrap_or(user.is_root()) {
         data.push_str(",allow_other");
     }
-    let data = CString::new(data).expect("numbers and words hold no zero byte");
+    let text = |data: String| CString::new(data).expect("numbers and words hold no zero byte");
     let source = holdfast_mounts::source_of(volume);
-    rustix::mount::mount(source.as_str(), point, TYPE, flags(options), data.as_c_str())
+    let plain_because = if options.read_only {
+        // It has nothing to flush, so a host-wide `sync` need not depend on its worker.
+        "it is read-only".to_owned()
+    } else if !options.fuseblk {
+        "mounted with nofuseblk".to_owned()
+    } else {
+        match block::mount(&source, point, flags(options), &text(format!("{data},blksize=4096"))) {
+            Ok(()) => return Ok((channel, None)),
+            Err(error) => error.to_string(),
+        }
+    };
+    rustix::mount::mount(source.as_str(), point, TYPE, flags(options), text(data).as_c_str())
         .map_err(|errno| MountError::Refused { point: point.into(), errno })?;
-    Ok(channel)
+    Ok((channel, Some(plain_because)))
 }
 
 fn flags(options: &Options) -> MountFlags {
@@ -233,7 +295,7 @@ fn flags(options: &Options) -> MountFlags {
 /// [`RemountError`].
 pub fn remount(point: &Path, given: &[String]) -> Result<(), RemountError> {
     let point = absolute(point)?;
-    let mounted = holdfast_mounts::mounted_at(&point).filter(|mounted| mounted.kind == TYPE);
+    let mounted = holdfast_mounts::mounted_at(&point).filter(holdfast_mounts::Mounted::is_holdfast);
     let mounted = mounted.ok_or_else(|| RemountError::NotMounted { point: point.clone() })?;
     // A mount is read-only if either it or its file system is; that one `rw` ends both is what remounting is for.
     let mut words = vec!["suid,dev,exec".to_owned()];
@@ -277,14 +339,6 @@ fn access_times(words: &[String]) -> MountFlags {
     flags
 }
 
-/// Lets the kernel read ahead a whole request. Only speed depends on it.
-fn raise_read_ahead(point: &Path) {
-    let Some(device) = holdfast_mounts::device_of(point) else { return };
-    if let Err(error) = std::fs::write(format!("/sys/class/bdi/{device}/read_ahead_kb"), READ_AHEAD_KIB.to_string()) {
-        tracing::debug!(%error, "kernel's read-ahead stays as it is");
-    }
-}
-
 /// Makes a mount point ready: takes away dead mounts of ours ([`repair`]), and makes the directory if its parent exists.
 ///
 /// # Errors
@@ -310,7 +364,7 @@ pub fn repair(point: &Path) -> Result<usize, MountError> {
     let point = absolute(point)?;
     for repaired in 0..REPAIRS_MAX {
         let Some(mounted) = holdfast_mounts::mounted_at(&point) else { return Ok(repaired) };
-        if mounted.kind != TYPE {
+        if !mounted.is_holdfast() {
             // Not ours, and a place to mount on like any other.
             return Ok(repaired);
         }
@@ -331,4 +385,23 @@ pub fn repair(point: &Path) -> Result<usize, MountError> {
 /// The mount point's absolute path without asking the mount point itself, which may be dead.
 fn absolute(point: &Path) -> Result<PathBuf, MountError> {
     holdfast_mounts::absolute(point).map_err(|source| MountError::Point { point: point.into(), source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_names_the_calls_that_do_not_wait() {
+        let warning = |plain_because: Option<&str>, minor, flags| {
+            let plain_because = plain_because.map(str::to_owned);
+            let mount = Mount { point: "/m".into(), by_helper: false, device: None, plain_because };
+            let text = mount.durability_warning(Negotiated { minor, flags })?;
+            Some(text.split_once(" not wait")?.0.to_owned())
+        };
+        assert_eq!([warning(None, 45, 0), warning(None, 38, init::HAS_SYNCFS)], [None, None]);
+        assert_eq!(warning(None, 44, 0).as_deref(), Some("sync does"));
+        assert_eq!(warning(Some("no loop device"), 47, init::HAS_SYNCFS).as_deref(), Some("umount does"));
+        assert_eq!(warning(Some("no loop device"), 45, 0).as_deref(), Some("sync and umount do"));
+    }
 }

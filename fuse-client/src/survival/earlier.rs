@@ -5,8 +5,8 @@ use crate::device::{
     Channel, Left, Negotiated, Operation, Request, Session, SessionError, Transport, decode, is_cut_off, is_left,
 };
 use crate::handles::{self, Handles};
-use crate::mount::Mount;
-use crate::supervisor::Keeper;
+use crate::mount::{self, Mount};
+use crate::supervisor::{Keeper, NAMESPACE_OF};
 use bytes::Bytes;
 use holdfast_client::Reopened;
 use holdfast_client::memory::{Key, Kind};
@@ -64,17 +64,20 @@ impl Surviving {
             telemetry: self.telemetry.clone(),
         };
         self.store.put(Key(Kind::Mount, 0, 0), &note);
-        hand_over(&self.keeper, &self.store, session)
+        hand_over(&self.keeper, &self.store, session, mount)
     }
 }
 
 /// From now on the descriptors are held for the next process, all of them.
-fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session) -> Result<(), SessionError> {
+fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Mount) -> Result<(), SessionError> {
     let channels = session.channels()?;
     let names: Vec<String> = (0..channels.len()).map(|thread| format!("{DEVICE}{thread}")).collect();
     let devices = names.iter().map(String::as_str).zip(channels.iter().map(|channel| channel.descriptor()));
     let files = [RECORD, BUFFER].into_iter().zip(store.files().map(|file| file.as_fd()));
-    Ok(keeper.keep(files.chain(devices))?)
+    // In the same message as the devices: see `mount::namespace`.
+    let name = mount.block_device().map(|device| format!("{NAMESPACE_OF}{device}"));
+    let namespace = name.as_deref().and_then(|name| Some((name, mount::namespace().ok()?)));
+    Ok(keeper.keep(files.chain(devices).chain(namespace))?)
 }
 
 /// A mount whose process has ended.
@@ -188,7 +191,7 @@ impl Earlier {
         let handles = Handles::default().restore(&store.memory());
         let mut session = Session::resume(channels, negotiated);
         // This release may have more threads.
-        hand_over(keeper, &store, &mut session).map_err(std::io::Error::other)?;
+        hand_over(keeper, &store, &mut session, &mount).map_err(std::io::Error::other)?;
         Ok(Some(Self { store, mount, session, left, handles, telemetry }))
     }
 }

@@ -6,7 +6,7 @@
 //! /etc/resolv.conf, hosts, ...  copies: names mean what they mean to the plugin
 //! /var/lib/holdfast/quarantine  the host's
 //! the mount point's parent      shared with the host: the mount appears there, and is taken away from there
-//! /proc, /sys, three devices
+//! /proc, /sys, a few devices
 //! ```
 //! Invariants:
 //! * Nothing that is mounted or unmounted on the way shows anywhere else.
@@ -92,7 +92,9 @@ fn bring_kernel(root: &Path) -> Result<(), OutliveError> {
         mount(kind, below(root, at), kind, flags, c"").map_err(cannot("mount", at))?;
     }
     make(&below(root, "/dev"))?;
-    DEVICES.into_iter().try_for_each(|device| {
+    // With it the mount is `fuseblk`, where `sync` waits.
+    let loop_control = Some("/dev/loop-control").filter(|device| Path::new(device).exists());
+    DEVICES.into_iter().chain(loop_control).try_for_each(|device| {
         std::fs::write(below(root, device), "").map_err(cannot("write", device))?;
         mount_bind(device, below(root, device)).map_err(cannot("take along", device))
     })

@@ -1,0 +1,60 @@
+//! `holdfast sync`: makes this host's mounts durable, whatever their type and the kernel. `holdfast-sync.service` runs it at shutdown.
+
+use anyhow::{Context, Result, ensure};
+use holdfast_fuse_client::{FLUSH_DEADLINE, sync_mount};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Instant;
+
+/// Syncs the mounts around `paths`, or all, side by side. Fails if one of them fails or takes longer than [`FLUSH_DEADLINE`].
+pub fn run(paths: Vec<PathBuf>) -> Result<ExitCode> {
+    let mut waiting = if paths.is_empty() { writable_mounts() } else { checked(paths)? };
+    let (sender, results) = std::sync::mpsc::channel();
+    for path in waiting.clone() {
+        let sender = sender.clone();
+        std::thread::Builder::new().spawn(move || sender.send((sync_mount(&path), path)))?;
+    }
+    let (deadline, mut status) = (Instant::now() + FLUSH_DEADLINE, ExitCode::SUCCESS);
+    while !waiting.is_empty()
+        && let Ok((result, path)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+    {
+        waiting.remove(&path);
+        match result {
+            Ok(()) => continue,
+            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
+                eprintln!("holdfast: cannot sync through {}: it is read-only. Name a writable mount", path.display());
+            }
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                eprintln!("holdfast: cannot sync {}: an older release serves it. Upgrade the mount", path.display());
+            }
+            Err(error) => eprintln!("holdfast: cannot sync {}: {error}", path.display()),
+        }
+        status = ExitCode::FAILURE;
+    }
+    for path in waiting {
+        eprintln!("holdfast: {} is not durable after {FLUSH_DEADLINE:?}. Is the cluster up?", path.display());
+        status = ExitCode::FAILURE;
+    }
+    Ok(status)
+}
+
+/// One writable mount point of each mounted volume.
+fn writable_mounts() -> BTreeSet<PathBuf> {
+    let table = holdfast_mounts::mounted().into_iter().rev();
+    let ours = table.filter(|mounted| mounted.is_holdfast() && !mounted.is_read_only());
+    let by_device: BTreeMap<_, _> = ours.map(|mounted| (mounted.device, mounted.point)).collect();
+    by_device.into_values().collect()
+}
+
+fn checked(paths: Vec<PathBuf>) -> Result<BTreeSet<PathBuf>> {
+    let table = holdfast_mounts::mounted();
+    let check = |path: PathBuf| {
+        let real = path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?;
+        let is_ours = holdfast_mounts::seen_through(&table, &real).is_some_and(|(mounted, _)| mounted.is_holdfast());
+        ensure!(is_ours, "{} is not on a Holdfast volume; use sync(1) for other file systems", path.display());
+        Ok(real)
+    };
+    paths.into_iter().map(check).collect()
+}

@@ -1,0 +1,85 @@
+//! System calls that a `fuseblk` mount needs and that `rustix` has no safe form of: loop devices, and threads with private state.
+
+#![allow(unsafe_code)]
+
+use rustix::fd::{AsRawFd, BorrowedFd};
+use std::io;
+
+const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4C82;
+const LOOP_CONFIGURE: libc::Ioctl = 0x4C0A;
+const LO_FLAGS_AUTOCLEAR: u32 = 4;
+const BLKFLSBUF: libc::Ioctl = 0x1261;
+
+/// `struct loop_config` of `linux/loop.h`. The arrays stand for fields that stay zero.
+#[repr(C)]
+struct LoopConfig {
+    backing: u32,
+    block_bytes: u32,
+    geometry: [u64; 5],
+    number_and_cipher: [u32; 3],
+    flags: u32,
+    names_and_reserved: [u64; 30],
+}
+
+const _: () = assert!(size_of::<LoopConfig>() == 304, "the size of the kernel's struct");
+
+fn checked(result: libc::c_int) -> io::Result<u32> {
+    u32::try_from(result).map_err(|_| io::Error::last_os_error())
+}
+
+/// The number of an unbound loop device. Another process may bind it first.
+pub fn free_loop_device(control: BorrowedFd<'_>) -> io::Result<u32> {
+    // SAFETY: the request takes no argument and touches no memory of ours.
+    checked(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })
+}
+
+/// Binds a loop device and sets autoclear in one step (Linux 5.8), so the kernel frees the device with its last user however we exit.
+pub fn bind_loop_device(device: BorrowedFd<'_>, backing: BorrowedFd<'_>) -> io::Result<()> {
+    let config = LoopConfig {
+        backing: backing.as_raw_fd().cast_unsigned(),
+        block_bytes: 0,
+        geometry: [0; 5],
+        number_and_cipher: [0; 3],
+        flags: LO_FLAGS_AUTOCLEAR,
+        names_and_reserved: [0; 30],
+    };
+    // SAFETY: the request only reads a `loop_config`, and `config` has that layout and outlives the call.
+    checked(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &raw const config) }).map(drop)
+}
+
+/// Syncs the file system on a block device without holding a reference to any of its mounts.
+pub fn sync_block_device(device: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: the request takes no argument and touches no memory of ours.
+    checked(unsafe { libc::ioctl(device.as_raw_fd(), BLKFLSBUF) }).map(drop)
+}
+
+/// Runs `work` in a thread whose working directory is `directory`. Other threads keep theirs.
+pub fn in_directory<T: Send>(directory: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    in_thread(|| {
+        // SAFETY: `CLONE_FS` copies this thread's root, working directory and umask; no Rust value depends on those being shared.
+        checked(unsafe { libc::unshare(libc::CLONE_FS) })?;
+        rustix::process::fchdir(directory)?;
+        Ok(work())
+    })?
+}
+
+/// `umount2(2)` from a thread that holds no descriptors (Linux 5.9).
+///
+/// The call waits uninterruptibly for this process's reply to `DESTROY`. If the process is killed meanwhile, a thread that shared its
+/// descriptors would keep `/dev/fuse` open and wait for ever.
+pub fn unmount(point: &std::path::Path, flags: rustix::mount::UnmountFlags) -> rustix::io::Result<()> {
+    let unmounted = in_thread(|| {
+        // SAFETY: `CLOSE_RANGE_UNSHARE` gives this thread an empty table of its own, so the other threads' descriptors stay open. This
+        // thread is new, owns no descriptor, and uses none afterwards.
+        unsafe { libc::syscall(libc::SYS_close_range, 0, libc::c_uint::MAX, libc::CLOSE_RANGE_UNSHARE) };
+        rustix::mount::unmount(point, flags)
+    });
+    unmounted.unwrap_or_else(|_| rustix::mount::unmount(point, flags))
+}
+
+fn in_thread<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("mount".into()).spawn_scoped(scope, work)?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
+}

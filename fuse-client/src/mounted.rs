@@ -1,0 +1,128 @@
+//! The kernel's side of a mount: the mount itself, the FUSE session and its serving threads. It needs no cluster.
+
+use crate::barrier::Barriers;
+use crate::device::{Keep, Notifier, Session, SessionError};
+use crate::fs::{Server, Shared, Volume};
+use crate::memfd::Arena;
+use crate::mount::Mount;
+use crate::options::Options;
+use crate::run::Error;
+use crate::survival::{Earlier, Store, Surviving};
+use bytes::Bytes;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// Memory for un-flushed writes, in bytes, unless the mount's options say otherwise; the client's own default.
+const WRITE_BUFFER_BYTES: u64 = 256 << 20;
+
+/// A file system mounted and served: the part of a mount that needs no cluster.
+pub struct Mounted {
+    pub(crate) mount: Mount,
+    pub(crate) session: Session,
+    pub(crate) ended: Arc<Notify>,
+    pub(crate) barriers: Arc<Barriers>,
+    /// What another process needs to go on.
+    pub(crate) store: Option<Arc<Store>>,
+}
+
+impl Mounted {
+    /// Mounts and serves. Blocks for a moment.
+    ///
+    /// # Errors
+    /// [`Error::Mount`], [`Error::Session`]; nothing stays mounted then.
+    pub fn start<V: Volume>(point: &Path, volume: &str, options: &Options, fs: Shared<V>) -> Result<Self, Error> {
+        // The caller flushes its volume itself.
+        Self::start_surviving(point, volume, options, fs, None).inspect(|mounted| mounted.barriers.release())
+    }
+
+    /// As [`Self::start`]; another process can go on with it.
+    pub(crate) fn start_surviving<V: Volume>(
+        point: &Path,
+        volume: &str,
+        options: &Options,
+        fs: Shared<V>,
+        surviving: Option<&Surviving>,
+    ) -> Result<Self, Error> {
+        let (mount, channel) = Mount::new(point, volume, options)?;
+        let ended = Arc::new(Notify::new());
+        let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
+        let served = Session::negotiate(channel, options.writeback_cache).and_then(|mut session| {
+            let may_lose = !options.read_only && !options.flush_on_close;
+            if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
+                tracing::warn!("{warning}");
+            }
+            fs.set_kernel(Notifier::new(session.channel(), session.negotiated())).map_err(SessionError::Thread)?;
+            let Some(surviving) = surviving else {
+                session.serve(barriers.guard(Server(fs)), keep(options), move || signal.notify_one())?;
+                return Ok(session);
+            };
+            surviving.begin(&mut session, &mount)?;
+            fs.remember(&surviving.store);
+            let (keep, witness) = (keep_in(surviving.store.arena()), Some(surviving.store.clone() as _));
+            session.serve_all(barriers.guard(Server(fs)), keep, witness, (Vec::new(), || {}), move || {
+                signal.notify_one()
+            })?;
+            Ok(session)
+        });
+        match served {
+            Ok(session) => {
+                let store = surviving.map(|surviving| surviving.store.clone());
+                Ok(Self { mount, session, ended, barriers, store })
+            }
+            Err(error) => {
+                if let Err(error) = mount.unmount_by_force() {
+                    tracing::warn!(%error, "mount left behind");
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Serves on what an earlier process had mounted: first what that one has left, then, after `called`, what comes.
+    pub(crate) fn resume<V: Volume>(earlier: Earlier, fs: Shared<V>, called: impl FnOnce()) -> Result<Self, Error> {
+        let Earlier { store, mount, mut session, left, .. } = earlier;
+        let ended = Arc::new(Notify::new());
+        let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
+        fs.set_kernel(Notifier::new(session.channel(), session.negotiated()))?;
+        fs.take_over(&store);
+        let (keep, witness) = (keep_in(store.arena()), Some(store.clone() as _));
+        session.serve_all(barriers.guard(Server(fs)), keep, witness, (left, called), move || signal.notify_one())?;
+        Ok(Self { mount, session, ended, barriers, store: Some(store) })
+    }
+
+    /// The mount.
+    pub fn mount(&self) -> &Mount {
+        &self.mount
+    }
+
+    /// For telling the kernel to forget.
+    pub fn notifier(&self) -> Notifier {
+        Notifier::new(self.session.channel(), self.session.negotiated())
+    }
+
+    /// Waits until it is unmounted. Blocks.
+    pub fn join(self) {
+        self.session.join();
+    }
+}
+
+pub(crate) fn write_buffer(options: &Options) -> u64 {
+    options.write_buffer_bytes.unwrap_or(WRITE_BUFFER_BYTES)
+}
+
+fn keep_in(arena: &Arc<Arena>) -> Keep {
+    let arena = arena.clone();
+    Arc::new(move |data| arena.keep(data))
+}
+
+/// Where the data of writes are kept until they are flushed.
+fn keep(options: &Options) -> Keep {
+    match Arena::new(write_buffer(options)) {
+        Ok(arena) => keep_in(&arena),
+        Err(error) => {
+            tracing::warn!(%error, "no memory file for the write buffer: the heap serves");
+            Arc::new(Bytes::copy_from_slice)
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! `sync`, `syncfs` and `umount` return when the data is durable, and no sooner. They do not hang where there is nothing to wait for.
+
+use anyhow::ensure;
+use holdfast_tests::command::{holdfast, must, quote, run, shell};
+use holdfast_tests::mount::Wanted;
+use holdfast_tests::report::long;
+use holdfast_tests::{Cluster, Options, can_mount, until};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(45);
+/// No timer flushes for the test.
+const LAZY: &str = "writeback_delay=600";
+const FILES: u8 = 10;
+
+fn cluster() -> Cluster {
+    Cluster::start(&Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() }).expect("healthy")
+}
+
+fn mount(cluster: &mut Cluster, volume: &str, options: &str) -> (usize, PathBuf) {
+    let options = format!("{LAZY},quarantine={},{options}", cluster.folder().join("quarantine").display());
+    let mount = cluster.prepare_mount_of(&Wanted { volume, options: &options, ..Wanted::default() }).expect("prepared");
+    cluster.mounted(mount).restart().expect("mounted");
+    (mount, cluster.mounted(mount).path().to_path_buf())
+}
+
+/// Writes files into `name`, and renames it last.
+fn write(at: &Path, name: &str) {
+    std::fs::create_dir(at.join("new")).expect("made");
+    (0..FILES).for_each(|n| std::fs::write(at.join(format!("new/{n}")), [n; 50_000]).expect("written"));
+    std::fs::rename(at.join("new"), at.join(name)).expect("renamed");
+}
+
+fn check(at: &Path, name: &str) {
+    for n in 0..FILES {
+        assert!(std::fs::read(at.join(format!("{name}/{n}"))).is_ok_and(|read| read == [n; 50_000]), "{name}/{n}");
+    }
+}
+
+/// Stops or resumes the servers whose names start with `kind`.
+fn freeze(cluster: &mut Cluster, kind: &str, frozen: bool) {
+    for server in cluster.servers().iter().filter(|server| server.name().starts_with(kind)) {
+        if frozen { server.suspend() } else { server.signal(Signal::CONT) }.expect("signalled");
+    }
+}
+
+/// Starts a command, and returns once it waits for the mount's reply in the kernel function `function`.
+fn start_waiting(words: &[&str], at: &Path, function: &str) -> Child {
+    let mut child = Command::new(words[0]).args(&words[1..]).arg(at).spawn().expect("starts");
+    until(function, LIMIT, || {
+        assert!(child.try_wait()?.is_none(), "{words:?} did not wait");
+        let stack = std::fs::read_to_string(format!("/proc/{}/stack", child.id()))?;
+        ensure!(stack.contains(function), "{stack}");
+        Ok(())
+    })
+    .expect("it waits");
+    child
+}
+
+fn succeeds(mut child: Child, limit: Duration) -> bool {
+    until("the command to exit", limit, || anyhow::Context::context(child.try_wait()?, "it waits"))
+        .expect("exits")
+        .success()
+}
+
+/// Loop devices that belong to mounts of a volume.
+fn loop_devices(volume: &str) -> usize {
+    let devices = std::fs::read_dir("/sys/block").expect("listed").flatten();
+    let files = devices.filter_map(|device| std::fs::read_to_string(device.path().join("loop/backing_file")).ok());
+    files.filter(|file| file.contains(&format!("holdfast:{volume} "))).count()
+}
+
+fn wait_for_loop_devices(volume: &str, count: usize) {
+    until("the loop devices", LIMIT, || {
+        ensure!(loop_devices(volume) == count, "{} instead of {count}", loop_devices(volume));
+        Ok(())
+    })
+    .expect("as expected");
+}
+
+#[test]
+fn what_was_synced_survives_the_host() {
+    if !can_mount("durable_sync::what_was_synced_survives_the_host", &[]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let ours = format!("{} sync", quote(holdfast().expect("built")));
+    // Name, options, whether another host has the volume, the command, and whether mounting warns.
+    let cases = [
+        ("sole", "", false, "sync -f", false),
+        ("kernel-cache", "writeback_cache", false, "sync -f", false),
+        ("shared", "", true, "sync -f", false),
+        ("plain", "nofuseblk", false, &ours, true),
+        ("on-close", "nofuseblk,flush_on_close", false, "true", false),
+    ];
+    for (name, options, shared, command, warns) in cases {
+        let other = shared.then(|| mount(&mut cluster, "main", "").0);
+        let (number, at) = mount(&mut cluster, "main", options);
+        write(&at, name);
+        shell(&format!("{command} {}", quote(&at)), LIMIT).expect("synced");
+        let log = cluster.mounted(number).process().log();
+        for number in [number].into_iter().chain(other) {
+            cluster.mounted(number).kill().expect("killed");
+        }
+        cluster.admin(&["fence", "--volume", "main"]).expect("fenced");
+        assert_eq!(log.contains("-o flush_on_close"), warns, "{name}: {log}");
+    }
+    let (number, at) = mount(&mut cluster, "main", "");
+    cases.iter().for_each(|(name, ..)| check(&at, name));
+    cluster.mounted(number).unmount().expect("unmounts");
+}
+
+#[test]
+fn sync_and_umount_wait_for_the_cluster_across_a_worker_restart_and_only_if_something_is_dirty() {
+    let name =
+        "durable_sync::sync_and_umount_wait_for_the_cluster_across_a_worker_restart_and_only_if_something_is_dirty";
+    if !can_mount(name, &[]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let (number, at) = mount(&mut cluster, "main", "");
+    write(&at, "first");
+    shell(&format!("sync -f {}", quote(&at)), LIMIT).expect("synced");
+
+    // A change of names alone, which was answered early.
+    freeze(&mut cluster, "metadata", true);
+    std::fs::rename(at.join("first"), at.join("renamed")).expect("answered early");
+    let sync = start_waiting(&["sync", "-f"], &at, "fuse_sync_fs");
+    freeze(&mut cluster, "metadata", false);
+    assert!(succeeds(sync, LIMIT));
+
+    freeze(&mut cluster, "storage", true);
+    write(&at, "second");
+    let mut umount = start_waiting(&["umount"], &at, "fuse_kill_sb_blk");
+    let worker = cluster.mounted(number).process().worker().expect("runs");
+    kill_process(Pid::from_raw(worker).expect("a process"), Signal::KILL).expect("killed");
+    until("the next worker to take over the unmount", LIMIT, || {
+        let log = cluster.mounted(number).process().log();
+        ensure!(log.split_once("went on for an earlier process").is_some_and(|(_, rest)| rest.contains("unmounting")));
+        Ok(())
+    })
+    .expect("it does");
+    assert!(umount.try_wait().expect("asked").is_none(), "umount returned while storage was frozen");
+    freeze(&mut cluster, "storage", false);
+    assert!(succeeds(umount, LIMIT));
+    cluster.mounted(number).kill().expect("killed");
+    cluster.admin(&["fence", "--volume", "main"]).expect("fenced");
+
+    let (number, at) = mount(&mut cluster, "main", "");
+    check(&at, "renamed");
+    check(&at, "second");
+    // After `fsync` the file is durable, though its size may not be published yet.
+    std::fs::write(at.join("synced"), "data").expect("written");
+    File::open(at.join("synced")).and_then(|file| file.sync_all()).expect("synced");
+    let root = File::open(&at).expect("opened");
+    freeze(&mut cluster, "", true);
+    rustix::fs::syncfs(root).expect("nothing is dirty");
+    shell(&format!("umount {}", quote(&at)), LIMIT).expect("returns well before its minute");
+    freeze(&mut cluster, "", false);
+    assert!(cluster.mounted(number).process().wait_ended(LIMIT).expect("exits").success());
+}
+
+#[test]
+fn no_end_of_a_mount_hangs_or_leaks_its_loop_device() {
+    if !can_mount("durable_sync::no_end_of_a_mount_hangs_or_leaks_its_loop_device", &["unshare"]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let volume = format!("loop-{}", std::process::id());
+    cluster.admin(&["volume", "create", &volume]).expect("created");
+
+    // A bind mount and an open file keep the file system alive. The last close flushes.
+    let (number, at) = mount(&mut cluster, &volume, "");
+    wait_for_loop_devices(&volume, 1);
+    let bound = cluster.folder().join("bound");
+    cluster.janitor().promise(&format!("umount -l {}", quote(&bound))).expect("promised");
+    shell(&format!("mkdir {1} && mount --bind {0} {1} && umount {0}", quote(&at), quote(&bound)), LIMIT)
+        .expect("bound");
+    write(&bound, "lazy");
+    let open = File::open(&bound).expect("opened");
+    shell(&format!("umount -l {}", quote(&bound)), LIMIT).expect("detached");
+    drop(open);
+    assert!(cluster.mounted(number).process().wait_ended(LIMIT).expect("exits").success());
+    wait_for_loop_devices(&volume, 0);
+
+    // Killed while it waits in its own `umount` for its own reply.
+    let (number, at) = mount(&mut cluster, &volume, "");
+    check(&at, "lazy");
+    freeze(&mut cluster, "storage", true);
+    write(&at, "lost");
+    cluster.mounted(number).process().signal(Signal::TERM).expect("told to stop");
+    until("the unmount to begin", LIMIT, || {
+        ensure!(cluster.mounted(number).process().log().contains("unmounting"));
+        Ok(())
+    })
+    .expect("it does");
+    cluster.mounted(number).kill().expect("killed");
+    wait_for_loop_devices(&volume, 0);
+    freeze(&mut cluster, "storage", false);
+    cluster.admin(&["fence", "--volume", &volume]).expect("fenced");
+
+    // The mount's processes are killed as the last ones of their namespace, as in a container.
+    let script = "\"$0\" mount --background --cluster \"$1\" \"$2\" \"$3\" && grep \"holdfast:$2 \" /proc/mounts";
+    let in_container = |prepare: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--pid", "--fork", "--mount-proc", "bash", "-c", &format!("{prepare}; {script}")]);
+        command.arg(holdfast().expect("built")).arg(cluster.file()).arg(&volume).arg(&at);
+        let said = run(command.env("XDG_STATE_HOME", cluster.folder()), LIMIT).expect("the container exits");
+        assert!(said.success, "{}", said.stderr);
+        said
+    };
+    let said = in_container("true");
+    assert!(said.stdout.contains(" fuseblk.holdfast ") && said.stderr.is_empty(), "{said:?}");
+    wait_for_loop_devices(&volume, 0);
+    cluster.admin(&["fence", "--volume", &volume]).expect("fenced");
+    // Without loop devices it mounts all the same, and says what that means.
+    let said = in_container("mount -t tmpfs none /dev; mknod /dev/fuse c 10 229; mknod /dev/null c 1 3");
+    assert!(said.stdout.contains(" fuse.holdfast "), "{}", said.stdout);
+    assert!(said.stderr.contains("/dev/loop-control") && said.stderr.contains("flush_on_close"), "{}", said.stderr);
+}
+
+#[test]
+fn a_fenced_or_dead_mount_fails_a_sync_and_a_forced_unmount_does_not_wait() {
+    if !can_mount("durable_sync::a_fenced_or_dead_mount_fails_a_sync_and_a_forced_unmount_does_not_wait", &[]) {
+        return;
+    }
+    let mut cluster = cluster();
+    // `umount -f` cuts the connection. The worker flushes afterwards.
+    let (number, at) = mount(&mut cluster, "main", "");
+    freeze(&mut cluster, "storage", true);
+    write(&at, "forced");
+    shell(&format!("umount -f {}", quote(&at)), LIMIT).expect("returns well before a minute");
+    freeze(&mut cluster, "storage", false);
+    assert!(cluster.mounted(number).process().wait_ended(LIMIT).expect("exits").success());
+
+    for options in ["", "on_lost=block"] {
+        let (number, at) = mount(&mut cluster, "main", options);
+        check(&at, "forced");
+        let root = File::open(&at).expect("opened");
+        write(&at, &format!("fenced{options}"));
+        cluster.admin(&["fence", "--volume", "main"]).expect("fenced");
+        assert!(rustix::fs::syncfs(&root).is_err(), "{options}: the data is not durable");
+        cluster.mounted(number).process().kill().expect("killed");
+        assert!(rustix::fs::syncfs(&root).is_err(), "{options}: the mount is dead");
+        drop(root);
+        shell(&format!("umount {}", quote(&at)), LIMIT).expect("unmounted");
+    }
+}
+
+#[test]
+fn umount_behind_a_waiting_sync_quarantines_after_one_minute() {
+    if !long() || !can_mount("durable_sync::umount_behind_a_waiting_sync_quarantines_after_one_minute", &[]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let (number, at) = mount(&mut cluster, "main", "");
+    freeze(&mut cluster, "storage", true);
+    write(&at, "kept");
+    freeze(&mut cluster, "", true);
+    // Host-wide: it holds no file of the mount. Without the shell, `sync` would take the path for a file to sync.
+    let sync = start_waiting(&["sh", "-c", "exec sync"], &at, "fuse_sync_fs");
+    shell(&format!("umount {}", quote(&at)), Duration::from_secs(90)).expect("returns");
+    let kept = must(Command::new("find").arg(cluster.folder().join("quarantine")).args(["-size", "50000c"]), LIMIT);
+    assert_eq!(kept.expect("listed").lines().count(), usize::from(FILES));
+    assert!(succeeds(sync, LIMIT));
+    assert!(!cluster.mounted(number).process().wait_ended(LIMIT).expect("exits").success());
+    freeze(&mut cluster, "", false);
+}
