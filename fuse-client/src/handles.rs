@@ -9,6 +9,7 @@ use crate::sync::lock;
 use holdfast_client::memory::{Key, Kind, Memory};
 use holdfast_client::{HandleId, OpenMode, Reopened};
 use holdfast_types::InodeId;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -46,6 +47,8 @@ struct Table {
     mappable: HashMap<InodeId, usize>,
     /// How many open files an inode has.
     open: HashMap<InodeId, usize>,
+    /// Open files that have lost writes for lack of space since their last `fsync`.
+    out_of_space: HashMap<u64, Errno>,
     /// Where they are on record, if anybody goes on after us.
     store: Option<Arc<Store>>,
 }
@@ -148,6 +151,25 @@ impl Handles {
         }
     }
 
+    /// Acknowledged writes to an open file were refused. Each `close` of it fails from now on: the first may be that of a duplicate
+    /// descriptor, whose result the program ignores.
+    pub fn set_out_of_space(&self, number: u64, errno: Errno) {
+        let mut table = lock(&self.0);
+        if table.files.contains_key(&number) {
+            table.out_of_space.insert(number, errno);
+        }
+    }
+
+    /// The error with which each `close` of an open file fails.
+    pub fn out_of_space(&self, number: u64) -> Option<Errno> {
+        lock(&self.0).out_of_space.get(&number).copied()
+    }
+
+    /// As [`Self::out_of_space`], for an `fsync`, after which the file starts afresh.
+    pub fn take_out_of_space(&self, number: u64) -> Option<Errno> {
+        lock(&self.0).out_of_space.remove(&number)
+    }
+
     /// The last descriptor is closed: the client's handles to release.
     pub fn closed(&self, number: u64) -> Vec<HandleId> {
         let mut table = lock(&self.0);
@@ -155,6 +177,7 @@ impl Handles {
         if let Some(store) = &table.store {
             store.remove(Key(Kind::Handle, number, 0));
         }
+        table.out_of_space.remove(&number);
         count_down(&mut table.open, file.inode);
         if file.may_map {
             count_down(&mut table.mappable, file.inode);

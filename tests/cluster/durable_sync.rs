@@ -123,11 +123,13 @@ fn sync_and_umount_wait_for_the_cluster_across_a_worker_restart_and_only_if_some
     let mut cluster = cluster();
     let (number, at) = mount(&mut cluster, "main", "");
     write(&at, "first");
+    // The mount must know that the name is free to take it without the metadata server.
+    assert!(!at.join("renamed").exists());
     shell(&format!("sync -f {}", quote(&at)), LIMIT).expect("synced");
 
     // A change of names alone, which was answered early.
     freeze(&mut cluster, "metadata", true);
-    std::fs::rename(at.join("first"), at.join("renamed")).expect("answered early");
+    shell(&format!("mv -T {0}/first {0}/renamed", quote(&at)), LIMIT).expect("answered early");
     let sync = start_waiting(&["sync", "-f"], &at, "fuse_sync_fs");
     freeze(&mut cluster, "metadata", false);
     assert!(succeeds(sync, LIMIT));
@@ -147,7 +149,6 @@ fn sync_and_umount_wait_for_the_cluster_across_a_worker_restart_and_only_if_some
     freeze(&mut cluster, "storage", false);
     assert!(succeeds(umount, LIMIT));
     cluster.mounted(number).kill().expect("killed");
-    cluster.admin(&["fence", "--volume", "main"]).expect("fenced");
 
     let (number, at) = mount(&mut cluster, "main", "");
     check(&at, "renamed");

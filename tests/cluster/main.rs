@@ -18,6 +18,7 @@ mod membership;
 mod memory;
 mod mount_ends;
 mod network_loss;
+mod no_space;
 mod opens;
 mod page_cache;
 mod partitions;

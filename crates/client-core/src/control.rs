@@ -82,6 +82,8 @@ pub(crate) enum Purpose {
     Publish(InodeId, Published),
     AccessTimes(Vec<AccessTime>),
     Reserve(InodeId),
+    /// A reservation beyond the volume's limit, for acknowledged writes.
+    Overdraw(InodeId),
     /// Room for appends, beyond a size that the answer says.
     ReserveEnd(InodeId),
     Trim(InodeId),
@@ -116,6 +118,7 @@ impl Purpose {
             | Self::Publish(inode, _)
             | Self::Reserve(inode)
             | Self::ReserveEnd(inode)
+            | Self::Overdraw(inode)
             | Self::Trim(inode)
             | Self::Refresh(inode)
             | Self::Close(inode)
@@ -560,6 +563,7 @@ impl ClientCore {
             Purpose::Publish(inode, published) => self.published(inode, published, result),
             Purpose::Reserve(inode) => self.reserved(inode, result),
             Purpose::ReserveEnd(inode) => self.end_reserved(inode, result),
+            Purpose::Overdraw(inode) => self.overdrawn(inode),
             Purpose::Trim(inode) => self.trimmed(inode, result),
             Purpose::Refresh(inode) => self.refreshed(inode, result),
             Purpose::Close(inode) => self.closed(inode),

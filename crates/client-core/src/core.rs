@@ -53,6 +53,8 @@ pub(crate) enum Timer {
     Accesses,
     /// The service is to hear again that nothing is kept of what an earlier life was given.
     Unlease,
+    /// The service is to be asked for the free space again.
+    Room,
 }
 
 /// A client of one volume.
@@ -271,6 +273,7 @@ impl ClientCore {
                 Timer::Wanted => self.ask_wanted(),
                 Timer::Accesses => self.accesses_due(),
                 Timer::Unlease => self.unlease(),
+                Timer::Room => self.room.is_due = true,
             }
         }
     }

@@ -50,6 +50,11 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Whether the volume or the pool is full.
+    pub fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::NoSpace | Self::Namespace(NamespaceError::Quota | NamespaceError::NoSpace))
+    }
+
     /// Whether the same call may succeed later without anybody's help.
     pub fn may_retry(&self) -> bool {
         match self {

@@ -342,9 +342,7 @@ impl ClientCore {
 
     fn reserve(&mut self, inode: InodeId, end: u64) {
         let bound = (end + self.ahead(inode, end)).min(FILE_BYTES_MAX);
-        if self.config.client.exclusive {
-            self.pay(Need { inode, end: bound, stored: 0 });
-        }
+        self.pay(Need { inode, end: bound, stored: 0 });
         let Some(file) = self.files.get_mut(&inode) else { return };
         file.lane = Some(Lane::Reserve);
         file.freshening = file.wants_fresh;
@@ -381,10 +379,15 @@ impl ClientCore {
             }
             Err(error) => {
                 file.standing = 0;
-                if error != NamespaceError::Quota.into() || shares || stands {
-                    return self.no_room(inode, error);
+                if error != NamespaceError::Quota.into() || shares {
+                    self.no_room(inode, error);
+                } else if !stands {
+                    self.reclaim_for(inode);
+                } else if self.room.take_broken_promise(file) {
+                    self.overdraw(inode);
+                } else {
+                    self.no_room(inode, error);
                 }
-                self.reclaim_for(inode);
             }
         }
     }

@@ -320,8 +320,19 @@ impl ClientCore {
         let Some(open) = self.handles.get(&handle) else { return self.complete(id, Err(ClientError::BadHandle)) };
         let inode = open.inode;
         if open.mode.write && self.config.flush_on_close {
-            return self.start(id, Call::Fsync { inode, data_only: false });
+            self.start(id, Call::Fsync { inode, data_only: false });
+        } else if open.mode.write {
+            self.close_when_secured(id, inode);
+        } else if self.files.get(&inode).is_some_and(|file| file.writers > 0) {
+            // A reader must not consume the error that a writer is to get.
+            self.complete(id, Ok(Reply::Done));
+        } else {
+            self.report_loss(id, inode);
         }
+    }
+
+    /// Answers a `close`, with the error of a lost write if one is unreported.
+    pub(crate) fn report_loss(&mut self, id: CallId, inode: InodeId) {
         let error = self.files.get_mut(&inode).and_then(|file| file.error.take());
         if let Some(error) = &error {
             self.touched.insert(inode);

@@ -3,12 +3,16 @@
 //! ```text
 //! refused ──▶ all is flushed, and bounds are released ──none has room to spare, or it takes too long──▶ it asks again, and that answer stands
 //! ```
-//! Nobody asks for more than he needs from the refusal until that answer.
+//! Nobody asks for more than he needs from the refusal until that answer. Writes that were acknowledged under a higher limit are stored all
+//! the same.
 
+use crate::control::Purpose;
 use crate::core::{ClientCore, Timer};
 use crate::file::{File, Lane};
 use crate::room::blocks;
 use holdfast_types::{InodeId, Instant};
+use holdfast_wire::early::EarlyChange;
+use holdfast_wire::namespace::Mutation;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -44,6 +48,26 @@ impl ClientCore {
             self.touched.extend(self.files.keys().copied());
         }
         self.reclaim.refused.insert(inode);
+    }
+
+    /// The limit was lowered after writes were acknowledged: reserves their room as an early change, which no limit refuses.
+    pub(crate) fn overdraw(&mut self, inode: InodeId) {
+        self.room_revoked();
+        let stamp = self.stamp();
+        let Some(file) = self.files.get_mut(&inode) else { return };
+        file.lane = Some(Lane::Reserve);
+        let end = file.dirty.end();
+        let mutation = Mutation::Reserve { inode, generation: file.base.generation, bound: end, least: end };
+        let changes = vec![EarlyChange { stamp, inode: InodeId(0), mutation }];
+        self.mutate(Mutation::Early { first: 0, changes }, Purpose::Overdraw(inode));
+    }
+
+    /// An ordinary reservation follows, and its answer stands. Below feature level 2 it is refused again.
+    pub(crate) fn overdrawn(&mut self, inode: InodeId) {
+        let Some(file) = self.files.get_mut(&inode) else { return };
+        file.lane = None;
+        self.reclaim.asking_again.insert(inode);
+        self.touched.insert(inode);
     }
 
     /// Those that were refused ask again, if it is time.

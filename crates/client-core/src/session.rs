@@ -187,6 +187,7 @@ impl ClientCore {
                     self.session.caching = Caching::On;
                     self.session.span += 1;
                 }
+                self.room.is_due = true;
                 self.renew();
                 if !self.is_taking_up() {
                     self.start_waiting();
@@ -222,7 +223,7 @@ impl ClientCore {
                 (self.session.lease_until.since(self.now), SESSION_RENEWAL)
             };
             let wait = left > hold + hold / 3;
-            self.room.is_due = self.config.client.exclusive && !self.config.read_only;
+            self.room_ages();
             let unused = self.unused_leases();
             let request =
                 Request::Renew { seen: self.session.event_seen, wait, recalled: self.leases.recalled, unused };
@@ -320,6 +321,7 @@ impl ClientCore {
             file.told_end = 0;
         }
         self.touched.extend(self.files.keys().copied());
+        self.room.is_due = true;
         self.notify(Notice::StartCaching);
     }
 

@@ -36,6 +36,8 @@ pub(crate) struct Buffer {
     queue: VecDeque<(CallId, Call)>,
     /// `SyncAll` calls: files to go, first error.
     all: BTreeMap<CallId, (usize, Option<ClientError>)>,
+    /// Why bytes were lost after their file's last `close`, until a `SyncAll` reports it.
+    unreported: Option<ClientError>,
     /// Files with dirty bytes.
     dirty: BTreeSet<InodeId>,
     /// More than half full, or waited for: every file has been told to send what it has.
@@ -52,6 +54,7 @@ impl Buffer {
             cursor: InodeId(0),
             queue: VecDeque::new(),
             all: BTreeMap::new(),
+            unreported: None,
             dirty: BTreeSet::new(),
             pressed: false,
         }
@@ -185,6 +188,9 @@ impl ClientCore {
             return self.complete(id, Err(ClientError::Stale));
         }
         let covered = need.is_none_or(|need| self.pay(need));
+        if covered && !through && mode.durable == Durability::Buffered && self.counts_volume() {
+            self.room.promise(inode, end);
+        }
         let file = self.files.get_mut(&inode).expect("as above");
         let number = file.number_next;
         if through && !is_unsynced(file) {
@@ -261,10 +267,11 @@ impl ClientCore {
             self.touched.insert(file.inode);
             count += 1;
         }
+        let error = self.buffer.unreported.take();
         if count == 0 {
-            self.complete(id, Ok(Reply::Done));
+            self.complete(id, error.map_or(Ok(Reply::Done), Err));
         } else {
-            self.buffer.all.insert(id, (count, None));
+            self.buffer.all.insert(id, (count, error));
         }
     }
 
@@ -285,7 +292,7 @@ impl ClientCore {
     fn next_run(&mut self, inode: InodeId) -> Option<(u64, u64)> {
         let (through, now, delay) = (self.write_through(inode), self.now, self.config.writeback_delay);
         let file = self.files.get(&inode)?;
-        let all = through || file.wanted || self.pressed() || self.reclaims();
+        let all = through || file.wanted || self.pressed() || self.reclaims() || self.room.hurries(file);
         if file.holds_back() || file.gone || file.refresh {
             return None;
         }
@@ -442,6 +449,9 @@ impl ClientCore {
         let heard = told.iter().any(|sync| matches!(sync.waiter, Waiter::Call(id, _) if self.waits(id)));
         if !heard && let Some(file) = self.files.get_mut(&inode) {
             (file.error, file.writes_refused) = (Some(error.clone()), 0);
+            if told.is_empty() && file.writers == 0 && error.is_out_of_space() {
+                self.buffer.unreported = Some(error.clone());
+            }
         }
         for sync in told {
             self.sync_done(sync.waiter, Err(error.clone()));
@@ -520,6 +530,7 @@ impl ClientCore {
         self.send_dirty(inode);
         self.run_lane(inode);
         self.finish_syncs(inode);
+        self.finish_closers(inode);
         self.return_wanted(inode);
         self.wake_parked(inode);
         self.retire(inode);

@@ -6,6 +6,7 @@
 //! * Whatever the service could refuse was asked for ahead: numbers are given only while the volume's limits and the servers' disks have
 //!   room for so many inodes more. So what a caller was told holds, unless the session is over first.
 
+use crate::level::Level;
 use crate::namespace::{Attributes, FileKind, Mutation, NewNode};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId, Timestamp};
@@ -39,9 +40,11 @@ pub struct EarlyChange {
 }
 
 impl EarlyChange {
-    /// Whether it is one that may be made early: names, and attributes but for the size.
-    pub fn is_possible(&self) -> bool {
+    /// Whether it is one that may be made early: names, attributes but for the size, and from feature level 2 on the reservation for writes
+    /// that were acknowledged before the volume's limit was lowered.
+    pub fn is_possible(&self, level: Level) -> bool {
         match &self.mutation {
+            Mutation::Reserve { .. } => level >= Level::V2,
             Mutation::Create { .. } => self.inode != InodeId(0),
             Mutation::Unlink { .. } | Mutation::RemoveDirectory { .. } | Mutation::Rename { .. } => true,
             Mutation::SetAttributes { set, .. } => set.size.is_none(),

@@ -474,6 +474,18 @@ pub struct VolumeUsage {
     pub pool_share: u64,
 }
 
+impl VolumeUsage {
+    /// Whether `bytes_max` and `bytes_free` describe a limit of the volume rather than the pool.
+    pub fn is_limited(&self) -> bool {
+        self.bytes_used.checked_add(self.bytes_free) == Some(self.bytes_max)
+    }
+
+    /// Whether no storage node is alive. A full pool still shows the disks' reserves as free.
+    pub fn has_no_storage(&self) -> bool {
+        self.bytes_free == 0 && !self.is_limited()
+    }
+}
+
 /// Results of queries and mutations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {

@@ -2,6 +2,7 @@
 
 use super::names::permissions;
 use super::page_cache::Busy;
+use super::waiting::Patience;
 use super::{FileSystem, Volume, name_of, unexpected};
 use crate::device::{Answer, Caller, Entry, Reply};
 use crate::errno;
@@ -9,8 +10,8 @@ use crate::handles::ForWrite;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, OpenMode, Reply as Answered, Seek, ZeroMode};
 use holdfast_types::InodeId;
-use holdfast_types::limits::FILE_BYTES_MAX;
-use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode, SetAttributes, SetTime};
+use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
+use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode, SetAttributes, SetTime, VolumeUsage};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,22 @@ fn open_mode(flags: u32) -> OpenMode {
     };
     let write = flags & libc::O_ACCMODE.cast_unsigned() != libc::O_RDONLY.cast_unsigned();
     OpenMode { write, append: flags & O_APPEND != 0, durable }
+}
+
+/// Answers a request with the call's error, or else with an earlier one.
+fn finish(reply: Reply, result: Result<Answered, ClientError>, earlier: Option<Errno>) {
+    match result.err().map(|error| errno::of_client(&error)).or(earlier) {
+        Some(errno) => reply.error(errno),
+        None => reply.done(),
+    }
+}
+
+/// Why `length` bytes cannot be allocated, of which `new` lie beyond the end of the file. Holes in the rest are not counted.
+fn allocation_error(usage: &VolumeUsage, length: u64, new: u64) -> Option<Errno> {
+    if usage.is_limited() && new > usage.bytes_free {
+        return Some(Errno::DQUOT);
+    }
+    (!usage.has_no_storage() && (new > usage.bytes_available || length > usage.bytes_max)).then_some(Errno::NOSPC)
 }
 
 impl<V: Volume> FileSystem<V> {
@@ -180,7 +197,7 @@ impl<V: Volume> FileSystem<V> {
             return reply.error(Errno::FBIG);
         }
         match self.handles.for_write(number, append) {
-            ForWrite::Ready(handle) => self.write_through(reply, handle, write),
+            ForWrite::Ready(handle) => self.write_through(reply, (number, handle), write),
             ForWrite::Unknown => reply.error(Errno::BADF),
             ForWrite::Open(inode, mode) => self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| {
                 let Answered::Opened { handle: made, .. } = answered else { return unexpected(reply) };
@@ -189,14 +206,14 @@ impl<V: Volume> FileSystem<V> {
                     fs.release_handle(surplus);
                 }
                 match usable {
-                    Some(handle) => fs.write_through(reply, handle, write),
+                    Some(handle) => fs.write_through(reply, (number, handle), write),
                     None => reply.error(Errno::BADF),
                 }
             }),
         }
     }
 
-    fn write_through(self: &Arc<Self>, reply: Reply, handle: HandleId, write: Write<V>) {
+    fn write_through(self: &Arc<Self>, reply: Reply, (number, handle): (u64, HandleId), write: Write<V>) {
         let Write { inode, offset, data, from_cache, kill_set_ids, fill } = write;
         // Whoever wrote those was told long ago that they are written.
         let acknowledged = from_cache.then(|| data.clone());
@@ -210,7 +227,12 @@ impl<V: Volume> FileSystem<V> {
             let length = match result {
                 Ok(Answered::Written { length, .. }) => length,
                 Ok(_) => return unexpected(reply),
-                Err(error) => return reply.error(errno::of_client(&error)),
+                Err(error) => {
+                    if from_cache && error.is_out_of_space() {
+                        fs.handles.set_out_of_space(number, errno::of_client(&error));
+                    }
+                    return reply.error(errno::of_client(&error));
+                }
             };
             if clear_set_ids {
                 fs.set_ids_cleared(inode);
@@ -220,11 +242,27 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn flush(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, owner: u64) {
-        let flush = Call::Flush { handle: HandleId(handle) };
+        let flush = move |fs: &Arc<Self>, reply: Reply| {
+            let call = Call::Flush { handle: HandleId(handle) };
+            fs.ask_patiently(reply, call, Patience::LongUnlessKilled, move |fs, reply, result| {
+                if let Err(error) = &result
+                    && error.is_out_of_space()
+                {
+                    fs.handles.set_out_of_space(handle, errno::of_client(error));
+                }
+                finish(reply, result, fs.handles.out_of_space(handle));
+            });
+        };
         match self.lockers.closed(inode, owner) {
-            None => self.ask_done(reply, flush),
+            None => flush(self, reply),
             Some(lock) => self.unlock_then(reply, inode, lock, flush),
         }
+    }
+
+    pub(super) fn fsync(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, data_only: bool) {
+        self.ask_all(reply, Call::Fsync { inode, data_only }, move |fs, reply, result| {
+            finish(reply, result, fs.handles.take_out_of_space(handle));
+        });
     }
 
     pub(super) fn release(self: &Arc<Self>, reply: Reply, inode: InodeId, number: u64) {
@@ -246,7 +284,7 @@ impl<V: Volume> FileSystem<V> {
         );
     }
 
-    /// `fallocate(2)`. Space is not reserved ahead; what can be done right is growing the file and zeroing a range.
+    /// `fallocate(2)`. It fails if the space is not free, but reserves none in the pool: it grows the file or zeroes a range.
     pub(super) fn allocate(
         self: &Arc<Self>,
         reply: Reply,
@@ -281,7 +319,34 @@ impl<V: Volume> FileSystem<V> {
             (None, Some(end)) => fs.grow(reply, inode, handle, end),
             (None, None) => fs.touch(reply, inode),
         };
-        if caller.uid == 0 { then(self, reply) } else { self.clear_set_ids_then(reply, inode, then) }
+        let then = move |fs: &Arc<Self>, reply: Reply| {
+            if caller.uid == 0 { then(fs, reply) } else { fs.clear_set_ids_then(reply, inode, then) }
+        };
+        if mode == PUNCH_HOLE { then(self, reply) } else { self.check_space_then(reply, inode, range, then) }
+    }
+
+    /// Fails a request if a range of a file needs more space than is free.
+    fn check_space_then(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        (offset, length): (u64, u64),
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+    ) {
+        self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| {
+            let Answered::Attributes(file) = answered else { return unexpected(reply) };
+            let new = (offset + length).saturating_sub(offset.max(file.size.next_multiple_of(BLOCK_BYTES)));
+            if new == 0 && !file.sparse {
+                return then(fs, reply);
+            }
+            fs.ask(reply, Call::StatVolume, move |fs, reply, answered| {
+                let Answered::Usage(usage) = answered else { return unexpected(reply) };
+                match allocation_error(&usage, length, new) {
+                    Some(errno) => reply.error(errno),
+                    None => then(fs, reply),
+                }
+            });
+        });
     }
 
     /// A change by somebody without privilege takes set-id bits, and for `fallocate` the kernel leaves that to us.

@@ -165,7 +165,7 @@ impl<V: Volume> FileSystem<V> {
         reply: Reply,
         inode: InodeId,
         (lock, handles): (Lock, Vec<u64>),
-        next: Call,
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
     ) {
         let call = Call::SetLock { inode, lock, wait: false };
         self.ask_patiently(reply, call, Patience::Short, move |fs, reply, result| {
@@ -173,7 +173,7 @@ impl<V: Volume> FileSystem<V> {
                 tracing::debug!(%inode, %error, "a close did not wait until its locks were given back");
             }
             fs.lockers.note(inode, handles);
-            fs.ask_done(reply, next);
+            then(fs, reply);
         });
     }
 

@@ -34,6 +34,8 @@ pub enum Patience {
     Short,
     /// As `Long`, but a caller that unmounts does not wait: `umount(8)` asks about the mount point, and does without an answer.
     LongUnlessUnmounting,
+    /// As `Long`, but a process that a signal has killed does not wait while it closes its files: no further signal reaches it.
+    LongUnlessKilled,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +53,7 @@ struct Request {
 impl Request {
     /// Whether it must be looked at from time to time.
     fn is_watched(&self) -> bool {
-        self.interrupted.is_some() || matches!(self.patience, Patience::Short | Patience::LongUnlessUnmounting)
+        self.interrupted.is_some() || !matches!(self.patience, Patience::Long | Patience::None)
     }
 
     /// Whether to give it up now.
@@ -59,6 +61,7 @@ impl Request {
         match self.patience {
             Patience::Short if self.begun.elapsed() >= SHORT => return true,
             Patience::LongUnlessUnmounting if self.begun.elapsed() >= SHORT && unmounts(self.pid) => return true,
+            Patience::LongUnlessKilled if self.begun.elapsed() >= SHORT && was_killed(self.pid) => return true,
             _ => {}
         }
         let Some(since) = self.interrupted.map(|at| at.elapsed()) else { return false };
@@ -191,6 +194,16 @@ fn pending(pid: u32) -> Pending {
 /// Whether a process is `umount(8)`.
 fn unmounts(pid: u32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"umount\n")
+}
+
+/// Whether a thread is exiting because of a signal.
+fn was_killed(pid: u32) -> bool {
+    const PF_SIGNALED: u32 = 0x400;
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
+    // The flags are the seventh field after the name, which is in parentheses and may contain any byte.
+    let fields = String::from_utf8_lossy(stat.rsplit(|byte| *byte == b')').next().unwrap_or_default());
+    let flags = fields.split_whitespace().nth(6).and_then(|flags| flags.parse::<u32>().ok());
+    flags.is_some_and(|flags| flags & PF_SIGNALED != 0)
 }
 
 fn pending_in(status: &str) -> Pending {

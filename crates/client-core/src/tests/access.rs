@@ -8,6 +8,8 @@ use holdfast_wire::namespace::{SetAttributes, SetTime};
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The time of a write is published after one second, which takes a round trip.
+const PUBLISHED: Duration = Duration::from_millis(1100);
 
 fn world() -> World {
     let mut world = World::new(1);
@@ -20,7 +22,7 @@ fn written(world: &mut World, text: &str) -> (InodeId, HandleId) {
     let (inode, handle) = world.create(text);
     world.write(handle, 0, vec![1; 100]).unwrap();
     world.ask(Call::Fsync { inode, data_only: false }).unwrap();
-    world.run_for(Duration::from_secs(1));
+    world.run_for(PUBLISHED);
     world.service.now = world.core.stamp();
     (inode, handle)
 }
@@ -45,7 +47,7 @@ fn the_first_read_after_a_change_sets_the_time_and_the_service_hears_of_it_later
     // A change, and then a read, sets it again. So does a read a day later.
     world.write(handle, 0, vec![2; 100]).unwrap();
     world.ask(Call::Fsync { inode, data_only: false }).unwrap();
-    world.run_for(Duration::from_secs(1));
+    world.run_for(PUBLISHED);
     world.read(handle, 0, 10).unwrap();
     let again = world.stat(inode).atime;
     assert!(again > read.atime);

@@ -526,9 +526,10 @@ impl Service {
                 .ok_or(NamespaceError::NoAttribute),
             Query::StatVolume => {
                 let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|row| row.attributes.size));
-                let bytes_free = bytes_max - bytes_used;
+                let bytes_free = bytes_max.saturating_sub(bytes_used);
                 Ok(Outcome::Usage(VolumeUsage {
-                    bytes_max,
+                    bytes_max: bytes_max.max(bytes_used),
+                    bytes_available: bytes_free.min(self.pool),
                     bytes_used,
                     bytes_free,
                     pool_share: self.pool / 2,
@@ -549,7 +550,8 @@ impl Service {
     fn affords(&self, inode: InodeId, end: u64) -> bool {
         let length =
             |row: &Row| row.attributes.size.max(row.bound).max(if row.attributes.inode == inode { end } else { 0 });
-        self.bytes_max == u64::MAX || self.charged(length) <= self.bytes_max
+        let most = self.bytes_max.max(self.charged(|row| row.attributes.size.max(row.bound)));
+        self.bytes_max == u64::MAX || self.making.is_some() || self.charged(length) <= most
     }
 
     // tidy: long because it is one table, a few lines for each mutation

@@ -59,11 +59,55 @@ fn what_an_exclusive_mount_has_acknowledged_is_not_refused_later() {
         for seed in 0..15 {
             assert!(overfill(&mut mounted(seed, true, room), seed), "seed {seed}, {room:?}");
         }
-        assert!(
-            (0..5).any(|seed| !overfill(&mut mounted(seed, false, room), seed)),
-            "the control: other mounts tell of it later"
-        );
     }
+    assert!(
+        (0..5).any(|seed| !overfill(&mut mounted(seed, false, (u64::MAX, 3 * MIB)), seed)),
+        "the control: other mounts report a full pool at `close`"
+    );
+}
+
+#[test]
+fn a_sole_mount_acknowledges_no_write_beyond_the_limit() {
+    for seed in 0..15 {
+        assert!(overfill(&mut mounted(seed, false, (3 * MIB, u64::MAX)), seed), "seed {seed}");
+    }
+}
+
+#[test]
+fn close_waits_for_the_data_only_while_the_pool_is_low() {
+    for (pool, waits) in [(u64::MAX, false), (100 * MIB, true)] {
+        let mut world = mounted(4, false, (u64::MAX, pool));
+        let (inode, handle) = world.create("f");
+        world.write(handle, 0, vec![1; 5000]).expect("buffered");
+        world.ask(Call::Flush { handle }).expect("closed");
+        assert_eq!(world.core.files[&inode].is_clean(), waits);
+    }
+}
+
+#[test]
+fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
+    for exclusive in [false, true] {
+        let mut world = mounted(5, exclusive, (64 * MIB, u64::MAX));
+        world.service.bytes_max = 4096;
+        let (inode, handle) = world.create("f");
+        world.write(handle, 0, vec![1; 50_000]).expect("buffered");
+        world.at_once(Call::Flush { handle }).expect("closed");
+        world.ask(Call::SyncAll).expect("durable");
+        assert_eq!(world.service.content(inode), [1; 50_000]);
+        assert_eq!(world.write(handle, 50_000, vec![2; 50_000]), Err(NamespaceError::Quota.into()));
+    }
+}
+
+#[test]
+fn a_sync_of_the_mount_reports_bytes_that_were_refused_after_their_close() {
+    let mut world = mounted(6, false, (u64::MAX, u64::MAX));
+    let (_, handle) = world.create("f");
+    world.write(handle, 0, vec![1; 5000]).expect("buffered");
+    world.ask(Call::Release { handle }).expect("closed");
+    world.service.full = true;
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(world.ask(Call::SyncAll).err(), Some(crate::ClientError::NoSpace));
+    world.ask(Call::SyncAll).expect("reported once");
 }
 
 #[test]
@@ -105,6 +149,8 @@ fn no_file_is_refused_for_room_that_others_have_reserved_and_not_used() {
 #[test]
 fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let mut world = mounted(3, false, (MIB, u64::MAX));
+    // Until the service has answered, writes are buffered unchecked.
+    world.core.room = crate::room::Room::default();
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
     for handle in handles {

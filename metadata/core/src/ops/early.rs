@@ -13,7 +13,9 @@ use holdfast_wire::namespace::{NamespaceError, Outcome};
 impl Op<'_, '_> {
     /// Makes them in their order. One that is refused leaves the others alone: whoever relied on it is refused likewise.
     pub(super) fn early(&mut self, changes: &[EarlyChange]) -> Applied<Outcome> {
-        if !self.caching || changes.len() > EARLY_CHANGES_MAX || !changes.iter().all(EarlyChange::is_possible) {
+        let level = self.txn.level()?;
+        if !self.caching || changes.len() > EARLY_CHANGES_MAX || !changes.iter().all(|change| change.is_possible(level))
+        {
             return Err(NamespaceError::Invalid.into());
         }
         let mut refused = Vec::new();
@@ -26,6 +28,11 @@ impl Op<'_, '_> {
                 Err(Fail::Refused(MetadataError::Namespace(error))) => {
                     self.txn.undo();
                     refused.push((place, error));
+                }
+                // A reservation meets a truncation. Early changes are never held.
+                Err(Fail::Wait) => {
+                    self.txn.undo();
+                    refused.push((place, NamespaceError::Busy));
                 }
                 Err(other) => return Err(other),
             }

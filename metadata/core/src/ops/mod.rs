@@ -224,7 +224,8 @@ impl Op<'_, '_> {
     fn affordable(&self, file: &InodeRow, bound: u64, least: u64) -> Applied<u64> {
         let volume = self.volume_row()?;
         let own = file.charges().total();
-        let Some(max) = volume.record.bytes_max.filter(|_| blocks(bound) > own) else { return Ok(bound) };
+        let applies = self.given.is_none() && blocks(bound) > own;
+        let Some(max) = volume.record.bytes_max.filter(|_| applies) else { return Ok(bound) };
         let others = (volume.bytes_used + volume.bytes_granted).saturating_sub(u128::from(own));
         let room = u64::try_from(u128::from(max).saturating_sub(others)).unwrap_or(max);
         let need = blocks(least).max(own);

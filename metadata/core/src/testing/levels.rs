@@ -13,7 +13,7 @@ fn connect(world: &mut World, from: Caller, build: Build) {
 }
 
 /// A cluster that was formed while storage node 3 ran the release. All its other members run this build.
-fn mixed() -> World {
+pub(super) fn mixed() -> World {
     let mut world = World::new(3, 3, |_| {});
     for id in 1..=3 {
         connect(&mut world, Caller::Server(ServerId(id)), Build::THIS);

@@ -4,6 +4,7 @@ use super::{RESERVE, World, create, name};
 use crate::api::{Caller, ticks};
 use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
+use holdfast_wire::early::EarlyChange;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeUsage};
 use std::time::Duration;
@@ -200,4 +201,21 @@ fn without_a_limit_the_room_is_the_pools() {
     let shown = usage(&mut world, s);
     assert_eq!((shown.bytes_max, shown.bytes_free), (whole, 3 * (1 << 39) / replicas));
     assert!(shown.bytes_available > free / 2, "{shown:?}");
+}
+
+#[test]
+fn an_early_reservation_exceeds_a_lowered_limit_from_level_2_on() {
+    let too_old = Err(NamespaceError::Quota);
+    for (mut world, expected) in [(World::formed(1, 3), Ok(2 * MIB)), (super::levels::mixed(), too_old)] {
+        let (s, _) = world.attach();
+        limit(&mut world, Some(MIB), None);
+        let inode = world.create(s, ROOT, "a", NewNode::File).inode;
+        assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), Err(NamespaceError::Quota));
+        let mutation = Mutation::Reserve { inode, generation: Generation(1), bound: 2 * MIB, least: 2 * MIB };
+        let changes = vec![EarlyChange { stamp: Timestamp::default(), inode: InodeId(0), mutation }];
+        assert_eq!(world.mutate(s, Mutation::Early { first: 0, changes }).is_ok(), expected.is_ok());
+        assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), expected);
+        assert_eq!(reserve(&mut world, s, inode, 3 * MIB, 3 * MIB), Err(NamespaceError::Quota));
+        world.check();
+    }
 }
