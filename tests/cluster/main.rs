@@ -25,6 +25,7 @@ mod partitions;
 mod power_loss;
 mod process_loss;
 mod rebuild;
+mod released_data;
 mod scrub;
 mod shared_tree;
 mod slow;

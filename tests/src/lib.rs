@@ -24,6 +24,7 @@ pub mod power;
 pub mod process;
 pub mod rebuild;
 pub mod report;
+pub mod site;
 pub mod told;
 pub mod up;
 

@@ -19,6 +19,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("fio", "fio"),
     ("git", "git"),
     ("rsync", "rsync"),
+    ("xz", "xz-utils"),
     ("sqlite3", "sqlite3"),
     ("/usr/lib/postgresql/*/bin/initdb", "postgresql"),
     ("getfattr", "attr"),

@@ -1,0 +1,141 @@
+//! Data directories and metadata backups of every release open whole: each byte and each attribute is what that release's own mount showed.
+//!
+//! `compat/released_data.py` makes the archives in `compat/fixtures/VERSION/`. They are never made again or edited.
+
+use anyhow::{Result, ensure};
+use holdfast_tests::command::{holdfast, must, repository};
+use holdfast_tests::site::{LIMIT, SERVERS, Site};
+use holdfast_tests::{can_mount, until};
+use std::path::PathBuf;
+use std::process::Command;
+
+const VOLUMES: [&str; 2] = ["main", "limited"];
+const PROGRAMS: [&str; 4] = ["python3", "xz", "ip", "nsenter"];
+
+/// One site for each release, with that release's archive of this name unpacked.
+fn sites(name: &str) -> impl Iterator<Item = Site> {
+    let fixtures = std::fs::read_dir(repository().join("tests/compat/fixtures")).expect("listed");
+    let releases: Vec<PathBuf> = fixtures.map(|entry| entry.expect("listed").path()).filter(|at| at.is_dir()).collect();
+    assert!(!releases.is_empty(), "no release has data sets");
+    releases.into_iter().map(move |release| {
+        let site = Site::new().expect("a site");
+        let archive = release.join(format!("{name}.tar.xz"));
+        must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(site.folder()), LIMIT).expect("unpacked");
+        site
+    })
+}
+
+/// Mounts each volume anew, and compares it with the release's description.
+fn compare(site: &mut Site, when: &str) -> Result<()> {
+    let expected = |site: &Site, name: &str| std::fs::read_to_string(site.folder().join(format!("{name}.txt")));
+    assert_eq!(site.admin(&["volume", "list", "--long"])?, expected(site, "volumes")?, "{when}");
+    for volume in VOLUMES {
+        let at = site.mount(volume, &holdfast()?, volume, "noatime")?;
+        let script = repository().join("tests/compat/released_data.py");
+        let found = must(Command::new("python3").arg(script).arg("describe").arg(at), LIMIT)?;
+        let expected = expected(site, volume)?;
+        for (found, expected) in found.lines().zip(expected.lines()) {
+            assert_eq!(found, expected, "volume {volume}, {when}");
+        }
+        assert_eq!(found.lines().count(), expected.lines().count(), "volume {volume}, {when}");
+        site.stop(volume)?;
+    }
+    site.admin(&["fsck"]).map(drop)
+}
+
+/// The first words of each metadata server's `IDENTITY`.
+fn formats(site: &Site) -> Result<Vec<String>> {
+    let format = |name: &&str| {
+        let identity = std::fs::read_to_string(site.cluster().join(name).join("data/IDENTITY"))?;
+        Ok(identity.split(' ').take(2).collect::<Vec<_>>().join(" "))
+    };
+    SERVERS[..3].iter().map(format).collect()
+}
+
+fn finalize(site: &Site) -> Result<()> {
+    // A new leader refuses until it has heard every server.
+    until("finalizing", LIMIT, || site.admin(&["upgrade", "finalize", "--yes"]))?;
+    assert_eq!(site.admin_json(&["upgrade", "status"])?["finalized"], true);
+    Ok(())
+}
+
+/// Compares before finalizing, after it, and after every server was killed.
+fn open_finalize_and_restart(site: &mut Site, unfinalized: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
+    let released = formats(site)?;
+    site.start(&SERVERS, &holdfast()?)?;
+    compare(site, "before finalizing")?;
+    unfinalized(site)?;
+    assert_eq!(formats(site)?, released, "the release must still be able to open the directories");
+    finalize(site)?;
+    until("directories that the release refuses", LIMIT, || {
+        ensure!(formats(site)?.iter().all(|format| *format != released[0]), "one still has the released format");
+        Ok(())
+    })?;
+    compare(site, "after finalizing")?;
+    site.wait_healthy()?;
+    for name in SERVERS {
+        site.process(name)?.kill()?;
+    }
+    site.start(&SERVERS, &holdfast()?)?;
+    assert_eq!(site.admin_json(&["upgrade", "status"])?["finalized"], true);
+    compare(site, "after a restart")
+}
+
+/// An unfinalized upgrade is a notice, and is finalized only on confirmation and with every server up.
+fn stays_unfinalized(site: &mut Site) -> Result<()> {
+    let status = until("a healthy cluster", LIMIT, || site.admin(&["status"]))?;
+    let version = must(Command::new(holdfast()?).arg("--version"), LIMIT)?;
+    let build = version.trim().trim_start_matches("holdfast ");
+    assert!(status.contains("the upgrade is not finalized") && status.contains(build), "{status}");
+    let refusal = |site: &Site, words: &[&str], wanted: &str| {
+        until("a refusal", LIMIT, || {
+            let said = site.try_admin(words)?;
+            assert!(!said.success, "{}", said.stdout);
+            ensure!(said.stderr.contains(wanted), "{}", said.stderr);
+            Ok(())
+        })
+    };
+    refusal(site, &["upgrade", "finalize"], "--yes")?;
+    site.stop("storage-2")?;
+    refusal(site, &["upgrade", "finalize", "--yes"], "storage node 2 is unreachable")?;
+    site.start(&["storage-2"], &holdfast()?)
+}
+
+#[test]
+fn directories_of_a_release_that_stopped_cleanly_open_whole() {
+    if can_mount("directories_of_a_release_that_stopped_cleanly_open_whole", &PROGRAMS) {
+        sites("clean").for_each(|mut site| open_finalize_and_restart(&mut site, stays_unfinalized).expect("whole"));
+    }
+}
+
+#[test]
+fn directories_of_a_release_that_was_killed_open_whole() {
+    if can_mount("directories_of_a_release_that_was_killed_open_whole", &PROGRAMS) {
+        sites("killed").for_each(|mut site| open_finalize_and_restart(&mut site, |_| Ok(())).expect("whole"));
+    }
+}
+
+/// Replaces all metadata servers by one that is restored from the release's backup.
+fn restore(site: &mut Site) -> Result<()> {
+    for name in &SERVERS[..3] {
+        std::fs::remove_dir_all(site.cluster().join(name).join("data"))?;
+    }
+    site.launch(&SERVERS[3..], &holdfast()?)?;
+    let (backup, config) = (site.folder().join("backup"), site.cluster().join("metadata-1/config.toml"));
+    let words = ["metadata", "restore", &backup.to_string_lossy(), "--config", &config.to_string_lossy()];
+    until("storage nodes that listen", LIMIT, || site.admin(&words))?;
+    site.start(&["metadata-1"], &holdfast()?)?;
+    compare(site, "after the restore")?;
+    finalize(site)?;
+    site.process("metadata-1")?.kill()?;
+    site.start(&["metadata-1"], &holdfast()?)?;
+    compare(site, "after finalizing and a restart")
+}
+
+#[test]
+fn a_metadata_backup_of_a_release_is_restored_whole() {
+    if can_mount("a_metadata_backup_of_a_release_is_restored_whole", &PROGRAMS) {
+        let sets: &[&str] = if holdfast_tests::report::long() { &["clean", "killed"] } else { &["killed"] };
+        sets.iter().flat_map(|name| sites(name)).for_each(|mut site| restore(&mut site).expect("whole"));
+    }
+}
