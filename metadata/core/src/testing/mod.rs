@@ -21,6 +21,7 @@ mod namespace;
 mod opens;
 mod raft;
 mod rebuild;
+mod released;
 mod restore;
 mod room;
 mod sessions;

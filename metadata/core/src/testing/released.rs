@@ -1,0 +1,287 @@
+//! Raft commands and rows of every release are read and written the same by this build.
+//!
+//! `fixtures/RELEASE.txt` has a name and hexadecimal bytes on each line, and is never changed after that release. Each sample has a different
+//! number in each field, so that exchanged fields are noticed.
+
+use crate::command::{
+    ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Trimmed, ViewChange, ViewStep, VolumesCommand,
+};
+use crate::tables::session::{self, Phase, Told};
+use crate::tables::{Row, answer, applied, cluster, entry, inode, level, lock, mark, members, purge, volume};
+use holdfast_types::{
+    DiskId, Epoch, FileName, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion,
+    MemberId, NodeId, Sequence, ServerId, SessionId, ShardId, SnapshotNumber, Term, Timestamp, VolumeId,
+};
+use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::codec;
+use holdfast_wire::level::Level;
+use holdfast_wire::lock::LockSpace;
+use holdfast_wire::map::{DiskRecord, NodeRecord, SessionGrant, View};
+use holdfast_wire::metadata::ClientRecord;
+use holdfast_wire::namespace::{FileKind, Labels, Limits, Mutation, NamespaceError, VolumeRecord};
+use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
+use std::fmt::Debug;
+
+const VOLUME: VolumeId = VolumeId(4);
+const INODE: InodeId = InodeId(500);
+const SESSION: SessionId = SessionId(10);
+const GENERATION: Generation = Generation(6);
+const NODE: NodeId = NodeId(7);
+const SERVER: ServerId = ServerId(8);
+const OPEN: OpenPolicy = OpenPolicy { rule: OpenRule::SingleWriter, wait: 30 };
+const LIMITS: Limits = Limits { bytes: Some(1 << 40), inodes: None };
+const DISK: DiskRecord = DiskRecord { id: DiskId(2), incarnation: Incarnation(3), capacity: 1 << 41 };
+
+/// The lines that this build writes for the samples.
+#[derive(Default)]
+struct Lines(String);
+
+impl Lines {
+    fn raw(&mut self, name: &str, parts: &[&[u8]]) {
+        let hex = |part: &&[u8]| part.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
+        self.0 += &format!("{name} {}\n", parts.iter().map(hex).collect::<Vec<_>>().join(" "));
+    }
+
+    fn command(&mut self, command: Command) {
+        let text = format!("{command:?}");
+        let name = text.split(' ').next().unwrap().replace('(', ".");
+        let proposal = Proposal { stamp: time(1), command };
+        let bytes = codec::encode(&proposal);
+        assert_eq!(codec::decode::<Proposal>(&bytes).unwrap(), proposal);
+        self.raw(&name, &[&bytes]);
+    }
+
+    fn row<R: Row + PartialEq + Debug>(&mut self, name: &str, key: Vec<u8>, row: R) {
+        assert_eq!(R::decode(&row.encode()).unwrap(), row);
+        self.raw(name, &[&key, &row.encode()]);
+    }
+
+    fn assert_are(&self, fixture: &str) {
+        assert!(self.0 == fixture, "released bytes have changed; add a variant or a row version instead:\n{}", self.0);
+    }
+}
+
+fn time(seconds: i64) -> Timestamp {
+    Timestamp { seconds, nanos: 900 + seconds as u32 }
+}
+
+fn member(node: u64) -> MemberId {
+    MemberId { node: NodeId(node), disk: DiskId(20), incarnation: Incarnation(30) }
+}
+
+fn view() -> View {
+    View { epoch: Epoch(9), primary: member(1), in_sync: vec![member(1), member(2)], syncing: vec![member(3)] }
+}
+
+fn labels() -> Labels {
+    [("owner".to_owned(), "csi".to_owned())].into()
+}
+
+fn client() -> ClientRecord {
+    let (host, mount_point, instance) = ("host".into(), "/mnt".into(), "db-0".into());
+    ClientRecord { exclusive: true, host, pid: 77, mount_point, instance, instance_generation: InstanceGeneration(3) }
+}
+
+fn record() -> VolumeRecord {
+    VolumeRecord {
+        id: VOLUME,
+        name: "main".into(),
+        groups: 256,
+        placement_version: 7,
+        snapshot: SnapshotNumber(0),
+        origin: Some((VolumeId(2), SnapshotNumber(5))),
+        bytes_max: Some(1 << 40),
+        inodes_max: None,
+        open: OPEN,
+        limits_version: 3,
+        shard: ShardId(1),
+    }
+}
+
+fn volumes_commands() -> Vec<VolumesCommand> {
+    use VolumesCommand as C;
+    let (session, volume, inode, generation) = (SESSION, VOLUME, INODE, GENERATION);
+    let (sequence, answered_below) = (Sequence(20), Sequence(19));
+    let mutation = Mutation::Open { inode, access: Access::Write };
+    let trimmed = vec![Trimmed { volume, inode, generation, from: 11, to: 12 }];
+    let measured = vec![Measured { volume, inode, generation, length: 13 }];
+    vec![
+        C::Mutate { session, sequence, answered_below, term: Term(5), mutation },
+        C::Attach { session, volume: record(), client: client(), read_only: true },
+        C::Recall { session },
+        C::StoppedCaching { session, event: 11, open: vec![(inode, Access::Write)] },
+        C::StartCaching { session },
+        C::End { sessions: vec![(session, "fenced".into())] },
+        C::EndStep { session, rows: 64 },
+        C::Park { sessions: vec![(session, true)] },
+        C::Cleaned { purged: vec![(volume, inode, generation)], trimmed, measured },
+        C::Limit { volume, version: 11, limits: LIMITS, open: OPEN },
+        C::Room { short: true },
+        C::RaiseGeneration { volume, instance: "db-0".into(), generation: InstanceGeneration(3) },
+        C::DropVolume { volume },
+        C::DropStep { volume, rows: 64 },
+        C::Dropped { volume },
+        C::Abort { session, sequence, answered_below },
+    ]
+}
+
+fn cluster_commands() -> Vec<ClusterCommand> {
+    use ClusterCommand as C;
+    let (node, server, group, name) = (NODE, SERVER, GroupId(11), || "main".to_owned());
+    let nodes = vec![
+        NodeChange::Register { node, address: "a:1".into(), labels: labels().into_iter().collect(), disks: vec![DISK] },
+        NodeChange::Heard { node },
+        NodeChange::Silent { node },
+        NodeChange::Gone { node },
+    ];
+    let steps = vec![
+        ViewStep::Remove { member: member(1) },
+        ViewStep::Add { member: member(2) },
+        ViewStep::Promote { member: member(3) },
+        ViewStep::Lead { member: member(4) },
+        ViewStep::Reform { members: vec![member(5)] },
+    ];
+    vec![
+        C::OpenSession { volume: name(), client: client(), read_only: true, nonce: 1 << 100 },
+        C::Fence { sessions: vec![SESSION] },
+        C::Update { nodes, views: vec![ViewChange { group, epoch: Epoch(9), steps }] },
+        C::Form { replicas: 3, feature_level: 1, views: vec![view()], volume: name() },
+        C::CreateVolume { name: name(), limits: LIMITS, open: OPEN, labels: labels() },
+        C::SetOpenPolicy { name: name(), open: OPEN },
+        C::LabelVolume { volume: VOLUME, version: 11, labels: labels() },
+        C::LimitVolume { name: name(), limits: LIMITS },
+        C::DeleteVolume { name: name(), seen: Some((VOLUME, 11)) },
+        C::VolumeGone { volume: VOLUME },
+        C::Found { servers: vec![(server, "a:1".into())] },
+        C::Lives { lives: vec![(server, 11)] },
+        C::AddServer { server, address: "a:1".into(), replaces: Some(ServerId(9)) },
+        C::RemoveServer { server },
+        C::ServerSettled { server },
+        C::ServiceLeads { term: Term(5) },
+        C::Rehome { moves: vec![Move { group, from: (node, DiskId(1)), to: (NodeId(2), DiskId(3)) }] },
+        C::PlaceStorage { node, place: StoragePlace::Leaving { successor: Some(NodeId(2)) } },
+    ]
+}
+
+fn namespace_rows(lines: &mut Lines) {
+    let row = inode::InodeRow {
+        kind: FileKind::File,
+        mode: 0o4755,
+        links: 2,
+        uid: 1000,
+        gid: 1001,
+        rdev: 3,
+        size: 123_456,
+        atime: time(1),
+        mtime: time(2),
+        ctime: time(3),
+        btime: time(4),
+        generation: GENERATION,
+        parent: InodeId(7),
+        cookie_next: 8,
+        trim: Some((9, 11)),
+        bounds: vec![(SESSION, 12)],
+        late: vec![(SessionId(13), 14)],
+        stale_bound: 15,
+        cuts: 16,
+        sparse: true,
+        open: Some(OPEN),
+        xattrs: false,
+    };
+    lines.row("inode", inode::key(VOLUME, INODE), row);
+    let (name, parent, inode, kind) = (FileName::new(&b"name"[..]).unwrap(), InodeId(7), INODE, FileKind::Directory);
+    lines.row("entry", entry::key(VOLUME, parent, &name), entry::EntryRow { inode, kind, cookie: 11 });
+    lines.row("cookie", entry::cookie_key(VOLUME, parent, 11), entry::CookieRow { name, inode, kind });
+    lines.raw("xattr", &[&mark::xattr(VOLUME, INODE, b"user.a")]);
+    lines.raw("symlink", &[&mark::symlink(VOLUME, INODE)]);
+    lines.raw("opener", &[&mark::opener(VOLUME, INODE, SESSION), mark::WRITES, &mark::delegated(LogIndex(9), time(1))]);
+    lines.raw("opened", &[&mark::opened(SESSION, VOLUME, INODE), &mark::opened_at(time(1))]);
+    lines.raw("orphan", &[&mark::orphan(VOLUME, INODE), mark::MAY_BE_NAMED]);
+    lines.raw("bound", &[&mark::bound(SESSION, VOLUME, INODE), &mark::writer(SessionId(11))]);
+    lines.raw("short-of-room", &[&crate::room::key()]);
+    lines.row("purge", purge::purge(VOLUME, INODE, GENERATION), purge::PurgeRow { end: 11 });
+    lines.row("trim", purge::trim(VOLUME, INODE), purge::TrimRow { generation: GENERATION, from: 11, to: 12 });
+    let row = lock::LockRow { start: 11, exclusive: true, pid: 77, since: time(2) };
+    lines.row("lock", lock::key((VOLUME, INODE, LockSpace::Range), SESSION, 12, 13), row);
+    lines.row("locks", lock::by_session(SESSION, VOLUME, INODE), lock::LocksRow { count: 11 });
+}
+
+fn volume_and_session_rows(lines: &mut Lines) {
+    let row = volume::VolumeRow {
+        record: record(),
+        inode_next: INODE,
+        bytes_used: 1 << 70,
+        inodes_used: 11,
+        bytes_granted: 12,
+        generation_floor: GENERATION,
+    };
+    lines.row("volume", volume::key(VOLUME), row);
+    for row in [volume::DroppedRow::Rows, volume::DroppedRow::Chunks, volume::DroppedRow::Done] {
+        lines.row("dropped", volume::dropped(VOLUME), row);
+    }
+    let ending = Phase::Ending { reason: "fenced".into() };
+    for (phase, told) in [(Phase::Attached, Told::Nothing), (Phase::Attached, Told::Stop), (ending, Told::Start)] {
+        let (volume, client, parked) = (VOLUME, client(), Some(time(1)));
+        let row =
+            session::SessionRow { volume, client, read_only: false, phase, caching: true, event: 11, told, parked };
+        lines.row("session", session::key(SESSION), row);
+    }
+    lines.row("ended", session::ended(SESSION), session::EndedRow { reason: "fenced".into() });
+    lines.row("ended-floor", session::ended_floor(), session::EndedFloorRow { floor: SESSION });
+    let row = session::GenerationRow { least: InstanceGeneration(3), raised: time(1) };
+    lines.row("generation", session::generation(VOLUME, "db-0"), row);
+    let row = answer::AnswerRow { applied: LogIndex(9), result: Err(NamespaceError::Exists) };
+    lines.row("answer", answer::key(SESSION, Sequence(20)), row);
+    lines.row("answers", answer::answers(SESSION), answer::AnswersRow { floor: Sequence(19), count: 11 });
+}
+
+fn cluster_rows(lines: &mut Lines) {
+    lines.row("applied", applied::key(), applied::AppliedRow { index: LogIndex(9), term: Term(5), stamp: time(1) });
+    let [voters, learners, voters_outgoing, learners_next] = [2, 3, 4, 5].map(|id| vec![id]);
+    let row = members::MembersRow { voters, learners, voters_outgoing, learners_next, auto_leave: true };
+    lines.row("members", members::key(), row);
+    let row = cluster::SettingsRow {
+        version: MapVersion(60),
+        feature_level: 1,
+        replicas: 3,
+        min_in_sync: 2,
+        groups: 256,
+        session_newest: SESSION,
+        volume_newest: VOLUME,
+        service_term: Term(5),
+    };
+    lines.row("settings", cluster::settings(), row);
+    let pairs = labels().into_iter().collect();
+    let node = NodeRecord { id: NODE, address: "a:1".into(), labels: pairs, disks: vec![DISK], alive: true };
+    lines.row("node", cluster::node(NODE), cluster::NodeRow { record: node, place: StoragePlace::Draining });
+    let (homes, leaving) = (vec![(NODE, DiskId(1))], vec![(NodeId(2), DiskId(3))]);
+    let row = cluster::GroupRow { view: view(), changed: MapVersion(60), homes, leaving };
+    lines.row("group", cluster::group(GroupId(11)), row);
+    let grant = SessionGrant { volume: VOLUME, read_only: true };
+    let row = cluster::LiveRow { grant, client: client(), nonce: 1 << 100, opened: MapVersion(60), since: time(1) };
+    lines.row("live", cluster::live(SESSION), row);
+    let row = cluster::VolumeEntryRow { record: record(), deleting: true, labels_version: 11, labels: labels() };
+    lines.row("volume-entry", cluster::volume(VOLUME), row);
+    let place = ServerPlace::Joining { replaces: Some(ServerId(9)) };
+    lines.row("server", cluster::server(SERVER), cluster::ServerRow { address: "a:1".into(), life: 11, place });
+}
+
+#[test]
+fn commands_and_rows_of_level_1_keep_their_bytes() {
+    let mut lines = Lines::default();
+    volumes_commands().into_iter().for_each(|command| lines.command(Command::Volumes(command)));
+    cluster_commands().into_iter().for_each(|command| lines.command(Command::Cluster(command)));
+    namespace_rows(&mut lines);
+    volume_and_session_rows(&mut lines);
+    cluster_rows(&mut lines);
+    lines.assert_are(include_str!("fixtures/0.1.0.txt"));
+}
+
+#[test]
+fn commands_and_rows_of_level_2_keep_their_bytes() {
+    let mut lines = Lines::default();
+    lines.command(Command::Volumes(VolumesCommand::RaiseLevel { to: Level(6) }));
+    lines.command(Command::Cluster(ClusterCommand::RaiseLevel { to: Level(6), checked: 7 }));
+    lines.row("level", level::key(), level::LevelRow(Level(6)));
+    lines.assert_are(include_str!("fixtures/0.2.0.txt"));
+}
