@@ -320,6 +320,11 @@ impl ClientCore {
         let group = operation.group;
         let reply = match result {
             Ok(reply) => reply,
+            Err(Failure::Unsupported) => {
+                let detail =
+                    "a storage node's build does not support the request; upgrade the servers before the mounts";
+                return self.data_done(number, Err(ClientError::Protocol { detail }));
+            }
             Err(_) => {
                 self.ask_map();
                 return self.data_again(number);

@@ -82,6 +82,10 @@ impl Connection {
                 if may_know {
                     writer.write(|| ()).await.map_err(|error| refused(&remote, error))?;
                 }
+                if matches!(checked, Err(ConnectError::Incompatible(_))) {
+                    // Closing a QUIC connection discards what is not delivered yet. The dialler closes once it has our hello.
+                    let _ = reader.header(|| ()).await;
+                }
                 checked?
             }
         };

@@ -110,7 +110,7 @@ impl Handler for Service {
             Ok(request) => request,
             Err(error) => {
                 tracing::warn!(%from, %error, "request not understood");
-                return respond.send(codec::encode(&ChunkAnswer::Refused(Refusal::Malformed)), Bytes::new());
+                return respond.refuse(RpcRefusal::Unsupported);
             }
         };
         if !may_speak_for(from, request.session) {
