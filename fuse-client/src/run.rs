@@ -17,7 +17,7 @@ use crate::lost::OnLost;
 use crate::mount::{self, Mount, MountError};
 use crate::mounted::{Mounted, write_buffer};
 use crate::supervisor::Keeper;
-use crate::survival::{Earlier, LogError, Store, Surviving};
+use crate::survival::{Earlier, LogError, Store, Surviving, reporting};
 use crate::sync::lock;
 use holdfast_client::{
     Client, ClientError, Expired, Metrics, MountError as ConnectError, MountOptions, Notice, Notices,
@@ -175,7 +175,7 @@ async fn mount_or_go_on(
     let served = match begun.await.flatten() {
         Ok(mounted) => {
             ready(mounted.mount.point(), telemetry);
-            serve(&config, fs, notices, &health, stopped, mounted).await
+            reporting(&client, keeper.as_deref(), serve(&config, fs, notices, &health, stopped, mounted)).await
         }
         Err(error) => Err(error),
     };
@@ -216,7 +216,7 @@ async fn go_on(
     // The earlier process may not have come to that.
     let telemetry = endpoint.as_ref().ok().and_then(Option::as_ref).map(http::Endpoint::address);
     ready(mounted.mount.point(), telemetry);
-    let served = serve(&config, fs, notices, &health, stopped, mounted).await;
+    let served = reporting(&client, Some(keeper), serve(&config, fs, notices, &health, stopped, mounted)).await;
     end(client, &health, served, Some(keeper)).await
 }
 

@@ -20,7 +20,7 @@ mod keeper;
 pub use keeper::Keeper;
 
 use crate::device::is_cut_off;
-use keeper::{Begin, Held, Said, receive, send_kept};
+use keeper::{Begin, Held, Said, receive, send_failure, send_kept};
 use rustix::fd::{AsFd, AsRawFd, OwnedFd};
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use rustix::process::{Pid, Signal, kill_process};
@@ -36,6 +36,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// A worker that lives for less has ended *soon*. Others are replaced at once, however often that is.
 const SOON: Duration = Duration::from_secs(1);
+/// A newer program is given up if its worker has not taken over by then, or fails before. Calls wait meanwhile.
+const TRIAL: Duration = Duration::from_secs(10);
 /// Ends in a row, each soon, after which there is a pause before the next worker, and somebody is told to look.
 const ENDS_WITHOUT_PAUSE: u32 = 10;
 /// First pause, doubled with each further one, and the longest; half of each is random.
@@ -63,6 +65,8 @@ struct Program {
     newer: Vec<File>,
     /// No worker of the newest has lived for long yet.
     on_trial: bool,
+    /// Why the last upgrade failed. Workers report it to the cluster.
+    failure: Option<String>,
 }
 
 impl Program {
@@ -78,7 +82,9 @@ impl Program {
 
     /// Workers are from now on what is there now. `soon`: the one that makes way has not lived for long.
     fn upgrade(&mut self, soon: bool) -> std::io::Result<()> {
-        let program = File::open(&self.path)?;
+        let program = File::open(&self.path)
+            .inspect_err(|error| self.failure = Some(format!("the new program cannot be opened: {error}")))?;
+        self.failure = None;
         if self.on_trial && soon {
             // What has not shown yet that it can go on is nothing to go back to.
             self.newer.pop();
@@ -92,12 +98,25 @@ impl Program {
     }
 
     /// A worker has ended. A newer program that cannot go on leaves the mount to the one before it.
-    fn judge(&mut self, end: End, soon: bool) {
-        if !soon {
+    fn judge(&mut self, end: End, within_trial: bool, how: &str) {
+        if !within_trial {
             self.on_trial = false;
-        } else if end != End::Killed && std::mem::take(&mut self.on_trial) {
-            tracing::error!("the newer program cannot go on with the mount: the one before it does");
-            self.newer.pop();
+        } else if end != End::Killed && self.on_trial {
+            self.reject(how);
+        }
+    }
+
+    /// Goes back from the program on trial. `how` completes "the new program ...".
+    fn reject(&mut self, how: &str) {
+        tracing::error!("the new program {how}; the previous program continues to serve the mount");
+        self.newer.pop();
+        (self.on_trial, self.failure) = (false, Some(format!("the new program {how}")));
+    }
+
+    /// Tells a worker why the last upgrade failed, if it did.
+    fn tell_failure(&self, socket: &OwnedFd) {
+        if let Some(failure) = &self.failure {
+            send_failure(socket.as_fd(), failure);
         }
     }
 }
@@ -155,15 +174,15 @@ fn pause(ends: u32, random: u64) -> Duration {
 /// When the first worker cannot be started.
 pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
     let mut signals = Signals::new()?;
-    let mut program = Program { path: std::env::current_exe()?, newer: Vec::new(), on_trial: false };
+    let mut program = Program { path: std::env::current_exe()?, newer: Vec::new(), on_trial: false, failure: None };
     let mut held = Held::new();
     let mut begin = Begin { supervisor: std::process::id(), ..Begin::default() };
     let (mut ends_soon, mut ending) = (0u32, None);
     loop {
         let (begun, killed) = (Instant::now(), killed_for_memory());
-        let (end, upgraded) = match start(&program, &arguments, &held, &begin) {
+        let (end, upgraded, how) = match start(&program, &arguments, &held, &begin) {
             Ok((mut worker, socket)) => {
-                let (status, upgraded) = signals.wait(&mut worker, &mut program, &mut begin).await?;
+                let (status, upgraded) = signals.wait(&mut worker, &socket, &mut program, &mut begin).await?;
                 take_out(&socket, &mut held);
                 // An unmount says nothing; and what was written before it is still to be flushed.
                 begin.ends |= held.values().any(|descriptor| is_cut_off(descriptor.as_fd()));
@@ -177,18 +196,19 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
                     return Ok(exit_status(status).max(1));
                 }
                 tracing::warn!(%status, "the mount's worker has ended, another one goes on");
-                (End::of(status, killed_for_memory() != killed), upgraded)
+                (End::of(status, killed_for_memory() != killed), upgraded, format!("ended ({status})"))
             }
             Err(error) if held.is_empty() || begin.gives_up => return Err(error),
             Err(error) => {
                 tracing::error!(%error, "cannot start a worker for the mount");
-                (End::Unable, false)
+                (End::Unable, false, format!("cannot be started: {error}"))
             }
         };
         let lived = begun.elapsed();
         let soon = lived < SOON && !upgraded;
         if !upgraded {
-            program.judge(end, soon);
+            // By then a worker that has not taken over has been killed.
+            program.judge(end, lived < TRIAL + 2 * LOOK, &how);
         }
         ends_soon = if soon { ends_soon.saturating_add(1) } else { 0 };
         // `umount` of a `fuseblk` mount waits for a worker, and must not wait for ever when none can start.
@@ -227,6 +247,7 @@ fn start(program: &Program, arguments: &[OsString], held: &Held, begin: &Begin) 
         rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     send_kept(ours.as_fd(), held.iter().map(|(name, descriptor)| (name.as_str(), descriptor.as_fd())))?;
     begin.say(ours.as_fd())?;
+    program.tell_failure(&ours);
     let mut command = program.command();
     if begin.gives_up {
         // What keeps the last bytes is not for a terminal to stop.
@@ -287,6 +308,7 @@ impl Signals {
     async fn wait(
         &mut self,
         worker: &mut Child,
+        socket: &OwnedFd,
         program: &mut Program,
         begin: &mut Begin,
     ) -> std::io::Result<(ExitStatus, bool)> {
@@ -301,7 +323,13 @@ impl Signals {
                     if before && ended {
                         return Ok((ExitStatus::from_raw(Signal::KILL.as_raw()), upgraded));
                     }
-                    continue;
+                    // A worker of any release hands the descriptors back as soon as it has read the mount's record.
+                    let is_silent = || rustix::io::ioctl_fionread(socket) == Ok(0);
+                    if !(program.on_trial && !upgraded && !begin.gives_up && begun.elapsed() >= TRIAL && is_silent()) {
+                        continue;
+                    }
+                    program.reject(&format!("did not take over within {} s", TRIAL.as_secs()));
+                    Signal::KILL
                 }
                 // That one is about to end as fast as it can.
                 () = self.end.told(), if !begin.gives_up => Signal::TERM,
@@ -310,6 +338,7 @@ impl Signals {
                     Ok(()) => Signal::KILL,
                     Err(error) => {
                         tracing::error!(%error, program = %program.path.display(), "cannot be taken up: the worker stays");
+                        program.tell_failure(socket);
                         continue;
                     }
                 },
@@ -369,28 +398,28 @@ mod tests {
     #[test]
     fn a_newer_program_that_cannot_go_on_leaves_the_mount_to_the_one_before() {
         let path = std::env::current_exe().expect("a test runs");
-        let mut program = Program { path, newer: Vec::new(), on_trial: false };
+        let mut program = Program { path, newer: Vec::new(), on_trial: false, failure: None };
         (0..3).for_each(|_| program.upgrade(true).expect("it is there"));
-        program.judge(End::Unable, true);
+        program.judge(End::Unable, true, "ended");
         assert_eq!(program.newer.len(), 0, "none of them had worked");
         for _ in 0..3 {
             program.upgrade(true).expect("it is there");
-            program.judge(End::Killed, false);
+            program.judge(End::Killed, false, "ended");
         }
         assert_eq!(program.newer.len(), 2, "only the newest two are kept");
         program.upgrade(true).expect("it is there");
-        program.judge(End::Killed, true);
-        program.judge(End::Unable, true);
+        program.judge(End::Killed, true, "ended");
+        program.judge(End::Unable, true, "ended");
         assert_eq!(program.newer.len(), 1);
-        program.judge(End::Unable, true);
+        program.judge(End::Unable, true, "ended");
         assert_eq!(program.newer.len(), 1, "that one had worked");
         program.upgrade(true).expect("it is there");
-        program.judge(End::Killed, false);
-        program.judge(End::Fault, true);
+        program.judge(End::Killed, false, "ended");
+        program.judge(End::Fault, true, "ended");
         assert_eq!(program.newer.len(), 2, "and so had this one");
         program.newer.clear();
         (0..2).for_each(|_| program.upgrade(false).expect("it is there"));
-        program.judge(End::Unable, true);
+        program.judge(End::Unable, true, "ended");
         assert_eq!(program.newer.len(), 1, "and one whose only worker served until the next upgrade");
     }
 

@@ -34,5 +34,6 @@ mod survival;
 mod telemetry;
 mod two_mounts;
 mod up;
+mod upgrade;
 mod write_back;
 mod zombies;

@@ -54,6 +54,10 @@ impl Transport for Metered {
         self.inner.admin_storage(node, address, request, timeout)
     }
 
+    fn servers(&self) -> Vec<ServerId> {
+        self.inner.servers()
+    }
+
     fn learn(&self, servers: &BTreeMap<ServerId, String>) {
         self.inner.learn(servers);
     }

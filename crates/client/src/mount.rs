@@ -17,7 +17,9 @@ use holdfast_client_core::{
     PageLease, Reopened, Reply, Ticket,
 };
 use holdfast_types::{InodeId, Instant, SessionId};
+use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::codec::CodecError;
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request, Response};
 use holdfast_wire::namespace::{Attributes, Query};
@@ -329,6 +331,14 @@ impl Client {
     /// Changes of names and attributes that callers were told are made, and that the service has yet to make.
     pub fn changes_left(&self) -> usize {
         self.shared.lock().core.early_changes().1
+    }
+
+    /// Sends a report on this mount to every metadata server, without waiting for answers.
+    pub fn report(&self, report: &Extensions, timeout: Duration) {
+        for server in self.shared.transport.servers() {
+            let request = AdminRequest::ReportMount(report.clone());
+            self.shared.runtime.spawn(self.shared.transport.admin(server, request, timeout));
+        }
     }
 
     /// The session, once it is known.

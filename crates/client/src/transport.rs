@@ -54,6 +54,10 @@ pub(crate) trait Transport: Send + Sync + 'static {
     /// There are these metadata servers as well. Of those known already the cluster file's address counts: it may be another one
     /// from here than from the servers' own network.
     fn learn(&self, servers: &BTreeMap<ServerId, String>);
+    /// The metadata servers that are known.
+    fn servers(&self) -> Vec<ServerId> {
+        Vec::new()
+    }
     /// The build of a server, while it is connected.
     fn build_of(&self, _member: &Member) -> Option<Build> {
         None
@@ -222,6 +226,10 @@ async fn failed(error: &RpcError) -> Failure {
 }
 
 impl Transport for Sockets {
+    fn servers(&self) -> Vec<ServerId> {
+        self.metadata.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+    }
+
     fn build_of(&self, member: &Member) -> Option<Build> {
         match member {
             Member::Metadata(server) => self.server(*server)?.build(),

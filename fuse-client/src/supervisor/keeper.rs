@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! supervisor ── "keep NAME…" with what the last worker had handed over, "begin …" ──▶ worker
+//! supervisor ── "failed REASON" when an upgrade has failed; release 0.1.0 never reads it ──▶ worker
 //! supervisor ◀── "keep NAME…" with descriptors, "over" ── worker
 //! ```
 //! What a worker has handed over is held from that moment, all of one message or nothing: what is in the socket outlives the worker, and the
@@ -19,6 +20,8 @@ use std::mem::MaybeUninit;
 
 /// The mount has ended: nothing is to be held any more.
 const OVER: &str = "over";
+/// An upgrade has failed, for the reason that follows.
+const FAILED: &str = "failed ";
 /// Longest text, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
 /// Descriptors with one text at the most.
@@ -58,6 +61,13 @@ pub(super) fn send_kept<'a>(
     if names.is_empty() { Ok(()) } else { send(socket, &format!("keep {}", names.join(" ")), &descriptors) }
 }
 
+/// Tells a worker why an upgrade has failed. Never waits: a worker that does not read misses it.
+pub(super) fn send_failure(socket: BorrowedFd<'_>, reason: &str) {
+    let text = format!("{FAILED}{reason}");
+    let text = &text.as_bytes()[..text.len().min(TEXT_BYTES_MAX)];
+    let _ = rustix::net::send(socket, text, SendFlags::NOSIGNAL | SendFlags::DONTWAIT);
+}
+
 /// What was said next; `None` when the other end is closed, or with `DONTWAIT` when there is nothing.
 pub(super) fn receive(socket: BorrowedFd<'_>, flags: RecvFlags) -> Result<Option<Said>, Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -69,7 +79,9 @@ pub(super) fn receive(socket: BorrowedFd<'_>, flags: RecvFlags) -> Result<Option
     });
     let length = match received {
         Ok(received) => received.bytes,
-        Err(Errno::AGAIN | Errno::CONNRESET) => 0,
+        Err(Errno::AGAIN) => 0,
+        // The other end has closed without reading everything. The kernel says so once, before the messages that are still queued.
+        Err(Errno::CONNRESET) => return receive(socket, flags),
         Err(errno) => return Err(errno),
     };
     if length == 0 {
@@ -172,6 +184,14 @@ impl Keeper {
         self.begin.gives_up
     }
 
+    /// Why an upgrade has failed, if the supervisor has said so since the last call.
+    pub(crate) fn upgrade_failure(&self) -> Option<String> {
+        match receive(self.socket.as_fd(), RecvFlags::DONTWAIT) {
+            Ok(Some(Said::Text(text))) => text.strip_prefix(FAILED).map(str::to_owned),
+            Ok(Some(Said::Keep(_)) | None) | Err(_) => None,
+        }
+    }
+
     /// A copy of what an earlier worker had handed over under a name.
     ///
     /// # Errors
@@ -214,6 +234,7 @@ mod tests {
         let kept = ["first", "second"].into_iter().zip(pipes.iter().map(|(reader, _)| reader.as_fd()));
         send_kept(theirs.as_fd(), kept).expect("sent");
         send(theirs.as_fd(), OVER, &[]).expect("sent");
+        send_failure(ours.as_fd(), "never read");
         drop((theirs, pipes));
         let Some(Said::Keep(held)) = receive(ours.as_fd(), RecvFlags::DONTWAIT).expect("received") else {
             panic!("nothing is held");

@@ -5,8 +5,10 @@
 
 mod earlier;
 mod log;
+mod report;
 mod store;
 
 pub use earlier::{Earlier, Found, Surviving};
 pub use log::LogError;
+pub(crate) use report::reporting;
 pub use store::Store;
