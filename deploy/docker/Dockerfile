@@ -6,6 +6,8 @@ FROM rust:1.90-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends cmake
 WORKDIR /source
 COPY . .
+# For `holdfast --version`: --build-arg HOLDFAST_COMMIT=$(git rev-parse --short HEAD)
+ARG HOLDFAST_COMMIT
 RUN cargo build --locked --release --package holdfast
 
 FROM debian:bookworm-slim

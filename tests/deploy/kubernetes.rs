@@ -4,6 +4,7 @@ use crate::assert_taken;
 use holdfast_tests::chart::{can_render, objects, render};
 use holdfast_tests::command::repository;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Service, ServiceAccount};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
@@ -81,6 +82,22 @@ fn containers_call_the_program_as_it_is() {
     for words in &commands {
         assert_taken(words);
     }
+}
+
+#[test]
+fn an_upgrade_is_finalized_only_when_its_version_is_named() {
+    if !can_render("kubernetes::an_upgrade_is_finalized_only_when_its_version_is_named") {
+        return;
+    }
+    let jobs = |words: &[&str]| -> Vec<Value> {
+        objects(words).into_iter().filter(|object| object.to_string().contains("finalize\"")).collect()
+    };
+    assert!(jobs(&[]).is_empty() && jobs(&["-set", "finalizeUpgrade=0.1.0"]).is_empty());
+    let jobs = jobs(&["-set", concat!("finalizeUpgrade=", env!("CARGO_PKG_VERSION"))]);
+    let [job] = &jobs[..] else { panic!("not one Job: {jobs:?}") };
+    assert_known::<Job>(job);
+    assert_eq!(job["metadata"]["annotations"]["helm.sh/hook"], "post-upgrade", "a rollback must not run it");
+    assert_taken(&commands(&jobs)[0]);
 }
 
 #[test]

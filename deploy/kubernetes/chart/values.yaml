@@ -11,6 +11,10 @@ image:
 # Servers in this cluster. False: they run elsewhere, and only the CSI driver is installed.
 servers: true
 
+# Set it to the chart's appVersion to run `holdfast admin upgrade finalize` after `helm upgrade`. Afterwards `helm rollback` to the previous
+# release is impossible. See docs/upgrading.md.
+finalizeUpgrade: ""
+
 metadata:
   # 1, 3 or 5.
   replicas: 3

@@ -1,0 +1,42 @@
+{{- /* The value names a version, so that one left over from an earlier upgrade does not finalize the next one. */}}
+{{- $asked := .Values.finalizeUpgrade | default "" | toString }}
+{{- if and $asked (not (regexMatch "^[0-9]+[.][0-9]+[.][0-9]+" $asked)) }}
+{{- fail (printf "finalizeUpgrade is %q, but must name the version to finalize: --set finalizeUpgrade=%s" $asked .Chart.AppVersion) }}
+{{- end }}
+{{- if eq $asked .Chart.AppVersion }}
+{{- $about := dict "root" . "part" "finalize" }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ .Release.Name }}-finalize
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+  annotations:
+    helm.sh/hook: post-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  # The command refuses while a server is older or unreachable. Few attempts, so that the Job does not outlive a failed `helm upgrade`.
+  backoffLimit: 3
+  activeDeadlineSeconds: 240
+  template:
+    metadata:
+      labels:
+        {{- include "holdfast.labels" $about | nindent 8 }}
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      containers:
+        - name: holdfast
+          image: {{ include "holdfast.image" . }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args: [admin, --cluster=/etc/holdfast/cluster.toml, upgrade, finalize, --yes]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: config, mountPath: /etc/holdfast, readOnly: true }
+      volumes:
+        {{- include "holdfast.csi.config" . | nindent 8 }}
+{{- end }}
