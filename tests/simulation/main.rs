@@ -1,6 +1,6 @@
 //! What the simulator itself promises. Its seeds and its deliberate bugs are run by the binary beside this file (`cargo xtask sim`).
 
-use holdfast_simulation::{SlowIn, Totals, run, run_crossing, run_exchange, run_with_one_slow};
+use holdfast_simulation::{SlowIn, Totals, run, run_crossing, run_exchange, run_upgrade, run_with_one_slow};
 
 /// A seed that fails must fail again when it is replayed.
 #[test]
@@ -76,6 +76,16 @@ fn a_slow_disk_or_node_is_set_aside_and_comes_back() {
         }
     }
     assert!(failed.is_empty(), "{}", failed.join("\n"));
+}
+
+/// Servers of two levels serve together, are rolled back, and are finalized, under the faults of a seed.
+#[test]
+fn a_rolling_upgrade_keeps_every_promise_and_the_way_back() {
+    for seed in 1..=10 {
+        if let Err(failure) = run_upgrade(seed, None, 0) {
+            panic!("cargo xtask sim --upgrade --seeds 1 --from {seed}: {}", failure.reason);
+        }
+    }
 }
 
 /// A zombie renews before the leader has swept its leases away, and a file that it had kept is removed: the leader panicked.

@@ -1,8 +1,9 @@
-//! Runs seeds: `cargo xtask sim --seeds N --from S [--mutations] [--mutation NAME] [--threads 2]`.
+//! Runs seeds: `cargo xtask sim --seeds N --from S [--mutations] [--mutation NAME] [--threads 2] [--upgrade]`.
 //!
+//! `--upgrade` starts each cluster with the previous release and upgrades it during the faults.
 //! `--notes` marks the lines of the verdict for the test run, which shows such lines and keeps the others in its log.
 
-use holdfast_simulation::{Failure, Mutation, Outcome, Totals, run};
+use holdfast_simulation::{Failure, Mutation, Outcome, Totals, run, run_upgrade};
 use std::collections::VecDeque;
 use std::io::Write;
 use std::process::ExitCode;
@@ -26,9 +27,14 @@ struct Options {
     trace: usize,
     keep_going: bool,
     notes: bool,
+    upgrade: bool,
 }
 
 impl Options {
+    fn run(&self, seed: u64, mutation: Option<Mutation>, keep: usize) -> Result<Outcome, Failure> {
+        if self.upgrade { run_upgrade(seed, mutation, keep) } else { run(seed, mutation, keep) }
+    }
+
     /// Prints the lines of a verdict.
     fn say(&self, text: &str) {
         let mark = if self.notes { "NOTE " } else { "" };
@@ -47,6 +53,7 @@ fn options() -> Result<Options, String> {
         trace: 0,
         keep_going: false,
         notes: false,
+        upgrade: false,
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
@@ -63,6 +70,7 @@ fn options() -> Result<Options, String> {
             }
             "--trace" => options.trace = number(value()?)? as usize,
             "--keep-going" => options.keep_going = true,
+            "--upgrade" => options.upgrade = true,
             "--notes" => options.notes = true,
             other => return Err(format!("sim does not know {other:?}")),
         }
@@ -82,9 +90,10 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn replay_command(seed: u64, mutation: Option<Mutation>) -> String {
-    let planted = mutation.map(|mutation| format!(" --mutation {}", mutation.name())).unwrap_or_default();
-    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{planted}")
+fn replay_command(seed: u64, options: &Options) -> String {
+    let upgrade = if options.upgrade { " --upgrade" } else { "" };
+    let planted = options.mutation.map(|mutation| format!(" --mutation {}", mutation.name())).unwrap_or_default();
+    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{planted}{upgrade}")
 }
 
 /// Runs seeds on several threads until one fails or all are done. Calls `done` for each, one at a time.
@@ -104,7 +113,7 @@ fn run_all(
                     if seed >= from + count {
                         return;
                     }
-                    let result = run(seed, mutation, options.trace);
+                    let result = options.run(seed, mutation, options.trace);
                     let mut done = done.lock().expect("nobody panics with it");
                     if !stop.load(Ordering::Relaxed) && !done(seed, &result) {
                         stop.store(true, Ordering::Relaxed);
@@ -151,12 +160,12 @@ fn seeds(options: &Options) -> bool {
         let tail = if options.trace > 0 {
             failure.tail.clone()
         } else {
-            run(*seed, options.mutation, TAIL_LINES * 10).err().unwrap_or_else(|| failure.clone()).tail
+            options.run(*seed, options.mutation, TAIL_LINES * 10).err().unwrap_or_else(|| failure.clone()).tail
         };
         let lines: Vec<&str> = tail.lines().collect();
         let from = if options.trace > 0 { 0 } else { lines.len().saturating_sub(TAIL_LINES) };
         println!("{}", lines[from..].join("\n"));
-        println!("seed {seed} FAILED: {}\nreplay: {}", failure.reason, replay_command(*seed, options.mutation));
+        println!("seed {seed} FAILED: {}\nreplay: {}", failure.reason, replay_command(*seed, options));
         return false;
     }
     let missing = totals.missing();

@@ -180,6 +180,9 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
     if context.extent != Extent::Quick {
         steps.push(Step::exits("deliberate bugs are caught", &[&program, "--notes", "--mutations"]));
     }
+    if context.extent == Extent::Long {
+        steps.push(Step::exits("rolling upgrades", &[&program, "--upgrade", "--seeds", "1000", "--from", "1"]));
+    }
     Ok(steps)
 }
 

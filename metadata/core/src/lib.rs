@@ -18,6 +18,7 @@ pub mod api;
 mod builds;
 mod cluster;
 mod command;
+pub mod compat;
 mod core;
 mod error;
 pub mod fsck;

@@ -84,8 +84,9 @@ impl Sim {
         question.attempt += 1;
         question.call = Some(call);
         let patience = left.min(question.patience);
-        let envelope = Box::new(Envelope::outside(ShardId::CLUSTER, question.request.clone()));
         let (attempt, to) = (question.attempt, self.servers[question.server].actor);
+        let request = self.upgrade.request_between(actor, to, question.request.clone());
+        let envelope = Box::new(Envelope::outside(ShardId::CLUSTER, request));
         self.send(actor, to, Body::Ask { call, envelope, patience });
         self.after_local(actor, patience, Local::AskPatience { id, attempt });
     }
@@ -126,7 +127,7 @@ impl Sim {
             result => {
                 let LogIndex(_) = answer.applied;
                 life.control.leader = server;
-                self.answered(at, id, result);
+                self.answered(at, id, result.map(holdfast_wire::compat::current_response));
             }
         }
     }

@@ -36,11 +36,13 @@ mod slow;
 mod stats;
 mod story;
 mod truth;
+mod upgrade;
 
 pub use run::crossing::run_crossing;
 pub use run::exchange::run_exchange;
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::slow::{SlowIn, run_with_one_slow};
+pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};
 pub use setup::Mutation;
 pub use stats::{Stats, Totals};
@@ -132,6 +134,8 @@ enum Local {
     },
     Act,
     Heal,
+    /// The next step of a rolling upgrade.
+    Operate,
     /// Somebody has just done what a fault was waiting for.
     Ambush(Ambush),
     /// The same of a client.
@@ -193,6 +197,7 @@ struct Sim {
     /// An ambush wants them away until then.
     kept_away: BTreeMap<Actor, WorldTime>,
     settling_since: rebuild::Since,
+    upgrade: upgrade::Upgrade,
     room: Room,
     /// Text of events is kept, and cores check themselves at every step.
     careful: bool,
@@ -249,6 +254,7 @@ impl Sim {
             lure: None,
             kept_away: BTreeMap::new(),
             settling_since: None,
+            upgrade: upgrade::Upgrade::default(),
             room: Room::default(),
             careful: keep > 0,
         };
@@ -339,7 +345,9 @@ impl Sim {
             }
         }
         if let Some(at) = self.server_of(to) {
-            self.server_message(at, from, message.body);
+            if self.shake_hands(at, from, &message.body) {
+                self.server_message(at, from, message.body);
+            }
         } else if let Some(at) = self.node_of(to) {
             self.node_message(at, from, message.body);
         } else if let Some(at) = self.client_of(to) {
@@ -377,6 +385,7 @@ impl Sim {
             match what {
                 Local::Act => self.act(),
                 Local::Heal => self.heal(),
+                Local::Operate => self.operate(),
                 Local::Ambush(ambush) => self.spring(&ambush),
                 Local::Waylay(ambush) => self.spring_on_client(ambush),
                 other => unreachable!("the director has no {other:?}"),

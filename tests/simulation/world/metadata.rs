@@ -123,6 +123,7 @@ impl Sim {
         let now = self.world.local_now(self.servers[at].actor);
         let server = &mut self.servers[at];
         server.starts += 1;
+        self.upgrade.server_starts(server.actor);
         let opened = server.open(0).and_then(|first| Ok((first, server.open(1)?)));
         let ((log_0, cluster), (log_1, volumes)) = match opened {
             Ok(opened) => opened,
@@ -132,6 +133,7 @@ impl Sim {
         let mirror =
             [&cluster, &volumes].map(|shard| shard.entries.iter().map(|e| (e.at.index.0, e.clone())).collect());
         let config = Config {
+            build: self.upgrade.build_of(server.actor),
             replicas: 3,
             groups: self.setup.groups,
             storage_expected: 4,

@@ -8,6 +8,7 @@ pub(super) mod exchange;
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
+pub(super) mod upgrade;
 
 use super::script::State;
 use super::setup::{Mutation, Setup};

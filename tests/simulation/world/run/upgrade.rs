@@ -1,0 +1,25 @@
+//! The run of a seed, in a cluster that starts with the previous release and is upgraded meanwhile.
+
+use super::super::Sim;
+use super::super::setup::{Mutation, Setup};
+use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
+use holdfast_sim::WorldTime;
+
+/// As [`super::run`], with a rolling upgrade that must end finalized.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_upgrade(seed: u64, planted: Option<Mutation>, keep: usize) -> Result<Outcome, Failure> {
+    judged(Sim::new(seed, Setup::of(seed, planted), keep), |sim| {
+        sim.plan_upgrade();
+        sim.begin_all();
+        while !sim.is_finalized() && sim.stats.lost_to_damage == 0 {
+            if sim.world.now() > WorldTime::after_start(sim.setup.hostile + PROGRESS_WITHIN) {
+                return Err("the upgrade cannot be finalized although every server is up".into());
+            }
+            sim.phase_done()?;
+            sim.advance(SLICE)?;
+        }
+        sim.run_to_the_end()
+    })
+}

@@ -1,0 +1,154 @@
+//! A rolling upgrade during the faults of a seed: an operator upgrades servers, rolls some back, and tries to finalize at random moments.
+//!
+//! An old server is this build's core that announces level 1 only. So that this stands for the release, everything that is committed while a
+//! rollback is possible must be readable by the release.
+
+use super::net::Body;
+use super::{Local, Sim};
+use holdfast_journal::memory::Loss;
+use holdfast_metadata_core::compat::{release_reads_entry, release_reads_row};
+use holdfast_metadata_core::{Caller, Input};
+use holdfast_sim::Actor;
+use holdfast_store::{KeyRange, View};
+use holdfast_types::{NodeId, ShardId};
+use holdfast_wire::build::Build;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{Envelope, Request};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The three metadata servers and the storage nodes that are there from the start.
+const MEMBERS: u32 = 7;
+/// Shorter than the pause between two steps of the operator, so that no attempt to finalize overlaps a rollback.
+const PATIENCE: Duration = Duration::from_millis(100);
+
+/// Which build each server runs. By default all run this one, and no operator acts.
+#[derive(Default)]
+pub(super) struct Upgrade {
+    active: bool,
+    old: BTreeSet<Actor>,
+    /// What a metadata server has heard from a peer's hello in its present life.
+    announced: BTreeMap<(Actor, Actor), Build>,
+    rollbacks: u32,
+    attempts: u64,
+    /// The operator has asked to finalize with every server upgraded, and rolls nothing back any more.
+    decided: bool,
+}
+
+impl Upgrade {
+    pub(super) fn build_of(&self, actor: Actor) -> Build {
+        if self.old.contains(&actor) { Build::RELEASE_0_1 } else { Build::THIS }
+    }
+
+    /// A request in the form that both ends speak.
+    pub(super) fn request_between(&self, from: Actor, to: Actor, request: Request) -> Request {
+        holdfast_wire::compat::request_for(&self.build_of(from).min(self.build_of(to)), request)
+    }
+
+    pub(super) fn server_starts(&mut self, server: Actor) {
+        self.announced.retain(|(at, _), _| *at != server);
+    }
+}
+
+impl Sim {
+    /// Makes all servers start with the release.
+    pub(super) fn plan_upgrade(&mut self) {
+        self.upgrade = Upgrade { active: true, old: (0..MEMBERS).map(Actor).collect(), ..Upgrade::default() };
+        self.world.after(self.director, Duration::from_secs(2), Local::Operate);
+    }
+
+    /// Whether every metadata server has applied the newest level.
+    pub(super) fn is_finalized(&self) -> bool {
+        self.servers.iter().all(|server| server.life.as_ref().is_some_and(|life| life.core.level() == Level::NEWEST))
+    }
+
+    /// The handshake before a message to a metadata server. Returns whether that server's build knows the message.
+    pub(super) fn shake_hands(&mut self, at: usize, from: Actor, body: &Body) -> bool {
+        let (server, build) = (self.servers[at].actor, self.upgrade.build_of(from));
+        let caller = match (self.server_of(from), self.node_of(from)) {
+            (Some(peer), _) => Caller::Server(self.servers[peer].id),
+            (None, Some(node)) => Caller::Storage(NodeId(node as u64 + 1)),
+            (None, None) => return true,
+        };
+        if self.upgrade.active && self.upgrade.announced.insert((server, from), build) != Some(build) {
+            self.server_input(at, Input::Connected { from: caller, build });
+        }
+        let is_new =
+            matches!(body, Body::Ask { envelope, .. } if matches!(envelope.request, Request::HeartbeatV2 { .. }));
+        !(is_new && self.upgrade.old.contains(&server))
+    }
+
+    /// One step of the operator, who begins once the pool is formed.
+    pub(super) fn operate(&mut self) {
+        if self.is_finalized() {
+            return;
+        }
+        let pause = Duration::from_millis(self.prng.between(200, 1_200));
+        self.world.after(self.director, pause, Local::Operate);
+        if self.leaders_map().is_none_or(|map| map.views.is_empty()) {
+            return;
+        }
+        let (old, new): (Vec<_>, Vec<_>) = (0..MEMBERS).map(Actor).partition(|actor| self.upgrade.old.contains(actor));
+        match self.prng.below(10) {
+            0..5 if !old.is_empty() => {
+                let actor = old[self.prng.below(old.len() as u64) as usize];
+                self.upgrade.old.remove(&actor);
+                self.restart_with_its_build(actor);
+            }
+            5 if !new.is_empty() && !self.upgrade.decided => {
+                let actor = new[self.prng.below(new.len() as u64) as usize];
+                self.upgrade.old.insert(actor);
+                self.upgrade.rollbacks += 1;
+                self.restart_with_its_build(actor);
+            }
+            // Every run has a rollback.
+            _ if self.upgrade.rollbacks > 0 || !old.is_empty() => self.try_to_finalize(),
+            _ => {}
+        }
+    }
+
+    fn restart_with_its_build(&mut self, actor: Actor) {
+        if self.world.is_up(actor) {
+            self.crash_actor(actor, Loss::Process);
+            self.restart_if_free(actor);
+        }
+    }
+
+    fn try_to_finalize(&mut self) {
+        let Some(at) = self.leader_of(0) else { return };
+        let leader = self.servers[at].actor;
+        // The command asks each server for its build, so it sees a rollback of which the leader has not heard yet.
+        let is_mistaken = |old: &Actor| self.upgrade.announced.get(&(leader, *old)) == Some(&Build::THIS);
+        if !self.world.is_running(leader) || self.upgrade.old.iter().any(is_mistaken) {
+            return;
+        }
+        if self.upgrade.old.is_empty()
+            && !std::mem::replace(&mut self.upgrade.decided, true)
+            && let Err(reason) = self.check_release_reads_all()
+        {
+            return self.fail(reason);
+        }
+        self.upgrade.attempts += 1;
+        // A number that no other request has: the answer goes nowhere.
+        let request = u64::MAX - self.upgrade.attempts;
+        let envelope = Envelope::outside(ShardId::CLUSTER, Request::RaiseLevel { to: Level::NEWEST });
+        let deadline = self.world.local_now(leader) + PATIENCE;
+        self.server_input(at, Input::Request { request, from: Caller::Admin, envelope, deadline });
+    }
+
+    /// Also fails if an earlier attempt has raised the level while a server was old.
+    fn check_release_reads_all(&self) -> Result<(), String> {
+        for (shard, truth) in self.truth.iter().enumerate() {
+            let mut commands = truth.entries.values().map(|committed| &committed.entry).filter(|entry| entry.kind == 0);
+            if let Some(entry) = commands.find(|entry| !release_reads_entry(&entry.data)) {
+                return Err(format!("shard {shard} committed {entry:?} before finalizing: the release cannot read it"));
+            }
+        }
+        let tables = self.servers.iter().flat_map(|server| &server.tables);
+        let mut rows = tables.flat_map(|table| table.range(KeyRange::prefix(Vec::<u8>::new())).flatten());
+        match rows.find(|(key, _)| !release_reads_row(key)) {
+            Some(row) => Err(format!("{row:?} was written before finalizing: the release cannot read it")),
+            None => Ok(()),
+        }
+    }
+}
