@@ -26,6 +26,7 @@ mod power_loss;
 mod process_loss;
 mod rebuild;
 mod released_data;
+mod rolling_upgrade;
 mod scrub;
 mod shared_tree;
 mod slow;

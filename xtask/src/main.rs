@@ -24,6 +24,8 @@ cargo xtask test [--only SUITE,...] [--filter TEXT] [--quick | --long]
                                         --filter: only the tests whose name contains TEXT
 cargo xtask package                     a .deb and a tarball, in target/packages/
 cargo xtask posix [--long]              the POSIX suite alone
+cargo xtask upgrade-test                a rolling upgrade from the previous release under PostgreSQL; builds that release from git,
+                                        unless HOLDFAST_RELEASE_BIN names its binary
 cargo xtask sim --seeds N --from S      the simulator (its other switches are passed on: --mutations, ...)
 cargo xtask cluster [--metadata 3] [--storage 3] [--replicas 3] [--namespaces] [--power-loss]
                                         a cluster of separate processes to break by hand, removed at Ctrl-C
@@ -63,6 +65,7 @@ fn task() -> Result<bool> {
         "posix" => test(&target, &[vec!["--only".into(), "posix".into()], rest].concat()),
         "test" => test(&target, &rest),
         "sim" => Ok(build(&["sim"])? && pass_on(&target.join("release/sim"), &rest)?),
+        "upgrade-test" if rest.is_empty() => upgrade_test(),
         "cluster" => on_processes(&target, "cluster", &rest),
         "failover" => on_processes(&target, "failover", &rest),
         "rebuild" => on_processes(&target, "rebuild", &rest),
@@ -74,7 +77,7 @@ fn task() -> Result<bool> {
             println!("{USAGE}");
             Ok(true)
         }
-        "check" | "package" => bail!("{name} takes no {:?}\n{USAGE}", rest.join(" ")),
+        "check" | "package" | "upgrade-test" => bail!("{name} takes no {:?}\n{USAGE}", rest.join(" ")),
         other => bail!("no task {other:?}\n{USAGE}"),
     }
 }
@@ -102,6 +105,13 @@ fn package(target: &Path) -> Result<bool> {
     needs::packaging()?;
     let paths = ["release/holdfast", "packages"].map(|path| target.join(path).to_string_lossy().into_owned());
     Ok(build(&["holdfast"])? && pass_on(Path::new("deploy/package/build.sh"), &paths)?)
+}
+
+/// Runs the one test that only `--long` includes.
+fn upgrade_test() -> Result<bool> {
+    needs::packages()?;
+    let test = "test --release --workspace --test cluster -- --nocapture rolling_upgrade::";
+    Ok(build(&["holdfast"])? && Command::new("cargo").args(test.split(' ')).status()?.success())
 }
 
 /// Becomes a program that starts clusters of processes.

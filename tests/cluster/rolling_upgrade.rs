@@ -1,0 +1,174 @@
+//! `cargo xtask upgrade-test`: a rolling upgrade from the previous release under PostgreSQL. Of the test runs only `--long` includes it.
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::command::{holdfast, must, quote, repository, shell};
+use holdfast_tests::postgres::{PROGRAMS, Postgres};
+use holdfast_tests::site::{LIMIT, SERVERS, Site, install};
+use holdfast_tests::{Ended, can_mount, note, until};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The previous release.
+const RELEASE: (&str, &str) = ("0.1.0", "a8f43e3");
+/// No transaction and no `df` may take longer.
+const STALL_MAX: Duration = Duration::from_secs(1);
+
+/// `$HOLDFAST_RELEASE_BIN`, or the release built from git history. The build is kept in the target folder.
+fn release() -> Result<PathBuf> {
+    if let Some(path) = std::env::var_os("HOLDFAST_RELEASE_BIN") {
+        return Ok(path.into());
+    }
+    let commit = RELEASE.1;
+    let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
+    let (folder, program) =
+        (target.join(format!("holdfast-{commit}.build")), target.join(format!("holdfast-{commit}")));
+    if !program.exists() {
+        let (at, from) = (quote(&folder), quote(repository()));
+        let unpack = format!(
+            "mkdir -p {at} && git -C {from} archive -o {at}/source.tar {commit} && tar -C {at} -xf {at}/source.tar"
+        );
+        shell(&unpack, LIMIT).with_context(|| {
+            format!("cannot unpack {commit}: run `git fetch --unshallow`, or name its binary in HOLDFAST_RELEASE_BIN")
+        })?;
+        let mut build = Command::new("cargo");
+        build.args(["build", "--release", "--locked", "--package", "holdfast", "--target-dir", "target"]);
+        ensure!(build.current_dir(&folder).status()?.success(), "cannot build {commit}");
+        std::fs::rename(folder.join("target/release/holdfast"), &program)?;
+        std::fs::remove_dir_all(&folder)?;
+    }
+    Ok(program)
+}
+
+/// One kind of load: how often it has run, and its longest wait since the last look.
+#[derive(Default)]
+struct Meter {
+    rounds: AtomicU64,
+    longest_us: AtomicU64,
+}
+
+impl Meter {
+    fn repeat(&self, stop: &AtomicBool, round: impl Fn() -> Result<Duration>) {
+        while !stop.load(Ordering::SeqCst) {
+            self.longest_us.fetch_max(round().expect("no call fails").as_micros() as u64, Ordering::SeqCst);
+            self.rounds.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// The longest wait since the last call, including a whole round that begins after this call.
+    fn longest(&self) -> Result<Duration> {
+        let before = self.rounds.load(Ordering::SeqCst);
+        until("the load to go on", LIMIT, || {
+            ensure!(self.rounds.load(Ordering::SeqCst) >= before + 2, "it has stopped");
+            Ok(())
+        })?;
+        Ok(Duration::from_micros(self.longest_us.swap(0, Ordering::SeqCst)))
+    }
+}
+
+/// Runs pgbench for a second. Returns its longest transaction.
+fn pgbench(server: &Postgres, local: &Path) -> Result<Duration> {
+    let prefix = format!("--log-prefix={}/latencies", local.display());
+    let said = server.run(&["pgbench", "-n", "-c", "4", "-T", "1", "--log", &prefix])?;
+    ensure!(said.contains("number of failed transactions: 0"), "{said}");
+    let log = shell(&format!("cd {} && cat latencies.* && rm latencies.*", quote(local)), LIMIT)?;
+    let latencies = log.lines().filter_map(|line| line.split(' ').nth(2)?.parse().ok());
+    latencies.max().map(Duration::from_micros).context("pgbench completed no transaction")
+}
+
+fn df(at: &Path) -> Result<Duration> {
+    let begun = Instant::now();
+    must(Command::new("df").arg(at), LIMIT)?;
+    Ok(begun.elapsed())
+}
+
+/// Waits until `admin upgrade status` shows this version for the only mount.
+fn wait_for_mount(site: &Site, version: &str) -> Result<()> {
+    until("the mount's build", LIMIT, || {
+        let mount = site.admin_json(&["upgrade", "status"])?["mounts"][0].take();
+        ensure!(mount["build"].as_str().is_some_and(|build| build.starts_with(version)), "{mount}");
+        Ok(())
+    })
+}
+
+/// The steps of docs/upgrading.md. `done` is called after each.
+fn upgrade(site: &mut Site, old: &Path, done: &mut dyn FnMut(&str) -> Result<()>) -> Result<()> {
+    let new = holdfast()?;
+    let mut restart = |site: &mut Site, name: &str, program: &Path, step: &str| {
+        site.stop(name)?;
+        site.start(&[name], program)?;
+        done(&format!("{step} {name}"))
+    };
+    for name in SERVERS {
+        restart(site, name, &new, "upgrade")?;
+    }
+    for name in ["metadata-2", "storage-2"] {
+        restart(site, name, old, "roll back")?;
+        let status = until("a healthy cluster", LIMIT, || site.admin(&["status"]))?;
+        assert!(status.contains("mixed builds"), "{status}");
+        let refused = site.try_admin(&["upgrade", "finalize", "--yes"])?;
+        assert!(!refused.success && refused.stderr.contains(RELEASE.0), "{}", refused.stderr);
+        restart(site, name, &new, "upgrade again")?;
+    }
+    site.admin(&["upgrade", "finalize", "--yes"])?;
+    wait_for_mount(site, RELEASE.0)?;
+    done("finalize")?;
+
+    let program = site.folder().join("holdfast");
+    install(&std::fs::read(&new)?, &program)?;
+    site.upgrade_mount("mount")?;
+    wait_for_mount(site, env!("CARGO_PKG_VERSION"))?;
+    done("upgrade the mount")?;
+    let running = std::fs::metadata(format!("/proc/{}/exe", site.process("mount")?.worker()?))?;
+    assert_eq!(running.ino(), program.metadata()?.ino(), "the new worker did not stay");
+    Ok(())
+}
+
+fn upgrade_under_load(site: &mut Site) -> Result<()> {
+    let (old, program, local) = (release()?, site.folder().join("holdfast"), tempfile::tempdir()?);
+    site.init(&old)?;
+    site.start(&SERVERS, &old)?;
+    install(&std::fs::read(&old)?, &program)?;
+    let at = site.mount("mount", &program, "main", "noatime")?;
+    let server = Postgres::create(&at, local.path());
+    server.start();
+    server.run(&["pgbench", "-i", "-q", "-s", "1"])?;
+
+    let (stop, meters, mut stalls) = (AtomicBool::new(false), <[Meter; 2]>::default(), Vec::new());
+    std::thread::scope(|scope| {
+        let _ended = Ended(&stop);
+        scope.spawn(|| meters[0].repeat(&stop, || pgbench(&server, local.path())));
+        scope.spawn(|| meters[1].repeat(&stop, || df(&at)));
+        let mut done = |step: &str| {
+            let (transaction, df) = (meters[0].longest()?, meters[1].longest()?);
+            note(&format!("{step}: longest transaction {transaction:.0?}, longest df {df:.0?}"));
+            stalls.push((transaction.max(df), step.to_owned()));
+            Ok(())
+        };
+        done("before the upgrade")?;
+        upgrade(site, &old, &mut done)
+    })?;
+    server.check();
+    server.stop("fast")?;
+    site.stop("mount")?;
+
+    // The release can still mount the finalized cluster, and reads what the new worker wrote.
+    site.mount("mount", &old, "main", "noatime")?;
+    server.check_pages();
+    site.stop("mount")?;
+    site.admin(&["fsck"])?;
+    stalls.retain(|(stall, _)| *stall > STALL_MAX);
+    ensure!(stalls.is_empty(), "stalls of more than {STALL_MAX:?}: {stalls:?}");
+    Ok(())
+}
+
+#[test]
+fn servers_then_mounts_are_upgraded_under_a_database_without_an_error_or_a_stall() {
+    let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
+    if can_mount("servers_then_mounts_are_upgraded_under_a_database_without_an_error_or_a_stall", &programs) {
+        let mut site = Site::new().expect("a site");
+        upgrade_under_load(&mut site).expect("upgraded");
+    }
+}
