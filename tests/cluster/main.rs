@@ -31,6 +31,7 @@ mod scrub;
 mod shared_tree;
 mod slow;
 mod start_order;
+mod storage_disks;
 mod survival;
 mod telemetry;
 mod two_mounts;

@@ -308,6 +308,11 @@ fn reads_that_fail_now_and_then_are_answered_by_others() {
     end(cluster, 2, load);
 }
 
+fn declare_new(cluster: &Cluster, node: &str) {
+    let data = cluster.folder().join("cluster").join(node).join("data");
+    std::fs::create_dir_all(&data).and_then(|()| std::fs::write(data.join("new-disk"), "")).expect("declared");
+}
+
 #[test]
 fn a_disk_whose_directory_vanishes_is_out_and_comes_back_empty_without_harm() {
     if !can_inject_faults("a_disk_whose_directory_vanishes_is_out_and_comes_back_empty_without_harm", &[]) {
@@ -332,6 +337,7 @@ fn a_disk_whose_directory_vanishes_is_out_and_comes_back_empty_without_harm() {
     for name in ["storage-1", "storage-2", "storage-3"] {
         cluster.server(name).expect("ours").kill().expect("killed");
     }
+    declare_new(&cluster, "storage-2");
     cluster.restart("storage-2").expect("starts with an empty disk");
     cluster.restart("storage-1").expect("starts");
     cluster.restart("storage-3").expect("starts");
@@ -353,6 +359,7 @@ fn a_disk_that_was_wiped_while_its_node_was_down_is_caught_up() {
     // In its first life, as the views list it, and before anybody takes it out of them.
     cluster.server("storage-1").expect("ours").kill().expect("killed");
     std::fs::remove_dir_all(cluster.folder().join("cluster/storage-1/data")).expect("wiped");
+    declare_new(&cluster, "storage-1");
     cluster.restart("storage-1").expect("starts with an empty disk");
     wait_whole(&cluster, 3);
     check_files(&at);

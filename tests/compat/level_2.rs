@@ -1,9 +1,12 @@
 //! One sample of each message that protocol level 2 has added.
 
 use crate::{Fixtures, samples};
-use holdfast_types::{MapVersion, NodeId, ServerId, SessionId, Timestamp};
+use holdfast_types::{
+    DiskId, Epoch, GroupId, Incarnation, MapVersion, NodeId, OpCount, OpNumber, ServerId, SessionId, Timestamp,
+};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
+use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, DiskFaults, Life, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
@@ -27,6 +30,7 @@ fn requests() -> Vec<(&'static str, Request)> {
         ("heartbeat-v2", Request::HeartbeatV2 { heartbeat: heartbeat.expect("a sample"), extensions: extensions() }),
         ("status-v2", Request::StatusV2),
         ("raise-level", Request::RaiseLevel { to: Level(6) }),
+        ("recover-groups", Request::RecoverGroups { risk: Risk::DataLoss }),
     ]
 }
 
@@ -49,6 +53,17 @@ fn responses() -> Vec<(&'static str, Response)> {
     ]
 }
 
+/// The extensions of a heartbeat and of a status that describe storage disks.
+fn disks() -> Extensions {
+    let earlier = vec![Life { incarnation: Incarnation(3), closed: true }];
+    let groups = vec![(GroupId(4), OpNumber { epoch: Epoch(5), count: OpCount(6) })];
+    let evidence =
+        NodeEvidence { map_seen: MapVersion(1), disks: vec![DiskEvidence { disk: DiskId(2), earlier, groups }] };
+    let (absent, outdated) = (vec![(NodeId(8), DiskId(9))], vec![(NodeId(10), DiskId(11))]);
+    let blocked = vec![BlockedGroups { risk: Risk::Unconfirmed, groups: 7, absent, outdated }];
+    Extensions::default().with(&evidence).with(&DiskFaults { blocked, refused: vec![(NodeId(12), "why".into())] })
+}
+
 #[test]
 fn messages_of_level_2_are_read_and_written_the_same() {
     let mut fixtures = Fixtures::load("0.2.0");
@@ -64,5 +79,6 @@ fn messages_of_level_2_are_read_and_written_the_same() {
     fixtures.check("admin.upgrade", &AdminAnswer::Upgrade(upgrade));
     fixtures.check("admin.report-mount", &AdminRequest::ReportMount(extensions()));
     fixtures.check("admin.noted", &AdminAnswer::Noted);
+    fixtures.check("extensions.disks", &disks());
     fixtures.finish();
 }

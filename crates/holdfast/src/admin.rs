@@ -399,7 +399,10 @@ fn report(known: &[ServerRecord], servers: &[Option<ServerStatus>], whole: Resul
     };
     match whole {
         Err(error) => report.reasons.push(error),
-        Ok(whole) => add_cluster(&mut report, &whole.status),
+        Ok(whole) => {
+            report.reasons.extend(crate::recover::reasons(&whole.extensions));
+            add_cluster(&mut report, &whole.status);
+        }
     }
     report.healthy = report.reasons.is_empty();
     report

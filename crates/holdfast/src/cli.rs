@@ -394,6 +394,15 @@ pub enum StorageCommand {
         /// HOST:PORT that the new one will listen on (TCP).
         address: String,
     },
+    /// Restart groups that wait for members which will not come back. `admin status` says when this is needed.
+    ///
+    /// After all members of a group have crashed, it waits for two of them, so that a disk restored from an older copy cannot win.
+    /// This command trusts the one that is back. Members that return later are overwritten from it.
+    Recover {
+        /// Also restart groups that have only an older copy or an empty disk left. Writes that the copy lacks are lost for good.
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
 }
 
 /// What is done with metadata servers: one at a time, without a pause for anybody.

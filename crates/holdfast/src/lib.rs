@@ -14,6 +14,7 @@ mod manual;
 mod mount;
 mod pods;
 mod ports;
+mod recover;
 mod role;
 mod scrub;
 mod sessions;

@@ -2,11 +2,12 @@
 
 use crate::admin::{PATIENCE, ask_status};
 use crate::cli::StorageCommand;
-use crate::layout;
+use crate::{layout, recover};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::{NodeId, ShardId};
 use holdfast_wire::admin::{RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
+use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
 use serde::Serialize;
 use std::path::Path;
@@ -61,6 +62,9 @@ pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, command: St
                     "storage node {id} is being emptied, and then it is out; asked again, this says whether it is"
                 );
             }
+        }
+        StorageCommand::Recover { accept_data_loss } => {
+            recover::run(cluster, if accept_data_loss { Risk::DataLoss } else { Risk::Unconfirmed }).await?;
         }
         StorageCommand::Replace { old, new, address } => {
             prepare(&directory, (file, cluster), new, &address).await?;

@@ -16,6 +16,10 @@ use std::collections::BTreeMap;
 pub mod tag {
     /// [`crate::upgrade::TakeoverFailure`]
     pub const TAKEOVER_FAILURE: u16 = 1;
+    /// [`crate::evidence::NodeEvidence`]
+    pub const NODE_EVIDENCE: u16 = 10;
+    /// [`crate::evidence::DiskFaults`]
+    pub const DISK_FAULTS: u16 = 11;
 }
 
 /// A value that travels or is stored under a tag.

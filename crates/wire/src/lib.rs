@@ -13,6 +13,7 @@ pub mod chunk;
 pub mod codec;
 pub mod compat;
 pub mod early;
+pub mod evidence;
 pub mod extensions;
 pub mod frame;
 pub mod group;

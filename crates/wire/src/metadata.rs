@@ -309,6 +309,11 @@ pub enum Request {
         /// The new level.
         to: Level,
     },
+    /// Restarts the groups that wait for members and need no more than this risk. Answer: `Done`. Asked by administrators.
+    RecoverGroups {
+        /// What the operator accepts.
+        risk: crate::evidence::Risk,
+    },
 }
 
 /// A client as administrators know it.

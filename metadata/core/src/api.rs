@@ -156,6 +156,8 @@ pub struct Mutations {
     pub other_incarnation_accepted: bool,
     /// When a primary goes, a member that is still being caught up takes its place, so that all others are made like that one.
     pub syncing_leads: bool,
+    /// A group restarts from a disk without comparing it with a second member.
+    pub restored_disk_trusted: bool,
     /// Silence is counted by the leader's clock, which goes on while it is stopped itself.
     pub pause_believed: bool,
     /// What a session that is over had open is free for others before storage nodes refuse it.

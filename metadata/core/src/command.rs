@@ -179,6 +179,10 @@ pub(crate) enum ViewStep {
     Lead { member: MemberId },
     /// No member in sync kept its incarnation: these later lives of their disks take their places.
     Reform { members: Vec<MemberId> },
+
+    // ---- feature level 2 ----
+    /// No member in sync is back with its data: this disk alone is in sync.
+    Replace { member: MemberId },
 }
 
 /// A disk of a node, apart from its life.

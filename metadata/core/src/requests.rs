@@ -31,6 +31,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::Status
         | Request::HeartbeatV2 { .. }
         | Request::StatusV2
+        | Request::RecoverGroups { .. }
         | Request::RaiseLevel { .. } => ShardId::CLUSTER,
         Request::Attach { .. }
         | Request::EndSession { .. }
@@ -66,6 +67,7 @@ pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
         | Request::AddServer { .. }
         | Request::RemoveServer { .. }
         | Request::PlaceStorage { .. }
+        | Request::RecoverGroups { .. }
         | Request::LabelVolume { .. }
         | Request::SetOpenPolicy { .. }
         | Request::DescribeVolume { .. }

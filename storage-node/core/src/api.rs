@@ -1,5 +1,6 @@
 //! What goes into the core and what comes out: the whole of its contact with the world.
 
+use crate::lineage::Lineage;
 use crate::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
 use bytes::Bytes;
 use holdfast_types::limits;
@@ -18,6 +19,8 @@ pub struct Config {
     pub node: NodeId,
     /// Its disks, in the lives they have now.
     pub disks: Vec<(DiskId, Incarnation)>,
+    /// What its disks record of earlier processes.
+    pub lineage: Lineage,
     /// For jitter.
     pub seed: u64,
     /// Deliberate bugs, for tests of the tests. `Mutations::default()` has none.

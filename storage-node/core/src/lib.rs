@@ -11,6 +11,7 @@ pub mod contenders;
 mod group;
 pub mod invariants;
 pub mod latency;
+mod lineage;
 pub mod local;
 mod node;
 mod pace;
@@ -22,4 +23,5 @@ mod tests;
 
 pub use api::{Config, Counters, Effect, Input, Limits, Mutations, Scrubbed};
 pub use catch_up::{CatchUp, Moment};
+pub use lineage::Lineage;
 pub use node::StorageCore;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
 use holdfast_wire::admin::{GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
+use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -84,6 +85,15 @@ impl StorageCore {
             Some(HeldGroup { group, member: MemberId { node: self.config.node, disk, incarnation }, last })
         });
         HeldByNode { groups: groups.collect(), map: self.map.clone() }
+    }
+
+    /// What its disks can prove about their contents, for a heartbeat.
+    pub fn evidence(&self) -> NodeEvidence {
+        let last = |disk: DiskId, id: GroupId| match self.groups.get(&id).filter(|group| group.base.me.disk == disk) {
+            Some(group) => group.base.last,
+            None => self.stored.get(&(disk, id)).map_or_else(OpNumber::default, |state| state.last),
+        };
+        self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, last)
     }
 
     /// Chunks removed so far of groups that live elsewhere now.
@@ -197,7 +207,7 @@ impl StorageCore {
         let sessions_before = self.map.sessions.clone();
         match update {
             MapUpdate::Unchanged => return,
-            MapUpdate::Full(map) if map.version <= self.map.version => return,
+            MapUpdate::Full(map) if map.version <= self.map.version || self.config.lineage.predates(&map) => return,
             MapUpdate::Full(map) => self.map = *map,
             MapUpdate::Delta(delta) if delta.to <= self.map.version => return,
             MapUpdate::Delta(delta) => {

@@ -94,6 +94,11 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Vitals {
+    /// Of a disk that did not open.
+    pub fn failed() -> Self {
+        Self { failed: AtomicBool::new(true), ..Self::default() }
+    }
+
     /// How long reads and changes take of late, in microseconds, as heartbeats say it.
     pub fn speed(&self) -> (Option<u32>, Option<u32>) {
         let (now, oldest) = (now(), self.oldest());
@@ -589,9 +594,12 @@ impl Writer {
         if let Some(thread) = self.checkpoint.take() {
             let _ = thread.join();
         }
-        // Without it the next start replays more of the journal; nothing is lost.
-        if self.store.fault().is_none() && self.store.checkpoint().is_err() {
-            self.tell_fault();
+        // Without it the next start recovers as after a crash; nothing is lost.
+        if self.store.fault().is_none()
+            && let Err(error) = self.store.close()
+        {
+            let reason = format!("{error}{}", crate::chunk_store::cause(&error));
+            tracing::error!(disk = self.id.0, reason, "the disk could not be closed cleanly");
         }
     }
 }

@@ -2,15 +2,16 @@
 
 use crate::clock::now;
 use crate::control::Control;
+use crate::disk::Vitals;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use crate::shell::{Standing, fetch_map, take_map};
-use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
+use holdfast_storage_core::{Input, StorageCore};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
-use holdfast_types::{MapVersion, NodeId};
+use holdfast_types::{Incarnation, MapVersion, NodeId};
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::metadata::{DiskState, Heartbeat, Request, Response};
+use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -25,6 +26,11 @@ const MAP_WAIT: Duration = Duration::from_secs(5);
 /// Pause after a question for the map that brought nothing.
 const MAP_PAUSE: Duration = Duration::from_millis(100);
 
+/// Heartbeats may fail for so long without a warning: an election, or a predecessor at another address, ends sooner.
+const FAILING_QUIET: Duration = Duration::from_secs(5);
+/// The warning is repeated so often.
+const FAILING_AGAIN: Duration = Duration::from_secs(30);
+
 /// Everything that heartbeats are made of.
 pub(crate) struct Beat {
     pub node: NodeId,
@@ -37,8 +43,28 @@ pub(crate) struct Beat {
     pub metrics: Arc<Metrics>,
     /// How long answers to heartbeats take of late.
     pub round_trip: Mutex<Gauge>,
-    /// Becomes true with the first answer.
-    pub heard: watch::Sender<bool>,
+    pub failing: Mutex<Failing>,
+    pub contact: watch::Sender<Contact>,
+}
+
+/// A run of heartbeats that have failed.
+#[derive(Debug, Default)]
+pub(crate) struct Failing {
+    since: Option<Instant>,
+    logged: Option<Instant>,
+    /// Since when each answer was a refusal. A new leader refuses a node at a new address until its predecessor has been silent.
+    refused_since: Option<Instant>,
+}
+
+/// Whether the leader admits this process.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Contact {
+    /// It has not said so yet.
+    Waiting,
+    /// It has answered a heartbeat, and has not refused the process since.
+    Heard,
+    /// It has refused the process, for this reason, for all of [`FAILING_QUIET`].
+    Refused(String),
 }
 
 impl Beat {
@@ -47,7 +73,7 @@ impl Beat {
     }
 
     fn message(&self) -> Heartbeat {
-        let state = |(id, incarnation, vitals): &(_, _, Arc<crate::disk::Vitals>)| {
+        let state = |(id, incarnation, vitals): &(_, _, Arc<Vitals>)| {
             let (read_us, write_us) = vitals.speed();
             DiskState {
                 id: *id,
@@ -62,12 +88,14 @@ impl Beat {
                 stored: vitals.stored.load(Ordering::Relaxed),
             }
         };
+        let missing: Vec<_> =
+            self.standing.missing.iter().map(|id| (*id, Incarnation(0), Arc::new(Vitals::failed()))).collect();
         Heartbeat {
             node: self.node,
             address: self.address.clone(),
             labels: self.labels.clone(),
             pid: std::process::id(),
-            disks: self.standing.disks.iter().map(state).collect(),
+            disks: self.standing.disks.iter().chain(&missing).map(state).collect(),
             acknowledged: MapVersion(self.standing.acknowledged.load(Ordering::Relaxed)),
             leaving: self.standing.leaving.load(Ordering::Relaxed),
             round_trip_us: self.round_trip().reading(now(), Duration::ZERO).map(micros),
@@ -96,13 +124,16 @@ impl Beat {
 
     async fn once(&self) {
         let sent_at = now();
-        let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions: Extensions::default() };
+        let Some(evidence) = self.owner.upgrade().map(|owner| owner.look(StorageCore::evidence)) else { return };
+        let request =
+            Request::HeartbeatV2 { heartbeat: self.message(), extensions: Extensions::default().with(&evidence) };
         match self.control.ask(request, NODE_TTL, PATIENCE).await {
             Ok(Response::HeardV2 { version, .. }) => {
                 self.metrics.leader_heard();
                 let now = now();
                 self.round_trip().add(now, now.since(sent_at));
-                self.heard.send_if_modified(|heard| !std::mem::replace(heard, true));
+                *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = Failing::default();
+                self.contact.send_if_modified(|contact| std::mem::replace(contact, Contact::Heard) != Contact::Heard);
                 if let Some(owner) = self.owner.upgrade() {
                     owner.submit([Input::LeaderHeard { sent_at }]);
                 }
@@ -112,7 +143,27 @@ impl Beat {
                 }
             }
             Ok(other) => tracing::warn!(?other, "the leader answered a heartbeat with something else"),
-            Err(error) => tracing::debug!(%error, "heartbeat not answered"),
+            Err(error) => self.failed(error),
+        }
+    }
+
+    fn failed(&self, error: MetadataError) {
+        let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        let Failing { since, logged, refused_since } = &mut *failing;
+        let since = since.get_or_insert_with(Instant::now);
+        let is_refusal = matches!(error, MetadataError::Invalid { .. });
+        *refused_since = is_refusal.then(|| refused_since.unwrap_or_else(Instant::now));
+        if since.elapsed() < FAILING_QUIET {
+            return tracing::debug!(%error, "heartbeat not answered");
+        }
+        if logged.is_none_or(|logged| logged.elapsed() >= FAILING_AGAIN) {
+            *logged = Some(Instant::now());
+            tracing::warn!(%error, seconds = since.elapsed().as_secs(), "the metadata leader does not take this node's heartbeats");
+        }
+        if let MetadataError::Invalid { reason } = error
+            && refused_since.is_some_and(|since| since.elapsed() >= FAILING_QUIET)
+        {
+            self.contact.send_replace(Contact::Refused(reason));
         }
     }
 

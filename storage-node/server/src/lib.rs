@@ -8,15 +8,18 @@
 pub mod chunk_store;
 pub mod config;
 
+mod blank;
 mod clock;
 mod control;
 mod disk;
+mod error;
 mod heartbeat;
 mod inspect;
 mod kept;
 mod map_file;
 mod medium;
 mod metrics;
+mod open;
 mod owner;
 mod peers;
 mod run;
@@ -25,4 +28,5 @@ mod servers_file;
 mod service;
 mod shell;
 
-pub use run::{Error, Listening, run};
+pub use error::Error;
+pub use run::{Listening, run};

@@ -7,29 +7,27 @@
 #[cfg(test)]
 mod tests;
 
-use crate::chunk_store::{DiskIdentity, OpenError, StoreOptions};
+use crate::blank;
 use crate::clock::now;
-use crate::config::{Config, DiskConfig};
+use crate::config::Config;
 use crate::control::Control;
 use crate::disk::{self, Report, Store, Threads};
-use crate::heartbeat::Beat;
+use crate::error::Error;
+use crate::heartbeat::{Beat, Contact};
 use crate::inspect::Inspector;
 use crate::map_file::MapFile;
-use crate::medium;
 use crate::metrics::{Journeys, Metrics};
+use crate::open::open_disks;
 use crate::owner::Owner;
 use crate::peers::Peers;
 use crate::scrub_file::ScrubFile;
 use crate::servers_file::ServersFile;
 use crate::service::{Requests, Service};
 use crate::shell::{Shell, Standing};
-use holdfast_journal::io_backend::{self, Chosen};
-use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, IoUnavailable, Syncing};
-use holdfast_rpc::{Address, ConnectError, Identity, IdentityError, Role, Server, ServerOptions, Transport};
+use holdfast_rpc::{Address, Identity, Role, Server, ServerOptions, Transport};
 use holdfast_storage_core::local::GroupState;
-use holdfast_storage_core::{Config as CoreConfig, Input, Limits, Mutations, StorageCore};
-use holdfast_store::{FjallConfig, FjallTable};
-use holdfast_telemetry::http::{self, ListenError};
+use holdfast_storage_core::{Config as CoreConfig, Input, Limits, Lineage, Mutations, StorageCore};
+use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, prng};
@@ -39,7 +37,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
@@ -59,54 +57,6 @@ const GRACE: Duration = Duration::from_millis(500);
 /// How long a planned stop waits for the leader to hear of it, and then to take the node out of its views.
 const LEAVE_HEARD: Duration = Duration::from_secs(1);
 const LEAVE_DONE: Duration = Duration::from_secs(3);
-/// Directory of a disk's index, below the disk's own.
-const INDEX: &str = "index";
-
-/// Why a storage node does not start, or ended.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// Certificate, key or authority.
-    #[error("certificate: {0}")]
-    Identity(#[from] IdentityError),
-    /// The certificate is another process's.
-    #[error("the certificate is {found}'s, the configuration is storage-{expected}'s")]
-    WrongCertificate {
-        /// Whose it is.
-        found: String,
-        /// Whose it should be.
-        expected: u64,
-    },
-    /// A disk, and no other is left.
-    #[error("disk {id} at {path}: {reason}")]
-    Disk {
-        /// Which disk.
-        id: u32,
-        /// Where.
-        path: PathBuf,
-        /// Why, with all causes.
-        reason: String,
-    },
-    /// A disk is to be used by io_uring, and cannot be.
-    #[error("disk {id}: {source}")]
-    Io {
-        /// Which disk.
-        id: u32,
-        /// Why, and what would help.
-        source: IoUnavailable,
-    },
-    /// The telemetry address.
-    #[error(transparent)]
-    Telemetry(#[from] ListenError),
-    /// An address.
-    #[error("cannot listen or connect: {0}")]
-    Address(#[from] ConnectError),
-    /// The system has no thread to give.
-    #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
-    /// The loop ended by itself: a bug, and the log says where.
-    #[error("the node's loop ended unexpectedly")]
-    Died,
-}
 
 /// Where a running node is reached.
 #[derive(Clone, Debug)]
@@ -196,13 +146,17 @@ async fn run_once(
     ready: impl FnOnce(String) + Send,
 ) -> Result<Ended, Error> {
     let identity = identity(config)?;
+    let Some(refused) = blank::refused(config, &identity, shutdown.clone()).await? else { return Ok(Ended::Asked) };
+    let missing = refused.keys().copied().collect();
     let stores = {
         let (config, metrics, needed) = (config.clone(), Arc::clone(metrics), needed.clone());
         // Opening replays journals and may take a while: not on the runtime's threads.
-        tokio::task::spawn_blocking(move || open_disks(&config, &metrics, &needed)).await.map_err(|_| Error::Died)??
+        tokio::task::spawn_blocking(move || open_disks(&config, &metrics, &needed, &refused))
+            .await
+            .map_err(|_| Error::Died)??
     };
     *opened = stores.iter().map(|(disk, _)| *disk).collect();
-    let node = Node::assemble(config, &identity, stores, Arc::clone(metrics))?;
+    let node = Node::assemble(config, &identity, (stores, missing), Arc::clone(metrics))?;
     let address: Address = config.listens_on().parse()?;
     let service = Service {
         owner: Arc::clone(&node.owner),
@@ -243,62 +197,6 @@ fn said_address(configured: &str, server: &Server) -> String {
     }
 }
 
-/// Opens all disks. One that cannot be opened and is not `needed` is left out, and said so, as long as another can.
-fn open_disks(config: &Config, metrics: &Metrics, needed: &BTreeSet<DiskId>) -> Result<Vec<(DiskId, Store)>, Error> {
-    let (mut stores, mut failed) = (Vec::new(), None);
-    for disk in &config.disks {
-        let backend = choose_backend(disk)?;
-        match open_disk(config, disk, backend) {
-            Ok(store) => {
-                metrics.disk_uses(backend);
-                stores.push((disk.disk_id(), store));
-            }
-            Err(error) => {
-                let reason = format!("{error}{}", crate::chunk_store::cause(&error));
-                tracing::error!(disk = disk.id, path = %disk.path.display(), reason, "disk is out");
-                let error = Error::Disk { id: disk.id, path: disk.path.clone(), reason };
-                if needed.contains(&disk.disk_id()) {
-                    return Err(error);
-                }
-                failed = Some(error);
-            }
-        }
-    }
-    match failed {
-        Some(error) if stores.is_empty() => Err(error),
-        _ => Ok(stores),
-    }
-}
-
-/// Tries what the configuration asks for, and says what came of it.
-fn choose_backend(disk: &DiskConfig) -> Result<IoBackend, Error> {
-    let Chosen { backend, refusal } =
-        io_backend::choose(disk.io).map_err(|source| Error::Io { id: disk.id, source })?;
-    let (disk, name) = (disk.id, backend.name());
-    match refusal {
-        None => tracing::info!(disk, io = name, "disk is read and written by {name}"),
-        Some(reason) => tracing::info!(disk, io = name, %reason, "disk is read and written by {name}, not by io_uring"),
-    }
-    Ok(backend)
-}
-
-fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<Store, OpenError> {
-    let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
-    if config.test_skip_sync {
-        tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
-    }
-    let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
-    let tables = FjallConfig { cache_bytes: config.cache.0, ..FjallConfig::default() };
-    let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
-    if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
-        tracing::warn!(%error, "other local users may be able to read this disk; give it to the node's user");
-    }
-    let owner = DiskIdentity { cluster: config.cluster_id(), node: config.node_id(), disk: disk.disk_id() };
-    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let options = StoreOptions::for_disk(directory.space()?).made(since_1970);
-    Store::open(medium::of(directory, disk.disk_id()), table, owner, options)
-}
-
 /// The running parts.
 struct Node {
     owner: Arc<Owner>,
@@ -314,11 +212,11 @@ struct Node {
 }
 
 impl Node {
-    /// Puts core, disks and connections together. Must be called within a tokio runtime.
+    /// Puts core, disks and connections together; `missing` are disks whose directories were refused as empty. Must be called within a tokio runtime.
     fn assemble(
         config: &Config,
         identity: &Identity,
-        stores: Vec<(DiskId, Store)>,
+        (stores, missing): (Vec<(DiskId, Store)>, Vec<DiskId>),
         metrics: Arc<Metrics>,
     ) -> Result<Self, Error> {
         let lives = stores.iter().map(|(id, store)| (*id, store.incarnation())).collect();
@@ -334,11 +232,14 @@ impl Node {
                 }
             })
         };
-        let directories = config.disks.iter().map(|disk| (disk.disk_id(), disk.path.clone()));
-        let scrubs = Arc::new(ScrubFile::open(directories.collect()));
-        let (disks, threads) = disk::start(stores, &report, &metrics)?;
-        let directories: Vec<PathBuf> = config.disks.iter().map(|disk| disk.path.clone()).collect();
+        // The directory of a disk that did not open is neither read nor written: it may be another disk's, or a bare mount point.
+        let open = config.disks.iter().filter(|disk| stores.iter().any(|(id, _)| *id == disk.disk_id()));
+        let scrubs = Arc::new(ScrubFile::open(open.clone().map(|disk| (disk.disk_id(), disk.path.clone())).collect()));
+        let directories: Vec<PathBuf> = open.map(|disk| disk.path.clone()).collect();
         let map_file = Arc::new(MapFile::new(directories.clone()));
+        let lineage =
+            Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_lives())));
+        let (disks, threads) = disk::start(stores, &report, &metrics)?;
         let inspector = Inspector::new(config.node_id(), &disks, Arc::clone(&late), Arc::clone(&map_file));
         let inspector = Arc::new(inspector);
         let kept = ServersFile::new(directories);
@@ -347,6 +248,7 @@ impl Node {
             map_version: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),
+            missing,
             leaving: AtomicBool::new(false),
             news: Notify::new(),
             shared_views: watch::channel(0).0,
@@ -358,6 +260,7 @@ impl Node {
             CoreConfig {
                 node: config.node_id(),
                 disks: lives,
+                lineage,
                 seed: prng::mix(config.id ^ now().0 ^ u64::from(std::process::id()) << 32),
                 mutations: Mutations::default(),
                 limits: Limits {
@@ -401,7 +304,7 @@ impl Node {
         mut shutdown: watch::Receiver<bool>,
         ready: impl FnOnce(String) + Send,
     ) -> Result<Ended, Error> {
-        let (heard, mut hears) = watch::channel(false);
+        let (contact, mut contacts) = watch::channel(Contact::Waiting);
         let beat = Arc::new(Beat {
             node: config.node_id(),
             address: address.clone(),
@@ -412,7 +315,8 @@ impl Node {
             fetching: Arc::clone(&self.fetching),
             metrics: Arc::clone(&self.metrics),
             round_trip: Mutex::default(),
-            heard,
+            failing: Mutex::default(),
+            contact,
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&beat).run());
@@ -424,7 +328,10 @@ impl Node {
         let mut ready = Some(ready);
         let ended = loop {
             tokio::select! {
-                _ = hears.wait_for(|heard| *heard), if ready.is_some() => {
+                contact = async { contacts.wait_for(|contact| *contact != Contact::Waiting).await.map(|contact| contact.clone()) }, if ready.is_some() => {
+                    if let Ok(Contact::Refused(reason)) = contact {
+                        return Err(Error::Refused(reason));
+                    }
                     if let Some(ready) = ready.take() {
                         ready(address.clone());
                     }
@@ -439,7 +346,8 @@ impl Node {
                 _ = tasks.join_next() => return Err(Error::Died),
             }
         };
-        if config.leave_on_stop {
+        // The request names only the node, so a process that the leader does not admit would take the admitted one out.
+        if config.leave_on_stop && *contacts.borrow() == Contact::Heard {
             self.leave(config).await;
         }
         Ok(ended)

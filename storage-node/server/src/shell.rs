@@ -33,6 +33,8 @@ pub(crate) struct Standing {
     pub acknowledged: AtomicU64,
     /// Disks: their lives, and how they are.
     pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
+    /// Disks whose directories are empty. Heartbeats report them as failed, so that the cluster keeps them on record.
+    pub missing: Vec<DiskId>,
     /// Stopping on purpose.
     pub leaving: AtomicBool,
     /// Something changed that the leader should hear at once.

@@ -8,6 +8,7 @@ use holdfast_sim::Actor;
 use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Instant, LogIndex, ShardId};
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::metadata::{Answer, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -226,7 +227,7 @@ impl Sim {
             round_trip_us,
         };
         let purpose = Purpose::Heartbeat { sent_at };
-        let request = Request::HeartbeatV2 { heartbeat, extensions: Default::default() };
+        let request = Request::HeartbeatV2 { heartbeat, extensions: Extensions::default().with(&life.core.evidence()) };
         self.ask(at, purpose, request, (NODE_TTL, PATIENCE));
     }
 }

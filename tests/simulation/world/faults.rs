@@ -2,6 +2,7 @@
 
 mod acts;
 mod ambush;
+mod restore;
 mod rot;
 mod waylay;
 
@@ -10,6 +11,7 @@ pub(super) use ambush::{Ambush, Lure};
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, Fault, FaultBudget, Latency, LinkConfig, Nemesis, WorldTime};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
+pub(super) use restore::Restores;
 use std::time::Duration;
 pub(super) use waylay::Waylaid;
 

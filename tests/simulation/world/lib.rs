@@ -258,6 +258,11 @@ impl Sim {
             room: Room::default(),
             careful: keep > 0,
         };
+        if sim.setup.restores {
+            let mut prng = Prng::new(seed).fork(0xc0b7);
+            let at = prng.below(sim.nodes.len() as u64) as usize;
+            sim.nodes[at].restores = Some(faults::Restores::new(prng));
+        }
         sim.set_links();
         sim
     }

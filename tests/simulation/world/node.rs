@@ -1,15 +1,16 @@
 //! A storage node: the real core, the real chunk store on a simulated disk, and what `storage-node/server` does around them.
 
 use super::control::Control;
+use super::faults::Restores;
 use super::net::Body;
 use super::setup::Mutation;
 use super::slow::Gauges;
-use super::{Local, Sim};
+use super::{Local, Phase, Sim};
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
-use holdfast_storage_core::{Config, Effect, Input, Scrubbed, StorageCore};
+use holdfast_storage_core::{Config, Effect, Input, Lineage, Scrubbed, StorageCore};
 use holdfast_storage_server::chunk_store::{CheckpointJob, ChunkStore, DiskIdentity, StoreOptions};
 use holdfast_store::MemoryTable;
 use holdfast_types::prng::{Prng, mix};
@@ -39,6 +40,8 @@ pub(super) struct Node {
     noted: BTreeMap<GroupId, Scrubbed>,
     /// Chunks of which blocks were damaged here.
     pub(super) rotten: BTreeSet<(GroupId, ChunkKey)>,
+    /// Set on the one node whose disk is restored from copies.
+    pub(super) restores: Option<Restores>,
 }
 
 /// What a process holds.
@@ -94,6 +97,7 @@ impl Node {
             starts: 0,
             noted: BTreeMap::new(),
             rotten: BTreeSet::new(),
+            restores: None,
         }
     }
 }
@@ -118,9 +122,16 @@ impl Sim {
         let now = self.world.local_now(actor);
         let node = &mut self.nodes[at];
         node.starts += 1;
+        let restores = node.restores.as_mut().filter(|_| self.phase == Phase::Hostile);
+        if let Some(replacement) = restores.and_then(Restores::replacement) {
+            (node.disk, node.table) = replacement;
+            self.stats.disks_restored += 1;
+        }
         let owner = DiskIdentity { cluster: ClusterId(1), node: id, disk: DISK };
         let mutations = Mutation::store(self.setup.planted);
-        let options = StoreOptions { mutations, ..StoreOptions::for_simulation() };
+        let random = mix(self.seed ^ mix(node.starts));
+        let life_before = Incarnation(random >> 32);
+        let options = StoreOptions { mutations, life_before, ..StoreOptions::for_simulation() }.drawn(random);
         let store = match ChunkStore::open(node.disk.clone(), Arc::new(node.table.clone()), owner, options) {
             Ok(store) => store,
             Err(error) => return self.fail(format!("{id} cannot open its disk: {error}")),
@@ -133,6 +144,7 @@ impl Sim {
         let config = Config {
             node: id,
             disks: vec![(DISK, incarnation)],
+            lineage: Lineage::new(MapVersion(0), [(DISK, store.earlier_lives())]),
             seed: mix(self.seed ^ mix(id.0 ^ (node.starts << 8))),
             mutations: Mutation::storage(self.setup.planted),
             limits: self.setup.storage_limits.clone(),
@@ -363,6 +375,9 @@ impl Sim {
     /// Looks whether a checkpoint is due, as the disk's thread does.
     pub(super) fn chores(&mut self, at: usize) {
         self.probe(at);
+        if let Node { restores: Some(restores), disk, table, .. } = &mut self.nodes[at] {
+            restores.maybe_copy(disk, table);
+        }
         let actor = self.nodes[at].actor;
         let Some(life) = &mut self.nodes[at].life else { return };
         life.chores += 1;

@@ -90,11 +90,13 @@ pub enum Mutation {
     CopyNotHeld,
     /// See `client::Mutations::released_unanswered`.
     ReleasedUnanswered,
+    /// See `metadata::Mutations::restored_disk_trusted`.
+    RestoredDiskTrusted,
 }
 
 impl Mutation {
     /// All of them, with the names that `--mutation` takes.
-    pub const ALL: [(Self, &'static str); 40] = [
+    pub const ALL: [(Self, &'static str); 41] = [
         (Self::SkipLogFsync, "skip-log-fsync"),
         (Self::VoteNotPersisted, "vote-not-persisted"),
         (Self::AnswerBeforeCommit, "answer-before-commit"),
@@ -135,6 +137,7 @@ impl Mutation {
         (Self::MapMinForgotten, "map-min-forgotten"),
         (Self::CopyNotHeld, "copy-not-held"),
         (Self::ReleasedUnanswered, "released-unanswered"),
+        (Self::RestoredDiskTrusted, "restored-disk-trusted"),
     ];
 
     /// The one with a name.
@@ -184,6 +187,7 @@ impl Mutation {
             answers_purged_early: is(Self::AnswersPurgedEarly),
             other_incarnation_accepted: is(Self::OtherIncarnationAccepted),
             syncing_leads: is(Self::ReconciledFromWrongMember),
+            restored_disk_trusted: is(Self::RestoredDiskTrusted),
             pause_believed: is(Self::PauseBelieved),
             given_before_fence: is(Self::GivenBeforeFence),
             recall_not_awaited: is(Self::RecallNotAwaited),
@@ -306,6 +310,8 @@ pub(super) struct Setup {
     pub(super) out_after: Duration,
     /// One node's disk loses bits. In the other worlds copies in sync never differ at rest: whatever a scrub finds there is an alarm.
     pub(super) rots: bool,
+    /// One node comes back from older copies of its disk.
+    pub(super) restores: bool,
     pub(super) metadata_limits: metadata::Limits,
     pub(super) storage_limits: storage::Limits,
     /// Clients that come and go from the beginning: three, or one that has the volume alone for long.
@@ -354,6 +360,8 @@ impl Setup {
         // A tenth and more are about locks, which storage nodes never hear of.
         let calls = 2_500;
         let rebuilds = flavour == Flavour::Rebuild;
+        let rots = (seed / Flavour::ALL.len() as u64).is_multiple_of(2);
+        let crashes = matches!(flavour, Flavour::Mixed | Flavour::Members | Flavour::Reboots | Flavour::PowerCuts);
         Self {
             flavour,
             planted,
@@ -362,7 +370,8 @@ impl Setup {
             groups: 1 << prng.fork(13).between(1, 3),
             nodes: if rebuilds { 5 } else { 4 },
             out_after: Duration::from_secs(if rebuilds { prng.fork(8).between(2, 8) } else { 600 }),
-            rots: (seed / Flavour::ALL.len() as u64).is_multiple_of(2),
+            rots,
+            restores: crashes && !rots,
             metadata_limits,
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },

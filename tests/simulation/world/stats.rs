@@ -70,6 +70,8 @@ pub struct Stats {
     pub removals_asked: u64,
     /// Chunks removed from nodes that their groups had left.
     pub discarded: u64,
+    /// Storage nodes that started with an older copy of their disk, or with an empty one.
+    pub disks_restored: u64,
     /// Blocks damaged.
     pub damaged: u64,
     /// Blocks put right with another member's bytes.
@@ -191,6 +193,7 @@ impl Totals {
             (&mut mine.copies_met, theirs.copies_met),
             (&mut mine.removals_asked, theirs.removals_asked),
             (&mut mine.discarded, theirs.discarded),
+            (&mut mine.disks_restored, theirs.disks_restored),
             (&mut mine.damaged, theirs.damaged),
             (&mut mine.repairs, theirs.repairs),
             (&mut mine.scrubs, theirs.scrubs),
@@ -226,7 +229,7 @@ impl Totals {
     }
 
     /// What must have happened in enough seeds, and whether it did. In words for people.
-    pub fn coverage(&self) -> [(&'static str, u64); 55] {
+    pub fn coverage(&self) -> [(&'static str, u64); 56] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -275,6 +278,7 @@ impl Totals {
             ("slow disks taken out of their views", self.slow_out),
             ("chunks removed where their group had left", self.stats.discarded),
             ("nodes to go for good", self.stats.removals_asked),
+            ("storage disks restored from a copy or emptied", self.stats.disks_restored),
             ("blocks damaged", self.stats.damaged),
             ("repairs of damaged blocks", self.stats.repairs),
             ("scrubs of groups", self.stats.scrubs),

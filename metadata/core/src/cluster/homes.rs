@@ -45,7 +45,9 @@ impl GroupRow {
     /// Steps without those that would add a disk which the group has left.
     pub(super) fn sound(&self, steps: &[ViewStep]) -> Vec<ViewStep> {
         let kept = |step: &&ViewStep| match step {
-            ViewStep::Add { member } => self.homes.contains(&home(*member)) || self.leaving.contains(&home(*member)),
+            ViewStep::Add { member } | ViewStep::Replace { member } => {
+                self.homes.contains(&home(*member)) || self.leaving.contains(&home(*member))
+            }
             ViewStep::Remove { .. } | ViewStep::Promote { .. } | ViewStep::Lead { .. } | ViewStep::Reform { .. } => {
                 true
             }

@@ -2,11 +2,13 @@
 //!
 //! Everything here is in memory and begins afresh with every leader; what must survive is in the log.
 
+use super::admission::Admission;
 use super::gone::Gone;
+use super::heard::Heard;
 use super::members;
-use super::nodes::Heard;
 use super::rebuild::Rebuild;
 use super::slow::Slow;
+use super::source;
 use super::watch::Watch;
 use crate::api::{Caller, ticks};
 use crate::command::{ClusterCommand, Command, ViewChange, ViewStep};
@@ -15,6 +17,7 @@ use crate::replica::{Event, Outcome, Token};
 use holdfast_types::limits::{DRIFT_MARGIN, NAME_BYTES_MAX, NODE_TTL};
 use holdfast_types::{GroupId, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId};
 use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::evidence::{DiskFaults, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{MapUpdate, View};
@@ -48,9 +51,15 @@ pub(super) enum Work {
 /// What a read is for.
 #[derive(Debug)]
 enum ReadFor {
-    Map { waiter: Waiter, have: MapVersion, wait: bool },
+    Map {
+        waiter: Waiter,
+        have: MapVersion,
+        wait: bool,
+    },
     Heard(Asker),
     HeardV2(Asker),
+    /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
+    Ahead(Asker, Box<(Heartbeat, NodeEvidence)>),
     View(Asker, GroupId),
     Volumes(Asker),
     Volume(Asker, String),
@@ -82,6 +91,7 @@ pub(crate) struct ClusterLead {
     pub(super) heard: BTreeMap<NodeId, Heard>,
     pub(super) reports: BTreeMap<(GroupId, MemberId), BTreeSet<MemberId>>,
     pub(super) gone: Gone,
+    pub(super) admission: Admission,
     /// Members taken out on a report, and when: they do not return at once.
     pub(super) evicted: BTreeMap<(GroupId, MemberId), u64>,
     /// Groups none of whose members in sync has kept its life, and since when.
@@ -117,6 +127,12 @@ impl ClusterLead {
 impl MetadataCore {
     pub(crate) fn cluster_request(&mut self, waiter: Waiter, from: Caller, request: Request) {
         let asker = waiter.asker;
+        let is_storage = matches!(from, Caller::Storage(_));
+        let needs_map =
+            matches!(request, Request::OpenSession { .. }) || is_storage && matches!(request, Request::GetMap { .. });
+        if let Some(error) = self.cluster_lead.admission.rolled_back(self.ticks).filter(|_| needs_map) {
+            return self.refuse(asker, SHARD, error);
+        }
         match request {
             Request::OpenSession { client, .. } if client.instance.len() > NAME_BYTES_MAX => {
                 let reason = format!("the name of an instance has up to {NAME_BYTES_MAX} bytes");
@@ -147,6 +163,7 @@ impl MetadataCore {
             Request::Heartbeat(heartbeat) => self.heartbeat(asker, heartbeat, None),
             Request::HeartbeatV2 { heartbeat, extensions } => self.heartbeat(asker, heartbeat, Some(extensions)),
             Request::RaiseLevel { to } => self.raise_level(asker, to),
+            Request::RecoverGroups { risk } => self.recover_groups(asker, risk),
             Request::Promote { group, epoch, member } => {
                 let view = self.view_at(group, epoch).filter(|view| from == Caller::Storage(view.primary.node));
                 if view.is_some_and(|view| view.syncing.contains(&member)) {
@@ -219,8 +236,29 @@ impl MetadataCore {
         if let Err(error) = self.builds.admit(Caller::Storage(heartbeat.node), self.level()) {
             return self.refuse(asker, SHARD, error);
         }
-        self.hear(heartbeat);
+        let evidence = match extensions.as_ref().map_or(Ok(None), Extensions::get::<NodeEvidence>) {
+            Ok(Some(evidence)) if self.cluster.machine.is_behind(&evidence) => {
+                return self.cluster_read(ReadFor::Ahead(asker, Box::new((heartbeat, evidence))));
+            }
+            Ok(evidence) => evidence,
+            Err(error) => return self.refuse(asker, SHARD, MetadataError::Invalid { reason: error.to_string() }),
+        };
+        if let Err(error) = self.hear(heartbeat, evidence) {
+            return self.refuse(asker, SHARD, error);
+        }
         self.cluster_read(if extensions.is_some() { ReadFor::HeardV2(asker) } else { ReadFor::Heard(asker) });
+    }
+
+    /// Restarts the groups that wait for an operator and need no more than this risk.
+    fn recover_groups(&mut self, asker: Asker, risk: Risk) {
+        let accepted = self.blocked_groups().filter(|(_, why)| why.risk <= risk);
+        let views: Vec<ViewChange> = accepted.map(|(change, _)| change).collect();
+        let replaces =
+            views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
+        match self.level().require(Level::V2, "restarting a group from a disk that is not in sync") {
+            Err(error) if replaces => self.refuse(asker, SHARD, error),
+            Ok(()) | Err(_) => self.propose_for(asker, ClusterCommand::Update { nodes: Vec::new(), views }),
+        }
     }
 
     /// Proposes a higher feature level if every server and node is heard and speaks it.
@@ -333,6 +371,7 @@ impl MetadataCore {
             ReadFor::Map { waiter, .. } => waiter.asker,
             ReadFor::Heard(asker)
             | ReadFor::HeardV2(asker)
+            | ReadFor::Ahead(asker, _)
             | ReadFor::StatusV2(asker)
             | ReadFor::View(asker, _)
             | ReadFor::Volumes(asker)
@@ -358,12 +397,20 @@ impl MetadataCore {
                 let extensions = Extensions::default();
                 Response::HeardV2 { version: machine.version(), now: self.stamp(), level: self.level(), extensions }
             }
+            ReadFor::Ahead(_, said) if machine.is_behind(&said.1) => {
+                let error = self.cluster_lead.admission.refuse_ahead(&said.0, self.ticks);
+                return self.refuse(asker, SHARD, error);
+            }
+            ReadFor::Ahead(_, said) => return self.heartbeat(asker, said.0, Some(Extensions::default().with(&said.1))),
             ReadFor::StatusV2(_) => Response::StatusV2(Box::new(ClusterStatusV2 {
                 status: self.cluster_status(),
                 level: self.level(),
                 metadata_builds: self.builds.metadata().clone(),
                 storage_builds: self.builds.storage().clone(),
-                extensions: Extensions::default(),
+                extensions: Extensions::default().with(&DiskFaults {
+                    blocked: source::summary(self.blocked_groups().map(|(_, why)| why)),
+                    refused: self.cluster_lead.admission.refusals(self.ticks),
+                }),
             })),
             ReadFor::View(_, group) => return self.answer_view(asker, group),
             ReadFor::Volumes(_) => {

@@ -7,8 +7,10 @@
 //! * A session id is given once; one that is not live and not above the newest is over, for ever.
 //! * Every view is valid (`views::is_valid`), and follows from the one before by a step that `views` allows.
 
+mod admission;
 pub(crate) mod gone;
 pub(crate) mod groups;
+mod heard;
 pub(crate) mod homes;
 pub(crate) mod lead;
 mod level;
@@ -19,6 +21,7 @@ pub(crate) mod progress;
 pub(crate) mod rebuild;
 pub(crate) mod servers;
 pub(crate) mod slow;
+mod source;
 pub(crate) mod space;
 pub(crate) mod views;
 mod volumes;
@@ -27,7 +30,9 @@ pub(crate) mod watch;
 use crate::command::{ClusterCommand, Command, NodeChange, ViewChange, ViewStep, home};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
-use crate::tables::cluster::{self as rows, GroupRow, LiveRow, NodeRow, ServerRow, SettingsRow, VolumeEntryRow};
+use crate::tables::cluster::{
+    self as rows, GroupRow, LastWritableRow, LiveRow, NodeRow, ServerRow, SettingsRow, VolumeEntryRow,
+};
 use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
@@ -36,6 +41,7 @@ use groups::Groups;
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
@@ -52,6 +58,7 @@ pub(crate) struct Cluster {
     pub(crate) live: BTreeMap<SessionId, LiveRow>,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeEntryRow>,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
+    last_writable: BTreeMap<GroupId, LastWritableRow>,
     deltas: Deltas,
 }
 
@@ -70,6 +77,10 @@ impl Machine for Cluster {
         for pair in pairs(rows::GROUP) {
             let (key, value) = pair?;
             machine.groups.push(decode(&key, &value)?);
+        }
+        for pair in pairs(rows::LAST_WRITABLE) {
+            let (key, value) = pair?;
+            machine.last_writable.insert(GroupId(number_at(&key, 0) as u32), decode(&key, &value)?);
         }
         for pair in pairs(rows::LIVE) {
             let (key, value) = pair?;
@@ -251,6 +262,7 @@ impl Cluster {
             let Some(view) = views::next_view(&row.view, &steps, &row.homes) else { continue };
             ensure!(views::is_valid(&view), "{}: {view:?} is no view", wanted.group);
             let mut row = GroupRow { view: view.clone(), changed: MapVersion(context.index.0), ..row.clone() };
+            self.note_last_writable(txn, wanted.group, &view, &steps);
             Self::settled(&mut row, wanted.group, &mut change);
             txn.put(rows::group(wanted.group), &row);
             self.groups.put(wanted.group, row);
@@ -261,6 +273,35 @@ impl Cluster {
             self.publish(txn, context, change);
         }
         Ok(Response::Done)
+    }
+
+    /// Keeps a group's last writable view while `next`, which is about to replace its view, takes no writes.
+    fn note_last_writable(&mut self, txn: &mut Txn<'_>, group: GroupId, next: &View, steps: &[ViewStep]) {
+        let is_writable = |view: &View| view.in_sync.len() >= self.settings.min_in_sync as usize;
+        let before = &self.groups[group.0 as usize].view;
+        if is_writable(next) {
+            if self.last_writable.remove(&group).is_some() {
+                txn.remove(rows::last_writable(group));
+            }
+            return;
+        }
+        if is_writable(before) && self.level() >= Level::V2 {
+            self.last_writable.insert(group, LastWritableRow { epoch: before.epoch, members: before.in_sync.clone() });
+        }
+        let Some(row) = self.last_writable.get_mut(&group) else { return };
+        if steps.iter().any(|step| matches!(step, ViewStep::Reform { .. } | ViewStep::Replace { .. })) {
+            row.members.retain(|old| next.in_sync.iter().all(|new| home(*new) != home(*old)));
+            row.members.extend(&next.in_sync);
+        }
+        txn.put(rows::last_writable(group), row);
+    }
+
+    /// Whether a storage node has seen a newer map, or holds an operation of a later epoch, than this state has given out.
+    fn is_behind(&self, evidence: &NodeEvidence) -> bool {
+        let mut held = evidence.disks.iter().flat_map(|disk| &disk.groups);
+        evidence.map_seen > self.version()
+            || held
+                .any(|(group, last)| self.groups.get(group.0 as usize).is_some_and(|row| last.epoch > row.view.epoch))
     }
 
     /// A node's row after a change; `None` if it is the same. One that is gone stays gone.

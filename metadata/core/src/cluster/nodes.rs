@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! member:  in_sync ──silent, failed, other life, evicted──▶ (out) ──heard, at home──▶ syncing ──primary asks──▶ in_sync
-//! group:   somebody in sync kept its life ──nobody did──▶ reforming ──all are back, or patience ends──▶ in_sync again
+//! group:   a member in sync kept its life ──none did──▶ waiting ──enough are back (`source`), or an operator decides──▶ in_sync again
 //! ```
 //! * Silence is counted in this server's own ticks, since it leads at the earliest.
 //! * The last members in sync stay listed while they are silent.
@@ -10,18 +10,22 @@
 //!   only from views that have enough without it.
 //! * A disk in another life is not the member that it was.
 
+use super::admission::{INCUMBENT_TICKS, Incumbent};
+use super::heard::{Heard, Standing};
 use super::lead::Work;
 use super::placement::{Disk, Stand, first::first_homes};
+use super::source::{Candidates, Presence, Verdict};
 use crate::api::ticks;
 use crate::command::{ClusterCommand, NodeChange, ViewChange, ViewStep, home};
 use crate::core::MetadataCore;
 use crate::tables::cluster::{GroupRow, NodeRow};
 use crate::tables::session::Phase;
 use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
-use holdfast_types::{Epoch, GroupId, Incarnation, Instant, MapVersion, MemberId, NodeId, SessionId};
+use holdfast_types::{Epoch, GroupId, MemberId, NodeId, SessionId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
-use holdfast_wire::map::{DiskRecord, NodeRecord, View};
-use holdfast_wire::metadata::{DiskState, Heartbeat};
+use holdfast_wire::evidence::{BlockedGroups, NodeEvidence};
+use holdfast_wire::map::View;
+use holdfast_wire::metadata::{Heartbeat, MetadataError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -35,67 +39,29 @@ const BALANCE_TICKS: u64 = ticks(Duration::from_millis(500));
 const BALANCED_AT_ONCE: usize = 2;
 /// A node must have lived for so long before groups move to it, or it leads again what it once led: one that comes and goes moves nothing.
 const STEADY_TICKS: u64 = ticks(Duration::from_secs(10));
-/// A disk on which an operation is under way for longer, in milliseconds, hangs.
-pub(super) const DISK_HANGS_MS: u64 = 5_000;
 /// Groups named in a status.
 const DEGRADED_SHOWN: usize = 32;
 
-/// What a node last said.
-#[derive(Clone, Debug)]
-pub(crate) struct Heard {
-    pub(super) tick: u64,
-    /// The same by the clock (for one of the mutations only).
-    at: Instant,
-    /// When its disks' present lives were first heard of.
-    pub(super) lives_since: u64,
-    pub(super) acknowledged: MapVersion,
-    pub(super) leaving: bool,
-    pid: u32,
-    address: String,
-    labels: Vec<(String, String)>,
-    pub(super) disks: Vec<DiskState>,
-    /// How long our answers to it take of late.
-    pub(super) round_trip_us: Option<u32>,
-}
-
-/// What is known of a member's disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
-    /// It serves, in this life.
-    Serves,
-    /// Not heard since this server leads, and not for long enough to tell.
-    Unknown,
-    /// It is in this life, but an operation does not end; its node is heard.
-    Hangs,
-    /// Its node is silent, or the disk failed, or is gone from its node.
-    Gone,
-    /// It serves in a later life.
-    OtherLife(Incarnation),
-}
-
 impl MetadataCore {
-    /// A node says that it lives.
-    pub(super) fn hear(&mut self, heartbeat: Heartbeat) {
-        let Heartbeat { node, address, labels, pid, disks, acknowledged, leaving, round_trip_us } = heartbeat;
-        let lives = |disks: &[DiskState]| -> Vec<_> { disks.iter().map(|d| (d.id, d.incarnation, d.failed)).collect() };
-        if self.cluster_lead.gone.is_late_word(node, disks.iter().map(|d| (d.id, d.incarnation)), self.ticks) {
-            return;
+    /// Takes a node's heartbeat, unless another process runs as that node.
+    pub(super) fn hear(&mut self, heartbeat: Heartbeat, evidence: Option<NodeEvidence>) -> Result<(), MetadataError> {
+        let node = heartbeat.node;
+        if self.cluster_lead.gone.is_late_word(node, heartbeat.disks.iter().map(|d| (d.id, d.incarnation)), self.ticks)
+        {
+            return Ok(());
         }
-        let same = self.cluster_lead.heard.get(&node).filter(|old| lives(&old.disks) == lives(&disks));
-        let lives_since = same.map_or(self.ticks, |old| old.lives_since);
-        // Whoever leaves does so until its next life; in a container that one has the same pid.
-        let leaving = leaving || same.is_some_and(|old| old.leaving && old.pid == pid);
-        let (tick, at) = (self.ticks, self.now);
-        let heard = Heard { tick, at, lives_since, acknowledged, leaving, pid, address, labels, disks, round_trip_us };
-        let before = self.cluster_lead.heard.insert(node, heard);
-        let now = &self.cluster_lead.heard[&node];
-        let is_new = before.is_none_or(|old| {
-            (lives(&old.disks), &old.address, old.leaving) != (lives(&now.disks), &now.address, now.leaving)
-        });
-        let known_alive = self.cluster.machine.nodes.get(&node).is_some_and(|row| row.record.alive);
-        if is_new || !known_alive || self.cluster_lead.watch.is_waiting() {
-            self.cluster_lead.watch.heard(node);
+        let record = self.cluster.machine.nodes.get(&node).map(|row| &row.record).filter(|record| record.alive);
+        let is_active = self.silent_for(node) <= INCUMBENT_TICKS;
+        let lead = &mut self.cluster_lead;
+        let before = lead.heard.get(&node);
+        let incumbent = Incumbent::of(before, record, is_active);
+        lead.admission.admit(&heartbeat, evidence.as_ref(), incumbent, self.ticks)?;
+        let heard = Heard::new(heartbeat, evidence, before, (self.ticks, self.now));
+        if before.is_none_or(|old| heard.differs_from(old)) || record.is_none() || lead.watch.is_waiting() {
+            lead.watch.heard(node);
         }
+        lead.heard.insert(node, heard);
+        Ok(())
     }
 
     /// For how many ticks a node was silent.
@@ -201,14 +167,8 @@ impl MetadataCore {
         }
         let (alive, silent) = (row.is_some_and(|row| row.record.alive), self.is_silent(node));
         let heard = self.cluster_lead.heard.get(&node);
-        if let Some(heard) = heard.filter(|heard| row.is_none_or(|row| !is_same(&row.record, heard))) {
-            let disk = |d: &DiskState| DiskRecord { id: d.id, incarnation: d.incarnation, capacity: d.capacity };
-            changes.push(NodeChange::Register {
-                node,
-                address: heard.address.clone(),
-                labels: heard.labels.clone(),
-                disks: heard.disks.iter().map(disk).collect(),
-            });
+        if let Some(change) = heard.and_then(|heard| heard.registration(node, row.map(|row| &row.record))) {
+            changes.push(change);
         } else if heard.is_some() && !alive && !silent {
             changes.push(NodeChange::Heard { node });
         }
@@ -225,17 +185,9 @@ impl MetadataCore {
         if self.is_silent(member.node) {
             return Standing::Gone;
         }
-        let Some(heard) = self.cluster_lead.heard.get(&member.node) else { return Standing::Unknown };
-        let Some(disk) = heard.disks.iter().find(|disk| disk.id == member.disk) else { return Standing::Gone };
-        // The deliberate bug takes any life for the member that it was.
-        let same = disk.incarnation == member.incarnation || self.config.mutations.other_incarnation_accepted;
-        match (disk.oldest_operation_ms > DISK_HANGS_MS, same) {
-            _ if disk.failed => Standing::Gone,
-            (false, true) => Standing::Serves,
-            (true, true) => Standing::Hangs,
-            (false, false) => Standing::OtherLife(disk.incarnation),
-            (true, false) => Standing::Gone,
-        }
+        let heard = self.cluster_lead.heard.get(&member.node);
+        heard
+            .map_or(Standing::Unknown, |heard| heard.standing(member, self.config.mutations.other_incarnation_accepted))
     }
 
     /// How the members of a view stand. Where one has come back in another life the others' last word may be older than what
@@ -243,7 +195,7 @@ impl MetadataCore {
     fn standings(&self, row: &GroupRow) -> Vec<(MemberId, Standing)> {
         let mut standing: Vec<(MemberId, Standing)> = row.view.members().map(|m| (m, self.standing(m))).collect();
         let heard = |member: &MemberId| self.cluster_lead.heard.get(&member.node);
-        let reborn = standing.iter().filter(|(_, standing)| matches!(standing, Standing::OtherLife(_)));
+        let reborn = standing.iter().filter(|(_, standing)| *standing == Standing::OtherLife);
         let newest = reborn.filter_map(|(member, _)| heard(member)).map(|heard| heard.lives_since).max().unwrap_or(0);
         for (member, standing) in &mut standing {
             if *standing == Standing::Serves && heard(member).is_some_and(|heard| heard.tick <= newest) {
@@ -277,32 +229,47 @@ impl MetadataCore {
             steps.extend(self.lead_elsewhere(row, &steps));
             return steps;
         }
-        let members: Vec<MemberId> = in_sync()
-            .filter_map(|(member, standing)| match standing {
-                Standing::OtherLife(incarnation) => Some(MemberId { incarnation: *incarnation, ..*member }),
-                Standing::Serves | Standing::Unknown | Standing::Hangs | Standing::Gone => None,
-            })
-            .collect();
-        // Whoever is not heard yet may have kept its life, or may never come: those who are back must not be given up for it.
-        let waits = in_sync().any(|(_, standing)| *standing == Standing::Unknown);
-        *unsure |= waits;
-        if members.is_empty() {
-            // Patience is with those who are back; the next one begins it anew.
+        // A member that is not heard yet may have kept its life, and a disk that is back may have yet to report.
+        *unsure |= in_sync().any(|(_, standing)| matches!(standing, Standing::Unknown | Standing::OtherLife));
+        let Verdict::Restart { step, is_final } = self.verdict(group, row) else {
             reforming.remove(&group);
-        }
-        if members.is_empty() || waits {
             return steps;
-        }
-        // Any one of them holds all that was acknowledged; waiting for the others spares comparing whole disks.
+        };
+        // Waiting for the other members spares them a resync.
         let since = *reforming.entry(group).or_insert(self.ticks);
-        if members.len() == view.in_sync.len() || self.ticks >= since + ticks(REFORM_PATIENCE) {
+        if is_final || self.ticks >= since + ticks(REFORM_PATIENCE) {
             reforming.remove(&group);
-            steps.push(ViewStep::Reform { members });
+            steps.push(step);
             let gone = standing.iter().filter(|(member, s)| view.syncing.contains(member) && !stays(s));
             steps.extend(gone.map(|(member, _)| ViewStep::Remove { member: *member }));
             steps.extend(self.returning(group, row, &steps));
         }
         steps
+    }
+
+    /// How a group can restart; undecided while a member in sync may have kept its incarnation.
+    fn verdict(&self, group: GroupId, row: &GroupRow) -> Verdict {
+        let has_ended = |(member, standing): (MemberId, Standing)| {
+            !row.view.in_sync.contains(&member) || matches!(standing, Standing::Gone | Standing::OtherLife)
+        };
+        if !self.standings(row).into_iter().all(has_ended) {
+            return Verdict::Undecided;
+        }
+        let machine = &self.cluster.machine;
+        let presence = |(node, disk)| {
+            let heard = self.cluster_lead.heard.get(&node).filter(|_| !self.is_silent(node));
+            heard.and_then(|heard| heard.presence(disk)).unwrap_or(Presence::Absent)
+        };
+        let unchecked = self.config.mutations.restored_disk_trusted;
+        Candidates { group, row, last_writable: machine.last_writable.get(&group), presence, unchecked }.verdict()
+    }
+
+    /// The groups that wait for an operator, each with the view change that restarts it.
+    pub(super) fn blocked_groups(&self) -> impl Iterator<Item = (ViewChange, BlockedGroups)> + '_ {
+        (0..).map(GroupId).zip(self.cluster.machine.groups.iter()).filter_map(|(group, row)| {
+            let Verdict::Blocked { step, why } = self.verdict(group, row) else { return None };
+            Some((ViewChange { group, epoch: row.view.epoch, steps: vec![step] }, why))
+        })
     }
 
     /// Disks at home in a group that serve and are to be caught up, if they are not members; and those it was at home on before, until
@@ -315,13 +282,11 @@ impl MetadataCore {
             if heard.leaving || self.is_silent(*node) {
                 continue;
             }
-            let usable =
-                |state: &&DiskState| state.id == *disk && !state.failed && state.oldest_operation_ms <= DISK_HANGS_MS;
-            let Some(state) = heard.disks.iter().find(usable) else { continue };
+            let Some(incarnation) = heard.usable(*disk) else { continue };
             if self.is_better_without(row, before, (*node, *disk)) {
                 continue;
             }
-            let member = MemberId { node: *node, disk: *disk, incarnation: state.incarnation };
+            let member = MemberId { node: *node, disk: *disk, incarnation };
             let is_member = row.view.members().any(|other| other == member);
             let elsewhere = row.view.members().any(|other| other.node == *node && other.disk != *disk);
             if !is_member
@@ -446,7 +411,11 @@ impl MetadataCore {
 
     pub(super) fn cluster_status(&self) -> ClusterStatus {
         let machine = &self.cluster.machine;
-        let short = |row: &GroupRow, needed: u32| (row.view.in_sync.len() as u32) < needed;
+        let has_ended = |member: &MemberId| matches!(self.standing(*member), Standing::Gone | Standing::OtherLife);
+        let has_restarted = |member: &MemberId| self.standing(*member) == Standing::OtherLife;
+        let is_down = |in_sync: &[MemberId]| in_sync.iter().all(has_ended) || in_sync.iter().any(has_restarted);
+        let short =
+            |row: &GroupRow, needed: u32| (row.view.in_sync.len() as u32) < needed || is_down(&row.view.in_sync);
         let groups = || machine.groups.iter().enumerate();
         let degraded = || groups().filter(|(_, row)| short(row, machine.settings.replicas));
         ClusterStatus {
@@ -530,15 +499,4 @@ impl MetadataCore {
             disks: disks.collect(),
         }
     }
-}
-
-/// Whether a node's record says what the node says. A little change of capacity is not worth a new map.
-fn is_same(record: &NodeRecord, heard: &Heard) -> bool {
-    let close = |a: u64, b: u64| a.abs_diff(b) <= a / 16;
-    record.address == heard.address
-        && record.labels == heard.labels
-        && record.disks.len() == heard.disks.len()
-        && record.disks.iter().zip(&heard.disks).all(|(known, now)| {
-            (known.id, known.incarnation) == (now.id, now.incarnation) && close(known.capacity, now.capacity)
-        })
 }

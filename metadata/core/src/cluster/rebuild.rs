@@ -5,8 +5,8 @@
 //!   pool, of one node, and of one whole failure domain (docs/operations.md, "Rebuilds").
 //! * What a group has lost is made again on another disk when its disk has been away for `out_after`, or is removed.
 
+use super::heard::Standing;
 use super::lead::Work;
-use super::nodes::Standing;
 use super::placement::moves::{Pace, Placed, Plan, plan};
 use super::placement::{Disk, LEVELS, Place, Stand, Topology, named_domain};
 use super::progress::{Progress, Stock};
@@ -59,10 +59,10 @@ impl MetadataCore {
         for place in self.places().into_keys() {
             let before = self.cluster_lead.rebuild.away.get(&place).copied();
             match self.disk_standing(place) {
-                Standing::Serves | Standing::OtherLife(_) if !self.is_out_for_slowness(place) => {}
+                Standing::Serves | Standing::OtherLife if !self.is_out_for_slowness(place) => {}
                 Standing::Unknown => drop(before.map(|ticks| away.insert(place, ticks))),
                 // A disk that stays slow is replaced as one that stays away.
-                Standing::Serves | Standing::OtherLife(_) | Standing::Hangs | Standing::Gone => {
+                Standing::Serves | Standing::OtherLife | Standing::Hangs | Standing::Gone => {
                     let count = before.unwrap_or(0) + if believed { passed } else { 0 };
                     away.insert(place, count);
                 }
@@ -150,7 +150,7 @@ impl MetadataCore {
             let Some(row) = self.cluster.machine.nodes.get(&node) else { continue };
             let heard = self.cluster_lead.heard.get(&node);
             let steady = self.is_steady(node);
-            let serves = matches!(self.disk_standing(place), Standing::Serves | Standing::OtherLife(_));
+            let serves = matches!(self.disk_standing(place), Standing::Serves | Standing::OtherLife);
             let full = heard.and_then(|heard| heard.disks.iter().find(|state| state.id == disk));
             let full = full.is_some_and(|state| state.free < state.capacity / FREE_PART);
             let emptied = match row.place {

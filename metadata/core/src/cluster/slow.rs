@@ -11,7 +11,7 @@
 //! * A disk that is being caught up is slow for that, and nobody waits for it: to take it out would begin the catching up again, for ever.
 //! * All of it is the leader's memory, counted in its own ticks: a mistake costs a copy's catching up, never what was acknowledged.
 
-use super::nodes::Standing;
+use super::heard::Standing;
 use super::placement::Place;
 use super::views::next_view;
 use crate::api::ticks;

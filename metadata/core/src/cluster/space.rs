@@ -7,7 +7,7 @@
 //! * A node that is dead has nothing free, and takes no share: what is written meanwhile is on the others.
 
 use super::Cluster;
-use super::nodes::Heard;
+use super::heard::Heard;
 use crate::api::{Effect, ticks};
 use crate::core::MetadataCore;
 use holdfast_types::NodeId;

@@ -1,6 +1,6 @@
 //! How one view becomes the next.
 //!
-//! * `in_sync` is never emptied, and only a promotion, or the return of all who were in it, adds to it.
+//! * `in_sync` is never emptied, and only a promotion or a restart from checked disks ([`super::source`]) adds to it.
 //! * The epoch rises with every change.
 //! * No disk is in a view twice, whatever its lives.
 
@@ -19,6 +19,10 @@ pub(crate) fn next_view(view: &View, steps: &[ViewStep], homes: &[(NodeId, DiskI
             ViewStep::Lead { member } if next.in_sync.contains(member) => next.primary = *member,
             ViewStep::Lead { .. } => {}
             ViewStep::Reform { members } => reform(&mut next, members),
+            ViewStep::Replace { member } => {
+                next.syncing.retain(|other| other.node != member.node);
+                next.in_sync = vec![*member];
+            }
         }
     }
     if !next.in_sync.contains(&next.primary) {

@@ -13,7 +13,8 @@
 //!   would be a delay, and not a group that is left alone for ever.
 
 use super::groups;
-use super::nodes::{DISK_HANGS_MS, LOOK_TICKS};
+use super::heard::DISK_HANGS_MS;
+use super::nodes::LOOK_TICKS;
 use super::views::next_view;
 use crate::api::ticks;
 use crate::command::ViewChange;

@@ -380,6 +380,8 @@ impl Restoration {
             rows::LIVE,
             rows::VOLUME,
             rows::SERVER,
+            // Left out: the views that these rows belong to are replaced.
+            rows::LAST_WRITABLE,
         ];
         for pair in survey.cluster.range(KeyRange::all()) {
             let (key, value) = pair?;

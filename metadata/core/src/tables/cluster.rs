@@ -1,7 +1,9 @@
 //! Shard 0's rows: settings, nodes, groups, live sessions, volumes.
 
 use super::{Key, Row};
-use holdfast_types::{DiskId, GroupId, MapVersion, NodeId, ServerId, SessionId, Term, Timestamp, VolumeId};
+use holdfast_types::{
+    DiskId, Epoch, GroupId, MapVersion, MemberId, NodeId, ServerId, SessionId, Term, Timestamp, VolumeId,
+};
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::ClientRecord;
@@ -20,6 +22,8 @@ pub(crate) const LIVE: u8 = 0x23;
 pub(crate) const VOLUME: u8 = 0x24;
 /// Metadata servers.
 pub(crate) const SERVER: u8 = 0x25;
+/// Last writable views. Feature level 2.
+pub(crate) const LAST_WRITABLE: u8 = 0x26;
 
 /// What there is one of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +75,16 @@ impl GroupRow {
 }
 
 impl Row for GroupRow {}
+
+/// The last view of a group that had enough members in sync to take writes. The row exists only while the group has too few.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastWritableRow {
+    pub(crate) epoch: Epoch,
+    /// Its members in sync: each held every acknowledged write. One that the group has restarted from since is named in that incarnation.
+    pub(crate) members: Vec<MemberId>,
+}
+
+impl Row for LastWritableRow {}
 
 /// A live session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +142,11 @@ pub(crate) fn group(group: GroupId) -> Vec<u8> {
     Key::of(GROUP).number(u64::from(group.0)).done()
 }
 
+/// Key of a group's last writable view.
+pub(crate) fn last_writable(group: GroupId) -> Vec<u8> {
+    Key::of(LAST_WRITABLE).number(u64::from(group.0)).done()
+}
+
 /// Key of a session.
 pub(crate) fn live(session: SessionId) -> Vec<u8> {
     Key::of(LIVE).number(session.0).done()
@@ -146,7 +165,7 @@ pub(crate) fn server(server: ServerId) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_types::{Epoch, Incarnation, MemberId};
+    use holdfast_types::Incarnation;
 
     #[test]
     fn round_trip() {

@@ -26,6 +26,7 @@ mod restore;
 mod room;
 mod sessions;
 mod slow;
+mod sources;
 mod views;
 
 use self::disk::ShardDisk;
@@ -67,6 +68,8 @@ struct Server {
 pub(crate) struct Storage {
     pub(crate) alive: bool,
     pub(crate) incarnation: u64,
+    /// The count of its last operation in every group; `None` for a node that sends no evidence.
+    pub(crate) holds: Option<u64>,
     /// It does not take in newer maps.
     pub(crate) deaf: bool,
     pub(crate) acknowledged: MapVersion,
@@ -89,6 +92,7 @@ impl Storage {
         Self {
             alive: true,
             incarnation: 1,
+            holds: Some(1),
             deaf: false,
             acknowledged: MapVersion(0),
             leaving: false,
@@ -393,7 +397,8 @@ impl World {
                 leaving: node.leaving,
                 round_trip_us: Some(node.round_trip_us),
             };
-            let request = Request::HeartbeatV2 { heartbeat, extensions: Default::default() };
+            let extensions = sources::evidence(&node, self.core(leader).cluster.machine.groups.len());
+            let request = Request::HeartbeatV2 { heartbeat, extensions };
             self.ask_as(leader, Caller::Storage(NodeId(id)), envelope(ShardId::CLUSTER, SessionId::NONE, request));
         }
     }

@@ -283,5 +283,13 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     lines.command(Command::Volumes(VolumesCommand::RaiseLevel { to: Level(6) }));
     lines.command(Command::Cluster(ClusterCommand::RaiseLevel { to: Level(6), checked: 7 }));
     lines.row("level", level::key(), level::LevelRow(Level(6)));
+    let (group, epoch) = (GroupId(11), Epoch(9));
+    let views = vec![ViewChange { group, epoch, steps: vec![ViewStep::Replace { member: member(1) }] }];
+    lines.command(Command::Cluster(ClusterCommand::Update { nodes: Vec::new(), views }));
+    lines.row(
+        "last-writable",
+        cluster::last_writable(group),
+        cluster::LastWritableRow { epoch, members: vec![member(1)] },
+    );
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
 }

@@ -262,7 +262,7 @@ impl Primary {
         if !self.is_serving() || (self.waiting.is_empty() && self.waiting_reads.is_empty()) {
             return;
         }
-        if self.solo_stopped(base, ctx) {
+        if self.solo_stopped(base, ctx) || (self.is_unmarked() && self.too_few(base, ctx).is_some()) {
             return;
         }
         while let Some(waiting) = self.waiting_reads.pop_front() {

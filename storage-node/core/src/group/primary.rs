@@ -10,6 +10,9 @@
 //! * `settled` follows `committed`, but never enters a new epoch before all that was open in the older ones is durable everywhere again
 //!   (`hold`): otherwise a successor would not look at what members may still differ in.
 //! * A count is given once per epoch, and counts rise across epochs.
+//! * Marks (operations that change nothing) keep "the member with the greatest number holds everything" true where no client writes: one
+//!   follows each reconciliation, one begins each epoch that takes no writes, and one precedes each promotion. The metadata leader relies
+//!   on this to tell a restored copy of a disk from the members that kept their data.
 
 use crate::api::Mutations;
 use crate::book::Ctx;
@@ -66,6 +69,8 @@ pub(crate) struct Primary {
     pub(crate) committed: OpCount,
     /// Settled does not advance before this is committed.
     pub(crate) hold: OpCount,
+    /// The mark that began this era, if one did.
+    era_mark: Option<OpCount>,
     pub(crate) ops: BTreeMap<OpCount, PendingOp>,
     /// Numbered operations by what a retry would repeat.
     pub(crate) index: BTreeMap<(SessionId, Sequence), OpCount>,
@@ -109,6 +114,7 @@ impl Primary {
             next_count: base.last.count.next(),
             committed: base.last.count,
             hold: base.last.count,
+            era_mark: None,
             ops: BTreeMap::new(),
             index: BTreeMap::new(),
             window_bytes: 0,
@@ -164,6 +170,9 @@ impl Primary {
         for member in Self::others(base).collect::<Vec<_>>() {
             self.open_stream(member, ctx.now);
         }
+        if self.too_few(base, ctx).is_some() {
+            self.mark_era(base, ctx);
+        }
         for op in open.into_values() {
             self.sequence(base, ctx, op.origin, op.change, op.request);
         }
@@ -173,6 +182,25 @@ impl Primary {
             fence.1 = self.hold;
         }
         self.advance(base, ctx);
+    }
+
+    /// Numbers a mark, unless the group takes writes and never had one. Returns the greatest count given.
+    pub(crate) fn mark(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> OpCount {
+        if self.next_count > OpCount(1) || self.too_few(base, ctx).is_some() {
+            self.sequence(base, ctx, Origin::MEMBERS, Change::Mark, None);
+        }
+        OpCount(self.next_count.0 - 1)
+    }
+
+    /// Records on the members' disks that this primary serves.
+    pub(crate) fn mark_era(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+        self.era_mark = Some(self.mark(base, ctx));
+    }
+
+    /// Whether this disk has yet to record that it serves. Until then no syncing member gets a number of this era, and a view that takes no
+    /// writes answers no read: after a crash the leader could prefer a former member.
+    pub(crate) fn is_unmarked(&self) -> bool {
+        self.era_mark.and_then(|count| self.ops.get(&count)).is_some_and(|op| !op.local_done)
     }
 
     /// Drops all that is known of members in the era that ends.

@@ -3,8 +3,8 @@
 //! Every member in sync holds every settled operation, so members can differ only in chunks that one of them changed by a number above
 //! the greatest number any of them knows to be settled. Each names what it changed above its *own* settled number, which is a superset.
 //! The primary's copy of all those chunks becomes everybody's, whichever it is: nothing settled is at stake, and an operation that was
-//! open may happen or not. That is also why any member in sync will do as primary when all were restarted, and why the longest run need
-//! not be looked for: a longer run than the primary's holds nothing that was acknowledged beyond what the primary holds.
+//! open may happen or not. This trusts each member in sync to have kept its data. After a restart of all members the metadata leader
+//! checks that before it lists them.
 //!
 //! Settled stays where it was until all that is done. A successor that takes over half-way finds the same chunks named again.
 
@@ -161,6 +161,7 @@ impl Primary {
             let failed = op.failed.take().or_else(|| too_few.clone());
             self.finish_op(ctx, op, failed);
         }
+        self.mark_era(base, ctx);
         self.advance(base, ctx);
     }
 }

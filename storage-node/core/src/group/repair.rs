@@ -52,6 +52,8 @@ pub(crate) struct Repair {
     next_id: u64,
     /// When commits last began to wait for the member.
     awaited: Option<Instant>,
+    /// In a resync: the mark that follows the last copy.
+    pub(crate) end_mark: Option<OpCount>,
 }
 
 #[derive(Debug)]
@@ -89,7 +91,7 @@ impl Repair {
     /// A repair of these keys: sorted and apart.
     pub(crate) fn new(ranges: Vec<KeyRange>) -> Self {
         let (step, lengths, todo, copying) = (Step::Idle, BTreeMap::new(), VecDeque::new(), BTreeMap::new());
-        Self { ranges: ranges.into(), step, lengths, todo, copying, next_id: 1, awaited: None }
+        Self { ranges: ranges.into(), step, lengths, todo, copying, next_id: 1, awaited: None, end_mark: None }
     }
 
     /// A chunk is copied as a whole: its sums are equal, and its bytes are not.

@@ -70,7 +70,7 @@ impl Primary {
 
     /// Syncing members: takes up those that are here, drops those that fell behind.
     fn resyncs(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if !self.is_serving() {
+        if !self.is_serving() || self.is_unmarked() {
             return;
         }
         let limits = &ctx.config.limits;
@@ -132,9 +132,15 @@ impl Primary {
         if !self.is_serving() || !base.view.syncing.contains(&member) || self.promoting.contains_key(&member) {
             return;
         }
+        if self.repairs.get(&member).is_some_and(|repair| repair.is_done() && repair.end_mark.is_none()) {
+            // A copy of the member's disk from before this point lacks the mark, and every member in sync will hold it.
+            let mark = self.mark(base, ctx);
+            self.repairs.entry(member).and_modify(|repair| repair.end_mark = Some(mark));
+        }
         let (Some(stream), Some(repair)) = (self.streams.get(&member), self.repairs.get_mut(&member)) else { return };
         let no_copies = stream.copies == 0 && stream.stuck.is_none();
-        let holds_all = no_copies && stream.acked_count >= self.committed;
+        let marked = repair.end_mark.is_some_and(|mark| mark <= self.committed);
+        let holds_all = no_copies && marked && stream.acked_count >= self.committed;
         if (repair.is_done() && holds_all) || ctx.config.mutations.promoted_early {
             repair.be_counted();
             ctx.book.counters.promotions += 1;

@@ -36,7 +36,7 @@ fn map(groups: u32) -> ClusterMap {
 fn core(limits: Limits) -> StorageCore {
     let disks = vec![(DISK, Incarnation(4))];
     let (mutations, scrubbed) = (Mutations::default(), Vec::new());
-    let config = Config { node: NodeId(1), disks, seed: 0, mutations, limits, scrubbed };
+    let config = Config { node: NodeId(1), disks, lineage: Default::default(), seed: 0, mutations, limits, scrubbed };
     StorageCore::new(config, Vec::new(), NOW)
 }
 
@@ -134,7 +134,7 @@ fn nothing_is_served_before_the_first_map() {
 fn another_life_of_the_disk_serves_nothing() {
     let disks = vec![(DISK, Incarnation(5))];
     let (mutations, limits, scrubbed) = (Mutations::default(), Limits::default(), Vec::new());
-    let config = Config { node: NodeId(1), disks, seed: 0, mutations, limits, scrubbed };
+    let config = Config { node: NodeId(1), disks, lineage: Default::default(), seed: 0, mutations, limits, scrubbed };
     let mut core = StorageCore::new(config, Vec::new(), NOW);
     step(&mut core, Input::Map(MapUpdate::Full(Box::new(map(1)))));
     let (op, payload) = write(0, b"x");

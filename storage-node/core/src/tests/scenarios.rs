@@ -155,7 +155,10 @@ fn the_same_count_in_two_epochs_names_two_operations() {
     world.until("another is primary", 20_000, |w| others.contains(&primary(w)));
     world.until("the write is acknowledged", 20_000, |w| w.clients[0].is_idle());
     let next = world.nodes[primary(&world)].store.groups[&G].last;
-    assert!(next.count == lone.count && next.epoch > lone.epoch, "{lone} and {next} share a count");
+    assert!(
+        next.count == lone.count.next() && next.epoch > lone.epoch,
+        "the mark before {next} shares a count with {lone}"
+    );
     written(&mut world, 1, 0, 100);
     world.settle();
 }

@@ -172,6 +172,7 @@ impl World {
         let config = Config {
             node: NodeId(index as u64 + 1),
             disks: vec![(DISK, Incarnation(node.incarnation))],
+            lineage: Default::default(),
             seed,
             mutations: self.mutations,
             limits: self.limits.clone(),

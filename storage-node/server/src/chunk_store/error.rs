@@ -7,7 +7,7 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// It belongs to another cluster, node or disk, or holds something else.
-    #[error("this is not our disk: {0}")]
+    #[error("this is not our disk: {0}. Mount the right disk at this path, or correct `disks` in the configuration")]
     Foreign(String),
     /// A newer release made it.
     #[error("the disk has format {found}; this release knows formats up to {known}")]
@@ -23,7 +23,9 @@ pub enum OpenError {
     )]
     Clock,
     /// Something that was durable is not there. The disk must be replaced, or wiped and filled again from other members.
-    #[error("the disk is damaged: {0}")]
+    #[error(
+        "the disk is damaged: {0}. If `holdfast admin status` shows no group waiting for it, empty its directory and create the file `new-disk` there"
+    )]
     Damaged(String),
     /// The index could not be read or written.
     #[error("the index failed")]

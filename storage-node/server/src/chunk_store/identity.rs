@@ -1,4 +1,4 @@
-//! The small file that says whose disk this is, and counts its lives.
+//! The small file that names a disk's owner and its newest incarnation.
 //!
 //! ```text
 //! 0        8        10     12      16            32       40      44      48            56      60
@@ -13,8 +13,8 @@ use holdfast_journal::{Disk, DiskFile};
 use holdfast_types::checksum::crc32;
 use holdfast_types::{ClusterId, DiskId, Incarnation, NodeId};
 
-const NAME: &str = "identity";
-const NAME_NEW: &str = "identity.new";
+/// A directory without this file holds no store.
+pub(crate) const NAME: &str = "identity";
 const MAGIC: &[u8; 8] = b"holdfast";
 /// Format of the whole directory: a future one is refused.
 const FORMAT: u16 = 1;
@@ -85,24 +85,35 @@ impl IdentityFile {
 
 /// Reads the file; none on a disk that never was ours.
 pub(crate) fn read<D: Disk>(disk: &D) -> Result<Option<IdentityFile>, OpenError> {
-    if !disk.exists(NAME)? {
+    read_file(disk, NAME, 4096)?.map(|bytes| IdentityFile::decode(&bytes)).transpose()
+}
+
+/// Reads up to `bytes_max` of a small file; `None` if it does not exist.
+pub(super) fn read_file<D: Disk>(disk: &D, name: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, OpenError> {
+    if !disk.exists(name)? {
         return Ok(None);
     }
-    let file = disk.open(NAME)?;
-    let mut bytes = vec![0; file.bytes_len()?.min(4096) as usize];
+    let file = disk.open(name)?;
+    let mut bytes = vec![0; file.bytes_len()?.min(bytes_max) as usize];
     file.read_at(&mut bytes, 0)?;
-    IdentityFile::decode(&bytes).map(Some)
+    Ok(Some(bytes))
 }
 
 /// Replaces the file; durable on return.
 pub(crate) fn write<D: Disk>(disk: &D, content: &IdentityFile) -> Result<(), OpenError> {
-    if disk.exists(NAME_NEW)? {
-        disk.remove(NAME_NEW)?;
+    replace_file(disk, NAME, &content.encode())
+}
+
+/// Replaces a small file atomically; durable on return.
+pub(super) fn replace_file<D: Disk>(disk: &D, name: &str, bytes: &[u8]) -> Result<(), OpenError> {
+    let partial = format!("{name}.new");
+    if disk.exists(&partial)? {
+        disk.remove(&partial)?;
     }
-    let file = disk.create(NAME_NEW)?;
-    file.write_at(&content.encode(), 0)?;
+    let file = disk.create(&partial)?;
+    file.write_at(bytes, 0)?;
     file.sync_data()?;
-    disk.rename(NAME_NEW, NAME)?;
+    disk.rename(&partial, name)?;
     disk.sync_directory()?;
     Ok(())
 }

@@ -33,6 +33,7 @@ mod checkpoint;
 mod damage;
 mod error;
 mod extents;
+mod history;
 mod identity;
 mod keys;
 mod layout;
@@ -51,16 +52,19 @@ pub use checkpoint::CheckpointJob;
 pub use damage::DamageTotals;
 pub use error::OpenError;
 pub use identity::DiskIdentity;
+pub(crate) use identity::NAME as IDENTITY_FILE;
 pub use options::{Mutations, StoreOptions};
 pub use read::{Attempt, Later, Reader};
 
 use damage::Damage;
 use extents::Files;
+use history::History;
 use holdfast_journal::{Disk, Journal};
 use holdfast_storage_core::local::{GroupState, LocalError, LocalOp};
 use holdfast_store::Table;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, Incarnation};
+use holdfast_wire::evidence::Life;
 use probe::is_of_device;
 use stage::{StageError, Staged, Writer};
 use std::collections::BTreeSet;
@@ -135,6 +139,7 @@ pub struct ChunkStore<D: Disk> {
     writer: Writer<D>,
     journal: Journal<D>,
     incarnation: Incarnation,
+    history: History,
     options: StoreOptions,
     /// Files that a checkpoint under way is to sync.
     syncing: Vec<Arc<D::File>>,
@@ -165,6 +170,11 @@ impl<D: Disk> ChunkStore<D> {
     /// This life of the disk. Greater than that of every earlier opening, and durable.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
+    }
+
+    /// The earlier incarnations that this directory has been through, ascending.
+    pub fn earlier_lives(&self) -> Vec<Life> {
+        self.history.earlier()
     }
 
     /// What is known of each group, in their order: for the core's start.

@@ -25,9 +25,12 @@ pub struct StoreOptions {
     pub low_bytes: u64,
     /// Records of one batch, approximately, before it is made durable.
     pub batch_bytes_max: usize,
-    /// The life after which those of a disk that is made now begin. Less than any of a disk that was made before: one that was wiped must never
-    /// pass for what it was, nor for a later life of it.
+    /// A new disk's incarnations start above this. It falls with time, so that a leader of release 0.1.0, which only compares incarnations,
+    /// does not take a wiped disk for a later incarnation of its predecessor.
     pub life_before: Incarnation,
+    /// Unless it creates the store, this opening raises the incarnation by so much. It is random, so that two copies of a
+    /// directory never take the same incarnation.
+    pub life_step: u64,
     /// Deliberate bugs, for tests of the tests.
     pub mutations: Mutations,
 }
@@ -47,6 +50,8 @@ const LIVES_PER_SECOND: u64 = 16;
 const SECONDS_MAX: u64 = 1 << 36;
 /// The beginning of 2026, in seconds since 1970. No disk was made before; a clock that says so lost its battery.
 const FIRST_MADE: u64 = 1_767_225_600;
+/// Two openings of copies take the same incarnation once in so many times. A disk can be opened about as often.
+const LIFE_STEP_MAX: u64 = 1 << 32;
 /// No disk begins its lives above.
 pub(super) const LIFE_BEFORE_MAX: Incarnation = Incarnation((SECONDS_MAX - FIRST_MADE) * LIVES_PER_SECOND);
 
@@ -55,7 +60,14 @@ impl StoreOptions {
     #[must_use]
     pub fn made(self, since_1970: Duration) -> Self {
         let left = SECONDS_MAX.saturating_sub(since_1970.as_secs());
-        Self { life_before: Incarnation(left * LIVES_PER_SECOND), ..self }
+        let begun = u64::from(since_1970.subsec_millis()) * LIVES_PER_SECOND / 1000;
+        Self { life_before: Incarnation((left * LIVES_PER_SECOND).saturating_sub(begun)), ..self }
+    }
+
+    /// For an opening that has drawn this random number.
+    #[must_use]
+    pub fn drawn(self, random: u64) -> Self {
+        Self { life_step: 1 + random % LIFE_STEP_MAX, ..self }
     }
 
     /// For a disk of that size. By eye: small disks get small steps, so that a test on a loop device has room to work.
@@ -72,6 +84,7 @@ impl StoreOptions {
             low_bytes: (space.total / 20).max(GIB.min(space.total / 10)),
             batch_bytes_max: (segment_bytes / 2) as usize,
             life_before: Incarnation(0),
+            life_step: 1,
             mutations: Mutations::default(),
         }
     }
@@ -88,6 +101,7 @@ impl StoreOptions {
             low_bytes: 0,
             batch_bytes_max: 128 * KIB as usize,
             life_before: Incarnation(0),
+            life_step: 1,
             mutations: Mutations::default(),
         }
     }

@@ -8,6 +8,7 @@
 use super::damage::Damage;
 use super::error::OpenError;
 use super::extents::{Extents, GrowthLimits};
+use super::history::History;
 use super::identity::{self, DiskIdentity, IdentityFile};
 use super::keys::{self, Keys};
 use super::options::LIFE_BEFORE_MAX;
@@ -69,6 +70,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
             step_bytes: options.step_bytes,
             reserve_bytes: options.reserve_bytes,
         };
+        let history =
+            if life.ready { History::read(&disk, life.incarnation, journal.end().0)? } else { History::default() };
         let mut extents = Extents::open(disk.clone(), limits)?;
         for position in positions.into_iter().filter(|position| position.0 >= from) {
             replay(&journal, position, table.as_ref(), &mut extents)?;
@@ -92,17 +95,28 @@ impl<D: Disk + Clone> ChunkStore<D> {
         let inline_bytes_max = options.inline_bytes_max;
         let mend_unchecked = options.mutations.mend_unchecked;
         let writer = Writer { table, extents, free, groups, touched, staged, inline_bytes_max, mend_unchecked };
-        let incarnation = life.incarnation.next();
+        let first = options.life_before.min(life.incarnation).next();
+        let incarnation = if life.ready { Incarnation(life.incarnation.0 + options.life_step) } else { first };
         let (syncing, checkpoint, begun) = (Vec::new(), 0, 0);
         // Where there is no room for it, or no descriptor, it is made when it is wanted.
         if let Some(error) = shared.probe_file().err().filter(is_of_device) {
             return Err(OpenError::Disk(error));
         }
         let shared = Arc::new(shared);
-        let mut store = Self { shared, writer, journal, incarnation, options, syncing, checkpoint, begun };
+        let mut store = Self { shared, writer, journal, incarnation, history, options, syncing, checkpoint, begun };
         store.checkpoint().map_err(|_| OpenError::Damaged(store.fault().unwrap_or_default()))?;
+        store.history.begin(&store.shared.disk, incarnation, store.journal.durable().0)?;
         identity::write(&store.shared.disk, &IdentityFile { identity: owner, incarnation, ready: true })?;
         Ok(store)
+    }
+
+    /// Ends this incarnation cleanly: a last checkpoint, then a record that the directory holds all that the incarnation wrote.
+    ///
+    /// # Errors
+    /// [`OpenError`]; the next opening then recovers as after a crash.
+    pub fn close(mut self) -> Result<(), OpenError> {
+        self.checkpoint().map_err(|_| OpenError::Damaged(self.fault().unwrap_or_default()))?;
+        self.history.close(&self.shared.disk, self.journal.durable().0)
     }
 }
 

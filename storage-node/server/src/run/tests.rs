@@ -3,7 +3,7 @@
 mod authority;
 
 use super::*;
-use crate::config::{IoChoice, MetadataServer};
+use crate::config::{DiskConfig, IoChoice, MetadataServer};
 use authority::FakeMetadata;
 use bytes::Bytes;
 use holdfast_rpc::ca::Authority;

@@ -10,7 +10,9 @@ use holdfast_sim::WorldTime;
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_upgrade(seed: u64, planted: Option<Mutation>, keep: usize) -> Result<Outcome, Failure> {
-    judged(Sim::new(seed, Setup::of(seed, planted), keep), |sim| {
+    // The release cannot tell a restored disk.
+    let setup = Setup { restores: false, ..Setup::of(seed, planted) };
+    judged(Sim::new(seed, setup, keep), |sim| {
         sim.plan_upgrade();
         sim.begin_all();
         while !sim.is_finalized() && sim.stats.lost_to_damage == 0 {

@@ -215,7 +215,7 @@ fn a_disk_that_refuses_to_read_anything_is_the_end_and_one_bad_block_never_is() 
 
 #[test]
 fn a_disk_that_was_wiped_is_neither_the_one_that_it_was_nor_a_later_life_of_it() {
-    let made = |at: u64| StoreOptions::for_simulation().made(Duration::from_secs(at));
+    let made = |at: u64| StoreOptions::for_simulation().made(Duration::from_secs(at)).drawn(at);
     let (disk, table) = (MemoryDisk::new(1), MemoryTable::new());
     let mut lives = Vec::new();
     for start in 0..3 {
@@ -223,7 +223,7 @@ fn a_disk_that_was_wiped_is_neither_the_one_that_it_was_nor_a_later_life_of_it()
         let store = ChunkStore::open(disk.clone(), Arc::new(table.clone()), OWNER, options).expect("opens");
         lives.push(store.incarnation());
     }
-    assert!(lives.is_sorted_by(|a, b| a.0 + 1 == b.0), "{lives:?}");
+    assert!(lives.is_sorted_by(|a, b| a.0 + 1_800_000_000 < b.0), "{lives:?}");
     let options = made(1_800_000_003);
     let wiped = ChunkStore::open(MemoryDisk::new(1), Arc::new(MemoryTable::new()), OWNER, options).expect("opens");
     assert!(wiped.incarnation() < lives[0], "{:?} {lives:?}", wiped.incarnation());

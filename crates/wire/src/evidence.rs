@@ -1,0 +1,97 @@
+//! What storage disks can prove about their contents, and what the leader reports when that is not enough to restart a group.
+//!
+//! A disk's directory may have been restored from an older copy, so its name proves nothing. Two facts travel in heartbeats instead:
+//! the incarnations that this directory has been through, which never repeat, and the last operation that it holds of each group.
+
+use crate::extensions::{Extension, tag};
+use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, NodeId, OpNumber};
+use serde::{Deserialize, Serialize};
+
+/// One start of a disk's store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Life {
+    /// The incarnation that the start took.
+    pub incarnation: Incarnation,
+    /// The directory saw this incarnation end with a clean stop, so it holds everything that the incarnation wrote.
+    pub closed: bool,
+}
+
+/// The evidence of one disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskEvidence {
+    /// The disk.
+    pub disk: DiskId,
+    /// Earlier incarnations of this directory, ascending: the recent ones, and each one that the node's map still names.
+    pub earlier: Vec<Life>,
+    /// The last operation of each group that is kept on this disk and does not list its current incarnation in sync, ascending by group.
+    /// Empty until the node has a map.
+    pub groups: Vec<(GroupId, OpNumber)>,
+}
+
+impl DiskEvidence {
+    /// How an earlier incarnation ended; `None` if this directory does not descend from it.
+    pub fn life(&self, incarnation: Incarnation) -> Option<Life> {
+        self.earlier.iter().copied().find(|life| life.incarnation == incarnation)
+    }
+
+    /// The last operation of a group; `None` if the node has not reported it.
+    pub fn last(&self, group: GroupId) -> Option<OpNumber> {
+        let at = self.groups.binary_search_by_key(&group, |(group, _)| *group).ok()?;
+        Some(self.groups[at].1)
+    }
+}
+
+/// The evidence of a storage node: an extension of its heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeEvidence {
+    /// The newest map version that the node has held, in this process or an earlier one.
+    pub map_seen: MapVersion,
+    /// Its open disks.
+    pub disks: Vec<DiskEvidence>,
+}
+
+impl NodeEvidence {
+    /// The evidence of one disk.
+    pub fn disk(&self, disk: DiskId) -> Option<&DiskEvidence> {
+        self.disks.iter().find(|evidence| evidence.disk == disk)
+    }
+}
+
+impl Extension for NodeEvidence {
+    const TAG: u16 = tag::NODE_EVIDENCE;
+}
+
+/// How much risk an operator accepts to restart groups that wait for members. Ordered by risk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Risk {
+    /// Trust a member's history without a second member to compare it with. Loses data only if that disk was restored from a copy.
+    Unconfirmed,
+    /// Use the newest copy that is reachable, although it is not known to hold every acknowledged write.
+    DataLoss,
+}
+
+/// Groups that do not serve for the same reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedGroups {
+    /// What an operator has to accept to restart them now.
+    pub risk: Risk,
+    /// How many groups.
+    pub groups: u32,
+    /// Disks that they wait for.
+    pub absent: Vec<(NodeId, DiskId)>,
+    /// Disks that are back as an older copy or a replacement.
+    pub outdated: Vec<(NodeId, DiskId)>,
+}
+
+/// Faults of storage disks that need an operator: an extension of the cluster's status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskFaults {
+    /// At most one entry for each risk.
+    pub blocked: Vec<BlockedGroups>,
+    /// Why the leader refuses heartbeats of a process, for each such node.
+    pub refused: Vec<(NodeId, String)>,
+}
+
+impl Extension for DiskFaults {
+    const TAG: u16 = tag::DISK_FAULTS;
+}

@@ -1,0 +1,210 @@
+//! Which storage processes the leader refuses to hear.
+//!
+//! * *One process for each node.* While a node's process sends heartbeats, one that runs on a copy of its directory is refused. A process
+//!   at the same address is taken for a restart; if its predecessor is heard again, the predecessor gets the node back.
+//! * *No node that is ahead of the metadata.* A node that has seen a newer map than this leader's proves that the metadata service was
+//!   rolled back. It stays refused while this server leads, because the map's version would soon pass the node's.
+
+use super::heard::Heard;
+use crate::api::ticks;
+use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
+use holdfast_types::{DiskId, Incarnation, NodeId};
+use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::map::NodeRecord;
+use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError};
+use std::collections::BTreeMap;
+
+/// A process that has missed two heartbeats may be replaced by one at another address.
+pub(super) const INCUMBENT_TICKS: u64 = 2 * ticks(NODE_HEARTBEAT) + 4;
+
+/// A process is known by the incarnations of its disks.
+type Lives = Vec<(DiskId, Incarnation)>;
+
+/// The process that the leader last heard, or has on record, as a node.
+pub(super) struct Incumbent<'a> {
+    address: &'a str,
+    lives: Lives,
+    /// It was heard within [`INCUMBENT_TICKS`].
+    is_active: bool,
+}
+
+impl<'a> Incumbent<'a> {
+    /// From the node's last heartbeat, or else from its record.
+    pub(super) fn of(heard: Option<&'a Heard>, record: Option<&'a NodeRecord>, is_active: bool) -> Option<Self> {
+        let heard = heard.map(|heard| Self { address: &heard.address, lives: lives(&heard.disks), is_active });
+        heard.or_else(|| {
+            record.map(|record| Self { address: &record.address, lives: record.lives().collect(), is_active })
+        })
+    }
+}
+
+#[derive(Debug)]
+enum Succession {
+    /// The incumbent took the node from this process.
+    Displaced(Lives),
+    /// The incumbent was displaced and heard again: two processes run.
+    Reclaimed,
+}
+
+#[derive(Debug)]
+struct Refusal {
+    reason: String,
+    /// When the process was last refused.
+    tick: u64,
+}
+
+/// The leader's memory of them.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    successions: BTreeMap<NodeId, Succession>,
+    duplicates: BTreeMap<NodeId, Refusal>,
+    /// With the process that proved it.
+    ahead: BTreeMap<NodeId, (Lives, Refusal)>,
+}
+
+impl Admission {
+    /// Decides whether the sender of a heartbeat may act as its node.
+    pub(super) fn admit(
+        &mut self,
+        heartbeat: &Heartbeat,
+        evidence: Option<&NodeEvidence>,
+        incumbent: Option<Incumbent<'_>>,
+        tick: u64,
+    ) -> Result<(), MetadataError> {
+        let (node, lives) = (heartbeat.node, lives(&heartbeat.disks));
+        if let Some((_, refusal)) = self.ahead.get_mut(&node).filter(|(refused, _)| *refused == lives) {
+            refusal.tick = tick;
+            return Err(MetadataError::Unavailable { reason: refusal.reason.clone() });
+        }
+        let Some(incumbent) = incumbent.filter(|incumbent| incumbent.lives != lives) else { return Ok(()) };
+        let saw_it_stop = |(disk, life): &(DiskId, Incarnation)| {
+            evidence.and_then(|evidence| evidence.disk(*disk)?.life(*life)).is_some_and(|life| life.closed)
+        };
+        let has_ended = !incumbent.is_active || incumbent.lives.iter().any(saw_it_stop);
+        let next = match self.successions.get(&node) {
+            Some(Succession::Displaced(displaced)) if *displaced == lives => Succession::Reclaimed,
+            _ if has_ended => Succession::Displaced(incumbent.lives),
+            Some(Succession::Displaced(_)) | None if incumbent.address == heartbeat.address => {
+                Succession::Displaced(incumbent.lives)
+            }
+            Some(_) | None => {
+                let reason = format!(
+                    "storage node {} already runs at {}, and process {} at {} uses a copy of its directory. Stop the copy; \
+                     to add a node, run `holdfast admin storage add`",
+                    node.0, incumbent.address, heartbeat.pid, heartbeat.address
+                );
+                self.duplicates.insert(node, Refusal { reason: reason.clone(), tick });
+                return Err(MetadataError::Invalid { reason });
+            }
+        };
+        self.duplicates.remove(&node);
+        self.successions.insert(node, next);
+        Ok(())
+    }
+
+    /// Records that a confirmed leader is behind the sender of a heartbeat, and returns the refusal.
+    pub(super) fn refuse_ahead(&mut self, heartbeat: &Heartbeat, tick: u64) -> MetadataError {
+        let reason = format!(
+            "storage node {} has seen a newer cluster map than the metadata servers hold: their directories are older copies. \
+             Put the current directories back, or make a backup with `holdfast admin metadata backup` and load it with \
+             `holdfast admin metadata restore`",
+            heartbeat.node.0
+        );
+        self.ahead.insert(heartbeat.node, (lives(&heartbeat.disks), Refusal { reason: reason.clone(), tick }));
+        MetadataError::Unavailable { reason }
+    }
+
+    /// Why no session may begin and no node may follow the map: a running node proves that the metadata was rolled back.
+    pub(super) fn rolled_back(&self, tick: u64) -> Option<MetadataError> {
+        let (_, refusal) = self.ahead.values().find(|(_, refusal)| refusal.is_current(tick))?;
+        Some(MetadataError::Unavailable { reason: refusal.reason.clone() })
+    }
+
+    /// The processes that are being refused, and why.
+    pub(super) fn refusals(&self, tick: u64) -> Vec<(NodeId, String)> {
+        let all = self.duplicates.iter().chain(self.ahead.iter().map(|(node, (_, refusal))| (node, refusal)));
+        all.filter(|(_, refusal)| refusal.is_current(tick))
+            .map(|(node, refusal)| (*node, refusal.reason.clone()))
+            .collect()
+    }
+}
+
+impl Refusal {
+    fn is_current(&self, tick: u64) -> bool {
+        tick <= self.tick + ticks(NODE_TTL)
+    }
+}
+
+fn lives(disks: &[DiskState]) -> Lives {
+    disks.iter().map(|disk| (disk.id, disk.incarnation)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::MapVersion;
+    use holdfast_wire::evidence::{DiskEvidence, Life};
+
+    const DISK: DiskId = DiskId(1);
+
+    fn beat(address: &str, life: u64) -> Heartbeat {
+        let disk = DiskState {
+            id: DISK,
+            incarnation: Incarnation(life),
+            capacity: 0,
+            free: 0,
+            reserve: 0,
+            oldest_operation_ms: 0,
+            failed: false,
+            read_us: None,
+            write_us: None,
+            stored: 0,
+        };
+        Heartbeat {
+            node: NodeId(1),
+            address: address.into(),
+            labels: Vec::new(),
+            pid: 7,
+            disks: vec![disk],
+            acknowledged: MapVersion(0),
+            leaving: false,
+            round_trip_us: None,
+        }
+    }
+
+    fn incumbent(life: u64, is_active: bool) -> Option<Incumbent<'static>> {
+        Some(Incumbent { address: "a:1", lives: vec![(DISK, Incarnation(life))], is_active })
+    }
+
+    #[test]
+    fn a_copy_at_another_address_is_refused_until_the_node_has_stopped() {
+        let mut admission = Admission::default();
+        assert!(admission.admit(&beat("b:1", 2), None, incumbent(1, true), 0).is_err());
+        assert!(admission.refusals(0)[0].1.contains("already runs at a:1"));
+        assert_eq!(admission.refusals(ticks(NODE_TTL) + 1), []);
+        admission.admit(&beat("b:1", 2), None, incumbent(1, false), 1).unwrap();
+        assert_eq!(admission.refusals(1), []);
+        let earlier = vec![Life { incarnation: Incarnation(2), closed: true }];
+        let disks = vec![DiskEvidence { disk: DISK, earlier, groups: Vec::new() }];
+        let evidence = NodeEvidence { map_seen: MapVersion(0), disks };
+        admission.admit(&beat("c:1", 3), Some(&evidence), incumbent(2, true), 2).unwrap();
+    }
+
+    #[test]
+    fn a_process_that_is_heard_again_takes_its_node_back_from_a_copy_at_the_same_address() {
+        let mut admission = Admission::default();
+        admission.admit(&beat("a:1", 2), None, incumbent(1, true), 0).unwrap();
+        admission.admit(&beat("a:1", 1), None, incumbent(2, true), 1).unwrap();
+        assert!(admission.admit(&beat("a:1", 2), None, incumbent(1, true), 2).is_err());
+        admission.admit(&beat("a:1", 1), None, incumbent(1, true), 3).unwrap();
+    }
+
+    #[test]
+    fn a_node_that_was_ahead_stays_refused() {
+        let mut admission = Admission::default();
+        admission.refuse_ahead(&beat("a:1", 1), 0);
+        assert!(admission.admit(&beat("a:1", 1), None, None, 1000).is_err());
+        assert!(admission.rolled_back(1000).is_some());
+        assert!(admission.rolled_back(1001 + ticks(NODE_TTL)).is_none(), "the node has stopped");
+    }
+}

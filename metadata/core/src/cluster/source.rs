@@ -1,0 +1,190 @@
+//! Chooses the disks that a group restarts from when no member in sync has kept its incarnation.
+//!
+//! One disk may be back as an older copy of itself. Two checks expose it:
+//! * *History.* A copy from before the listed incarnation began does not descend from it.
+//! * *Comparison.* A copy taken while the listed incarnation ran descends from it, but its last operation is lower than that of any member
+//!   that kept its data. So a second member must be back, and only the members with the greatest number stay in sync.
+//!
+//! A member needs no comparison if it stopped cleanly, if there is no other member to compare it with, or if it holds a number from after
+//! the group last took writes. While a group takes no writes, the members of its last writable view count as well.
+
+use super::placement::Place;
+use crate::command::{ViewStep, home};
+use crate::tables::cluster::{GroupRow, LastWritableRow};
+use holdfast_types::{GroupId, Incarnation, MemberId, OpNumber};
+use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, Risk};
+
+/// What the leader knows of a disk now.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Presence<'a> {
+    /// It is silent, failed or hung, and may come back.
+    Absent,
+    /// It serves in this incarnation. A node of release 0.1.0 sends no evidence.
+    Present(Incarnation, Option<&'a DiskEvidence>),
+}
+
+/// What can be done for a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// No copy is reachable, or a node has yet to report.
+    Undecided,
+    /// The step loses nothing. Unless `is_final`, more members in sync may come, which would spare them a resync.
+    Restart { step: ViewStep, is_final: bool },
+    /// The step needs an operator's consent.
+    Blocked { step: ViewStep, why: BlockedGroups },
+}
+
+/// A disk that is back.
+#[derive(Clone, Copy, Debug)]
+struct Replica {
+    /// In its current incarnation.
+    member: MemberId,
+    last: OpNumber,
+    trust: Trust,
+}
+
+/// What a disk's history says. Ordered by trust.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Trust {
+    /// It holds nothing of any group.
+    Empty,
+    /// It holds data, but does not descend from the member.
+    Outdated,
+    /// It descends from the member.
+    Descends,
+    /// It holds every acknowledged write, whatever other members hold.
+    Complete,
+}
+
+/// A group whose members in sync have all lost their incarnations.
+pub(super) struct Candidates<'a, F> {
+    pub(super) group: GroupId,
+    pub(super) row: &'a GroupRow,
+    pub(super) last_writable: Option<&'a LastWritableRow>,
+    pub(super) presence: F,
+    /// The planted bug: every disk that descends from a member counts as complete.
+    pub(super) unchecked: bool,
+}
+
+impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
+    /// See the module.
+    pub(super) fn verdict(&self) -> Verdict {
+        self.decide().unwrap_or(Verdict::Undecided)
+    }
+
+    fn decide(&self) -> Option<Verdict> {
+        let in_sync = &self.row.view.in_sync;
+        let is_former = |member: &MemberId| {
+            self.row.kept().contains(&home(*member)) && in_sync.iter().all(|listed| home(*listed) != home(*member))
+        };
+        let former = self.last_writable.iter().flat_map(|row| &row.members).copied().filter(is_former);
+        let members: Vec<MemberId> = in_sync.iter().copied().chain(former).collect();
+        let (mut back, mut absent) = (Vec::new(), Vec::new());
+        for listed in &members {
+            match (self.presence)(home(*listed)) {
+                Presence::Absent => absent.push(home(*listed)),
+                Presence::Present(incarnation, evidence) => back.push(self.replica(*listed, incarnation, evidence)?),
+            }
+        }
+        let is_in_sync = |place: Place| in_sync.iter().any(|listed| home(*listed) == place);
+        let is_complete = back.iter().any(|replica| replica.trust == Trust::Complete);
+        let trusted = back.iter().filter(|replica| replica.trust >= Trust::Descends);
+        // A former member may hold an unacknowledged write that a complete member has already served reads without.
+        let trusted: Vec<&Replica> =
+            trusted.filter(|replica| !is_complete || is_in_sync(home(replica.member))).collect();
+        let Some(newest) = trusted.iter().map(|replica| replica.last).max() else {
+            let step = self.newest_copy()?;
+            return Some(Verdict::Blocked { step, why: blocked(Risk::DataLoss, absent, &back) });
+        };
+        let whole = trusted.iter().filter(|replica| replica.last == newest || replica.trust == Trust::Complete);
+        let (listed, former): (Vec<_>, Vec<_>) =
+            whole.map(|replica| replica.member).partition(|member| is_in_sync(home(*member)));
+        let step = match former.first() {
+            Some(member) if listed.is_empty() => ViewStep::Replace { member: *member },
+            _ => ViewStep::Reform { members: listed },
+        };
+        let missing = absent.iter().filter(|place| is_in_sync(**place)).count();
+        let is_compared = back.iter().filter(|replica| replica.trust > Trust::Empty).count() >= 2;
+        // A disk that cannot prove its history never wins, but a greater number on it shows that the trusted ones lack something.
+        let is_contradicted = back.iter().any(|replica| replica.last > newest);
+        let is_confirmed = is_complete || (!is_contradicted && (is_compared || absent.is_empty()));
+        Some(if missing < in_sync.len() && is_confirmed {
+            Verdict::Restart { step, is_final: missing == 0 }
+        } else {
+            Verdict::Blocked { step, why: blocked(Risk::Unconfirmed, absent, &back) }
+        })
+    }
+
+    /// What the disk of a member proves; `None` until its node has reported the group.
+    fn replica(&self, listed: MemberId, incarnation: Incarnation, evidence: Option<&DiskEvidence>) -> Option<Replica> {
+        let member = MemberId { incarnation, ..listed };
+        let is_listed = self.row.view.in_sync.contains(&listed);
+        let Some(evidence) = evidence else {
+            let trust = if is_listed && compat::is_later(listed, incarnation) { Trust::Complete } else { Trust::Empty };
+            return Some(Replica { member, last: OpNumber::default(), trust });
+        };
+        let last = evidence.last(self.group)?;
+        let life = evidence.life(listed.incarnation);
+        let served_since =
+            self.last_writable.is_some_and(|row| row.members.contains(&listed) && last.epoch > row.epoch);
+        let trust = match life {
+            Some(life) if is_listed && (life.closed || served_since || self.unchecked) => Trust::Complete,
+            Some(_) => Trust::Descends,
+            None if incarnation == listed.incarnation => Trust::Descends,
+            None if evidence.groups.iter().all(|(_, last)| *last == OpNumber::default()) => Trust::Empty,
+            None => Trust::Outdated,
+        };
+        Some(Replica { member, last, trust })
+    }
+
+    /// The step that restarts the group from the reachable disk with the greatest number, whatever its history. A disk in a resync
+    /// has a great number and any share of the data, so it comes after every other disk that holds something.
+    fn newest_copy(&self) -> Option<ViewStep> {
+        let copy = |(node, disk): Place| match (self.presence)((node, disk)) {
+            Presence::Present(incarnation, evidence) => {
+                let last = evidence?.last(self.group)?;
+                let is_syncing = self.row.view.syncing.iter().any(|member| home(*member) == (node, disk));
+                Some((last > OpNumber::default() && !is_syncing, last, MemberId { node, disk, incarnation }))
+            }
+            Presence::Absent => None,
+        };
+        let (.., member) = self.row.kept().into_iter().filter_map(copy).max()?;
+        Some(ViewStep::Replace { member })
+    }
+}
+
+fn blocked(risk: Risk, absent: Vec<Place>, back: &[Replica]) -> BlockedGroups {
+    let outdated = back.iter().filter(|replica| replica.trust <= Trust::Outdated);
+    BlockedGroups { risk, groups: 1, absent, outdated: outdated.map(|replica| home(replica.member)).collect() }
+}
+
+/// Sums up blocked groups: one entry for each risk, with each disk named once.
+pub(super) fn summary(groups: impl Iterator<Item = BlockedGroups>) -> Vec<BlockedGroups> {
+    let mut sums: Vec<BlockedGroups> = Vec::new();
+    for one in groups {
+        let Some(sum) = sums.iter_mut().find(|sum| sum.risk == one.risk) else {
+            sums.push(one);
+            continue;
+        };
+        sum.groups += one.groups;
+        for (all, more) in [(&mut sum.absent, one.absent), (&mut sum.outdated, one.outdated)] {
+            all.extend(more);
+            all.sort_unstable();
+            all.dedup();
+        }
+    }
+    sums
+}
+
+/// Storage nodes of release 0.1.0.
+mod compat {
+    use holdfast_types::{Incarnation, MemberId};
+
+    /// They report only their incarnation, which rises with each start and is lower on a wiped disk.
+    pub(super) fn is_later(listed: MemberId, incarnation: Incarnation) -> bool {
+        incarnation > listed.incarnation
+    }
+}
+
+#[cfg(test)]
+mod tests;

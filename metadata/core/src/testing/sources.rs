@@ -1,0 +1,85 @@
+//! Groups restart from what their disks can prove, through the leader and the log.
+
+use super::{Storage, World, envelope};
+use crate::api::{Caller, Input, ticks};
+use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
+use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, NodeId, OpCount, OpNumber, SessionId, ShardId};
+use holdfast_wire::build::Build;
+use holdfast_wire::evidence::{DiskEvidence, Life, NodeEvidence, Risk};
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+
+/// What a node reports: it crashed in each earlier incarnation, and holds the same operations of every group.
+pub(super) fn evidence(node: &Storage, groups: usize) -> Extensions {
+    let Some(count) = node.holds else { return Extensions::default() };
+    let earlier = (1..node.incarnation).map(|life| Life { incarnation: Incarnation(life), closed: false }).collect();
+    let last = OpNumber { epoch: Epoch(1), count: OpCount(count) };
+    let groups = (0..groups as u32).map(|group| (GroupId(group), last)).collect();
+    let disks = vec![DiskEvidence { disk: DiskId(0), earlier, groups }];
+    Extensions::default().with(&NodeEvidence { map_seen: Default::default(), disks })
+}
+
+fn wait(world: &mut World) {
+    world.run(ticks(NODE_TTL) + ticks(REFORM_PATIENCE) + 40);
+}
+
+fn stop(world: &mut World, node: u64) {
+    world.storage.get_mut(&node).unwrap().alive = false;
+    wait(world);
+}
+
+fn restart(world: &mut World, node: u64, holds: Option<u64>) {
+    let node = world.storage.get_mut(&node).unwrap();
+    (node.alive, node.holds) = (true, holds);
+    node.incarnation += 1;
+}
+
+/// The node and incarnation of each member in sync; the same in every group.
+fn in_sync(world: &mut World) -> Vec<(u64, u64)> {
+    wait(world);
+    let views = world.map().views;
+    assert!(views.iter().all(|view| view.in_sync == views[0].in_sync));
+    views[0].in_sync.iter().map(|member| (member.node.0, member.incarnation.0)).collect()
+}
+
+fn recover(world: &mut World, from: Caller, risk: Risk) -> Result<Response, MetadataError> {
+    world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, Request::RecoverGroups { risk })).result
+}
+
+#[test]
+fn a_former_member_wins_over_a_restored_last_member_after_the_servers_restart() {
+    let mut world = World::formed(3, 3);
+    (1..=3).for_each(|node| stop(&mut world, node));
+    (1..=3).for_each(|id| world.crash(id, id));
+    (1..=3).for_each(|id| world.start(id));
+    restart(&mut world, 3, Some(5));
+    assert_eq!(in_sync(&mut world), [(3, 1)]);
+    restart(&mut world, 2, Some(9));
+    assert_eq!(in_sync(&mut world), [(2, 2)]);
+    world.check();
+}
+
+#[test]
+fn only_an_administrator_restarts_a_group_from_one_crashed_member() {
+    let mut world = World::formed(3, 3);
+    world.storage.values_mut().for_each(|node| node.alive = false);
+    restart(&mut world, 1, Some(5));
+    assert_eq!(in_sync(&mut world), [(1, 1), (2, 1), (3, 1)]);
+    assert!(recover(&mut world, Caller::Storage(NodeId(1)), Risk::Unconfirmed).is_err());
+    recover(&mut world, Caller::Admin, Risk::Unconfirmed).unwrap();
+    assert_eq!(in_sync(&mut world), [(1, 2)]);
+    world.check();
+}
+
+#[test]
+fn nodes_of_the_first_release_restart_their_groups_without_evidence() {
+    let mut world = World::new(3, 3, |_| {});
+    for id in 1..=3 {
+        world.step(id, Input::Connected { from: Caller::Storage(NodeId(1)), build: Build::RELEASE_0_1 });
+    }
+    let mut world = world.when_formed();
+    (1..=3).for_each(|node| stop(&mut world, node));
+    restart(&mut world, 3, None);
+    assert_eq!(in_sync(&mut world), [(3, 2)]);
+    world.check();
+}

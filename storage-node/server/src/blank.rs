@@ -1,0 +1,132 @@
+//! Disk directories that hold no store: decides whether one may be created there, without writing anything.
+//!
+//! An empty directory is a new disk, or the mount point of a disk that is not mounted. The node creates a store only if the cluster has
+//! never known the disk, if the directory is on an empty file system of its own, or if an operator has created the file `new-disk` in it.
+
+use crate::chunk_store::IDENTITY_FILE;
+use crate::config::{Config, DiskConfig};
+use crate::control::Control;
+use crate::servers_file::ServersFile;
+use holdfast_rpc::{ConnectError, Identity};
+use holdfast_types::{DiskId, MapVersion, NodeId};
+use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::metadata::{Request, Response};
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// An operator creates this file to declare a disk new. The node removes it once the store exists.
+const CONSENT: &str = "new-disk";
+
+/// How long the leader is asked at a time.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The disks that must not be created, each with the reason. Waits for the metadata leader if it has to ask; `None` at a shutdown.
+///
+/// # Errors
+/// When the address of a metadata server is malformed.
+pub(crate) async fn refused(
+    config: &Config,
+    identity: &Identity,
+    mut shutdown: watch::Receiver<bool>,
+) -> Result<Option<BTreeMap<DiskId, String>>, ConnectError> {
+    let doubtful: Vec<&DiskConfig> = config.disks.iter().filter(|disk| is_doubtful(disk)).collect();
+    let Some(first) = doubtful.first() else { return Ok(Some(BTreeMap::new())) };
+    tracing::info!(path = %first.path.display(), "the directory holds no data: asking the metadata leader whether it is a new disk");
+    let kept = ServersFile::new(config.disks.iter().map(|disk| disk.path.clone()).collect());
+    let control = Control::new(identity, &config.metadata, kept)?;
+    let map = tokio::select! {
+        map = fetch_map(&control) => Some(map),
+        _ = shutdown.wait_for(|stop| *stop) => None,
+    };
+    control.close().await;
+    let refusal = |map: &ClusterMap, disk: &DiskConfig| Some((disk.disk_id(), refusal(config.node_id(), disk, map)?));
+    Ok(map.map(|map| doubtful.iter().filter_map(|disk| refusal(&map, disk)).collect()))
+}
+
+async fn fetch_map(control: &Control) -> ClusterMap {
+    loop {
+        match control.ask(Request::GetMap { have: MapVersion(0), wait: false }, PATIENCE, PATIENCE).await {
+            Ok(Response::Map(MapUpdate::Full(map))) => return *map,
+            Ok(Response::Map(MapUpdate::Unchanged)) => return ClusterMap::default(),
+            other => tracing::debug!(?other, "no map yet"),
+        }
+        tokio::time::sleep(PATIENCE / 10).await;
+    }
+}
+
+/// Whether only the cluster can tell if a store may be created for this disk.
+fn is_doubtful(disk: &DiskConfig) -> bool {
+    // Opening the disk reports any error but absence.
+    let is_missing = |name| matches!(disk.path.join(name).try_exists(), Ok(false));
+    is_missing(IDENTITY_FILE) && is_missing(CONSENT) && !is_on_empty_file_system(&disk.path)
+}
+
+/// Why a doubtful disk is refused; `None` if the cluster does not know it.
+fn refusal(node: NodeId, disk: &DiskConfig, map: &ClusterMap) -> Option<String> {
+    let id = disk.disk_id();
+    let is_registered = map.nodes.get(&node).is_some_and(|record| record.disks.iter().any(|known| known.id == id));
+    let has_groups = map.homes.iter().flatten().any(|place| *place == (node, id));
+    let path = disk.path.display();
+    (is_registered || has_groups).then(|| {
+        format!(
+            "the directory holds no data, but the cluster knows this disk. If the disk is not mounted, mount it and start the node again. \
+             If it is a new disk, run `mkdir -p {path} && touch {path}/{CONSENT}` and start the node again: it refills from the other replicas"
+        )
+    })
+}
+
+/// Removes the operator's consent, so that it covers one disk only.
+///
+/// # Errors
+/// What the file system reports.
+pub(crate) fn consume_consent(disk: &DiskConfig) -> io::Result<()> {
+    match std::fs::remove_file(disk.path.join(CONSENT)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Whether the file system of `path` holds nothing but the directories that lead to it.
+fn is_on_empty_file_system(path: &Path) -> bool {
+    let Ok(path) = std::path::absolute(path) else { return false };
+    let mut child = None;
+    for directory in path.ancestors() {
+        match holds_only(directory, child) {
+            Ok(true) if is_root_of_file_system(directory) => return true,
+            Ok(true) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Ok(false) | Err(_) => return false,
+        }
+        child = directory.file_name();
+    }
+    false
+}
+
+fn holds_only(directory: &Path, child: Option<&OsStr>) -> io::Result<bool> {
+    for entry in std::fs::read_dir(directory)? {
+        let name = entry?.file_name();
+        if name != "lost+found" && Some(name.as_os_str()) != child {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// A bind mount of a subdirectory does not count: a container sees its host's empty mount point that way.
+fn is_root_of_file_system(directory: &Path) -> bool {
+    let Ok(status) = rustix::fs::statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID) else { return false };
+    if !status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+        return false;
+    }
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    // The fields are the mount's id, its parent's id, the device, and the directory of the file system that is mounted.
+    String::from_utf8_lossy(&mounts).lines().any(|line| {
+        let mut fields = line.split(' ');
+        fields.next().and_then(|id| id.parse().ok()) == Some(status.stx_mnt_id) && fields.nth(2) == Some("/")
+    })
+}

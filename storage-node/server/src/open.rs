@@ -1,0 +1,87 @@
+//! Opens the stores of a node's disks. A disk that cannot be opened is left out, as long as another one can.
+
+use crate::blank;
+use crate::chunk_store::{DiskIdentity, OpenError, StoreOptions, cause};
+use crate::config::{Config, DiskConfig};
+use crate::disk::Store;
+use crate::error::Error;
+use crate::medium;
+use crate::metrics::Metrics;
+use holdfast_journal::io_backend::{self, Chosen};
+use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, Syncing};
+use holdfast_store::{FjallConfig, FjallTable};
+use holdfast_types::DiskId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// Directory of a disk's index, below the disk's own.
+const INDEX: &str = "index";
+
+/// Opens all disks but those that are `refused`, with the reason. A `needed` disk must open.
+pub(crate) fn open_disks(
+    config: &Config,
+    metrics: &Metrics,
+    needed: &BTreeSet<DiskId>,
+    refused: &BTreeMap<DiskId, String>,
+) -> Result<Vec<(DiskId, Store)>, Error> {
+    let (mut stores, mut failed) = (Vec::new(), None);
+    for disk in &config.disks {
+        let backend = choose_backend(disk)?;
+        let opened = match refused.get(&disk.disk_id()) {
+            Some(reason) => Err(reason.clone()),
+            None => open_disk(config, disk, backend).map_err(|error| format!("{error}{}", cause(&error))),
+        };
+        match opened {
+            Ok(store) => {
+                metrics.disk_uses(backend);
+                stores.push((disk.disk_id(), store));
+            }
+            Err(reason) => {
+                tracing::error!(disk = disk.id, path = %disk.path.display(), reason, "disk is out");
+                let error = Error::Disk { id: disk.id, path: disk.path.clone(), reason };
+                if needed.contains(&disk.disk_id()) {
+                    return Err(error);
+                }
+                failed = Some(error);
+            }
+        }
+    }
+    match failed {
+        Some(error) if stores.is_empty() => Err(error),
+        _ => Ok(stores),
+    }
+}
+
+/// Tries what the configuration asks for, and says what came of it.
+fn choose_backend(disk: &DiskConfig) -> Result<IoBackend, Error> {
+    let Chosen { backend, refusal } =
+        io_backend::choose(disk.io).map_err(|source| Error::Io { id: disk.id, source })?;
+    let (disk, name) = (disk.id, backend.name());
+    match refusal {
+        None => tracing::info!(disk, io = name, "disk is read and written by {name}"),
+        Some(reason) => tracing::info!(disk, io = name, %reason, "disk is read and written by {name}, not by io_uring"),
+    }
+    Ok(backend)
+}
+
+fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<Store, OpenError> {
+    let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
+    if config.test_skip_sync {
+        tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
+    }
+    let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
+    let tables = FjallConfig { cache_bytes: config.cache.0, ..FjallConfig::default() };
+    let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
+    if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
+        tracing::warn!(%error, "other local users may be able to read this disk; give it to the node's user");
+    }
+    let owner = DiskIdentity { cluster: config.cluster_id(), node: config.node_id(), disk: disk.disk_id() };
+    let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let options =
+        StoreOptions::for_disk(directory.space()?).made(since_1970).drawn(RandomState::new().hash_one(since_1970));
+    let store = Store::open(medium::of(directory, disk.disk_id()), table, owner, options)?;
+    blank::consume_consent(disk)?;
+    Ok(store)
+}

@@ -1,0 +1,278 @@
+//! Storage directories that are not what they claim to be: restored from a copy, empty, swapped, or cloned.
+
+use holdfast_tests::cluster::free_address;
+use holdfast_tests::command::{holdfast, quote, run, shell};
+use holdfast_tests::{Cluster, Options, can_mount, until};
+use rustix::process::Signal;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const NODES: [&str; 3] = ["storage-1", "storage-2", "storage-3"];
+/// Enough for every group to hold some.
+const FILES: usize = 24;
+
+fn start(options: Options) -> Cluster {
+    Cluster::start(&Options { metadata: 1, groups: Some(4), ..options }).expect("a healthy cluster")
+}
+
+fn home(cluster: &Cluster, server: &str) -> PathBuf {
+    cluster.folder().join("cluster").join(server)
+}
+
+fn sh(cluster: &Cluster, line: &str) -> String {
+    shell(&format!("cd {} && {line}", quote(cluster.folder().join("cluster"))), LIMIT).expect(line)
+}
+
+fn content(version: u8, file: usize) -> Vec<u8> {
+    (0..20_000).map(|at| (at + file) as u8 ^ version).collect()
+}
+
+/// Overwrites all files in place, durably, through a mount of its own.
+fn write(cluster: &mut Cluster, version: u8) {
+    let mount = cluster.mount().expect("mounted");
+    for number in 0..FILES {
+        let path = cluster.mounted(mount).path().join(number.to_string());
+        let mut file = std::fs::File::options().write(true).create(true).truncate(false).open(path).expect("opened");
+        file.write_all(&content(version, number)).and_then(|()| file.sync_all()).expect("durable");
+    }
+    cluster.mounted(mount).unmount().expect("unmounted");
+}
+
+fn assert_holds(cluster: &mut Cluster, version: u8) {
+    let mount = cluster.mount().expect("mounted");
+    let at = cluster.mounted(mount).path().to_path_buf();
+    let is_wrong = |file: &usize| std::fs::read(at.join(file.to_string())).expect("read") != content(version, *file);
+    assert_eq!((0..FILES).filter(is_wrong).count(), 0, "files that are not of version {version}");
+    cluster.mounted(mount).unmount().expect("unmounted");
+}
+
+/// Copies a server's data directory while its process is frozen, as a snapshot does.
+fn snapshot(cluster: &mut Cluster, server: &str) {
+    cluster.server(server).unwrap().suspend().expect("frozen");
+    sh(cluster, &format!("rm -rf ../copy && cp -a --sparse=always {server}/data ../copy"));
+    cluster.server(server).unwrap().signal(Signal::CONT).expect("continued");
+    cluster.wait_healthy(LIMIT).expect("healthy after the snapshot");
+}
+
+fn restore(cluster: &Cluster, server: &str) {
+    sh(cluster, &format!("rm -r {server}/data && mv ../copy {server}/data"));
+}
+
+fn kill(cluster: &mut Cluster, servers: &[&str]) {
+    for server in servers {
+        cluster.server(server).unwrap().suspend().expect("frozen");
+    }
+    for server in servers {
+        cluster.server(server).unwrap().kill().expect("killed");
+    }
+}
+
+fn stop(cluster: &mut Cluster, server: &str) {
+    assert!(cluster.server(server).unwrap().terminate(LIMIT).expect("stopped").success());
+}
+
+fn wait_for_reason(cluster: &Cluster, words: &str) {
+    until(words, LIMIT, || {
+        let status = cluster.status()?;
+        anyhow::ensure!(status["reasons"].to_string().contains(words), "{status}");
+        Ok(())
+    })
+    .unwrap();
+}
+
+/// Starts a storage node that has to fail, and returns what it says.
+fn refusal(config: PathBuf) -> String {
+    let said = run(Command::new(holdfast().unwrap()).args(["storage", "--config"]).arg(config), LIMIT).expect("ends");
+    assert!(!said.success && !said.stdout.contains("ready"), "{}{}", said.stdout, said.stderr);
+    said.stderr
+}
+
+#[test]
+fn a_restored_disk_never_wins() {
+    if !can_mount("a_restored_disk_never_wins", &[]) {
+        return;
+    }
+    let mut cluster = start(Options::default());
+    write(&mut cluster, 1);
+
+    // A copy of an earlier incarnation comes back first after a crash of everything.
+    stop(&mut cluster, "storage-3");
+    sh(&cluster, "cp -a --sparse=always storage-3/data ../copy");
+    cluster.start_all().expect("healthy");
+    write(&mut cluster, 2);
+    kill(&mut cluster, &["metadata-1", "storage-1", "storage-2", "storage-3"]);
+    restore(&cluster, "storage-3");
+    cluster.restart("metadata-1").and_then(|()| cluster.restart("storage-3")).expect("ready");
+    wait_for_reason(&cluster, "Back as an older copy or a new disk: disk 1 of storage node 3");
+    cluster.start_all().expect("healthy");
+    assert_holds(&mut cluster, 2);
+
+    // A copy of the incarnation that the views list, on the node that died last and so is alone in sync.
+    snapshot(&mut cluster, "storage-3");
+    write(&mut cluster, 3);
+    kill(&mut cluster, &["storage-1", "storage-2"]);
+    wait_for_reason(&cluster, "4 groups have too few members in sync");
+    kill(&mut cluster, &["storage-3"]);
+    restore(&cluster, "storage-3");
+    cluster.restart("storage-3").expect("ready");
+    wait_for_reason(&cluster, "go on with fewer: holdfast admin storage recover");
+    cluster.start_all().expect("healthy");
+    assert_holds(&mut cluster, 3);
+    cluster.scrub().expect("all replicas are equal");
+}
+
+#[test]
+fn one_survivor_of_a_crash_serves_when_the_operator_says_so() {
+    if !can_mount("one_survivor_of_a_crash_serves_when_the_operator_says_so", &[]) {
+        return;
+    }
+    let mut cluster = start(Options::default());
+    write(&mut cluster, 1);
+    kill(&mut cluster, &["metadata-1", "storage-1", "storage-2", "storage-3"]);
+    cluster.restart("metadata-1").and_then(|()| cluster.restart("storage-2")).expect("ready");
+    wait_for_reason(&cluster, "4 groups do not serve");
+    wait_for_reason(&cluster, "Start disk 1 of storage node 1, disk 1 of storage node 3");
+    assert!(cluster.admin(&["storage", "recover"]).expect("recovered").contains("4 groups restart"));
+    assert_holds(&mut cluster, 1);
+    // It has served alone since, so it needs no second consent.
+    cluster.restart("storage-2").expect("ready");
+    assert_holds(&mut cluster, 1);
+    cluster.start_all().expect("healthy");
+}
+
+#[test]
+fn a_single_replica_restarts_by_itself_but_not_from_an_older_copy() {
+    if !can_mount("a_single_replica_restarts_by_itself_but_not_from_an_older_copy", &[]) {
+        return;
+    }
+    let mut cluster = start(Options { storage: 1, replicas: 1, ..Options::default() });
+    write(&mut cluster, 1);
+    snapshot(&mut cluster, "storage-1");
+    cluster.restart("storage-1").expect("ready");
+    write(&mut cluster, 2);
+    kill(&mut cluster, &["storage-1"]);
+    restore(&cluster, "storage-1");
+    cluster.restart("storage-1").expect("ready");
+    wait_for_reason(&cluster, "4 groups do not serve");
+    let refused = cluster.admin(&["storage", "recover"]).expect_err("it would lose data");
+    assert!(format!("{refused:#}").contains("recover --accept-data-loss"), "{refused:#}");
+    cluster.admin(&["storage", "recover", "--accept-data-loss"]).expect("recovered");
+    cluster.wait_healthy(LIMIT).expect("healthy");
+    assert_holds(&mut cluster, 1);
+}
+
+#[test]
+fn an_empty_or_swapped_directory_is_refused_until_the_disk_is_declared_new() {
+    if !can_mount("an_empty_or_swapped_directory_is_refused_until_the_disk_is_declared_new", &[]) {
+        return;
+    }
+    let mut cluster = start(Options::default());
+    write(&mut cluster, 1);
+    stop(&mut cluster, "storage-3");
+    let (config, data) = (home(&cluster, "storage-3").join("config.toml"), home(&cluster, "storage-3").join("data"));
+    sh(&cluster, "rm -r storage-3/data");
+    assert!(refusal(config.clone()).contains("If the disk is not mounted, mount it"));
+    assert!(!data.exists());
+
+    // A container sees its host's empty mount point as a bind mount.
+    cluster.janitor().promise(&format!("umount -l {}", quote(&data))).unwrap();
+    sh(&cluster, "mkdir storage-3/data ../empty && mount --bind ../empty storage-3/data");
+    assert!(refusal(config.clone()).contains("/new-disk"));
+    assert_eq!(sh(&cluster, "umount storage-3/data && ls -A ../empty"), "");
+
+    snapshot_of_another(&mut cluster);
+    assert!(refusal(config).contains("Mount the right disk at this path"));
+
+    sh(&cluster, "rm -r storage-3/data && mkdir storage-3/data && touch storage-3/data/new-disk");
+    cluster.start_all().expect("refilled");
+    assert!(!data.join("new-disk").exists(), "the consent covers one disk");
+
+    stop(&mut cluster, "storage-3");
+    sh(&cluster, "mount -t tmpfs -o size=2g none storage-3/data");
+    cluster.start_all().expect("an empty file system refills by itself");
+    stop(&mut cluster, "storage-1");
+    stop(&mut cluster, "storage-2");
+    assert_holds(&mut cluster, 1);
+}
+
+/// Puts a copy of node 1's disk where node 3's belongs.
+fn snapshot_of_another(cluster: &mut Cluster) {
+    cluster.server("storage-1").unwrap().suspend().expect("frozen");
+    sh(cluster, "cp -a --sparse=always storage-1/data/. storage-3/data");
+    cluster.server("storage-1").unwrap().signal(Signal::CONT).expect("continued");
+}
+
+#[test]
+fn a_node_serves_with_its_other_disks_while_one_is_not_mounted() {
+    if !can_mount("a_node_serves_with_its_other_disks_while_one_is_not_mounted", &[]) {
+        return;
+    }
+    let mut cluster = start(Options { disks: 2, ..Options::default() });
+    stop(&mut cluster, "storage-3");
+    sh(&cluster, "mv storage-3/disk-2 ../disk && mkdir storage-3/disk-2");
+    for _ in 0..2 {
+        cluster.restart("storage-3").expect("ready");
+        until("the disk to be reported", LIMIT, || {
+            let status = cluster.status()?;
+            anyhow::ensure!(status["storage"][2]["disks"][1]["state"] == "failed", "{status}");
+            Ok(())
+        })
+        .unwrap();
+        stop(&mut cluster, "storage-3");
+        assert_eq!(sh(&cluster, "ls -A storage-3/disk-2"), "");
+    }
+    sh(&cluster, "rmdir storage-3/disk-2 && mv ../disk storage-3/disk-2");
+    cluster.start_all().expect("healthy");
+}
+
+#[test]
+fn a_clone_of_a_running_node_is_refused() {
+    if !can_mount("a_clone_of_a_running_node_is_refused", &[]) {
+        return;
+    }
+    let mut cluster = start(Options { storage: 1, replicas: 1, ..Options::default() });
+    write(&mut cluster, 1);
+    snapshot(&mut cluster, "storage-1");
+    write(&mut cluster, 2);
+    let address = free_address().unwrap();
+    sh(&cluster, "mkdir ../clone && cp storage-1/*.pem ../clone && ln -s $PWD/storage-1/data ../clone");
+    let config = std::fs::read_to_string(home(&cluster, "storage-1").join("config.toml")).unwrap();
+    let mut config: toml::Table = config.parse().unwrap();
+    config.insert("address".into(), address.into());
+    config.insert("telemetry-address".into(), "off".into());
+    let path = cluster.folder().join("clone/config.toml");
+    std::fs::write(&path, config.to_string()).unwrap();
+    let said = refusal(path.clone());
+    assert!(said.contains("in use by another Holdfast process"), "{said}");
+    sh(&cluster, "rm ../clone/data && mv ../copy ../clone/data");
+    let said = refusal(path);
+    assert!(said.contains("storage node 1 already runs at"), "{said}");
+    assert_holds(&mut cluster, 2);
+}
+
+#[test]
+fn storage_nodes_do_not_follow_a_metadata_service_that_was_rolled_back() {
+    if !can_mount("storage_nodes_do_not_follow_a_metadata_service_that_was_rolled_back", &[]) {
+        return;
+    }
+    let mut cluster = start(Options::default());
+    snapshot(&mut cluster, "metadata-1");
+    stop(&mut cluster, "storage-1");
+    cluster.start_all().expect("healthy");
+    write(&mut cluster, 1);
+    stop(&mut cluster, "metadata-1");
+    NODES[1..].iter().for_each(|node| stop(&mut cluster, node));
+    sh(&cluster, "mv metadata-1/data ../current && mv ../copy metadata-1/data");
+    cluster.restart("metadata-1").expect("ready");
+    NODES[1..].iter().for_each(|node| cluster.server(node).unwrap().start().expect("started"));
+    for node in 1..=3 {
+        wait_for_reason(&cluster, &format!("storage node {node} has seen a newer cluster map"));
+    }
+    stop(&mut cluster, "metadata-1");
+    sh(&cluster, "rm -r metadata-1/data && mv ../current metadata-1/data");
+    cluster.start_all().expect("healthy");
+    assert_holds(&mut cluster, 1);
+}
