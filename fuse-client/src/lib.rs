@@ -16,6 +16,7 @@ mod config;
 pub mod device;
 pub mod errno;
 pub mod fs;
+mod gate;
 mod handles;
 mod inodes;
 mod invalidate;

@@ -3,6 +3,7 @@
 use crate::barrier::Barriers;
 use crate::device::{Keep, Notifier, Session, SessionError};
 use crate::fs::{Server, Shared, Volume};
+use crate::gate;
 use crate::memfd::Arena;
 use crate::mount::Mount;
 use crate::options::Options;
@@ -53,16 +54,15 @@ impl Mounted {
                 tracing::warn!("{warning}");
             }
             fs.set_kernel(Notifier::new(session.channel(), session.negotiated())).map_err(SessionError::Thread)?;
+            let service = barriers.guard(gate::guard(Server(fs.clone()), mount.point(), options));
             let Some(surviving) = surviving else {
-                session.serve(barriers.guard(Server(fs)), keep(options), move || signal.notify_one())?;
+                session.serve(service, keep(options), move || signal.notify_one())?;
                 return Ok(session);
             };
             surviving.begin(&mut session, &mount)?;
             fs.remember(&surviving.store);
             let (keep, witness) = (keep_in(surviving.store.arena()), Some(surviving.store.clone() as _));
-            session.serve_all(barriers.guard(Server(fs)), keep, witness, (Vec::new(), || {}), move || {
-                signal.notify_one()
-            })?;
+            session.serve_all(service, keep, witness, (Vec::new(), || {}), move || signal.notify_one())?;
             Ok(session)
         });
         match served {
@@ -80,14 +80,20 @@ impl Mounted {
     }
 
     /// Serves on what an earlier process had mounted: first what that one has left, then, after `called`, what comes.
-    pub(crate) fn resume<V: Volume>(earlier: Earlier, fs: Shared<V>, called: impl FnOnce()) -> Result<Self, Error> {
+    pub(crate) fn resume<V: Volume>(
+        earlier: Earlier,
+        options: &Options,
+        fs: Shared<V>,
+        called: impl FnOnce(),
+    ) -> Result<Self, Error> {
         let Earlier { store, mount, mut session, left, .. } = earlier;
         let ended = Arc::new(Notify::new());
         let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
         fs.set_kernel(Notifier::new(session.channel(), session.negotiated()))?;
         fs.take_over(&store);
         let (keep, witness) = (keep_in(store.arena()), Some(store.clone() as _));
-        session.serve_all(barriers.guard(Server(fs)), keep, witness, (left, called), move || signal.notify_one())?;
+        let service = barriers.guard(gate::guard(Server(fs), mount.point(), options));
+        session.serve_all(service, keep, witness, (left, called), move || signal.notify_one())?;
         Ok(Self { mount, session, ended, barriers, store: Some(store) })
     }
 

@@ -53,6 +53,8 @@ pub struct Options {
     pub instance: Option<String>,
     /// Generation of that instance; counts for nothing without one.
     pub generation: InstanceGeneration,
+    /// For plugins: requests wait for the consent of the plugin that started the mount (`gate.rs`).
+    pub gate: bool,
     /// What callers see once others have ended the mount's session.
     pub on_lost: OnLost,
     /// Where bytes are kept that can no longer be sent.
@@ -104,6 +106,7 @@ impl Default for Options {
             writeback_cache: false,
             instance: None,
             generation: InstanceGeneration(0),
+            gate: false,
             on_lost: OnLost::default(),
             quarantine: Quarantine::default(),
         }
@@ -257,6 +260,7 @@ impl Options {
             ("slow_operation", value) => self.slow_operation = Some(duration(name, value.unwrap_or(""))?),
             ("telemetry", Some(value)) => self.telemetry = Some(telemetry(value)?),
             ("instance", value) => self.instance = Some(instance(value.unwrap_or(""))?),
+            ("gate", None) => self.gate = true,
             ("on_lost", value) => self.on_lost = on_lost(value.unwrap_or(""))?,
             ("quarantine", value) => self.quarantine = quarantine(value.unwrap_or(""))?,
             ("generation", value) => self.generation = generation(value.unwrap_or(""))?,

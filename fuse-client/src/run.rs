@@ -201,9 +201,9 @@ async fn go_on(
     health.serves(client.clone());
     let fs = FileSystem::new(client.clone());
     belief.set(&fs);
-    let (served, calls) = (fs.clone(), client.clone());
+    let (served, calls, given) = (fs.clone(), client.clone(), config.options.clone());
     // Until it serves, another process can still try: the session goes on.
-    let mounted = apart(move || Mounted::resume(earlier, served, move || calls.all_called())).await??;
+    let mounted = apart(move || Mounted::resume(earlier, &given, served, move || calls.all_called())).await??;
     if client.is_attached() && client.cache_ttl().is_zero() {
         // The client says so itself, but may have before there was a kernel to be told.
         fs.expire(&Expired::All);

@@ -5,10 +5,11 @@
 //! * [`is_served`]: whether a process of this host has a volume at a place, mounted still or not any more.
 //! * [`host_name`], [`log_file`]: what this host is called, and where a mount that runs in the background writes.
 
+pub mod gate;
 mod process;
 mod table;
 
-pub use process::{is_served, sees_all_processes};
+pub use process::{is_served, sees_all_processes, supervisors};
 pub use table::{Mounted, device_of, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of, seen_through};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};

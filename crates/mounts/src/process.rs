@@ -16,15 +16,28 @@ pub fn sees_all_processes() -> bool {
 /// Whether a process that is seen from here serves a volume at a mount point, or has served it and not ended: after an unmount it still
 /// sends what was written.
 pub fn is_served(volume: &str, point: &Path) -> bool {
-    let Ok(processes) = std::fs::read_dir("/proc") else { return false };
+    command_lines(volume, point).next().is_some()
+}
+
+/// How many mounts of a volume at a mount point are still served. A mount that was detached lives on while a container uses it.
+pub fn supervisors(volume: &str, point: &Path) -> usize {
+    let is_helper = |word: &[u8]| word == b"--worker" || word == b"--background";
+    command_lines(volume, point).filter(|line| !line.split(|byte| *byte == 0).any(is_helper)).count()
+}
+
+/// The command lines of the form `holdfast mount ... VOLUME DIRECTORY`.
+fn command_lines(volume: &str, point: &Path) -> impl Iterator<Item = Vec<u8>> {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten();
     let is_number = |name: &OsStr| name.as_bytes().iter().all(u8::is_ascii_digit);
-    let numbers = processes.flatten().map(|entry| entry.file_name()).filter(|name| is_number(name));
-    numbers.filter_map(|number| std::fs::read(Path::new("/proc").join(number).join("cmdline")).ok()).any(|line| {
-        // `holdfast mount ... VOLUME DIRECTORY`
-        let mut words = line.strip_suffix(b"\0").unwrap_or(&line).rsplit(|byte| *byte == 0);
-        let is_there = words.next() == Some(point.as_os_str().as_bytes()) && words.next() == Some(volume.as_bytes());
-        is_there && words.any(|word| word == b"mount")
-    })
+    let numbers = processes.flatten().map(|entry| entry.file_name()).filter(move |name| is_number(name));
+    numbers.filter_map(|number| std::fs::read(Path::new("/proc").join(number).join("cmdline")).ok()).filter(
+        move |line| {
+            let mut words = line.strip_suffix(b"\0").unwrap_or(line).rsplit(|byte| *byte == 0);
+            let is_there =
+                words.next() == Some(point.as_os_str().as_bytes()) && words.next() == Some(volume.as_bytes());
+            is_there && words.any(|word| word == b"mount")
+        },
+    )
 }
 
 #[cfg(test)]

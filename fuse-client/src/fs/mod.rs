@@ -29,6 +29,7 @@ mod write_back;
 pub use belief::Belief;
 pub use volume::{Done, Volume};
 pub use waiting::INTERRUPT_PATIENCE;
+pub(crate) use waiting::is_being_killed;
 
 use crate::device::{Answer, Entry, KernelCache, NewAttributes, Operation, Reply, Request, Service};
 use crate::errno;

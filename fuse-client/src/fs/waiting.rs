@@ -180,6 +180,11 @@ enum Pending {
     Other,
 }
 
+/// Whether a thread is being killed, or is gone.
+pub(crate) fn is_being_killed(pid: u32) -> bool {
+    pending(pid) == Pending::Kill
+}
+
 fn pending(pid: u32) -> Pending {
     if pid == 0 {
         return Pending::Other;
