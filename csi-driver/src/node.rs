@@ -16,7 +16,6 @@ use crate::proto::{
     NodeStageVolumeResponse, NodeUnpublishVolumeRequest, NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest,
     NodeUnstageVolumeResponse, VolumeUsage,
 };
-use crate::run::Readiness;
 use crate::status::{comes_back, finish, status, status_of_path};
 use holdfast_volume::{
     Access, Attachment, Cluster, Condition, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, Volumes,
@@ -35,7 +34,6 @@ pub(crate) struct NodeService<C> {
     pub(crate) node: String,
     /// The cluster's id.
     pub(crate) cluster: String,
-    pub(crate) readiness: Readiness,
     pub(crate) metrics: Metrics,
 }
 
@@ -89,7 +87,7 @@ impl<C: Cluster> NodeService<C> {
         let _turn = self.mounts.turn(name).await.map_err(status)?;
         let (facts, attached) = self.granted(name, &request.publish_context, &wanted, staging).await?;
         self.take_credentials(name, staging, &request.secrets).await?;
-        let staged = self.mount(&facts, &attached, staging, false, wanted).await;
+        let staged = self.mount(&facts, &attached, staging, false, wanted.options).await;
         if staged.as_ref().is_err_and(|refused| !comes_back(refused)) {
             // Nobody may come to unstage it.
             self.drop_credentials(name, staging).await;
@@ -120,12 +118,20 @@ impl<C: Cluster> NodeService<C> {
         attached: &Attachment,
         at: &Path,
         read_only: bool,
-        wanted: Wanted,
+        options: Vec<String>,
     ) -> Result<(), Status> {
-        let how = MountHow { read_only, options: wanted.options, cluster_file: self.kept.cluster_file(at) };
-        self.mounts.mount(facts, attached, at, &how).await.map_err(status)?;
-        let Some(group) = wanted.group.filter(|_| !read_only && !attached.read_only) else { return Ok(()) };
-        let root = at.to_path_buf();
+        let how = MountHow { read_only, options, cluster_file: self.kept.cluster_file(at), gated: false };
+        self.mounts.mount(facts, attached, at, &how).await.map_err(status)
+    }
+
+    /// Applies a pod's `fsGroup` to a published volume, unless the publication is read-only. Staging never does it: that call carries
+    /// the group too, but does not say whether the pod may write.
+    async fn give_group(&self, name: &str, target: &Path, group: Option<u32>) -> Result<(), Status> {
+        let Some(group) = group else { return Ok(()) };
+        if self.mounts.find(name, target).await.map_err(status)?.is_read_only() {
+            return Ok(());
+        }
+        let root = target.to_path_buf();
         let given = tokio::task::spawn_blocking(move || group::give(&root, group)).await;
         // Not an error that is final: the volume is mounted by now, and whoever gave up would leave it so.
         let failed = |reason: String| Status::unavailable(format!("files cannot be given to group {group}: {reason}"));
@@ -164,13 +170,14 @@ impl<C: Cluster> NodeService<C> {
         self.mounts.find(name, staging).await.map_err(status)?;
         let alone = attached.access.is_single_place();
         // One whose process was killed is made anew: whoever bound it before is bound to what is gone.
-        self.mount(&facts, &attached, staging, false, wanted).await?;
+        self.mount(&facts, &attached, staging, false, wanted.options).await?;
         let other = self.mounts.published_beside(name, staging, target).await.map_err(status)?;
         if let Some(other) = other.filter(|_| alone) {
             let by = format!("it is published on {}, and may be at one place only", other.display());
             return Err(status(VolumeError::InUse { name: name.into(), by }));
         }
         self.mounts.bind(name, staging, target, request.readonly).await.map_err(status)?;
+        self.give_group(name, target, wanted.group).await?;
         Ok(NodePublishVolumeResponse {})
     }
 
@@ -190,7 +197,8 @@ impl<C: Cluster> NodeService<C> {
         let facts = self.volumes.create(&spec).await.map_err(status)?;
         let access = Access::SingleNodeWriter;
         let attached = self.volumes.attach_as(&name, &self.node, access, false, instance.as_deref()).await;
-        self.mount(&facts, &attached.map_err(status)?, target, request.readonly, wanted).await
+        self.mount(&facts, &attached.map_err(status)?, target, request.readonly, wanted.options).await?;
+        self.give_group(&name, target, wanted.group).await
     }
 
     async fn unpublish(self, request: NodeUnpublishVolumeRequest) -> Result<NodeUnpublishVolumeResponse, Status> {
@@ -348,8 +356,8 @@ impl<C: Cluster> Node for NodeService<C> {
     }
 
     async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Result<Response<NodeGetInfoResponse>, Status> {
-        // Whoever knows the id may publish to it.
-        self.readiness.registered().await?;
+        // Never waits for the cluster: after an error the kubelet unregisters the driver, and no pod of this node could end. Until the
+        // node is registered in the cluster, `ControllerPublishVolume` answers `NOT_FOUND` and the attacher retries.
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),
             max_volumes_per_node: 0,

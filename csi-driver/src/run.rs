@@ -92,15 +92,6 @@ impl Readiness {
         let _before = self.last.send_replace(state.clone());
         state
     }
-
-    /// Waits until this node is written down.
-    pub(crate) async fn registered(&self) -> Result<(), Status> {
-        let mut registered = self.registered.clone();
-        match timeout(PROBE_PATIENCE, registered.wait_for(|done| *done)).await {
-            Ok(Ok(_)) => Ok(()),
-            _ => Err(Status::unavailable("the cluster does not answer: this node is not written down yet")),
-        }
-    }
 }
 
 impl http::Health for Readiness {
@@ -151,8 +142,7 @@ async fn serve(
         }
     }
     let id = config.cluster.cluster.to_string();
-    let identity =
-        IdentityService { name: config.name.clone(), controls: config.role.controls(), readiness: readiness.clone() };
+    let identity = IdentityService { name: config.name.clone(), controls: config.role.controls(), readiness };
     let controller = config.role.controls().then(|| {
         ControllerServer::new(ControllerService {
             volumes: volumes.clone(),
@@ -169,7 +159,6 @@ async fn serve(
             kept,
             node,
             cluster: id.clone(),
-            readiness,
             metrics: metrics.clone(),
         })
     });

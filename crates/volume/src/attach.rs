@@ -10,6 +10,8 @@
 //! ```
 //!
 //! Each step is one request that may be repeated. Who finds an attachment that ends, and in the way, ends it.
+//!
+//! A *guest* is attached beside a single-node holder without fencing it, and may later take its place with the mount that it has.
 
 use crate::book::Book;
 use crate::cluster::Cluster;
@@ -56,11 +58,18 @@ impl Access {
         matches!(self, Self::SingleNodeWriter | Self::SingleNodeReader | Self::SingleNodeSingleWriter)
     }
 
-    /// Whether who has this may be asked for the other on a node: the same, or less of it. Kubernetes attaches a claim of several modes by the widest
-    /// and mounts it by the first.
+    /// Whether a node that is attached with this mode may mount with `wanted`: the same mode or a narrower one. Kubernetes attaches a
+    /// claim that has several modes by the widest, and mounts it by the first.
     pub fn covers(self, wanted: Self) -> bool {
-        let narrower = !self.is_single_node() && wanted.is_single_node();
-        self == wanted || (narrower && (wanted.is_read_only() || !self.is_read_only()))
+        match self {
+            Self::MultiNodeMultiWriter => true,
+            Self::MultiNodeSingleWriter => wanted != Self::MultiNodeMultiWriter,
+            Self::MultiNodeReader => wanted.is_read_only(),
+            Self::SingleNodeWriter
+            | Self::SingleNodeReader
+            | Self::SingleNodeSingleWriter
+            | Self::SingleNodeMultiWriter => self == wanted,
+        }
     }
 
     /// Nobody may write.
@@ -95,7 +104,8 @@ pub struct Attachment {
     /// Nothing may be changed through it.
     pub read_only: bool,
     /// The instance that mounts under it say they are. The same for all single-node attachments of a volume, so that a later one ends all
-    /// of an earlier; else one of the node's own. That of a volume with one user is the user's ([`Volumes::attach_as`]).
+    /// of an earlier; else one of the node's own. That of a volume with one user is the user's ([`Volumes::attach_as`]). A guest
+    /// that has taken a volume over keeps its own.
     pub instance: String,
     /// Their generation. Rises with every attachment of the volume.
     pub generation: u64,
@@ -207,22 +217,67 @@ impl<C: Cluster> Volumes<C> {
         read_only: bool,
         instance: Option<&str>,
     ) -> Result<Attachment, VolumeError> {
+        self.attach_among(name, node, (access, read_only || access.is_read_only()), instance, |_| true).await
+    }
+
+    /// Attaches a node as a guest: whatever other nodes have, and without fencing them. The caller must keep the volume's users off the
+    /// mount until [`Volumes::take_over`] has returned.
+    ///
+    /// # Errors
+    /// As [`Volumes::attach`], but never [`VolumeError::AttachedElsewhere`].
+    pub async fn attach_guest(&self, name: &str, node: &str, read_only: bool) -> Result<Attachment, VolumeError> {
+        let is_own = |other: &Attachment| other.driver == self.driver() && other.node == node;
+        self.attach_among(name, node, (Access::MultiNodeMultiWriter, read_only), None, is_own).await
+    }
+
+    /// Fences the single-node holder of a volume and makes a guest the holder. The guest keeps its instance and `generation`, so its
+    /// mount goes on. Other guests stay. Does nothing more for a node that is the holder already.
+    ///
+    /// # Errors
+    /// [`VolumeError::NotAttached`] if the node has no attachment of that generation; then no other node is fenced.
+    pub async fn take_over(&self, name: &str, node: &str, generation: u64) -> Result<Attachment, VolumeError> {
         let _turn = self.turn(name).await?;
-        let facts = self.get(name).await?;
+        loop {
+            let facts = self.get(name).await?;
+            let Some(own) = self.attachment_in(&facts, node)?.filter(|own| own.generation == generation) else {
+                let more = format!(" with generation {generation} any more");
+                return Err(VolumeError::NotAttached { name: name.into(), node: node.into(), more });
+            };
+            if own.access.is_single_node() {
+                return Ok(own);
+            }
+            let mut book = Book::of(&facts);
+            let holders: Vec<_> =
+                book.attachments()?.into_iter().filter(|other| other.access.is_single_node()).collect();
+            if holders.is_empty() {
+                // The compare-and-set lets one guest in; the next one finds it as the holder.
+                let holder = Attachment { access: Access::SingleNodeMultiWriter, ..own };
+                book.put(&holder);
+                if self.relabel(&facts, book).await? {
+                    return Ok(holder);
+                }
+            }
+            for holder in holders {
+                tracing::info!(volume = name, from = holder.node, "taking over; the former holder is fenced");
+                self.detach_all(name, |other| other.generation == holder.generation).await?;
+            }
+        }
+    }
+
+    /// Attaches a node, heeding only the present attachments that `counts` selects.
+    async fn attach_among(
+        &self,
+        name: &str,
+        node: &str,
+        (access, read_only): (Access, bool),
+        instance: Option<&str>,
+        counts: impl Fn(&Attachment) -> bool,
+    ) -> Result<Attachment, VolumeError> {
+        let _turn = self.turn(name).await?;
+        let mut facts = self.get(name).await?;
         if !self.is_node(node).await? {
             return Err(VolumeError::NoNode { node: node.into() });
         }
-        self.attach_at(facts, node, access, read_only || access.is_read_only(), instance).await
-    }
-
-    async fn attach_at(
-        &self,
-        mut facts: VolumeFacts,
-        node: &str,
-        access: Access,
-        read_only: bool,
-        instance: Option<&str>,
-    ) -> Result<Attachment, VolumeError> {
         let name = facts.record.name.clone();
         loop {
             let mut book = Book::of(&facts);
@@ -230,8 +285,9 @@ impl<C: Cluster> Volumes<C> {
             if let Some(instance) = instance {
                 instance.clone_into(&mut wanted.instance);
             }
-            let present = book.attachments()?;
+            let mut present = book.attachments()?;
             let count = present.len();
+            present.retain(&counts);
             match look(&name, present, &wanted)? {
                 InTheWay::Ending(ending) => self.end(&facts, ending).await?,
                 InTheWay::Same(attachment) => {

@@ -43,7 +43,7 @@ pub(crate) const LAYERS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MOST: Duration = Duration::from_millis(500);
 /// Mount options that say who mounts: they are ours to give.
-const OURS: [&str; 3] = ["instance", "generation", "quarantine"];
+const OURS: [&str; 4] = ["instance", "generation", "quarantine", "gate"];
 
 /// How something is to be mounted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,6 +54,8 @@ pub struct MountHow {
     pub options: Vec<String>,
     /// A `cluster.toml` for this mount alone, which names credentials of its own. It must stay as long as the mount may be. None: that of all.
     pub cluster_file: Option<PathBuf>,
+    /// A new mount asks the caller about each request until the caller opens its gate ([`holdfast_mounts::gate`]).
+    pub gated: bool,
 }
 
 /// How full what is mounted somewhere is.
@@ -196,6 +198,9 @@ impl<C: Cluster> Mounts<C> {
         }
         for options in &how.options {
             command.arg("-o").arg(options);
+        }
+        if how.gated {
+            command.args(["-o", "gate"]);
         }
         let who = format!("instance={},generation={}", attachment.instance, attachment.generation);
         command.arg("-o").arg(who + if read_only { ",ro" } else { ",rw" });

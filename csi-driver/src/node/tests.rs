@@ -34,9 +34,8 @@ impl World {
         let file = cluster(folder, &self.authority);
         let volumes = Volumes::new(self.cluster.clone(), DRIVER);
         let kept = Kept::new(&folder.join(state), &folder.join("run"), file.clone(), &node);
-        let (written, registered) = watch::channel(false);
+        let (written, _) = watch::channel(false);
         register(volumes.clone(), node.clone(), kept.clone(), written).await.expect("written down");
-        let real = Volumes::new(holdfast_client::Cluster::connect(&file).expect("usable"), DRIVER);
         NodeService {
             mounts: Mounts::new(
                 volumes.clone(),
@@ -48,7 +47,6 @@ impl World {
             kept,
             node,
             cluster: file.cluster.to_string(),
-            readiness: Readiness { volumes: real, registered, last: watch::channel(Ok(())).0 },
             metrics: Metrics::register(&mut Registry::default()),
         }
     }

@@ -283,7 +283,10 @@ fn what_is_attached_may_be_asked_for_narrower_and_not_wider() {
     for (attached, wanted, covers) in [
         (MultiNodeMultiWriter, SingleNodeWriter, true),
         (MultiNodeMultiWriter, SingleNodeMultiWriter, true),
-        (MultiNodeMultiWriter, MultiNodeReader, false),
+        (MultiNodeMultiWriter, MultiNodeReader, true),
+        (Access::MultiNodeSingleWriter, MultiNodeReader, true),
+        (Access::MultiNodeSingleWriter, MultiNodeMultiWriter, false),
+        (MultiNodeReader, MultiNodeMultiWriter, false),
         (MultiNodeReader, SingleNodeReader, true),
         (MultiNodeReader, SingleNodeWriter, false),
         (SingleNodeWriter, MultiNodeMultiWriter, false),
