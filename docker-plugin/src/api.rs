@@ -3,7 +3,8 @@
 //! A call that is refused is answered with status 200: the engine then shows `Err` as it is. Other statuses are for requests that are
 //! not of this protocol.
 
-use crate::handlers::{CallError, Caller, Placed, Plugin};
+use crate::error::CallError;
+use crate::handlers::{Caller, Plugin};
 use crate::volumes::Volumes;
 use hyper::StatusCode;
 use serde::Deserialize;
@@ -45,6 +46,12 @@ struct Asked {
     opts: Option<BTreeMap<String, String>>,
 }
 
+/// Whether a request is the engine's retry of a `Get` that a killed plugin has read: the engine sends the retry without its body. Any
+/// answer would mean "no such volume" to it, whereas a closed connection is an error that keeps the volume on its record.
+pub fn is_emptied_get(path: &str, body: &[u8]) -> bool {
+    path == "/VolumeDriver.Get" && body.is_empty()
+}
+
 /// Serves one request.
 pub async fn answer<V: Volumes>(plugin: &Plugin<V>, path: &str, body: &[u8], caller: &impl Caller) -> Answer {
     // Some calls come without a body.
@@ -70,14 +77,14 @@ pub async fn answer<V: Volumes>(plugin: &Plugin<V>, path: &str, body: &[u8], cal
         "Mount" => plugin.mount(&name, &id, caller).await.map(|at| json!({ "Mountpoint": text(Some(at)), "Err": "" })),
         "Path" => Ok(json!({ "Mountpoint": text(plugin.path(&name)), "Err": "" })),
         "Unmount" => plugin.unmount(&name, &id).await.map(done),
-        "Get" => plugin.get(&name).await.map(|(Placed { volume, mount_point }, status)| {
-            let volume = json!({ "Name": volume.name, "Mountpoint": text(mount_point), "Status": status });
+        "Get" => plugin.get(&name).await.map(|status| {
+            let volume = json!({ "Name": name, "Mountpoint": text(plugin.path(&name)), "Status": status });
             json!({ "Volume": volume, "Err": "" })
         }),
-        "List" => plugin.list().await.map(|volumes| {
-            let shown = |placed: Placed| json!({ "Name": placed.volume.name, "Mountpoint": text(placed.mount_point) });
-            json!({ "Volumes": volumes.into_iter().map(shown).collect::<Vec<_>>(), "Err": "" })
-        }),
+        "List" => {
+            let shown = |name: String| json!({ "Mountpoint": text(plugin.path(&name)), "Name": name });
+            Ok(json!({ "Volumes": plugin.list().await.into_iter().map(shown).collect::<Vec<_>>(), "Err": "" }))
+        }
         _ => {
             let reason = format!("{path} is not a call of Docker's volume plugin protocol");
             return Answer::refusal(StatusCode::NOT_FOUND, &reason);

@@ -1,12 +1,14 @@
 //! [`Volumes`] in earnest: the cluster's volumes, and mounts that are processes of this host.
 //!
-//! A host that uses a volume is *attached* to it on the cluster's record, with a generation that rises. To a volume for a single writer
-//! one host is attached at a time: who attaches another one takes the right from the former, and has what is left of it there fenced,
-//! before anything is mounted.
+//! A host that uses a volume is *attached* to it on the cluster's record, with a generation that rises. A single-writer volume has one
+//! *holder*. The engine also mounts for `docker cp` and `docker create`, so any other host first attaches as a *guest*: its mount is
+//! coherent with the holder's, like one of a shared volume, and has a closed gate. The first request of a container waits there while
+//! this host fences the holder and takes its place.
 
 use crate::options::{Access, Wanted};
-use crate::volumes::{Created, Failure, Usage, Used, User, Volume, Volumes};
-use holdfast_mounts::{Mounted, place_of};
+use crate::users::is_elsewhere;
+use crate::volumes::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
+use holdfast_mounts::gate::Gates;
 use holdfast_volume::{
     Attachment, Capacity, Cluster, Launcher, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, volume_name,
 };
@@ -21,8 +23,9 @@ const DRIVER: &str = "docker";
 /// Names of what is kept with a volume; as the options are called.
 const ACCESS: &str = "access";
 const READ_ONLY: &str = "read-only";
-/// Others that attach a volume at the same time are outdone so often. Each time somebody got it, who loses it again.
-const TAKEOVERS_MAX: usize = 8;
+/// A guest's mount waits until the holder has stopped caching. A holder that renews its session and yet does not stop for so many seconds,
+/// in a cluster that works, is fenced: otherwise it would keep every successor out. A little less than one attempt to mount takes.
+const STUCK_HOLDER_SECONDS: u32 = 45;
 /// How long the record of an attachment that is over may take. It is for tidiness: whoever wants the volume takes it over.
 const DETACH_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -35,6 +38,7 @@ pub struct ClusterVolumes<C> {
     node: String,
     /// Where it mounts: a directory for each volume.
     directory: PathBuf,
+    gates: Gates,
 }
 
 impl<C: Cluster> ClusterVolumes<C> {
@@ -44,7 +48,12 @@ impl<C: Cluster> ClusterVolumes<C> {
         let mounts = Mounts::new(volumes.clone(), launcher, file, node.clone());
         // As the kernel's table has it.
         let directory = holdfast_mounts::absolute(&directory).unwrap_or(directory);
-        Self { volumes, mounts, node, directory }
+        Self { volumes, mounts, node, gates: Gates::of(&directory), directory }
+    }
+
+    /// Where this host's guest mounts ask about their requests.
+    pub fn gates(&self) -> &Gates {
+        &self.gates
     }
 
     fn point(&self, name: &str) -> Result<PathBuf, VolumeError> {
@@ -79,27 +88,70 @@ impl<C: Cluster> ClusterVolumes<C> {
         Ok(Volume { name: managed.name, size_bytes, access, read_only, open })
     }
 
-    /// The right of this host to mount a volume.
-    async fn attach(&self, volume: &Volume) -> Result<Attachment, VolumeError> {
+    /// The right of this host to mount a volume: as a guest, if it is for a single writer and another host is attached.
+    async fn admit(&self, volume: &Volume) -> Result<Attachment, VolumeError> {
         use holdfast_volume::Access as Grain;
         let name = volume_name(&volume.name)?;
         let grain = match volume.access {
             Access::Shared => Grain::MultiNodeMultiWriter,
             Access::SingleWriter => Grain::SingleNodeMultiWriter,
         };
-        for _ in 0..TAKEOVERS_MAX {
-            match self.volumes.attach(&name, &self.node, grain, volume.read_only).await {
-                Err(VolumeError::NoNode { .. }) => self.volumes.register_node(&self.node).await?,
-                Err(VolumeError::AttachedElsewhere { node, .. }) if volume.access == Access::SingleWriter => {
-                    tracing::info!(volume = volume.name, from = node, "taken over, and what is left there is fenced");
-                    self.volumes.detach(&name, Some(&node)).await?;
-                }
-                done => return done,
+        let mut attached = self.volumes.attach(&name, &self.node, grain, volume.read_only).await;
+        if matches!(attached, Err(VolumeError::NoNode { .. })) {
+            self.volumes.register_node(&self.node).await?;
+            attached = self.volumes.attach(&name, &self.node, grain, volume.read_only).await;
+        }
+        match attached {
+            // The second: this host is a guest already.
+            Err(VolumeError::AttachedElsewhere { .. } | VolumeError::AttachedOtherwise { .. })
+                if volume.access == Access::SingleWriter =>
+            {
+                self.volumes.attach_guest(&name, &self.node, volume.read_only).await
+            }
+            done => done,
+        }
+    }
+
+    /// The same, but never as a guest: a single-writer volume is taken over at once.
+    async fn attach(&self, volume: &Volume) -> Result<Attachment, VolumeError> {
+        let attachment = self.admit(volume).await?;
+        if !is_guest_of(volume, &attachment) {
+            return Ok(attachment);
+        }
+        self.volumes.take_over(&volume_name(&volume.name)?, &self.node, attachment.generation).await
+    }
+
+    /// Returns when the cluster has worked for [`STUCK_HOLDER_SECONDS`] in a row.
+    async fn outwait_holder(&self) {
+        let mut seconds = 0;
+        while seconds < STUCK_HOLDER_SECONDS {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let asked = tokio::time::timeout(Duration::from_secs(1), self.volumes.condition()).await;
+            seconds = if matches!(asked, Ok(Ok(condition)) if !condition.abnormal) { seconds + 1 } else { 0 };
+        }
+    }
+
+    /// Detaches guests whose hosts were lost: their sessions would keep the holder from caching for ever.
+    async fn detach_silent_guests(&self, name: &str) -> Result<(), VolumeError> {
+        let facts = self.volumes.get(name).await?;
+        let others: Vec<_> =
+            self.volumes.attachments(&facts)?.into_iter().filter(|other| other.node != self.node).collect();
+        if others.is_empty() {
+            return Ok(());
+        }
+        let sessions = self.volumes.sessions(&facts).await?;
+        for guest in others.iter().filter(|other| !other.access.is_single_node()) {
+            let mut its = sessions.iter().filter(|session| session.instance == guest.instance).peekable();
+            if its.peek().is_some() && its.all(|session| matches!(session.state, SessionState::Silent { .. })) {
+                self.volumes.detach(name, Some(&guest.node)).await?;
             }
         }
-        let what = format!("the start of other containers with volume {:?}, on several hosts", volume.name);
-        Err(VolumeError::Pending { what })
+        Ok(())
     }
+}
+
+fn is_guest_of(volume: &Volume, attachment: &Attachment) -> bool {
+    volume.access == Access::SingleWriter && !attachment.access.is_single_node()
 }
 
 impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
@@ -175,15 +227,48 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         Ok(Usage { used, users })
     }
 
-    async fn mount(&self, volume: &Volume) -> Result<PathBuf, Failure> {
-        let point = self.point(&volume.name)?;
+    async fn mount(&self, volume: &Volume, takeover: Takeover) -> Result<PathBuf, Failure> {
+        let (known, point) = (volume_name(&volume.name)?, self.point(&volume.name)?);
         let facts = self.facts_of(&volume.name).await?;
-        let attachment = self.attach(volume).await?;
-        // An engine that disables a plugin hides its mounts: containers of this host that come later need a second one (docs/docker.md).
+        let attachment = match takeover {
+            Takeover::Now => self.attach(volume).await?,
+            Takeover::Deferred => self.admit(volume).await?,
+        };
+        let gated = is_guest_of(volume, &attachment);
+        if gated { self.gates.close(&known) } else { self.gates.open(&known, attachment.generation) }?;
+        // An engine that disables a plugin hides its mounts: containers of this host that come later need a second one (decision 0033).
         let options = vec!["noexclusive".into()];
-        let how = MountHow { read_only: volume.read_only, options, ..MountHow::default() };
-        self.mounts.mount(&facts, &attachment, &point, &how).await?;
-        Ok(point)
+        let how = MountHow { read_only: volume.read_only, options, gated, ..MountHow::default() };
+        let mut mounting = Box::pin(self.mounts.mount(&facts, &attachment, &point, &how));
+        tokio::select! {
+            mounted = &mut mounting => mounted?,
+            () = self.outwait_holder(), if gated => {
+                tracing::warn!(volume = volume.name, "the holder does not let another host mount, and is fenced");
+                self.take_over(&volume.name, attachment.generation).await?;
+                mounting.await?;
+            }
+        }
+        Ok(point.clone())
+    }
+
+    fn is_guest(&self, name: &str) -> bool {
+        volume_name(name).is_ok_and(|known| self.gates.is_closed(&known)) && self.mounted_at(name).is_some()
+    }
+
+    async fn is_held_elsewhere(&self, name: &str) -> Result<bool, Failure> {
+        let Some(facts) = self.facts(name).await? else { return Ok(false) };
+        let attachments = self.volumes.attachments(&facts)?;
+        Ok(attachments.iter().any(|other| other.node != self.node && other.access.is_single_node()))
+    }
+
+    async fn take_over(&self, name: &str, generation: u64) -> Result<(), Failure> {
+        let known = volume_name(name)?;
+        self.volumes.take_over(&known, &self.node, generation).await?;
+        self.gates.open(&known, generation)?;
+        if let Err(error) = self.detach_silent_guests(&known).await {
+            tracing::warn!(volume = name, %error, "cannot detach the guests on lost hosts");
+        }
+        Ok(())
     }
 
     async fn unmount(&self, name: &str) -> Result<(), Failure> {
@@ -194,6 +279,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         }
         let known = volume_name(name)?;
         self.mounts.unmount(&known, &point).await?;
+        self.gates.remove(&known);
         let detached = self.volumes.detach(&known, Some(&self.node));
         match tokio::time::timeout(DETACH_PATIENCE, detached).await {
             Ok(Ok(())) => {}
@@ -206,11 +292,17 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         Ok(())
     }
 
-    async fn is_in_use(&self, name: &str) -> Result<bool, Failure> {
-        let Some(there) = self.mounted_at(name).and_then(|point| holdfast_mounts::mounted_at(&point)) else {
-            return Ok(false);
+    async fn use_here(&self, name: &str) -> Result<Use, Failure> {
+        let (known, point) = (volume_name(name)?, self.point(name)?);
+        let there = self.mounted_at(name).and_then(|point| holdfast_mounts::mounted_at(&point));
+        let look = move || {
+            if there.as_ref().map(is_elsewhere).transpose()? == Some(true) {
+                return Ok(Use::PresentMount);
+            }
+            let has_earlier = holdfast_mounts::supervisors(&known, &point) > usize::from(there.is_some());
+            Ok(if has_earlier { Use::EarlierMount } else { Use::None })
         };
-        Ok(tokio::task::spawn_blocking(move || is_elsewhere(&there)).await??)
+        tokio::task::spawn_blocking(look).await?
     }
 
     fn mounted_at(&self, name: &str) -> Option<PathBuf> {
@@ -223,38 +315,15 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
     fn mounted(&self) -> Vec<String> {
         let ours = |point: &Path| point.parent() == Some(&self.directory);
         let there = holdfast_mounts::mounted().into_iter().filter(|there| there.is_holdfast() && ours(&there.point));
-        // A name that is not as Docker's are stands there in our way of writing; no request is open for one.
+        // A name that is not as Docker's are stands there in our way of writing; no request is open under that
+        // name, so it is left out.
         let mut names: Vec<String> =
             there.filter_map(|there| there.source.strip_prefix("holdfast:").map(str::to_owned)).collect();
+        names.retain(|name| volume_name(name).is_ok_and(|known| known == *name));
         names.sort();
         names.dedup();
         names
     }
-}
-
-/// Whether any process of this host sees the mount at a place of its own, as a container's do. The same place may be seen in many ways: by services with
-/// mounts of their own, and by the whole host where this plugin runs in a container; what is there goes when ours goes.
-fn is_elsewhere(mount: &Mounted) -> std::io::Result<bool> {
-    let own = holdfast_mounts::mounted();
-    for entry in std::fs::read_dir("/proc")? {
-        let name = entry?.file_name();
-        if !name.as_encoded_bytes().iter().all(u8::is_ascii_digit) {
-            continue;
-        }
-        // One that has ended meanwhile uses nothing.
-        if is_elsewhere_in(&holdfast_mounts::mounted_in(&name), &own, mount) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// The same of what one process sees, `own` being what we see.
-fn is_elsewhere_in(table: &[Mounted], own: &[Mounted], mount: &Mounted) -> bool {
-    let place = place_of(own, mount);
-    let mut shown = table.iter().filter(|there| there.device == mount.device);
-    // What cannot be told is in use.
-    shown.any(|there| place.is_none() || place_of(table, there) != place)
 }
 
 #[cfg(test)]

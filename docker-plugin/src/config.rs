@@ -3,6 +3,7 @@
 use holdfast_client::ClusterFile;
 use holdfast_volume::Outlive;
 use std::path::PathBuf;
+use std::time::Duration;
 
 pub use holdfast_telemetry::http::ADDRESS_DEFAULT as TELEMETRY_DEFAULT;
 
@@ -21,6 +22,8 @@ pub struct Config {
     pub mount_dir: Option<PathBuf>,
     /// What this host is called on the cluster's record: unlike every other host. If not given, as [`crate::host`] has it.
     pub node_id: Option<String>,
+    /// How long a Mount waits for the cluster.
+    pub mount_wait: Duration,
     /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics`, or `off`.
     pub telemetry: String,
     /// The program `holdfast`, which mounts.

@@ -2,6 +2,7 @@
 //! it.
 
 use serde::{Deserialize, Serialize};
+use std::os::unix::fs::MetadataExt;
 
 /// One life of an engine: its process, told from a later one of the same number by when it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +26,21 @@ impl Engine {
     /// Whether it still runs.
     pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
+    }
+
+    /// Its process id.
+    pub fn pid(self) -> i32 {
+        self.pid
+    }
+
+    /// Whether a thread is the engine's, or belongs to a child that runs the engine's program: older engines copy files in such children.
+    pub fn runs(self, thread: u32) -> bool {
+        let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<i32>().ok());
+        let program =
+            |process: i64| std::fs::metadata(format!("/proc/{process}/exe")).ok().map(|file| (file.dev(), file.ino()));
+        let has_its_program = || program(thread.into()).is_some_and(|its| program(self.pid.into()) == Some(its));
+        (field("Tgid:") == Some(self.pid) || (field("PPid:") == Some(self.pid) && has_its_program())) && self.is_alive()
     }
 
     /// One that has ended.

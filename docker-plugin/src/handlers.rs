@@ -1,97 +1,45 @@
 //! What each call of the engine does.
 //!
 //! * Calls for one volume follow each other; calls for different volumes do not wait for each other.
-//! * Every call may be repeated, by an engine that was restarted or did not hear the answer, and then does nothing more.
 //! * A Mount counts once its volume is mounted, and its Unmount stops counting before the volume is unmounted: whenever this process
 //!   ends, no mount is left uncounted that [`Plugin::reconcile`] would not take away, and none that is counted is taken away.
+//! * A mount that a container uses is never taken away, whatever the count says: the engine also sends Unmount after a Mount that failed.
 //! * A Mount whose caller has given up is not counted: nobody would take it back.
+//! * `Get` and `List` are answered from the [`Catalog`] during an outage, and Mount waits for the cluster.
 
+use crate::catalog::{Catalog, Guess};
 use crate::engine::Engine;
+use crate::error::{CallError, failed};
 use crate::metrics::Metrics;
-use crate::options::{OptionError, Wanted};
+use crate::options::Wanted;
 use crate::requests::{Requests, RequestsError};
-use crate::status::Status;
-use crate::volumes::{Created, Failure, User, Volume, Volumes};
+use crate::restarts::Restarts;
+use crate::status::{Shown, Status, Unconfirmed};
+use crate::users::needs_takeover;
+use crate::volumes::{Cause, Created, Failure, Takeover, Use, User, Volume, Volumes};
 use holdfast_config::Size;
-use std::collections::{BTreeMap, HashMap};
+use holdfast_mounts::gate::{Question, Verdict};
+use holdfast_volume::{VolumeError, volume_name};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
 use tokio::sync::Mutex as AsyncMutex;
 
-/// Why a call of the engine fails; a user of Docker reads it.
-#[derive(Debug, thiserror::Error)]
-pub enum CallError {
-    /// An option is wrong.
-    #[error(transparent)]
-    Option(#[from] OptionError),
-    /// The request names no volume, or no request.
-    #[error("the request has no {0}; the engine is expected to send one")]
-    Missing(&'static str),
-    /// There is no such volume.
-    #[error("no volume {0:?}; `docker volume create --driver holdfast {0}` makes one")]
-    NoVolume(String),
-    /// It exists and is another.
-    #[error(
-        "volume {name:?} exists with {option}={present}, not {wanted}; leave the option out to use it as it is, or choose another name"
-    )]
-    Differs {
-        /// Which volume.
-        name: String,
-        /// Which option.
-        option: &'static str,
-        /// What it is.
-        present: String,
-        /// What was asked for.
-        wanted: String,
-    },
-    /// Not as many copies as the cluster keeps.
-    #[error(
-        "option replicas: the cluster keeps {present} copies of everything, not {wanted}; leave it out, or say replicas={present}"
-    )]
-    Replicas {
-        /// What the cluster has.
-        present: u32,
-        /// What was asked for.
-        wanted: u32,
-    },
-    /// Containers of this host use it.
-    #[error("volume {name:?} is in use by {count} containers of this host; remove them first")]
-    InUseHere {
-        /// Which volume.
-        name: String,
-        /// How many.
-        count: usize,
-    },
-    /// It is mounted elsewhere.
-    #[error(
-        "volume {name:?} is in use: {by}; end that first, or by force with `holdfast admin fence --volume {name}` if that host is lost"
-    )]
-    InUse {
-        /// Which volume.
-        name: String,
-        /// By whom.
-        by: String,
-    },
-    /// What is counted cannot be kept.
-    #[error(transparent)]
-    Requests(#[from] RequestsError),
-    /// The caller did not wait for the answer.
-    #[error("volume {0:?}: the engine gave up before it was mounted")]
-    GivenUp(String),
-    /// The cluster or this host cannot do it.
-    #[error("{what}: {source}")]
-    Failed {
-        /// What was tried.
-        what: String,
-        /// Why not.
-        source: Failure,
-    },
+/// How long `Get` and `List` wait for one answer of the cluster, and the same once an outage is known: the engine calls `Get` several
+/// times for each container.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
+const LOOKUP_TIMEOUT_IN_OUTAGE: Duration = Duration::from_secs(2);
+/// Between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The cause in front of which it is said what was tried.
-fn failed(what: impl Into<String>) -> impl FnOnce(Failure) -> CallError {
-    let what = what.into();
-    move |source| CallError::Failed { what, source }
+/// Does what may block on another thread.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
 /// Whether somebody waits for the answer to a call.
@@ -103,30 +51,30 @@ pub trait Caller: Send + Sync {
     fn engine(&self) -> Option<Engine>;
 }
 
-/// A volume and where it is mounted here, if it is.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
-    /// The volume.
-    pub volume: Volume,
-    /// Where.
-    pub mount_point: Option<PathBuf>,
-}
-
 /// What serves the engine's calls.
 #[derive(Debug)]
 pub struct Plugin<V> {
     volumes: V,
     /// Changed by one at a time, on a thread that may wait for the disk.
     requests: Arc<Mutex<Requests>>,
+    catalog: Arc<Mutex<Catalog>>,
+    /// For each guest mount, the ids of the open requests that got it. Older requests belong to containers that were fenced, and must
+    /// not keep a guest mounted: the holder cannot cache beside it.
+    guests: Mutex<HashMap<String, Vec<String>>>,
     /// One for each volume that somebody works on.
     locks: Mutex<HashMap<String, Weak<AsyncMutex<()>>>>,
+    /// How long Mount waits for the cluster.
+    mount_wait: Duration,
+    restarts: Restarts,
     metrics: Metrics,
 }
 
 impl<V: Volumes> Plugin<V> {
     /// Serves these volumes.
-    pub fn new(volumes: V, requests: Requests, metrics: Metrics) -> Self {
-        Self { volumes, requests: Arc::new(Mutex::new(requests)), locks: Mutex::default(), metrics }
+    pub fn new(volumes: V, requests: Requests, catalog: Catalog, mount_wait: Duration, metrics: Metrics) -> Self {
+        let (requests, catalog) = (Arc::new(Mutex::new(requests)), Arc::new(Mutex::new(catalog)));
+        let (guests, locks, restarts) = Default::default();
+        Self { volumes, requests, catalog, guests, locks, mount_wait, restarts, metrics }
     }
 
     /// What it counts.
@@ -136,7 +84,7 @@ impl<V: Volumes> Plugin<V> {
 
     /// The turn of a volume.
     fn lock_of(&self, name: &str) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = locked(&self.locks);
         if let Some(lock) = locks.get(name).and_then(Weak::upgrade) {
             return lock;
         }
@@ -147,7 +95,7 @@ impl<V: Volumes> Plugin<V> {
     }
 
     fn count(&self, name: &str) -> usize {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner).count(name)
+        locked(&self.requests).count(name)
     }
 
     /// Changes what is counted, and waits for the disk elsewhere.
@@ -156,23 +104,65 @@ impl<V: Volumes> Plugin<V> {
         change: impl FnOnce(&mut Requests) -> Result<T, RequestsError> + Send + 'static,
     ) -> Result<T, CallError> {
         let requests = Arc::clone(&self.requests);
-        let changed = move || change(&mut requests.lock().unwrap_or_else(PoisonError::into_inner));
-        match tokio::task::spawn_blocking(changed).await {
-            Ok(result) => Ok(result?),
-            Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+        Ok(blocking(move || change(&mut locked(&requests))).await?)
+    }
+
+    /// Changes the catalog, and saves it.
+    async fn note<T: Send + 'static>(&self, change: impl FnOnce(&mut Catalog) -> T + Send + 'static) -> T {
+        let catalog = Arc::clone(&self.catalog);
+        blocking(move || {
+            let mut catalog = locked(&catalog);
+            let result = change(&mut catalog);
+            catalog.save();
+            result
+        })
+        .await
+    }
+
+    /// Notes whether a volume exists.
+    async fn note_answer(&self, name: &str, exists: bool) {
+        let name = name.to_owned();
+        self.note(move |catalog| catalog.answered(&name, exists, Instant::now())).await;
+    }
+
+    /// Bounds a question to the cluster whose answer can be done without.
+    async fn briefly<T>(&self, asked: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let limit = if locked(&self.catalog).is_in_outage() { LOOKUP_TIMEOUT_IN_OUTAGE } else { LOOKUP_TIMEOUT };
+        let late = |_| Err(VolumeError::Unavailable { reason: format!("no answer within {limit:?}") }.into());
+        tokio::time::timeout(limit, asked).await.unwrap_or_else(late)
+    }
+
+    async fn use_here(&self, name: &str) -> Result<Use, CallError> {
+        self.volumes.use_here(name).await.map_err(failed(format!("cannot see which containers use volume {name:?}")))
+    }
+
+    /// How many containers need a volume mounted: those that are counted, or one that runs uncounted.
+    async fn containers(&self, name: &str) -> Result<usize, CallError> {
+        match self.count_that_matters(name).await? {
+            0 => Ok(usize::from(self.use_here(name).await? == Use::PresentMount)),
+            count => Ok(count),
         }
+    }
+
+    /// Unmounts a volume unless a container needs it.
+    async fn unmount_if_unused(&self, name: &str) -> Result<(), CallError> {
+        let is_idle_guest = locked(&self.guests).get(name).is_some_and(Vec::is_empty) && self.volumes.is_guest(name);
+        if is_idle_guest || self.containers(name).await? == 0 {
+            self.volumes.unmount(name).await.map_err(failed(format!("cannot unmount volume {name:?}")))?;
+            locked(&self.guests).remove(name);
+        }
+        Ok(())
     }
 
     /// Open requests, without those that nobody will take back: an engine that is killed forgets them. While the engine that made one
     /// runs, it may be starting the container; once it has ended, a container that still runs is seen by what it has mounted.
     async fn count_that_matters(&self, name: &str) -> Result<usize, CallError> {
         let count = self.count(name);
-        let left_behind = || self.requests.lock().unwrap_or_else(PoisonError::into_inner).are_left_behind(name);
+        let left_behind = || locked(&self.requests).are_left_behind(name);
         if count == 0 || !left_behind() {
             return Ok(count);
         }
-        let in_use = self.volumes.is_in_use(name).await;
-        if in_use.map_err(failed(format!("cannot see which containers use volume {name:?}")))? {
+        if self.use_here(name).await? != Use::None {
             return Ok(count);
         }
         tracing::info!(
@@ -190,7 +180,14 @@ impl<V: Volumes> Plugin<V> {
             return Err(CallError::Missing("Name"));
         }
         let found = self.volumes.find(name).await.map_err(failed(format!("cannot look for volume {name:?}")))?;
-        found.ok_or_else(|| CallError::NoVolume(name.to_owned()))
+        self.found(name, found).await
+    }
+
+    async fn found(&self, name: &str, found: Option<Volume>) -> Result<Volume, CallError> {
+        self.note_answer(name, found.is_some()).await;
+        let missing =
+            if locked(&self.catalog).is_assumed(name) { CallError::NeverCreated } else { CallError::NoVolume };
+        found.ok_or_else(|| missing(name.to_owned()))
     }
 
     /// Makes a volume, or takes the one that is there if it is as wanted.
@@ -209,12 +206,13 @@ impl<V: Volumes> Plugin<V> {
         let _turn = lock.lock().await;
         match self.find(name).await {
             Ok(present) => return as_wanted(&present, &wanted),
-            Err(CallError::NoVolume(_)) => {}
+            Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
             Err(error) => return Err(error),
         }
         match self.volumes.create(name, &wanted).await.map_err(failed(format!("cannot create volume {name:?}")))? {
             Created::New => {
                 tracing::info!(volume = name, ?wanted, "volume created");
+                self.note_answer(name, true).await;
                 Ok(())
             }
             // By another host in this moment.
@@ -230,11 +228,17 @@ impl<V: Volumes> Plugin<V> {
         let lock = self.lock_of(name);
         let _turn = lock.lock().await;
         match self.find(name).await {
-            Ok(_) => {}
-            Err(CallError::NoVolume(_)) => return Ok(()),
+            Ok(_) => self.delete(name).await?,
+            Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
             Err(error) => return Err(error),
         }
-        let count = self.count_that_matters(name).await?;
+        let name = name.to_owned();
+        self.note(move |catalog| catalog.removed(&name)).await;
+        Ok(())
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), CallError> {
+        let count = self.containers(name).await?;
         if count > 0 {
             return Err(CallError::InUseHere { name: name.into(), count });
         }
@@ -250,34 +254,100 @@ impl<V: Volumes> Plugin<V> {
         Ok(())
     }
 
-    /// Has a volume mounted for a request, and says where.
+    /// Has a volume mounted for a request, and says where. Waits for a cluster that does not answer.
     ///
     /// # Errors
     /// When there is no such volume, it cannot be mounted, or the caller has gone: then the request is not open.
     pub async fn mount(&self, name: &str, id: &str, caller: &impl Caller) -> Result<PathBuf, CallError> {
-        if id.is_empty() {
-            return Err(CallError::Missing("ID"));
+        if id.is_empty() || name.is_empty() {
+            return Err(CallError::Missing(if id.is_empty() { "ID" } else { "Name" }));
         }
-        let lock = self.lock_of(name);
-        let _turn = lock.lock().await;
-        let volume = self.find(name).await?;
-        let mounted = self.volumes.mount(&volume).await.map_err(failed(format!("cannot mount volume {name:?}")));
-        let kept = match mounted {
-            Ok(_) if caller.has_gone() => Err(CallError::GivenUp(name.into())),
-            Ok(at) => {
-                let (volume, id, by) = (name.to_owned(), id.to_owned(), caller.engine());
-                self.keep(move |requests| requests.add(&volume, &id, by)).await.map(|()| at)
+        let (lock, deadline) = (self.lock_of(name), Instant::now() + self.mount_wait);
+        let mut previous = None;
+        let error = loop {
+            let error = match by_deadline(deadline, async { Ok(lock.lock().await) }).await {
+                Ok(_turn) => match self.mount_once(name, id, caller, deadline).await {
+                    Ok(at) => return Ok(at),
+                    // During an outage a cleanup would only hold the answer back; `reconcile` does it later.
+                    Err(error) if error.cause() == Cause::Unavailable => error,
+                    Err(error) => {
+                        self.clean_up(name).await;
+                        return Err(error);
+                    }
+                },
+                Err(error) => error,
+            };
+            if Instant::now() + RETRY_PAUSE >= deadline || caller.has_gone() {
+                // An attempt that the deadline has cut short says nothing about the cause.
+                break previous.unwrap_or(error);
             }
-            Err(error) => Err(error),
+            tracing::info!(volume = name, %error, "the mount waits");
+            previous = Some(error);
+            tokio::time::sleep(RETRY_PAUSE).await;
         };
-        if kept.is_err()
-            && self.count(name) == 0
-            && let Err(error) = self.volumes.unmount(name).await
-        {
-            // The next start of the plugin, or the next unmount, tries again.
-            tracing::warn!(volume = name, error, "a mount that nobody uses could not be taken away");
+        let Some(engine) = caller.engine() else { return Err(error) };
+        Err(CallError::Outage { source: error.into(), mark: self.restarts.refused(engine, name, id) })
+    }
+
+    /// Starts the containers whose Mount failed during an outage, if the cluster answers again.
+    pub async fn restart_containers(&self) {
+        self.restarts.resume(&self.volumes).await;
+    }
+
+    async fn mount_once(
+        &self,
+        name: &str,
+        id: &str,
+        caller: &impl Caller,
+        deadline: Instant,
+    ) -> Result<PathBuf, CallError> {
+        let volume = by_deadline(deadline, self.find(name)).await?;
+        let by = caller.engine();
+        // The engine reuses a container's id when it was killed, or could not deliver the Unmount.
+        self.count_that_matters(name).await?;
+        let is_inherited = locked(&self.requests).is_inherited(name, id);
+        if is_inherited && by.is_some() && self.use_here(name).await? == Use::None {
+            let (volume, id) = (name.to_owned(), id.to_owned());
+            self.keep(move |requests| requests.forget_id(&volume, &id)).await?;
         }
-        kept
+        // An engine that cannot be seen cannot be told from its containers.
+        let takeover = if by.is_some() { Takeover::Deferred } else { Takeover::Now };
+        let was_guest = self.volumes.is_guest(name);
+        let mounted = async {
+            self.volumes.mount(&volume, takeover).await.map_err(failed(format!("cannot mount volume {name:?}")))
+        };
+        let at = by_deadline(deadline, mounted).await?;
+        if !was_guest && self.volumes.is_guest(name) {
+            locked(&self.guests).insert(name.to_owned(), Vec::new());
+        }
+        if caller.has_gone() {
+            return Err(CallError::GivenUp(name.into()));
+        }
+        let (volume, kept) = (name.to_owned(), id.to_owned());
+        self.keep(move |requests| requests.add(&volume, &kept, by)).await?;
+        locked(&self.guests).entry(name.to_owned()).and_modify(|ids| ids.push(id.to_owned()));
+        Ok(at)
+    }
+
+    /// Decides on a request that waits at the gate of a guest mount, and takes the volume over if it is a container's. `None`: the
+    /// takeover has to be tried again.
+    pub async fn admit(&self, question: Question) -> Option<Verdict> {
+        let is_asked = |name: &&str| volume_name(name).is_ok_and(|known| known == question.name);
+        let name = locked(&self.requests).volumes().find(is_asked).unwrap_or(&question.name).to_owned();
+        let (engines, point) = (locked(&self.requests).engines(&name), self.volumes.mounted_at(&name));
+        let Question { thread, changes, generation, .. } = question;
+        // Without the volume's lock: the call that holds it may be waiting for this very request.
+        if !blocking(move || needs_takeover(thread, changes, point.as_deref(), &engines)).await {
+            return Some(Verdict::Pass);
+        }
+        let lock = self.lock_of(&name);
+        let _turn = lock.lock().await;
+        let Err(error) = self.volumes.take_over(&name, generation).await else {
+            locked(&self.guests).remove(&name);
+            return Some(Verdict::Open);
+        };
+        tracing::warn!(volume = name, thread, error, "cannot take the volume over");
+        (Cause::of(&error) != Cause::Unavailable).then_some(Verdict::Refuse)
     }
 
     /// Where a volume is mounted on this host, if it is.
@@ -295,58 +365,100 @@ impl<V: Volumes> Plugin<V> {
         }
         let lock = self.lock_of(name);
         let _turn = lock.lock().await;
-        let (volume, id) = (name.to_owned(), id.to_owned());
-        let left = self.keep(move |requests| requests.remove(&volume, &id)).await?;
-        if left == 0 || self.count_that_matters(name).await? == 0 {
-            self.volumes.unmount(name).await.map_err(failed(format!("cannot unmount volume {name:?}")))?;
+        let (volume, kept) = (name.to_owned(), id.to_owned());
+        self.keep(move |requests| requests.remove(&volume, &kept)).await?;
+        if let Some(ids) = locked(&self.guests).get_mut(name)
+            && let Some(at) = ids.iter().position(|other| other == id)
+        {
+            ids.swap_remove(at);
         }
-        Ok(())
+        self.unmount_if_unused(name).await
     }
 
-    /// A volume with its status.
+    /// The status of a volume.
     ///
     /// # Errors
-    /// When there is no such volume, or the cluster does not answer.
-    pub async fn get(&self, name: &str) -> Result<(Placed, Status), CallError> {
-        let volume = self.find(name).await?;
-        let usage = self.volumes.usage(name).await.map_err(failed(format!("cannot ask for the usage of {name:?}")))?;
-        let status = Status::new(&volume, usage, self.count(name));
-        Ok((self.placed(volume), status))
+    /// Only when this plugin has no such volume, as far as it can tell: that is how the engine takes any error.
+    pub async fn get(&self, name: &str) -> Result<Shown, CallError> {
+        if name.is_empty() {
+            return Err(CallError::Missing("Name"));
+        }
+        let unconfirmed =
+            |error: String| Ok(Shown::Unconfirmed(Unconfirmed { containers_here: self.count(name), error }));
+        let arrived = Instant::now();
+        let found = loop {
+            let asked = Instant::now();
+            let error = match self.briefly(self.volumes.find(name)).await {
+                Ok(found) => break found,
+                Err(error) => failed(format!("cannot look for volume {name:?}"))(error),
+            };
+            if error.cause() == Cause::Refused {
+                return Err(error);
+            }
+            let (volume, is_counted) = (name.to_owned(), self.count(name) > 0);
+            let guess = self.note(move |catalog| {
+                catalog.failed(asked);
+                if is_counted { Guess::Exists } else { catalog.guess(&volume, arrived, Instant::now()) }
+            });
+            match guess.await {
+                Guess::Exists => return unconfirmed(error.to_string()),
+                Guess::Absent => return Err(error),
+                Guess::Wait => tokio::time::sleep(RETRY_PAUSE).await,
+            }
+        };
+        let volume = match self.found(name, found).await {
+            Err(error @ CallError::NeverCreated(_)) => return unconfirmed(error.to_string()),
+            found => found?,
+        };
+        match self.briefly(self.volumes.usage(name)).await {
+            Ok(usage) => Ok(Shown::Confirmed(Status::new(&volume, usage, self.count(name)))),
+            Err(error) => unconfirmed(format!("cannot ask for the usage of {name:?}: {error}")),
+        }
     }
 
-    /// All volumes of the cluster.
+    /// The names of all volumes: the cluster's, or during an outage those that were last seen.
+    pub async fn list(&self) -> BTreeSet<String> {
+        if let Err(error) = self.briefly(self.refresh()).await {
+            tracing::warn!(error, "cannot list volumes; the engine gets those that were last seen");
+        }
+        locked(&self.catalog).names()
+    }
+
+    /// Brings the catalog up to date.
     ///
     /// # Errors
     /// When the cluster does not answer.
-    pub async fn list(&self) -> Result<Vec<Placed>, CallError> {
-        let volumes = self.volumes.list().await.map_err(failed("cannot list volumes"))?;
-        Ok(volumes.into_iter().map(|volume| self.placed(volume)).collect())
+    pub async fn refresh(&self) -> Result<(), Failure> {
+        let asked = Instant::now();
+        let volumes = self.volumes.list().await.inspect_err(|_| locked(&self.catalog).failed(asked))?;
+        let names = volumes.into_iter().map(|volume| volume.name).collect();
+        self.note(move |catalog| catalog.listed(asked, names)).await;
+        Ok(())
     }
 
-    fn placed(&self, volume: Volume) -> Placed {
-        let mount_point = self.volumes.mounted_at(&volume.name);
-        Placed { volume, mount_point }
-    }
-
-    /// Takes away what is mounted and not counted, after a plugin that was killed between the two. What is counted and not mounted, or
-    /// dead, is mounted again when the next container asks for it.
+    /// Takes away mounts that no container needs: after a plugin or an engine that was killed, or a mount that came too late. What is
+    /// counted and not mounted, or dead, is mounted again when the next container asks for it.
     pub async fn reconcile(&self) {
         for name in self.volumes.mounted() {
             let lock = self.lock_of(&name);
-            let _turn = lock.lock().await;
-            let count = self.count_that_matters(&name).await.unwrap_or_else(|error| {
-                tracing::warn!(volume = name, %error, "what is counted stays");
-                1
-            });
-            if count > 0 {
-                tracing::info!(volume = name, containers = count, "found mounted");
-            } else if let Err(error) = self.volumes.unmount(&name).await {
-                tracing::warn!(volume = name, error, "a mount that nobody uses could not be taken away");
-            } else {
-                tracing::info!(volume = name, "a mount that nobody uses was taken away");
-            }
+            // A volume that a call works on has its turn in the next round.
+            let Ok(_turn) = lock.try_lock() else { continue };
+            self.clean_up(&name).await;
         }
     }
+
+    async fn clean_up(&self, name: &str) {
+        if let Err(error) = self.unmount_if_unused(name).await {
+            tracing::warn!(volume = name, %error, "an unused mount stays for now");
+        }
+    }
+}
+
+/// Cancels a step of Mount at the deadline, so that the engine gets our error before its own timeout. Like a kill of the plugin, that is
+/// safe at any point.
+async fn by_deadline<T>(deadline: Instant, step: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
+    let late = |_| Err(failed("timed out")(VolumeError::Pending { what: "the mount".into() }.into()));
+    tokio::time::timeout_at(deadline.into(), step).await.unwrap_or_else(late)
 }
 
 fn shown(user: &User) -> String {

@@ -3,15 +3,16 @@
 //!
 //! * What is said here survives this process and the engine: one small file, written anew and renamed at each change, synced before the
 //!   engine gets its answer.
-//! * A request that is repeated counts once; one that is taken back twice was taken back the first time.
+//! * Each Mount needs its own Unmount, also under an id that is open already: `docker cp` sends both with a running container's id.
+//!   The file has such repeats as `ID#2`, `ID#3`, so that its format is that of the first release.
 //! * No container survives a restart of the machine, so requests of an earlier boot are void.
 
 use crate::engine::Engine;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 const FILE: &str = "requests.json";
@@ -64,6 +65,8 @@ pub enum RequestsError {
 pub struct Requests {
     directory: PathBuf,
     kept: Kept,
+    /// Volumes and ids that an earlier life of the plugin has counted, and that the engine has not named since.
+    inherited: BTreeSet<(String, String)>,
     /// Held for as long as this lives.
     _lock: File,
 }
@@ -102,7 +105,8 @@ impl Requests {
             Err(error) if error.kind() == io::ErrorKind::NotFound => nothing,
             Err(source) => return Err(failed("read", &path)(source)),
         };
-        Ok(Self { directory: directory.into(), kept, _lock: lock })
+        let inherited = kept.volumes.iter().flat_map(|(volume, ids)| ids.keys().map(|id| (volume.clone(), id.clone())));
+        Ok(Self { directory: directory.into(), inherited: inherited.collect(), kept, _lock: lock })
     }
 
     /// The kernel's name for the time since the machine started.
@@ -110,9 +114,23 @@ impl Requests {
         &self.kept.boot
     }
 
-    /// Open requests for a volume.
+    /// How many ids have an open request for a volume.
     pub fn count(&self, volume: &str) -> usize {
-        self.kept.volumes.get(volume).map_or(0, BTreeMap::len)
+        let keys = self.kept.volumes.get(volume).into_iter().flat_map(BTreeMap::keys);
+        keys.map(|key| id_of(key)).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The engines that have open requests for a volume.
+    pub fn engines(&self, volume: &str) -> Vec<Engine> {
+        let mut engines: Vec<Engine> =
+            self.kept.volumes.get(volume).into_iter().flat_map(BTreeMap::values).flatten().copied().collect();
+        engines.dedup();
+        engines
+    }
+
+    /// Whether an id was open when this plugin started, so that its Unmount may have been sent while no plugin ran.
+    pub fn is_inherited(&self, volume: &str, id: &str) -> bool {
+        self.inherited.contains(&(volume.to_owned(), id.to_owned()))
     }
 
     /// Volumes with open requests.
@@ -135,51 +153,66 @@ impl Requests {
         if next.volumes.remove(volume).is_some() { self.replace(next) } else { Ok(()) }
     }
 
-    /// A request is open: durable when this returns. Once more is as good as once.
+    /// Closes all requests of one id, durably.
+    ///
+    /// # Errors
+    /// [`RequestsError::Io`]; then they are still open.
+    pub fn forget_id(&mut self, volume: &str, id: &str) -> Result<(), RequestsError> {
+        self.change(volume, id, |ids| ids.retain(|key, _| id_of(key) != id))
+    }
+
+    /// Opens one more request of an id, durably.
     ///
     /// # Errors
     /// [`RequestsError::Io`]; then it is not open.
     pub fn add(&mut self, volume: &str, id: &str, by: Option<Engine>) -> Result<(), RequestsError> {
-        let mut next = self.kept.clone();
-        if next.volumes.entry(volume.to_owned()).or_default().insert(id.to_owned(), by) == Some(by) {
-            return Ok(());
-        }
-        self.replace(next)
+        self.change(volume, id, |ids| {
+            let free = keys_of(id).find(|key| !ids.contains_key(key));
+            ids.extend(free.map(|key| (key, by)));
+        })
     }
 
-    /// A request is taken back: durable when this returns. How many are open then.
+    /// Closes the latest request of an id, if it has one, durably. Returns how many ids have open requests then.
     ///
     /// # Errors
     /// [`RequestsError::Io`]; then it is still open.
     pub fn remove(&mut self, volume: &str, id: &str) -> Result<usize, RequestsError> {
-        let mut next = self.kept.clone();
-        let Some(ids) = next.volumes.get_mut(volume) else { return Ok(0) };
-        let removed = ids.remove(id).is_some();
-        let left = ids.len();
-        if left == 0 {
-            next.volumes.remove(volume);
-        }
-        if removed {
-            self.replace(next)?;
-        }
-        Ok(left)
+        self.change(volume, id, |ids| {
+            if let Some(latest) = keys_of(id).take_while(|key| ids.contains_key(key)).last() {
+                ids.remove(&latest);
+            }
+        })?;
+        Ok(self.count(volume))
     }
 
-    /// In this order: a crash leaves the old file or the new one, whole.
+    fn change(
+        &mut self,
+        volume: &str,
+        id: &str,
+        change: impl FnOnce(&mut BTreeMap<String, Option<Engine>>),
+    ) -> Result<(), RequestsError> {
+        self.inherited.remove(&(volume.to_owned(), id.to_owned()));
+        let mut next = self.kept.clone();
+        change(next.volumes.entry(volume.to_owned()).or_default());
+        next.volumes.retain(|_, ids| !ids.is_empty());
+        if next == self.kept { Ok(()) } else { self.replace(next) }
+    }
+
     fn replace(&mut self, next: Kept) -> Result<(), RequestsError> {
-        let (path, new) = (self.directory.join(FILE), self.directory.join("requests.new"));
-        let text = serde_json::to_vec_pretty(&next).map_err(|error| failed("write", &new)(error.into()))?;
-        let write = || {
-            let mut file = File::create(&new)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            std::fs::rename(&new, &path)?;
-            File::open(&self.directory)?.sync_all()
-        };
-        write().map_err(failed("write", &path))?;
+        let path = self.directory.join(FILE);
+        crate::durable::replace(&path, &next).map_err(failed("write", &path))?;
         self.kept = next;
         Ok(())
     }
+}
+
+/// The keys of an id's requests in the file, in the order in which they are used.
+fn keys_of(id: &str) -> impl Iterator<Item = String> {
+    std::iter::once(id.to_owned()).chain((2u64..).map(move |repeat| format!("{id}#{repeat}")))
+}
+
+fn id_of(key: &str) -> &str {
+    key.rsplit_once('#').map_or(key, |(id, _)| id)
 }
 
 #[cfg(test)]
@@ -191,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_request_counts_once_and_all_survive_a_restart() {
+    fn each_mount_of_an_id_needs_its_unmount_and_all_survive_a_restart() {
         let folder = folder();
         let mut requests = Requests::open(folder.path()).expect("opens");
         requests.add("db", "one", None).expect("kept");
@@ -201,6 +234,7 @@ mod tests {
         drop(requests);
         let mut requests = Requests::open(folder.path()).expect("opens again");
         assert_eq!((requests.count("db"), requests.count("logs"), requests.count("none")), (2, 1, 0));
+        assert_eq!(requests.remove("db", "one").expect("kept"), 2, "it was mounted twice");
         assert_eq!(requests.remove("db", "one").expect("kept"), 1);
         assert_eq!(requests.remove("db", "one").expect("was taken back"), 1);
         assert_eq!(requests.remove("none", "one").expect("never was"), 0);

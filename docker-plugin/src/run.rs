@@ -1,12 +1,14 @@
 //! The plugin as a process.
 
+use crate::catalog::Catalog;
 use crate::cluster::ClusterVolumes;
 use crate::config::Config;
 use crate::handlers::Plugin;
 use crate::host;
 use crate::metrics::Metrics;
 use crate::requests::{Requests, RequestsError};
-use crate::server;
+use crate::volumes::Volumes;
+use crate::{gate, server};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_telemetry::http::{self, Health};
 use holdfast_telemetry::metrics::Registry;
@@ -16,7 +18,20 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Between two looks for mounts that no container needs. By eye.
+const RECONCILE_PAUSE: Duration = Duration::from_secs(5);
+/// Between two attempts to start the containers that failed during an outage.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// Between two listings of the cluster's volumes, at the least and at the most. A volume that another host creates in the last pause
+/// before an outage is unknown here.
+const REFRESH_PAUSE_MIN: Duration = Duration::from_secs(1);
+const REFRESH_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The pause is so many times what a listing takes, which bounds the load on a cluster with many volumes.
+const REFRESH_PAUSE_FACTOR: u32 = 10;
 
 /// Why the plugin cannot serve.
 #[derive(Debug, thiserror::Error)]
@@ -102,18 +117,58 @@ async fn serve(
         .map_err(|source| RunError::Host { path: config.state_dir.clone(), source })?;
     let listener = listen(&config.socket).await?;
     let launcher = Launcher::start(config.program, config.mounts_outlive, &config.state_dir, config.cluster.cluster)?;
-    let volumes = ClusterVolumes::new(cluster, launcher, config.cluster_file, node, mount_dir);
+    let volumes = ClusterVolumes::new(cluster, launcher, config.cluster_file, node, mount_dir.clone());
+    let gates = volumes.gates().listen().and_then(|gates| {
+        gates.set_nonblocking(true)?;
+        tokio::net::UnixListener::from_std(gates)
+    });
+    let gates = gates.map_err(|source| RunError::Directory { path: mount_dir, source })?;
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
-    let plugin = Arc::new(Plugin::new(volumes, requests, metrics));
+    let plugin = Arc::new(Plugin::new(volumes, requests, Catalog::open(&config.state_dir), config.mount_wait, metrics));
     let telemetry = http::serve(&config.telemetry, registry, Arc::new(Runs)).await?;
     ready(&config.socket, telemetry.as_ref().map(http::Endpoint::address));
-    // Beside serving: a mount that does not go at once keeps only its own volume waiting.
-    let reconciled = tokio::spawn({
-        let plugin = Arc::clone(&plugin);
-        async move { plugin.reconcile().await }
-    });
+    // Aborted when this returns.
+    let mut background = JoinSet::new();
+    background.spawn(reconcile(Arc::clone(&plugin)));
+    background.spawn(follow_volumes(Arc::clone(&plugin)));
+    background.spawn(restart_containers(Arc::clone(&plugin)));
+    background.spawn(gate::serve(gates, Arc::clone(&plugin)));
     server::serve(listener, plugin, stop).await;
-    reconciled.abort();
     Ok(())
+}
+
+async fn reconcile<V: Volumes>(plugin: Arc<Plugin<V>>) {
+    loop {
+        plugin.reconcile().await;
+        tokio::time::sleep(RECONCILE_PAUSE).await;
+    }
+}
+
+async fn restart_containers<V: Volumes>(plugin: Arc<Plugin<V>>) {
+    loop {
+        tokio::time::sleep(RESTART_PAUSE).await;
+        plugin.restart_containers().await;
+    }
+}
+
+/// Keeps the catalog up to date, so that it also has the volumes of other hosts and of administrators when an outage begins.
+async fn follow_volumes<V: Volumes>(plugin: Arc<Plugin<V>>) {
+    let (mut took_before, mut answered) = (Duration::ZERO, true);
+    loop {
+        let begun = Instant::now();
+        let refreshed = plugin.refresh().await;
+        match &refreshed {
+            Ok(()) if !answered => tracing::info!("the cluster answers again"),
+            Err(error) if answered => {
+                tracing::warn!(error, "cannot list volumes; those that were last seen still count")
+            }
+            _ => {}
+        }
+        answered = refreshed.is_ok();
+        let took = if answered { begun.elapsed() } else { Duration::ZERO };
+        // The shorter of two: one slow listing is an election, not a large cluster.
+        let usual = took.min(std::mem::replace(&mut took_before, took));
+        tokio::time::sleep((usual * REFRESH_PAUSE_FACTOR).clamp(REFRESH_PAUSE_MIN, REFRESH_PAUSE_MAX)).await;
+    }
 }

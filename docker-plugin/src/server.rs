@@ -14,7 +14,6 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,7 +116,7 @@ async fn call<V: Volumes>(
     calls: Arc<Semaphore>,
     engine: Option<Engine>,
     request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+) -> std::io::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     if head.method != Method::POST {
         return Ok(response(Answer::refusal(StatusCode::METHOD_NOT_ALLOWED, "POST only")));
@@ -129,6 +128,9 @@ async fn call<V: Volumes>(
             return Ok(response(Answer::refusal(StatusCode::BAD_REQUEST, &reason)));
         }
     };
+    if api::is_emptied_get(head.uri.path(), &body) {
+        return Err(std::io::Error::other("a Get without a body"));
+    }
     let (sender, receiver) = oneshot::channel();
     // Not in this future, which ends with the connection: a mount that was begun is finished or undone.
     tokio::spawn(async move {

@@ -22,6 +22,25 @@ pub struct Status {
     mounted_by: Vec<MountedBy>,
 }
 
+/// The status of a volume about which the cluster says nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Unconfirmed {
+    /// As in [`Status`].
+    pub containers_here: usize,
+    /// Why the other fields are missing.
+    pub error: String,
+}
+
+/// Either status.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Shown {
+    /// The cluster has answered.
+    Confirmed(Status),
+    /// It has not.
+    Unconfirmed(Unconfirmed),
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct MountedBy {
     host: String,

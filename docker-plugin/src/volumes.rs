@@ -1,6 +1,7 @@
 //! What the plugin needs of the cluster and of this host's mounts: a trait, so that the protocol can be tested without either.
 
 use crate::options::{Access, Wanted};
+use holdfast_volume::VolumeError;
 use holdfast_wire::open::OpenRule;
 use std::error::Error;
 use std::future::Future;
@@ -55,6 +56,49 @@ pub struct Usage {
 /// Why the cluster, or this host, cannot do it.
 pub type Failure = Box<dyn Error + Send + Sync>;
 
+/// What a [`Failure`] says about a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The cluster has answered that this plugin cannot have it.
+    Refused,
+    /// The cluster has not answered, or is still at work: a later attempt may succeed.
+    Unavailable,
+    /// Nothing.
+    Other,
+}
+
+impl Cause {
+    /// The cause of a failure.
+    pub fn of(failure: &Failure) -> Self {
+        use VolumeError::{Foreign, Invalid, NoVolume, NotAttached, Pending, Unavailable};
+        match failure.downcast_ref() {
+            Some(NoVolume { .. } | Foreign { .. } | Invalid { .. } | NotAttached { .. }) => Self::Refused,
+            Some(Unavailable { .. } | Pending { .. }) => Self::Unavailable,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Whether containers of this host use a volume, as the kernel shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Use {
+    /// None does.
+    None,
+    /// Only through an earlier mount, which was fenced or hidden and is no longer at the mount point.
+    EarlierMount,
+    /// Through the mount at the mount point.
+    PresentMount,
+}
+
+/// When a single-writer volume is taken from another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Takeover {
+    /// Before it is mounted.
+    Now,
+    /// At [`Volumes::take_over`]. Until then this host is a guest, and its mount asks about each request.
+    Deferred,
+}
+
 /// What came of creating a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Created {
@@ -84,15 +128,23 @@ pub trait Volumes: Send + Sync + 'static {
     /// How full it is and who uses it.
     fn usage(&self, name: &str) -> impl Future<Output = Result<Usage, Failure>> + Send;
 
-    /// Has it mounted on this host, and says where. What is mounted and works stays; what is dead, or was ended by others, is replaced. A
-    /// volume for a single writer is this host's alone when this returns: nobody who had it before can change a byte of it.
-    fn mount(&self, volume: &Volume) -> impl Future<Output = Result<PathBuf, Failure>> + Send;
+    /// Has it mounted on this host, and says where. What is mounted and works stays; what is dead, or was ended by others, is replaced.
+    fn mount(&self, volume: &Volume, takeover: Takeover) -> impl Future<Output = Result<PathBuf, Failure>> + Send;
+
+    /// Whether this host has mounted it as a guest, and has not taken it over.
+    fn is_guest(&self, name: &str) -> bool;
+
+    /// Whether it is a single-writer volume whose holder is another host.
+    fn is_held_elsewhere(&self, name: &str) -> impl Future<Output = Result<bool, Failure>> + Send;
+
+    /// Makes the guest mount of this generation the holder. When this returns, the former holder cannot change a byte.
+    fn take_over(&self, name: &str, generation: u64) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Takes its mount away. Done if there is none.
     fn unmount(&self, name: &str) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Whether anything but this host's own place of the mount is left of it: a container that runs.
-    fn is_in_use(&self, name: &str) -> impl Future<Output = Result<bool, Failure>> + Send;
+    /// Whether a running container has it.
+    fn use_here(&self, name: &str) -> impl Future<Output = Result<Use, Failure>> + Send;
 
     /// Where it is mounted on this host, dead or alive. Asks nobody.
     fn mounted_at(&self, name: &str) -> Option<PathBuf>;

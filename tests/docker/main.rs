@@ -1,7 +1,9 @@
 //! Volumes of Docker's containers, with the real engine: an engine and a plugin on each of two hosts, before a cluster of processes.
 
+mod copies;
 mod life;
 mod managed;
+mod outage;
 mod zombie;
 
 use holdfast_tests::docker::{DockerHost, PROGRAMS};

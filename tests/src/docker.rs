@@ -29,6 +29,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(130);
 /// A host with an engine.
 #[derive(Debug)]
 pub struct DockerHost {
+    name: String,
     folder: PathBuf,
     /// What it all runs on.
     pub machine: Host,
@@ -42,6 +43,33 @@ impl DockerHost {
     /// # Errors
     /// When a namespace cannot be made, or something does not start; the end of its log is in the error.
     pub fn start(cluster: &Cluster, name: &str) -> Result<Self> {
+        let mut host = Self::boot(cluster, name)?;
+        host.start_plugin()?;
+        host.start_engine()?;
+        host.import()?;
+        Ok(host)
+    }
+
+    /// Cuts the host's power, then starts its plugin with further flags and its engine. Does not wait for the engine, which answers only
+    /// after it has tried to restart its containers.
+    ///
+    /// # Errors
+    /// When something does not start.
+    pub fn reboot(&mut self, cluster: &Cluster, plugin_flags: &[&str]) -> Result<()> {
+        self.machine.end();
+        self.engine.wait_ended(START_LIMIT)?;
+        self.plugin.wait_ended(START_LIMIT)?;
+        // A real host has these in `/run`.
+        std::fs::remove_dir_all(self.folder.join("exec"))?;
+        std::fs::remove_file(self.folder.join("engine.pid"))?;
+        *self = Self::boot(cluster, &self.name)?;
+        self.plugin.add_words(plugin_flags);
+        self.start_plugin()?;
+        self.engine.start()
+    }
+
+    /// A host on which nothing runs yet.
+    fn boot(cluster: &Cluster, name: &str) -> Result<Self> {
         let janitor = cluster.janitor();
         let folder = cluster.folder().join(format!("docker-{name}"));
         let log = |what: &str| folder.join(format!("{what}.log"));
@@ -50,11 +78,7 @@ impl DockerHost {
         let engine = machine.inside(&Self::engine_command(&folder)?)?;
         let plugin = Process::new(&format!("{name}-plugin"), plugin, &log("plugin"), janitor);
         let engine = Process::new(&format!("{name}-engine"), engine, &log("engine"), janitor);
-        let mut host = Self { folder, machine, engine, plugin };
-        host.start_plugin()?;
-        host.start_engine()?;
-        host.import()?;
-        Ok(host)
+        Ok(Self { name: name.to_owned(), folder, machine, engine, plugin })
     }
 
     fn plugin_command(cluster: &Cluster, folder: &Path) -> Result<Vec<String>> {
@@ -241,6 +265,19 @@ impl DockerHost {
         let folder = self.folder.to_string_lossy();
         let ours = table.lines().filter(|line| line.contains(&*folder));
         Ok(ours.filter_map(of).filter_map(first).collect())
+    }
+
+    /// What the plugin has logged.
+    pub fn plugin_log(&self) -> String {
+        self.plugin.log()
+    }
+
+    /// A file of the plugin's state directory.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn plugin_state(&self, file: &str) -> Result<String> {
+        Ok(std::fs::read_to_string(self.folder.join("state").join(file))?)
     }
 
     /// The ends of its logs, those of its mounts included.

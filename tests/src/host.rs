@@ -48,7 +48,8 @@ impl Host {
             // Those who were killed take a moment to leave.
             let remove = format!("find {0} -depth -type d -delete; [ -e {0} ] || break", quote(&group));
             cluster.janitor().promise(&format!("(for _ in $(seq 100); do {remove}; sleep 0.1; done)"))?;
-            std::fs::create_dir(&group).with_context(|| group.display().to_string())?;
+            // A host that boots again has its cgroups already.
+            std::fs::create_dir_all(&group).with_context(|| group.display().to_string())?;
             if group.join("tasks").exists() && group.join("cpuset.cpus").exists() {
                 for file in ["cpuset.cpus", "cpuset.mems"] {
                     std::fs::write(group.join(file), std::fs::read(ours.join(file))?)?;

@@ -187,6 +187,12 @@ impl From<MountsOutlive> for Outlive {
     }
 }
 
+/// A mount may have to wait for a lease to expire, and the Docker engine gives up after two minutes.
+fn mount_wait(text: &str) -> Result<std::time::Duration, String> {
+    let holdfast_config::Span(wait) = text.parse().map_err(|error: holdfast_config::UnitError| error.to_string())?;
+    if (15..=115).contains(&wait.as_secs()) { Ok(wait) } else { Err("it must be between 15s and 115s".into()) }
+}
+
 /// `holdfast docker-plugin`
 #[derive(Debug, Args)]
 pub struct DockerPlugin {
@@ -202,6 +208,10 @@ pub struct DockerPlugin {
     /// Mount volumes below this directory; `mounts` in the state's if not given.
     #[arg(long, value_name = "DIR")]
     pub mount_dir: Option<PathBuf>,
+    /// How long a container's start waits for an unavailable cluster, from 15s to 115s. After that the start fails, and a container with a
+    /// restart policy is started when the cluster is back.
+    #[arg(long, default_value = "110s", value_parser = mount_wait, value_name = "DURATION")]
+    pub mount_wait: std::time::Duration,
     /// What of this plugin may end without its mounts.
     #[arg(long, value_enum, default_value_t = MountsOutlive::Process, value_name = "WHAT")]
     pub mounts_outlive: MountsOutlive,

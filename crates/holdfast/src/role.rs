@@ -54,7 +54,16 @@ pub async fn storage(path: &Path) -> Result<ExitCode> {
 
 /// Runs a Docker volume plugin.
 pub async fn docker_plugin(plugin: cli::DockerPlugin) -> Result<ExitCode> {
-    let cli::DockerPlugin { cluster: path, socket, state_dir, mount_dir, mounts_outlive, node_id, telemetry } = plugin;
+    let cli::DockerPlugin {
+        cluster: path,
+        socket,
+        state_dir,
+        mount_dir,
+        mounts_outlive,
+        mount_wait,
+        node_id,
+        telemetry,
+    } = plugin;
     // A managed plugin has the variable whether or not anybody has set it.
     let node_id = node_id.filter(|id| !id.is_empty());
     let mut cluster = ClusterFile::load(&path)?;
@@ -68,6 +77,7 @@ pub async fn docker_plugin(plugin: cli::DockerPlugin) -> Result<ExitCode> {
         socket,
         state_dir,
         mount_dir,
+        mount_wait,
         node_id,
         telemetry,
         program,

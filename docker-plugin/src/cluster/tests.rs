@@ -3,6 +3,7 @@
 use super::*;
 use crate::host::node_id;
 use crate::requests::Requests;
+use crate::volumes::Cause;
 use holdfast_volume::fake::{Cut, FakeCluster};
 use holdfast_wire::open::OpenRule;
 
@@ -137,32 +138,27 @@ async fn a_takeover_that_is_cut_off_at_any_request_is_finished_by_the_next() {
     }
 }
 
-/// One mount of a table.
-fn seen((id, parent): (u32, u32), device: &str, root: &str, point: &str) -> Mounted {
-    let (device, kind, source, options) = (device.into(), String::new(), String::new(), String::new());
-    Mounted { id, parent, device, root: root.into(), point: point.into(), kind, source, options, shared: true }
-}
-
-#[test]
-fn a_container_uses_a_volume_and_the_host_that_sees_the_plugins_mounts_does_not() {
-    // The plugin in a container of the engine's: what it mounts appears on the host as well, under another name.
-    let shared = "/var/lib/docker/plugins/7/propagated-mount";
-    let own = [
-        seen((10, 1), "0:40", "/", "/"),
-        seen((11, 10), "8:1", shared, "/mnt/holdfast"),
-        seen((12, 11), "0:51", "/", "/mnt/holdfast/db"),
-    ];
-    let mut host = vec![
-        seen((20, 1), "8:1", "/", "/"),
-        seen((21, 20), "8:1", shared, shared),
-        seen((22, 21), "0:51", "/", &format!("{shared}/db")),
-    ];
-    assert!(!is_elsewhere_in(&own, &own, &own[2]) && !is_elsewhere_in(&host, &own, &own[2]));
-    let mut container = vec![seen((30, 1), "0:60", "/", "/"), seen((31, 30), "0:52", "/", "/data")];
-    assert!(!is_elsewhere_in(&container, &own, &own[2]), "that is another volume");
-    container.push(seen((32, 30), "0:51", "/", "/db"));
-    assert!(is_elsewhere_in(&container, &own, &own[2]));
-    // While the engine starts a container, its volume may be seen on the host alone.
-    host.push(seen((23, 20), "0:51", "/", "/var/lib/docker/overlay2/9/merged/db"));
-    assert!(is_elsewhere_in(&host, &own, &own[2]));
+#[tokio::test]
+async fn a_guest_fences_the_holder_only_when_it_takes_over_and_is_then_fenced_like_any_holder() {
+    let cluster = FakeCluster::default();
+    let (a, b, c) = (host(&cluster, "a"), host(&cluster, "b"), host(&cluster, "c"));
+    let volume = made(&a, Access::SingleWriter).await;
+    let mut admitted = Vec::new();
+    for host in [&a, &b, &c] {
+        let attachment = host.admit(&volume).await.expect("attached");
+        assert_eq!(host.admit(&volume).await.expect("attached"), attachment);
+        let session = cluster.open("db", &attachment.instance, attachment.generation).expect("let in");
+        admitted.push((attachment.generation, session));
+    }
+    let open = || admitted.iter().map(|(_, session)| cluster.is_open(*session)).collect::<Vec<_>>();
+    assert_eq!(open(), [true, true, true]);
+    b.take_over("db", admitted[1].0).await.expect("taken over");
+    b.take_over("db", admitted[1].0).await.expect("the same again");
+    assert_eq!(open(), [false, true, true]);
+    c.take_over("db", admitted[2].0).await.expect("taken over");
+    assert_eq!(open(), [false, false, true]);
+    // A request on b's fenced mount, although b is a guest again.
+    b.admit(&volume).await.expect("attached");
+    let refused = b.take_over("db", admitted[1].0).await.expect_err("its attachment is over");
+    assert_eq!((Cause::of(&refused), open()), (Cause::Refused, vec![false, false, true]));
 }

@@ -1,6 +1,7 @@
 //! The protocol as the engine speaks it, over a socket, before a cluster in memory.
 
 use super::*;
+use crate::catalog::Catalog;
 use crate::metrics::Metrics;
 use crate::options::Access;
 use crate::requests::Requests;
@@ -32,7 +33,14 @@ impl Served {
 
     async fn with(folder: TempDir, memory: Memory) -> Self {
         let requests = Requests::open(&folder.path().join("state")).expect("opens");
-        let plugin = Arc::new(Plugin::new(memory.clone(), requests, Metrics::register(&mut Registry::default())));
+        let catalog = Catalog::open(&folder.path().join("state"));
+        let plugin = Arc::new(Plugin::new(
+            memory.clone(),
+            requests,
+            catalog,
+            Duration::from_secs(60),
+            Metrics::register(&mut Registry::default()),
+        ));
         plugin.reconcile().await;
         let listener = listen(&folder.path().join("plugins/holdfast.sock")).await.expect("listens");
         let (stop, stopped) = watch::channel(false);
@@ -51,12 +59,18 @@ impl Served {
         UnixStream::connect(self.folder.path().join("plugins/holdfast.sock")).await.expect("connected")
     }
 
-    /// Status and body of what answers a request.
-    async fn raw(&self, request: &str) -> (u16, String) {
+    /// All that answers a request.
+    async fn raw_text(&self, request: &str) -> String {
         let mut stream = self.connect().await;
         stream.write_all(request.as_bytes()).await.expect("sent");
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.expect("answered");
+        answer
+    }
+
+    /// Status and body of what answers a request.
+    async fn raw(&self, request: &str) -> (u16, String) {
+        let answer = self.raw_text(request).await;
         let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
         let (_, body) = answer.split_once("\r\n\r\n").expect("a body");
         (status, body.to_owned())
@@ -95,6 +109,8 @@ fn request(path: &str, body: &str) -> String {
     let length = body.len();
     format!("POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
 }
+
+mod engine_habits;
 
 #[tokio::test]
 async fn the_plugin_is_a_volume_driver_of_global_scope() {
@@ -235,7 +251,9 @@ async fn what_a_killed_engine_forgot_counts_no_more_once_no_container_has_it() {
     let reason = served.refused("Remove", json!({ "Name": "db" })).await;
     assert!(reason.contains("in use by 1"), "{reason}");
     served.memory.state().in_use.clear();
+    served.memory.state().in_use.insert("logs".into());
     served.must("Mount", json!({ "Name": "logs", "ID": "one" })).await;
+    served.memory.state().in_use.clear();
     let reason = served.refused("Remove", json!({ "Name": "logs" })).await;
     assert!(reason.contains("in use by 2"), "the engine that runs may be starting a container: {reason}");
     served.must("Unmount", json!({ "Name": "logs", "ID": "one" })).await;

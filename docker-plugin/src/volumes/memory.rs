@@ -1,7 +1,8 @@
 //! A cluster and a host in memory, for tests of what is in front of them.
 
-use super::{Created, Failure, Usage, Used, User, Volume, Volumes};
+use super::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
 use crate::options::{Access, Wanted};
+use holdfast_volume::VolumeError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -17,6 +18,12 @@ pub(crate) struct State {
     pub mounted: BTreeSet<String>,
     /// By containers that run.
     pub in_use: BTreeSet<String>,
+    /// Held by another host, so that a deferred takeover mounts them as a guest.
+    pub held_elsewhere: BTreeSet<String>,
+    /// The cluster does not answer.
+    pub is_down: bool,
+    /// Calls that failed for that reason.
+    pub unanswered: usize,
     /// Who else has it.
     pub others: BTreeMap<String, Vec<User>>,
     /// Fails with this text, until taken out: by the name of the call.
@@ -46,6 +53,10 @@ impl Memory {
 
     fn call(&self, call: &'static str, name: &str) -> Result<MutexGuard<'_, State>, Failure> {
         let mut state = self.state();
+        if state.is_down {
+            state.unanswered += 1;
+            return Err(VolumeError::Unavailable { reason: "no leader".into() }.into());
+        }
         if let Some(reason) = state.failing.get(call) {
             return Err((*reason).into());
         }
@@ -101,7 +112,7 @@ impl Volumes for Memory {
         Ok(Usage { used: is_here.then_some(Used { bytes: 4096, inodes: 2 }), users })
     }
 
-    async fn mount(&self, volume: &Volume) -> Result<PathBuf, Failure> {
+    async fn mount(&self, volume: &Volume, _: Takeover) -> Result<PathBuf, Failure> {
         self.state().waiting += 1;
         self.mounts_let_through.acquire().await.expect("open").forget();
         self.state().waiting -= 1;
@@ -123,8 +134,22 @@ impl Volumes for Memory {
         Ok(())
     }
 
-    async fn is_in_use(&self, name: &str) -> Result<bool, Failure> {
-        Ok(self.state().in_use.contains(name))
+    fn is_guest(&self, name: &str) -> bool {
+        let state = self.state();
+        state.mounted.contains(name) && state.held_elsewhere.contains(name)
+    }
+
+    async fn is_held_elsewhere(&self, name: &str) -> Result<bool, Failure> {
+        Ok(self.call("find holder", name)?.held_elsewhere.contains(name))
+    }
+
+    async fn take_over(&self, name: &str, _: u64) -> Result<(), Failure> {
+        self.call("take over", name)?.held_elsewhere.remove(name);
+        Ok(())
+    }
+
+    async fn use_here(&self, name: &str) -> Result<Use, Failure> {
+        Ok(if self.state().in_use.contains(name) { Use::PresentMount } else { Use::None })
     }
 
     fn mounted_at(&self, name: &str) -> Option<PathBuf> {

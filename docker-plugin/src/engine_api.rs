@@ -1,0 +1,151 @@
+//! A client for the three calls of the Docker Engine API that [`crate::restarts`] needs.
+//!
+//! It connects only to a socket on which the given engine itself listens, so it needs no setting and cannot reach another engine.
+
+use crate::engine::Engine;
+use crate::volumes::Failure;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty};
+use hyper::header::HOST;
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::net::UnixStream;
+
+/// Longer than a start can wait for its volumes.
+const CALL_TIMEOUT: Duration = Duration::from_secs(150);
+/// The flags of a listening socket in `/proc/net/unix`.
+const LISTENING: &str = "00010000";
+
+/// The parts of a container's description that are used here.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Container {
+    pub id: String,
+    pub name: String,
+    pub state: State,
+    pub host_config: HostConfig,
+    pub mounts: Vec<Mount>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct State {
+    pub running: bool,
+    /// Why the last start failed.
+    pub error: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct HostConfig {
+    pub restart_policy: RestartPolicy,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct RestartPolicy {
+    pub name: String,
+}
+
+/// Name and driver are empty unless it is a volume.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Mount {
+    pub name: String,
+    pub driver: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listed {
+    id: String,
+    mounts: Option<Vec<Mount>>,
+}
+
+/// The API socket of an engine.
+pub(crate) struct EngineApi(PathBuf);
+
+impl EngineApi {
+    /// Finds the engine's socket. `None` if it listens only on TCP, or under a name that is set only in `daemon.json`.
+    pub fn of(engine: Engine) -> Option<Self> {
+        let process = PathBuf::from(format!("/proc/{}", engine.pid()));
+        let read =
+            |file: &str| std::fs::read(process.join(file)).map(|text| String::from_utf8_lossy(&text).into_owned());
+        let descriptors = std::fs::read_dir(process.join("fd")).ok()?.flatten();
+        let open = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).collect();
+        let table = read("net/unix").ok()?;
+        let path = api_socket(&table, &open, &read("cmdline").ok()?)?;
+        // Through its root, because a managed plugin has another one. `/var/run` is an absolute link, which would lead back into ours.
+        let inside = |path: &str| process.join("root").join(path.trim_start_matches('/'));
+        let without_link = path.strip_prefix("/var").filter(|rest| rest.starts_with("/run/")).map(inside);
+        Some(Self(without_link.filter(|path| path.exists()).unwrap_or_else(|| inside(path))))
+    }
+
+    /// The containers that have a volume, whether they run or not.
+    pub async fn containers_with(&self, volume: &str) -> Result<Vec<Container>, Failure> {
+        let listed: Vec<Listed> = serde_json::from_slice(&self.call(Method::GET, "/containers/json?all=1").await?.1)?;
+        let mut containers = Vec::new();
+        for Listed { id, mounts } in listed {
+            if mounts.iter().flatten().any(|mount| mount.name == volume) {
+                let (status, body) = self.call(Method::GET, &format!("/containers/{id}/json")).await?;
+                if status != StatusCode::NOT_FOUND {
+                    containers.push(serde_json::from_slice(&body)?);
+                }
+            }
+        }
+        Ok(containers)
+    }
+
+    /// Starts a container. The inner error is the engine's refusal.
+    pub async fn start(&self, id: &str) -> Result<Result<(), String>, Failure> {
+        let (status, body) = self.call(Method::POST, &format!("/containers/{id}/start")).await?;
+        let is_running = status.is_success() || status == StatusCode::NOT_MODIFIED;
+        Ok(if is_running { Ok(()) } else { Err(String::from_utf8_lossy(&body).trim().to_owned()) })
+    }
+
+    async fn call(&self, method: Method, path: &str) -> Result<(StatusCode, Bytes), Failure> {
+        let request = Request::builder().method(method).uri(path).header(HOST, "docker").body(Empty::<Bytes>::new())?;
+        let stream = TokioIo::new(UnixStream::connect(&self.0).await?);
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+        // Ends when the sender and the response are dropped.
+        drop(tokio::spawn(connection));
+        let answered = async {
+            let (head, body) = sender.send_request(request).await?.into_parts();
+            Ok((head.status, body.collect().await?.to_bytes()))
+        };
+        tokio::time::timeout(CALL_TIMEOUT, answered).await?
+    }
+}
+
+/// Among the sockets that a process has `open` and listens on, the one that its command line names or that has the default name.
+fn api_socket<'a>(table: &'a str, open: &HashSet<PathBuf>, command_line: &str) -> Option<&'a str> {
+    table.lines().find_map(|line| {
+        let [_, _, _, flags, _, _, inode, path] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+        let is_named = path.ends_with("/docker.sock") || command_line.contains(&format!("unix://{path}\0"));
+        (flags == LISTENING && is_named && open.contains(&PathBuf::from(format!("socket:[{inode}]")))).then_some(path)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_api_socket_of_the_engine_itself_is_chosen() {
+        let table = "Num RefCount Protocol Flags Type St Inode Path
+            0: 00000002 00000000 00010000 0001 01 10 /other/docker.sock
+            0: 00000002 00000000 00010000 0001 01 11 /run/docker/metrics.sock
+            0: 00000003 00000000 00000000 0001 03 12
+            0: 00000002 00000000 00010000 0001 01 13 /srv/engine.sock
+            0: 00000002 00000000 00010000 0001 01 14 /run/docker.sock";
+        let open = |inodes: &[u32]| inodes.iter().map(|inode| format!("socket:[{inode}]").into()).collect();
+        assert_eq!(api_socket(table, &open(&[11, 12, 14]), "dockerd\0-H\0fd://\0"), Some("/run/docker.sock"));
+        let named = "dockerd\0--host=unix:///srv/engine.sock\0";
+        assert_eq!(api_socket(table, &open(&[11, 13]), named), Some("/srv/engine.sock"));
+        assert_eq!(api_socket(table, &open(&[11, 12]), named), None);
+    }
+}

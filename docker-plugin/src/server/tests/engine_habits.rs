@@ -1,0 +1,103 @@
+//! What the real engine does beyond the documented protocol: how it takes errors of `Get`, and how it repeats ids.
+
+use super::*;
+
+fn db(id: &str) -> Value {
+    json!({ "Name": "db", "ID": id })
+}
+
+async fn with_db() -> Served {
+    let served = Served::new().await;
+    served.must("Create", json!({ "Name": "db" })).await;
+    served
+}
+
+fn is_mounted(served: &Served) -> bool {
+    served.memory.state().mounted.contains("db")
+}
+
+#[tokio::test]
+async fn during_an_outage_a_known_volume_is_found_and_listed_but_not_removed_also_after_a_restart() {
+    let served = with_db().await;
+    served.memory.state().is_down = true;
+    let served = served.restarted().await;
+    let got = served.must("Get", json!({ "Name": "db" })).await;
+    assert!(got["Volume"]["Status"]["error"].as_str().is_some_and(|error| error.contains("no leader")), "{got}");
+    assert_eq!(served.must("List", json!({})).await["Volumes"], json!([{ "Name": "db", "Mountpoint": "" }]));
+    served.must("Path", json!({ "Name": "db" })).await;
+    assert!(served.refused("Remove", json!({ "Name": "db" })).await.contains("no leader"));
+    served.must("Get", json!({ "Name": "db" })).await;
+
+    served.memory.state().is_down = false;
+    served.memory.state().failing.insert("usage", "the leader has changed");
+    served.must("Get", json!({ "Name": "db" })).await;
+}
+
+#[tokio::test]
+async fn mount_and_the_get_of_an_unknown_name_wait_for_the_end_of_an_outage() {
+    let served = with_db().await;
+    let unseen = Volume { name: "unseen".into(), ..served.memory.state().volumes["db"].clone() };
+    served.memory.state().volumes.insert("unseen".into(), unseen);
+    for (call, body) in [("Mount", db("one")), ("Get", json!({ "Name": "unseen" }))] {
+        let before = served.memory.state().unanswered;
+        served.memory.state().is_down = true;
+        tokio::join!(served.must(call, body), async {
+            wait_until(|| served.memory.state().unanswered > before + 1).await;
+            served.memory.state().is_down = false;
+        });
+    }
+}
+
+#[tokio::test]
+async fn a_get_that_is_repeated_without_its_body_gets_no_answer() {
+    let served = Served::new().await;
+    assert_eq!(served.raw_text(&request("/VolumeDriver.Get", "")).await, "");
+}
+
+#[tokio::test]
+async fn a_copy_with_the_id_of_a_running_container_leaves_its_mount_also_over_a_restart() {
+    let served = with_db().await;
+    served.must("Mount", db("one")).await;
+    served.must("Mount", db("one")).await;
+    let served = served.restarted().await;
+    served.must("Unmount", db("one")).await;
+    assert!(is_mounted(&served));
+    served.must("Unmount", db("one")).await;
+    assert!(!is_mounted(&served));
+}
+
+#[tokio::test]
+async fn an_unmount_without_its_mount_leaves_the_volume_to_the_container_until_that_has_ended() {
+    let served = with_db().await;
+    served.must("Mount", db("one")).await;
+    served.memory.state().in_use.insert("db".into());
+    served.must("Unmount", db("one")).await;
+    assert!(served.refused("Remove", json!({ "Name": "db" })).await.contains("in use by 1"));
+    assert!(is_mounted(&served));
+    served.memory.state().in_use.clear();
+    assert!(!is_mounted(&served.restarted().await), "the engine sends no second Unmount");
+}
+
+#[tokio::test]
+async fn a_container_that_stopped_while_no_plugin_ran_is_counted_once_at_its_next_start() {
+    let served = with_db().await;
+    served.must("Mount", db("one")).await;
+    let served = served.restarted().await;
+    served.must("Mount", db("one")).await;
+    served.must("Unmount", db("one")).await;
+    assert!(!is_mounted(&served));
+}
+
+#[tokio::test]
+async fn a_fenced_container_does_not_keep_the_guest_mount_of_a_copy() {
+    let served = with_db().await;
+    served.must("Mount", db("zombie")).await;
+    served.memory.state().mounted.clear();
+    served.memory.state().held_elsewhere.insert("db".into());
+    served.must("Mount", db("zombie")).await;
+    served.must("Mount", db("starting")).await;
+    served.must("Unmount", db("zombie")).await;
+    assert!(is_mounted(&served));
+    served.must("Unmount", db("starting")).await;
+    assert!(!is_mounted(&served));
+}
