@@ -1,20 +1,20 @@
-//! What the driver is told at its start.
+//! The driver's configuration.
 
 use holdfast_client::{ClusterFile, ClusterFileError};
 use holdfast_volume::Outlive;
 use std::path::{Path, PathBuf};
 
-/// What the driver calls itself, unless it is told otherwise.
+/// The default driver name.
 pub const DRIVER_NAME: &str = "csi.holdfast.io";
-/// Where a node's driver keeps which inline volumes there are, unless it is told otherwise.
+/// The default state directory, which records the node's inline volumes.
 pub const STATE_DIR: &str = "/var/lib/holdfast/csi";
 
-/// Which services it has.
+/// The CSI services that a driver offers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Makes volumes and attaches them. One or several for a cluster.
+    /// Creates and attaches volumes. A cluster has one or more.
     Controller,
-    /// Mounts. One on each node.
+    /// Mounts volumes. Each node has one.
     Node,
     /// Both.
     All,
@@ -33,46 +33,46 @@ impl Role {
 /// Settings of a driver.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Which services.
+    /// The services to offer.
     pub role: Role,
     /// The socket it serves on.
     pub socket: PathBuf,
-    /// Where the cluster is, and an administrator's certificate for it: the driver decides who may mount.
+    /// The cluster's addresses and an administrator's certificate, which the driver needs to attach volumes.
     pub cluster: ClusterFile,
-    /// The file that says so, for mounts, which have a certificate of their own there.
+    /// The path of the cluster file. Mounts use the client certificate that it names.
     pub cluster_file: PathBuf,
-    /// `holdfast`, for mounts.
+    /// The `holdfast` binary that runs mounts.
     pub program: PathBuf,
-    /// What of it may end without its mounts.
+    /// Which part of the driver may end without ending its mounts.
     pub mounts_outlive: Outlive,
-    /// What the orchestrator calls this node.
+    /// The orchestrator's name for this node.
     pub node_id: String,
-    /// Where it keeps which inline volumes there are on this node. Must stay when the machine starts again.
+    /// The directory that records this node's inline volumes. It must survive a reboot.
     pub state_dir: PathBuf,
-    /// What the driver calls itself.
+    /// The driver's name.
     pub name: String,
     /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics`, or `off`.
     pub telemetry: String,
 }
 
-/// Why a driver cannot be run so.
+/// Why a configuration is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The endpoint.
-    #[error("endpoint {given:?} is no Unix socket; give one as unix:///PATH")]
+    /// The endpoint is not a Unix socket.
+    #[error("endpoint {given:?} is not a Unix socket; give one as unix:///PATH")]
     Endpoint {
-        /// What was given.
+        /// The given endpoint.
         given: String,
     },
-    /// The cluster file.
+    /// The cluster file cannot be loaded.
     #[error(transparent)]
     Cluster(#[from] ClusterFileError),
-    /// A path.
+    /// A path cannot be resolved.
     #[error("cannot find {path}: {source}")]
     Path {
-        /// Which.
+        /// The path.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
 }
@@ -88,7 +88,7 @@ pub fn socket_of(endpoint: &str) -> Result<PathBuf, ConfigError> {
 }
 
 impl Config {
-    /// A driver. `cluster` is the path of a cluster file, `node_id` this host's name if none is given.
+    /// A configuration with defaults. `cluster` is the path of a cluster file; `node_id` defaults to the host name.
     ///
     /// # Errors
     /// [`ConfigError`]

@@ -1,4 +1,4 @@
-//! The controller: volumes are made, and nodes are given the right to mount them.
+//! The CSI controller service: creates volumes and attaches them to nodes.
 
 use crate::metrics::Metrics;
 use crate::params::{self, Unsupported};
@@ -23,13 +23,13 @@ use holdfast_volume::{Attachment, BYTES_MAX, Cluster, Condition, Limits, VolumeF
 use std::collections::HashMap;
 use tonic::{Request, Response, Status, async_trait};
 
-/// Who manages the volumes that are made here.
+/// The driver label of the volumes that this driver creates.
 pub(crate) const DRIVER: &str = "csi";
-/// Before the name to go on after, in the token of a list.
+/// The prefix of a listing's token, which continues with the last name listed.
 const TOKEN: &str = "after:";
-/// In what a publication tells the node: the instance that its mounts say they are.
+/// The key of the publish context that holds the instance for the node's mounts.
 pub(crate) const INSTANCE: &str = "instance";
-/// The generation of it.
+/// The key that holds that instance's generation.
 pub(crate) const GENERATION: &str = "generation";
 
 /// The service.
@@ -41,7 +41,7 @@ pub(crate) struct ControllerService<C> {
     pub(crate) metrics: Metrics,
 }
 
-/// A size in the interface's number; none: not known, as the pool allows.
+/// A size as CSI encodes it; no limit becomes 0, which means unknown.
 fn size(bytes: Option<u64>) -> i64 {
     bytes.map_or(0, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
 }
@@ -50,7 +50,7 @@ pub(crate) fn condition(of: &Condition) -> VolumeCondition {
     VolumeCondition { abnormal: of.abnormal, message: of.message.clone() }
 }
 
-/// What the node is told of a publication.
+/// The publish context that the node gets for an attachment.
 pub(crate) fn publish_context(attachment: &Attachment) -> HashMap<String, String> {
     [
         (INSTANCE.to_owned(), attachment.instance.clone()),
@@ -72,7 +72,8 @@ impl<C: Cluster> ControllerService<C> {
         }
     }
 
-    /// Where a volume is published, and its condition. What cannot be read of it makes it an abnormal one, and hides nothing else.
+    /// The nodes to which a volume is published, and its condition. An unreadable attachment makes it abnormal, and the
+    /// others are still listed.
     fn published(&self, facts: &VolumeFacts, cluster: &Condition) -> (Vec<String>, Option<VolumeCondition>) {
         let (attachments, broken) = self.volumes.attachments_readable(facts);
         let condition = match broken {
@@ -89,11 +90,14 @@ impl<C: Cluster> ControllerService<C> {
         let parameters = params::parameters(&request.parameters)?;
         let mutable = params::parameters(&request.mutable_parameters)?;
         if request.volume_content_source.is_some() {
-            return Err(Status::invalid_argument("volumes are not made from snapshots or other volumes yet"));
+            return Err(Status::invalid_argument(
+                "creating a volume from a snapshot or another volume is not supported",
+            ));
         }
         let capacity = params::capacity(request.capacity_range.as_ref()).map_err(status)?;
         if !params::reaches(request.accessibility_requirements.as_ref(), &self.cluster) {
-            let reason = format!("a volume of this cluster is reached where {} is {}", params::TOPOLOGY, self.cluster);
+            let reason =
+                format!("this cluster's volumes are reachable only where {} is {}", params::TOPOLOGY, self.cluster);
             return Err(Status::resource_exhausted(reason));
         }
         let spec = VolumeSpec {
@@ -154,7 +158,7 @@ impl<C: Cluster> ControllerService<C> {
         let after = match request.starting_token.as_str() {
             "" => "",
             token => token.strip_prefix(TOKEN).ok_or_else(|| {
-                Status::aborted(format!("starting_token {token:?} is none of ours; begin again without one"))
+                Status::aborted(format!("starting_token {token:?} is invalid; list again without one"))
             })?,
         };
         let (found, next) = self.volumes.list(after, count).await.map_err(status)?;
@@ -209,14 +213,14 @@ impl<C: Cluster> ControllerService<C> {
         }
         let capacity = params::capacity(Some(range)).map_err(status)?;
         let now = self.volumes.expand(name, capacity).await.map_err(status)?;
-        // One without a limit is as large as anybody wants.
+        // A volume without a limit satisfies any requested size.
         let capacity_bytes = size(Some(now.unwrap_or(capacity.required)));
         Ok(ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: false })
     }
 
     async fn modify(self, request: ControllerModifyVolumeRequest) -> Result<ControllerModifyVolumeResponse, Status> {
         let name = params::required("volume_id", &request.volume_id)?;
-        // Nothing is asked for by no parameters, of a volume that must be there all the same.
+        // Without parameters nothing changes, but the volume must still exist.
         let wanted = params::parameters(&request.mutable_parameters)?;
         let change = |before: Limits| Limits { inodes: wanted.inodes.unwrap_or(before.inodes), ..before };
         self.volumes.set_limits(name, change).await.map_err(status)?;
@@ -225,9 +229,9 @@ impl<C: Cluster> ControllerService<C> {
     }
 }
 
-/// A later issue's.
+/// Snapshots are not implemented.
 fn no_snapshots<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("there are no snapshots yet"))
+    Err(Status::unimplemented("snapshots are not supported"))
 }
 
 #[async_trait]

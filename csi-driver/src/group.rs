@@ -1,6 +1,6 @@
-//! The group that is to have a volume's files, so that processes of that group can use them whoever they are.
+//! Applies `fsGroup`: gives a volume's files to a group, so that its members can use them under any user id.
 //!
-//! What is done once is not done again: the root directory is changed last, and says that all below it is as it should be.
+//! The root directory is changed last. If it has the group, everything below it is taken to be done.
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, chownat, fstat, open, openat};
 use rustix::process::Gid;
@@ -13,18 +13,18 @@ use std::path::Path;
 
 /// New files in a directory get its group.
 const SET_GROUP: u32 = 0o2000;
-/// What the group may do with a directory.
+/// The mode bits that a directory gains.
 const OF_DIRECTORY: u32 = SET_GROUP | 0o070;
-/// And with a file.
+/// The mode bits that a file gains.
 const OF_FILE: u32 = 0o060;
 
-/// Gives all that is in a volume to a group. Blocks for as long as there are files.
+/// Gives everything in a volume to a group. Blocks until all files are done.
 ///
-/// Others may change names below at the same time, and put a link to a file of the host where a file was: so nothing is reached by its path,
-/// no link is followed, and nothing of another file system is touched.
+/// A pod may replace a file by a link to a host file meanwhile. So the walk uses descriptors instead of paths, follows
+/// no link, and stays on one file system.
 ///
 /// # Errors
-/// When a file cannot be changed; the next try goes on.
+/// When a file cannot be changed; a retry continues the work.
 pub(crate) fn give(root: &Path, group: u32) -> io::Result<()> {
     let root = open(root, directory(), Mode::empty())?;
     let known = fstat(&root)?;
@@ -52,7 +52,7 @@ fn give_below(directory: &OwnedFd, known: &Stat, group: u32) -> io::Result<()> {
     give_one(directory.as_fd(), known, group, OF_DIRECTORY)
 }
 
-/// What a name leads to just now, whatever that is: its descriptor stays with it.
+/// Changes one entry through a descriptor, which keeps naming the same file if the entry is replaced.
 fn give_entry(parent: &OwnedFd, name: &CStr, of: &Stat, group: u32) -> io::Result<()> {
     let there = match openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
         Ok(there) => there,
@@ -77,9 +77,9 @@ fn give_one(file: BorrowedFd<'_>, known: &Stat, group: u32, mode: u32) -> io::Re
     }
     let wanted = (known.st_mode | mode) & 0o7777;
     let is_link = FileType::from_raw_mode(known.st_mode) == FileType::Symlink;
-    // A link has no mode of its own; and a changed group may have taken set-id bits away.
+    // A symbolic link has no mode. Changing the group may have cleared set-id bits.
     if !is_link && (wanted != known.st_mode & 0o7777 || known.st_gid != group) {
-        // A descriptor that only names a file takes no fchmod(2); what the kernel calls it leads to that very file (proc(5)).
+        // fchmod(2) refuses an `O_PATH` descriptor, but its link in `/proc` leads to the same file (proc(5)).
         let named = format!("/proc/self/fd/{}", file.as_raw_fd());
         std::fs::set_permissions(named, Permissions::from_mode(wanted))?;
     }
@@ -98,7 +98,7 @@ mod tests {
         std::fs::create_dir(&folder).expect("made");
         std::fs::write(&file, "x").expect("written");
         std::os::unix::fs::symlink("/nowhere", root.path().join("l")).expect("linked");
-        // What links lead to is not ours, files and directories alike.
+        // Targets of links must stay unchanged, whether files or directories.
         let other = tempfile::tempdir().expect("another folder");
         let outside = other.path().join("f");
         std::fs::write(&outside, "x").expect("written");
@@ -108,7 +108,7 @@ mod tests {
         for at in [outside.as_path(), other.path()] {
             std::fs::set_permissions(at, Permissions::from_mode(0o700)).expect("changed");
         }
-        // Our own group can be given by anybody.
+        // Assigning our own group needs no privilege.
         let group = root.path().metadata().expect("there").gid();
         give(root.path(), group).expect("given");
         let mode_of = |path: &Path| path.symlink_metadata().expect("there").mode() & 0o7777;
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!((mode(&file) & OF_FILE, mode(&file) & 0o111), (OF_FILE, 0));
         let is_all_given = || is_given(&rustix::fs::stat(root.path()).expect("there"), group);
         assert!(is_all_given());
-        // Given already: nothing below is looked at again.
+        // The root has the group, so nothing below it is examined again.
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).expect("changed");
         give(root.path(), group).expect("given");
         assert_eq!(mode(&file), 0o600);

@@ -1,4 +1,4 @@
-//! Who the driver is, what it has, and whether it can work.
+//! The CSI identity service: the driver's name, capabilities and readiness.
 
 use crate::proto::identity_server::Identity;
 use crate::proto::plugin_capability::service::Type as ServiceType;

@@ -1,15 +1,17 @@
-//! What a node's driver keeps on its host. All else that it must know is in the cluster; these are for when that cannot be asked, or must not know.
+//! The node driver's local files. All other state is in the cluster; these are needed while it is unavailable, or are
+//! secret.
 //!
 //! ```text
-//! STATE/inline/DIGEST           an inline volume of this node: its id, and `published` as soon as somebody may use it. There before the volume is
-//!                               made, and until it is deleted; stays when the machine starts again, as the volume does
-//! STATE/inline/complete-DIGEST  each inline volume that this node has in this cluster is marked, also those that were made by a release without
-//!                               markers or with another STATE. Until this is there, each volume may be one, and be in use
-//! RUN/credentials/DIGEST/       what a secret had for the mount at a place, and a `cluster.toml` that names it. There for as long as the mount:
-//!                               the process that goes on with it reads them again. Never on a disk, where RUN is in memory as usual
+//! STATE/inline/DIGEST           marks an inline volume: its id, then `published` once a pod may use it. Exists from
+//!                               before the volume's creation until its deletion, also across reboots
+//! STATE/inline/complete-DIGEST  all of this node's inline volumes in this cluster are marked, including those from a
+//!                               release without markers or from another STATE. Until then, any volume may be inline
+//!                               and in use
+//! RUN/credentials/DIGEST/       a mount's credentials from a secret, and a `cluster.toml` that names them. Kept while the
+//!                               mount exists, because each new worker reads them. RUN is normally in memory
 //! ```
 //!
-//! Only root can read any of it. Nothing that a secret holds gets into an error or a log.
+//! Only root can read them. No part of a secret appears in an error or a log.
 
 use holdfast_client::{Cluster, ClusterFile, TlsFiles};
 use holdfast_volume::digest;
@@ -20,7 +22,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use tonic::Status;
 
-/// The names that a secret may have for a certificate and for its key, both PEM: ours, and those of Kubernetes for such a pair.
+/// The keys under which a secret may hold a PEM certificate and its private key: ours, and those of a Kubernetes TLS
+/// secret.
 const CERTIFICATE: [&str; 2] = ["certificate", "tls.crt"];
 const KEY: [&str; 2] = ["key", "tls.key"];
 /// In the directory of a mount's credentials.
@@ -33,32 +36,32 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Those of a secret, which may hold other things, and none of these.
+    /// Extracts the credentials of a secret. It may hold other keys, and need not hold credentials.
     pub(crate) fn of(secret: &HashMap<String, String>) -> Result<Option<Self>, Status> {
         let find = |names: [&str; 2]| names.into_iter().find_map(|name| secret.get(name)).cloned();
         match (find(CERTIFICATE), find(KEY)) {
             (None, None) => Ok(None),
             (Some(certificate), Some(key)) => Ok(Some(Self { certificate, key })),
             (Some(_), None) | (None, Some(_)) => Err(Status::invalid_argument(format!(
-                "secrets: of {} and {} there must be both, or none",
+                "secrets: give both {} and {}, or neither",
                 CERTIFICATE[0], KEY[0]
             ))),
         }
     }
 }
 
-/// The two directories.
+/// The directories of inline markers and of credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct Kept {
     inline: PathBuf,
     complete: PathBuf,
     credentials: PathBuf,
-    /// Where the cluster is.
+    /// The cluster's addresses and authority.
     cluster: ClusterFile,
 }
 
 fn failed(what: &str, path: &Path, error: &io::Error) -> Status {
-    // Not an error that is final: there may be room again.
+    // A retryable code, because a full disk may get free space again.
     Status::unavailable(format!("cannot {what} {}: {error}", path.display()))
 }
 
@@ -73,7 +76,7 @@ fn write(path: &Path, text: &[u8]) -> Result<(), Status> {
     written.map_err(|error| failed("write", path, &error))
 }
 
-/// What the marker of an inline volume says that somebody may use.
+/// The marker's content once a pod may use the inline volume.
 fn published(id: &str) -> String {
     format!("{id}\npublished\n")
 }
@@ -88,7 +91,7 @@ fn remove_directory(directory: &Path) {
 }
 
 impl Kept {
-    /// Below a directory that stays when the machine starts again, and one that need not, for a node of a cluster.
+    /// The files of one node of a cluster. `state` must survive a reboot; `run` need not.
     pub(crate) fn new(state: &Path, run: &Path, cluster: ClusterFile, node: &str) -> Self {
         let inline = state.join("inline");
         let complete = inline.join(format!("complete-{}", digest(&format!("{}/{node}", cluster.cluster))));
@@ -99,7 +102,7 @@ impl Kept {
         self.inline.join(digest(id))
     }
 
-    /// Writes one of the files of inline volumes: durable when this returns.
+    /// Writes a marker file durably.
     fn mark(&self, file: &Path, text: &str) -> Result<(), Status> {
         make(&self.inline)?;
         write(file, text.as_bytes())?;
@@ -107,7 +110,7 @@ impl Kept {
         synced.map_err(|error| failed("sync", &self.inline, &error))
     }
 
-    /// An inline volume of that id is about to be made, if it is not there: durable when this returns. Whether somebody may use it already.
+    /// Durably marks an inline volume before it is created. Returns whether a pod may be using it already.
     pub(crate) fn begin_inline(&self, id: &str) -> Result<bool, Status> {
         if self.is_published(id)? {
             return Ok(true);
@@ -120,9 +123,9 @@ impl Kept {
         Ok(false)
     }
 
-    /// Somebody may use it from now on: durable when this returns.
+    /// Durably records that a pod may use the inline volume.
     pub(crate) fn publish_inline(&self, id: &str) -> Result<(), Status> {
-        // What is there already is not written again: it would be cut off for a moment.
+        // Rewriting the marker would truncate it for a moment.
         if self.is_published(id)? { Ok(()) } else { self.mark(&self.marker(id), &published(id)) }
     }
 
@@ -135,7 +138,7 @@ impl Kept {
         }
     }
 
-    /// These are all inline volumes that this node has in the cluster: from now on one that is not marked is none. Durable when this returns.
+    /// Durably marks `ids` as all of this node's inline volumes. From then on, a volume without a marker is not inline.
     pub(crate) fn complete(&self, ids: &[String]) -> Result<(), Status> {
         for id in ids {
             self.publish_inline(id)?;
@@ -154,7 +157,7 @@ impl Kept {
         !self.is_complete() || self.marker(id).try_exists().unwrap_or(true)
     }
 
-    /// It is gone.
+    /// Removes the marker of a deleted inline volume.
     pub(crate) fn end_inline(&self, id: &str) {
         let marker = self.marker(id);
         match std::fs::remove_file(&marker) {
@@ -169,14 +172,14 @@ impl Kept {
         self.credentials.join(digest(&at.to_string_lossy()))
     }
 
-    /// Keeps credentials for the mount at a place, instead of those that were there. They must be of this cluster, and good.
+    /// Stores or replaces the credentials of the mount at `at`. They must be valid for this cluster.
     pub(crate) fn keep(&self, at: &Path, own: &Credentials) -> Result<(), Status> {
         let directory = self.directory(at);
         let new = directory.with_extension("new");
         remove_directory(&new);
         make(&new)?;
         let kept = self.write_credentials(&new, own).and_then(|()| {
-            // A mount that starts another process at this moment waits until they are there again.
+            // A mount that starts a worker at this moment waits until they are back.
             remove_directory(&directory);
             std::fs::rename(&new, &directory).map_err(|error| failed("rename", &new, &error))
         });
@@ -201,17 +204,17 @@ impl Kept {
         }
         let unusable = |reason: String| Status::invalid_argument(format!("secrets: {reason}"));
         let file = ClusterFile::load(&directory.join(CLUSTER_FILE)).map_err(|error| unusable(error.to_string()))?;
-        // Says what is wrong with them; nothing is sent.
+        // Only validates the credentials; nothing is sent.
         Cluster::connect(&file).map_err(|error| unusable(error.to_string()))?;
         Ok(())
     }
 
-    /// The description of the cluster with which the mount at a place is made, if it has credentials of its own.
+    /// The cluster file for the mount at `at`, if that mount has its own credentials.
     pub(crate) fn cluster_file(&self, at: &Path) -> Option<PathBuf> {
         Some(self.directory(at).join(CLUSTER_FILE)).filter(|file| file.exists())
     }
 
-    /// There is no mount at that place any more.
+    /// Removes the credentials of a mount that is gone.
     pub(crate) fn forget(&self, at: &Path) {
         remove_directory(&self.directory(at));
     }
@@ -226,7 +229,7 @@ pub(crate) mod tests {
     use std::os::unix::fs::PermissionsExt;
     use tonic::Code;
 
-    /// A cluster that does not answer, described in a folder.
+    /// Writes the cluster file of a cluster that does not answer.
     pub(crate) fn cluster(folder: &Path, authority: &Authority) -> ClusterFile {
         let own = issued(authority);
         let file = |name: &str, text: &str| {
@@ -265,11 +268,11 @@ pub(crate) mod tests {
         first.complete(&[]).expect("kept");
         assert!(!first.is_inline("csi-1"));
         assert!(!first.begin_inline("csi-1").expect("kept"));
-        assert!(!first.begin_inline("csi-1").expect("the same again"), "nobody uses it yet");
+        assert!(!first.begin_inline("csi-1").expect("the same again"), "no pod uses it yet");
         first.publish_inline("csi-1").expect("kept");
         let next = kept(folder.path(), &authority);
         assert!(next.is_inline("csi-1") && !next.is_inline("csi-2"));
-        assert!(next.begin_inline("csi-1").expect("kept"), "somebody may use it");
+        assert!(next.begin_inline("csi-1").expect("kept"), "a pod may use it");
         next.end_inline("csi-1");
         next.end_inline("csi-1");
         assert!(!first.is_inline("csi-1"));
@@ -326,7 +329,7 @@ pub(crate) mod tests {
             let own = Credentials::of(&secret(CERTIFICATE_AND_KEY, &bad)).expect("a pair").expect("there");
             let refused = kept.keep(at, &own).expect_err("of no use");
             assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-            assert!(!refused.message().contains(&bad.key), "a key is nobody's to read");
+            assert!(!refused.message().contains(&bad.key), "an error never shows a key");
         }
         let file = ClusterFile::load(&kept.cluster_file(at).expect("there")).expect("sound");
         assert_eq!(std::fs::read_to_string(file.tls.certificate).expect("there"), good.certificate);

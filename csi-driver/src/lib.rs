@@ -1,16 +1,20 @@
-//! The CSI driver: Holdfast's volumes for Kubernetes and every other orchestrator that speaks the Container Storage Interface.
+//! The CSI driver: Holdfast's volumes for Kubernetes and every other orchestrator that speaks the Container Storage
+//! Interface.
 //!
-//! It translates, and decides nothing: what a volume is, who may mount it and who is fenced is in [`holdfast_volume`].
+//! It only translates: [`holdfast_volume`] defines volumes, and decides which node may mount and which is fenced.
 //!
-//! `run` serving on a socket · `config` · `identity` · `controller` · `node` · `params` what requests say · `status` errors in the
-//! interface's words · `group` the group of files · `kept` what a node keeps on its host · `metrics` · `proto` the interface itself.
+//! `identity`, `controller` and `node` are the services, which `run` serves on a socket. `params` validates requests,
+//! `status` maps errors to gRPC codes, `group` applies `fsGroup`, `kept` holds the node's local files, and `proto` is
+//! the generated interface.
 //!
 //! Invariants:
-//! * A call that its caller gave up goes on to its end: half of it is nothing that anybody asked for. The next call for that volume waits.
-//! * The driver may be killed at any moment, and started again, or twice: what must be known is in the cluster, and in files (`kept`).
+//! * A call runs to its end even if its caller gives up, so that it is never left half done. The next call for that
+//!   volume waits.
+//! * The driver may be killed at any moment, restarted, or run twice: its state is in the cluster and in files
+//!   (`kept`).
 //!
-//! Not here yet: snapshots and clones, a mount that outlives the *container* of the node plugin (it outlives the process). Secrets of the
-//! controller's calls are taken and not used: whoever decides who may mount has an administrator's certificate of its own.
+//! Snapshots and clones are not implemented. Secrets in controller calls are ignored, because the controller has its
+//! own administrator's certificate.
 
 mod config;
 mod controller;

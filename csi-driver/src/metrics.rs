@@ -1,10 +1,10 @@
-//! What the driver counts.
+//! The driver's metrics.
 
 use holdfast_telemetry::metrics::{Registry, Times, start_time};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Calls that do something; those that only say what there is are not counted.
+/// The calls that are counted; those that only describe the driver are not.
 const CALLS: [&str; 16] = [
     "CreateVolume",
     "DeleteVolume",
@@ -31,14 +31,14 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Registers all of them.
+    /// Registers the metrics.
     pub(crate) fn register(registry: &mut Registry) -> Self {
-        start_time(registry, "holdfast_csi_start_time", "When the driver was started, since 1970");
-        let help = "Calls of an orchestrator, from when they came to when they were done";
+        start_time(registry, "holdfast_csi_start_time", "Start time of the driver, since 1970");
+        let help = "Duration of CSI calls";
         Self { calls: Arc::new(Times::register(registry, "holdfast_csi_call", help, "call", CALLS)) }
     }
 
-    /// A call is done.
+    /// Records a finished call.
     pub(crate) fn done(&self, call: &str, took: Duration, failed: bool) {
         self.calls.observe(call, took, failed);
     }

@@ -1,4 +1,4 @@
-//! The node: what this host may mount is mounted, once for all who use it here, and made to appear where each wants it.
+//! The CSI node service: mounts each attached volume once, and binds it into every pod that uses it.
 
 use crate::controller::{GENERATION, INSTANCE, condition};
 use crate::group;
@@ -37,14 +37,14 @@ pub(crate) struct NodeService<C> {
     pub(crate) metrics: Metrics,
 }
 
-/// Bytes or inodes in the interface's numbers: available, in all, used.
+/// Converts (available, total, used) bytes or inodes to CSI's form.
 fn usage((available, total, used): (u64, u64, u64), unit: Unit) -> VolumeUsage {
     let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     VolumeUsage { available: number(available), total: number(total), used: number(used), unit: unit.into() }
 }
 
 impl<C: Cluster> NodeService<C> {
-    /// The volume, and this node's right to mount it as it is asked for.
+    /// Looks up the volume and this node's attachment, and checks that the attachment allows the request.
     async fn granted(
         &self,
         name: &str,
@@ -56,7 +56,7 @@ impl<C: Cluster> NodeService<C> {
         let attached = self.volumes.attachment(name, &self.node).await.map_err(status)?;
         let not =
             |more: String| Err(status(VolumeError::NotAttached { name: name.into(), node: self.node.clone(), more }));
-        // A call that was late by a whole publication.
+        // A delayed call may carry the context of an earlier attachment.
         let (instance, generation) = (context.get(INSTANCE), context.get(GENERATION));
         let same = instance.is_none_or(|given| *given == attached.instance)
             && generation.is_none_or(|given| *given == attached.generation.to_string());
@@ -89,14 +89,14 @@ impl<C: Cluster> NodeService<C> {
         self.take_credentials(name, staging, &request.secrets).await?;
         let staged = self.mount(&facts, &attached, staging, false, wanted.options).await;
         if staged.as_ref().is_err_and(|refused| !comes_back(refused)) {
-            // Nobody may come to unstage it.
+            // After a final error the orchestrator may never unstage it.
             self.drop_credentials(name, staging).await;
         }
         staged?;
         Ok(NodeStageVolumeResponse {})
     }
 
-    /// Keeps the credentials that a secret has for a mount, until that is gone. With them, and not with the driver's, it is made.
+    /// Stores a secret's credentials for the lifetime of a mount, which uses them instead of the driver's.
     async fn take_credentials(&self, name: &str, at: &Path, secret: &HashMap<String, String>) -> Result<(), Status> {
         match Credentials::of(secret)? {
             Some(own) => self.kept.keep(at, &own)?,
@@ -105,7 +105,7 @@ impl<C: Cluster> NodeService<C> {
         Ok(())
     }
 
-    /// Those of a mount that is there stay: its next process reads them again.
+    /// Removes a mount's credentials unless it still exists: its next worker reads them again.
     async fn drop_credentials(&self, name: &str, at: &Path) {
         if self.mounts.find(name, at).await.is_err() {
             self.kept.forget(at);
@@ -124,8 +124,8 @@ impl<C: Cluster> NodeService<C> {
         self.mounts.mount(facts, attached, at, &how).await.map_err(status)
     }
 
-    /// Applies a pod's `fsGroup` to a published volume, unless the publication is read-only. Staging never does it: that call carries
-    /// the group too, but does not say whether the pod may write.
+    /// Applies a pod's `fsGroup` to a published volume, unless the publication is read-only. Staging never does it:
+    /// that call carries the group too, but does not say whether the pod may write.
     async fn give_group(&self, name: &str, target: &Path, group: Option<u32>) -> Result<(), Status> {
         let Some(group) = group else { return Ok(()) };
         if self.mounts.find(name, target).await.map_err(status)?.is_read_only() {
@@ -133,7 +133,7 @@ impl<C: Cluster> NodeService<C> {
         }
         let root = target.to_path_buf();
         let given = tokio::task::spawn_blocking(move || group::give(&root, group)).await;
-        // Not an error that is final: the volume is mounted by now, and whoever gave up would leave it so.
+        // A retryable code: the volume is mounted by now, and a caller that gave up would leave it mounted.
         let failed = |reason: String| Status::unavailable(format!("files cannot be given to group {group}: {reason}"));
         given.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(error.to_string()))
     }
@@ -154,7 +154,7 @@ impl<C: Cluster> NodeService<C> {
         let ephemeral = params::ephemeral(&request.volume_context)?;
         let _turn = self.mounts.turn(name).await.map_err(status)?;
         if let Some(inline) = ephemeral {
-            // Before there is anything that somebody would have to take back.
+            // The marker comes first, before anything is created that would need cleaning up.
             let in_use = self.kept.begin_inline(name)?;
             let published = self.publish_ephemeral(&request, target, inline, wanted).await;
             let Err(refused) = published.and_then(|()| self.kept.publish_inline(name)) else {
@@ -169,7 +169,7 @@ impl<C: Cluster> NodeService<C> {
         let (facts, attached) = self.granted(name, &request.publish_context, &wanted, target).await?;
         self.mounts.find(name, staging).await.map_err(status)?;
         let alone = attached.access.is_single_place();
-        // One whose process was killed is made anew: whoever bound it before is bound to what is gone.
+        // Replaces a staged mount whose process was killed. Earlier binds keep pointing to the dead one.
         self.mount(&facts, &attached, staging, false, wanted.options).await?;
         let other = self.mounts.published_beside(name, staging, target).await.map_err(status)?;
         if let Some(other) = other.filter(|_| alone) {
@@ -181,7 +181,7 @@ impl<C: Cluster> NodeService<C> {
         Ok(NodePublishVolumeResponse {})
     }
 
-    /// A volume of its own for what is at this place: made, attached and mounted here.
+    /// Creates, attaches and mounts an inline volume.
     async fn publish_ephemeral(
         &self,
         request: &NodePublishVolumeRequest,
@@ -205,17 +205,17 @@ impl<C: Cluster> NodeService<C> {
         let id = params::required("volume_id", &request.volume_id)?;
         let target = params::path("target_path", &request.target_path)?;
         let _turn = self.mounts.turn(id).await.map_err(status)?;
-        // One that was made here goes with this. Any other's pod ends also while the cluster does not answer.
+        // An inline volume is deleted now. Other volumes are unpublished without asking the cluster.
         if self.kept.is_inline(id) {
             self.take_back_ephemeral(id, target).await?;
         }
         self.mounts.unbind(id, target).await.map_err(status)?;
-        // Also those of a mount whose volume somebody else has deleted.
+        // Also needed if an administrator has deleted the volume.
         self.kept.forget(target);
         Ok(NodeUnpublishVolumeResponse {})
     }
 
-    /// Takes back what was made here for a place, as far as that had come.
+    /// Unmounts, detaches and deletes an inline volume, however far its publication had come.
     async fn take_back_ephemeral(&self, id: &str, target: &Path) -> Result<(), Status> {
         let name = volume_name(id).map_err(status)?;
         if self.is_ephemeral_here(&name).await? {
@@ -228,21 +228,21 @@ impl<C: Cluster> NodeService<C> {
         Ok(())
     }
 
-    /// One that could not be published goes at once if nobody may come back for it; else whoever takes it back finds it. Returns what is to be
-    /// answered.
+    /// Handles the failed publication of an inline volume, and returns the error to report. After a final error the
+    /// volume is deleted at once; after a retryable one the orchestrator's next call finds it.
     ///
-    /// One that is `in_use` stays whatever was wrong this time: Kubernetes publishes again what a pod has, and not only what is new.
+    /// A volume that is `in_use` always stays, because Kubernetes also republishes the volumes of running pods.
     async fn give_up_ephemeral(&self, id: &str, target: &Path, refused: Status, in_use: bool) -> Status {
         if comes_back(&refused) {
             return refused;
         }
         if in_use {
-            return Status::unavailable(format!("{}; what was published before stays", refused.message()));
+            return Status::unavailable(format!("{}; the existing publication stays", refused.message()));
         }
         match self.take_back_ephemeral(id, target).await {
             Ok(()) => refused,
             Err(error) => {
-                Status::unavailable(format!("{}; and it is still there: {}", refused.message(), error.message()))
+                Status::unavailable(format!("{}; the cleanup failed too: {}", refused.message(), error.message()))
             }
         }
     }
@@ -261,12 +261,12 @@ impl<C: Cluster> NodeService<C> {
     async fn stats(self, request: NodeGetVolumeStatsRequest) -> Result<NodeGetVolumeStatsResponse, Status> {
         let name = params::required("volume_id", &request.volume_id)?;
         let at = Path::new(params::required("volume_path", &request.volume_path)?);
-        // What is mounted is known without the cluster, which may be what is not well.
+        // Does not ask the cluster, which may be the cause of the trouble.
         self.mounts.find(name, at).await.map_err(status_of_path)?;
         let (usage, now) = match self.mounts.usage(at).await {
             Ok(found) => {
                 let usage = vec![usage(found.bytes, Unit::Bytes), usage(found.inodes, Unit::Inodes)];
-                (usage, Condition { abnormal: false, message: "mounted, and answers".into() })
+                (usage, Condition { abnormal: false, message: "mounted and responding".into() })
             }
             Err(error) => (Vec::new(), Condition { abnormal: true, message: error.to_string() }),
         };
@@ -282,7 +282,7 @@ impl<C: Cluster> NodeService<C> {
         let capacity = params::capacity(request.capacity_range.as_ref()).map_err(status)?;
         let facts = self.volumes.get(name).await.map_err(status)?;
         self.mounts.find(name, at).await.map_err(status_of_path)?;
-        // The limit is the cluster's; mounts learn of it by themselves.
+        // The limit is stored in the cluster, and mounts pick it up by themselves.
         let has = facts.record.bytes_max;
         if !capacity.admits(has) {
             let has = has.map_or_else(|| "no limit".into(), |bytes| format!("{bytes} bytes"));
@@ -356,8 +356,9 @@ impl<C: Cluster> Node for NodeService<C> {
     }
 
     async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Result<Response<NodeGetInfoResponse>, Status> {
-        // Never waits for the cluster: after an error the kubelet unregisters the driver, and no pod of this node could end. Until the
-        // node is registered in the cluster, `ControllerPublishVolume` answers `NOT_FOUND` and the attacher retries.
+        // Never waits for the cluster: after an error the kubelet unregisters the driver, and no pod of this node could
+        // end. Until the node is registered in the cluster, `ControllerPublishVolume` answers `NOT_FOUND` and the
+        // attacher retries.
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),
             max_volumes_per_node: 0,

@@ -1,4 +1,4 @@
-//! What requests say, checked.
+//! Parses and validates the fields of requests.
 
 use crate::proto::volume_capability::AccessType;
 use crate::proto::volume_capability::access_mode::Mode;
@@ -8,35 +8,35 @@ use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
 use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 
-/// The one segment of our topology: a volume is reached from every node of the same cluster.
+/// The only topology key: a volume is reachable from every node of the same cluster.
 pub(crate) const TOPOLOGY: &str = "topology.holdfast.io/cluster";
-/// Parameters that the orchestrator adds, for whoever may want to know.
+/// The prefix of informational parameters that Kubernetes adds.
 const FROM_KUBERNETES: &str = "csi.storage.k8s.io/";
-/// In the context of a volume: it lives as long as the pod.
+/// The volume context key that marks an inline volume.
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
-/// And which pod that is.
+/// The key that names its pod.
 const POD: &str = "csi.storage.k8s.io/pod.uid";
-/// Bytes of a pod's id that are taken for one; Kubernetes has 36.
+/// The longest accepted pod id in bytes; Kubernetes uses 36.
 const POD_BYTES_MAX: usize = 64;
-/// Bytes of a name, at the most: as the specification has it for all text.
+/// The longest name in bytes, which is the specification's limit for strings.
 const NAME_BYTES_MAX: usize = 128;
 
 fn invalid<T>(reason: impl Into<String>) -> Result<T, Status> {
     Err(Status::invalid_argument(reason))
 }
 
-/// A field that must be there.
+/// A required field.
 pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
     if value.is_empty() { invalid(format!("{field} is missing")) } else { Ok(value) }
 }
 
-/// A path that must be there, and absolute.
+/// A required absolute path.
 pub(crate) fn path<'a>(field: &str, value: &'a str) -> Result<&'a std::path::Path, Status> {
     let path = std::path::Path::new(required(field, value)?);
     if path.is_absolute() { Ok(path) } else { invalid(format!("{field} {value:?} is not an absolute path")) }
 }
 
-/// The name of a volume that is wanted.
+/// Validates the name of a new volume.
 pub(crate) fn name(name: &str) -> Result<&str, Status> {
     required("name", name)?;
     let banned = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
@@ -46,7 +46,7 @@ pub(crate) fn name(name: &str) -> Result<&str, Status> {
     Ok(name)
 }
 
-/// A size that is wanted.
+/// Validates a capacity range.
 pub(crate) fn capacity(range: Option<&CapacityRange>) -> Result<Capacity, VolumeError> {
     range.map_or(Ok(Capacity::default()), |range| Capacity::new(range.required_bytes, range.limit_bytes))
 }
@@ -57,15 +57,16 @@ pub(crate) struct Wanted {
     pub(crate) access: Access,
     /// Mount options.
     pub(crate) options: Vec<String>,
-    /// The group that is to have the files.
+    /// The pod's `fsGroup`.
     pub(crate) group: Option<u32>,
 }
 
-/// Why a capability is none of ours, for who asks whether it is; else it is an argument that is wrong.
+/// Why a well-formed capability is unsupported. `ValidateVolumeCapabilities` reports it; most other calls fail with
+/// `INVALID_ARGUMENT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Unsupported(pub(crate) String);
 
-/// Reads a capability.
+/// Parses a capability.
 pub(crate) fn capability(capability: &VolumeCapability) -> Result<Result<Wanted, Unsupported>, Status> {
     let Some(mode) = &capability.access_mode else { return invalid("volume_capability: access_mode is missing") };
     let unsupported = |reason: String| Ok(Err(Unsupported(reason)));
@@ -91,24 +92,24 @@ pub(crate) fn capability(capability: &VolumeCapability) -> Result<Result<Wanted,
         "" => None,
         text => match text.parse() {
             Ok(group) => Some(group),
-            Err(_) => return invalid(format!("volume_mount_group {text:?} is not the number of a group")),
+            Err(_) => return invalid(format!("volume_mount_group {text:?} is not a numeric group id")),
         },
     };
     Ok(Ok(Wanted { access, options: mount.mount_flags.clone(), group }))
 }
 
-/// The one capability of a request, which must be one of ours.
+/// Parses a request's only capability, which must be supported.
 pub(crate) fn wanted(given: Option<&VolumeCapability>) -> Result<Wanted, Status> {
     let Some(given) = given else { return invalid("volume_capability is missing") };
     capability(given)?.or_else(|Unsupported(reason)| invalid(reason))
 }
 
-/// The capabilities of a request: at least one. The first that is none of ours.
+/// Checks a request's capabilities, of which there must be at least one. The inner error is the first unsupported one.
 pub(crate) fn capabilities(given: &[VolumeCapability]) -> Result<Result<(), Unsupported>, Status> {
     if given.is_empty() {
         return invalid("volume_capabilities are missing");
     }
-    // All are looked at before one is refused: one that makes no sense is worse than one that we do not have.
+    // Parse all first, because a malformed capability takes precedence over an unsupported one.
     let read: Vec<_> = given.iter().map(capability).collect::<Result<_, _>>()?;
     Ok(read.into_iter().find_map(Result::err).map_or(Ok(()), Err))
 }
@@ -116,24 +117,24 @@ pub(crate) fn capabilities(given: &[VolumeCapability]) -> Result<Result<(), Unsu
 /// A storage class's parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parameters {
-    /// Inodes at the most, if anything is said of them.
+    /// The inode limit, if given; the inner `None` means no limit.
     pub(crate) inodes: Option<Option<u64>>,
-    /// Who may have a file open at the same time.
+    /// The open policy.
     pub(crate) open: Option<OpenRule>,
-    /// Seconds that an open(2) waits for a node that lives.
+    /// Seconds that open(2) waits for a live node.
     pub(crate) open_wait: Option<u16>,
-    /// As they were written, without those that the orchestrator adds.
+    /// The parameters as given, without those that the orchestrator adds.
     pub(crate) written: BTreeMap<String, String>,
 }
 
-/// Reads parameters. An unknown one is an error: a misspelt limit must not become none.
+/// Parses parameters. An unknown one is an error, so that a misspelt limit is not ignored.
 pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, Status> {
     let mut read = Parameters::default();
     for (key, value) in given.iter().filter(|(key, _)| !key.starts_with(FROM_KUBERNETES)) {
         match (key.as_str(), value.as_str(), value.parse()) {
             ("inodes", "none", _) => read.inodes = Some(None),
             ("inodes", _, Ok(inodes)) if inodes > 0 => read.inodes = Some(Some(inodes)),
-            ("inodes", ..) => return invalid(format!("parameter inodes: {value:?} is no number above 0, nor none")),
+            ("inodes", ..) => return invalid(format!("parameter inodes: {value:?} must be a positive number or none")),
             ("open", text, _) => match text.parse() {
                 Ok(rule) => read.open = Some(rule),
                 Err(reason) => return invalid(format!("parameter open: {reason}")),
@@ -142,7 +143,7 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
                 Some(wait) => read.open_wait = Some(wait),
                 None => return invalid(format!("parameter openWait: {text:?} is not 0 to {OPEN_WAIT_MAX} seconds")),
             },
-            _ => return invalid(format!("unknown parameter {key:?}; there are: inodes, open, openWait")),
+            _ => return invalid(format!("unknown parameter {key:?}; the parameters are inodes, open, openWait")),
         }
         read.written.insert(key.clone(), value.clone());
     }
@@ -150,7 +151,7 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
 }
 
 impl Parameters {
-    /// How files are opened, where something is said of it.
+    /// Applies the given open parameters to a policy.
     pub(crate) fn opened(&self, before: OpenPolicy) -> OpenPolicy {
         OpenPolicy { rule: self.open.unwrap_or(before.rule), wait: self.open_wait.unwrap_or(before.wait) }
     }
@@ -160,11 +161,11 @@ impl Parameters {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Inline {
     pub(crate) capacity: Capacity,
-    /// The instance that its mount says it is: the pod, if that is known.
+    /// The instance name of its mount: the pod, if known.
     pub(crate) instance: Option<String>,
 }
 
-/// What the context says of such a volume, if it is one: with `size` (`1 GiB`, `1Gi`).
+/// Parses the context of an inline volume, with its `size` (`1 GiB`, `1Gi`). `None` for other volumes.
 pub(crate) fn ephemeral(context: &HashMap<String, String>) -> Result<Option<Inline>, Status> {
     if context.get(EPHEMERAL).is_none_or(|word| word != "true") {
         return Ok(None);
@@ -176,17 +177,17 @@ pub(crate) fn ephemeral(context: &HashMap<String, String>) -> Result<Option<Inli
     };
     let instance = context.get(POD).filter(plain).map(|uid| format!("pod/{uid}"));
     let Some(size) = context.get("size") else { return Ok(Some(Inline { instance, ..Inline::default() })) };
-    // Kubernetes writes `Gi` for what everybody else calls `GiB`.
+    // Kubernetes writes `Gi` for `GiB`.
     let text = if size.ends_with('i') { format!("{size}B") } else { size.clone() };
     match text.parse::<holdfast_config::Size>() {
         Ok(holdfast_config::Size(bytes)) => {
             Ok(Some(Inline { capacity: Capacity { required: bytes, limit: 0 }, instance }))
         }
-        Err(_) => invalid(format!("attribute size: {size:?} is no size, such as 1Gi")),
+        Err(_) => invalid(format!("attribute size: {size:?} is not a size such as 1Gi")),
     }
 }
 
-/// Our topology.
+/// The topology of this cluster's volumes.
 pub(crate) fn topology(cluster: &str) -> Topology {
     Topology { segments: [(TOPOLOGY.to_owned(), cluster.to_owned())].into() }
 }
@@ -195,14 +196,14 @@ fn is_within(topology: &Topology, cluster: &str) -> bool {
     topology.segments.get(TOPOLOGY).is_none_or(|value| value == cluster)
 }
 
-/// Whether a volume is reached from where it is wanted.
+/// Whether this cluster satisfies a topology requirement.
 pub(crate) fn reaches(wanted: Option<&TopologyRequirement>, cluster: &str) -> bool {
     wanted.is_none_or(|wanted| {
         wanted.requisite.is_empty() || wanted.requisite.iter().any(|topology| is_within(topology, cluster))
     })
 }
 
-/// Whether a place is one from where volumes are reached.
+/// Whether volumes are reachable from a topology.
 pub(crate) fn reaches_from(place: Option<&Topology>, cluster: &str) -> bool {
     place.is_none_or(|place| is_within(place, cluster))
 }

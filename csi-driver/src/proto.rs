@@ -1,6 +1,6 @@
-//! The interface, as the compiler of `proto/csi.proto` makes it.
+//! The interface, generated from `proto/csi.proto`.
 
-// Made by a program, whose comments are those of the file it is made from.
+// Generated code, which carries the comments of its source file.
 #![allow(missing_docs, clippy::all)]
 
 tonic::include_proto!("csi.v1");

@@ -1,4 +1,4 @@
-//! The driver from beginning to end.
+//! Starts, serves and stops the driver.
 
 use crate::config::Config;
 use crate::controller::{ControllerService, DRIVER};
@@ -24,46 +24,47 @@ use tokio_stream::wrappers::UnixListenerStream;
 use tonic::Status;
 use tonic::transport::Server;
 
-/// How long the start waits for the cluster before it says that it is ready; it goes on trying.
+/// How long startup waits for the cluster before it reports ready. Registration continues in the background.
 const START_PATIENCE: Duration = Duration::from_secs(5);
-/// How long whoever asks waits for the cluster.
+/// How long a probe waits for the cluster.
 const PROBE_PATIENCE: Duration = Duration::from_secs(5);
-/// How long calls under way may take when the driver is to stop. What they started goes on, and the next life takes it up.
+/// How long calls in flight may take at shutdown. Work that they started continues, and the next driver process resumes
+/// it.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
-/// Between two tries to write down that this node is there.
+/// The pause between attempts to register this node.
 const PAUSE: Duration = Duration::from_secs(1);
-/// What need not stay when the machine starts again.
+/// The directory for files that need not survive a reboot.
 const RUN_DIR: &str = "/run/holdfast";
 
 /// Why the driver cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its certificate.
+    /// The driver's certificate cannot be used.
     #[error(transparent)]
     Cluster(#[from] RequestError),
-    /// The socket.
+    /// The socket cannot be bound.
     #[error(transparent)]
     Socket(#[from] ListenError),
-    /// The telemetry address.
+    /// The telemetry address cannot be bound.
     #[error(transparent)]
     Telemetry(#[from] http::ListenError),
-    /// Its mounts would not outlive what they are to.
+    /// Mounts could not outlive the driver as configured.
     #[error(transparent)]
     Outlive(#[from] OutliveError),
-    /// The node's id.
+    /// The node id is invalid.
     #[error("--node-id: {0}")]
     Node(VolumeError),
-    /// The server.
+    /// The gRPC server failed.
     #[error("the server ended: {0}")]
     Server(#[from] tonic::transport::Error),
 }
 
-/// Where it serves.
+/// The addresses on which the driver serves.
 #[derive(Clone, Debug)]
 pub struct Ready {
-    /// The socket.
+    /// The socket cannot be bound.
     pub socket: PathBuf,
-    /// `/healthz`, `/readyz` and `/metrics`, if anywhere.
+    /// The address of `/healthz`, `/readyz` and `/metrics`, if enabled.
     pub telemetry: Option<SocketAddr>,
 }
 
@@ -71,17 +72,17 @@ pub struct Ready {
 #[derive(Clone)]
 pub(crate) struct Readiness {
     pub(crate) volumes: Volumes<Cluster>,
-    /// This node is written down, or there is none to write down.
+    /// True once this node is registered, and always for a pure controller.
     pub(crate) registered: watch::Receiver<bool>,
-    /// What the cluster said when it was asked last.
+    /// The result of the last probe.
     pub(crate) last: watch::Sender<Result<(), String>>,
 }
 
 impl Readiness {
-    /// Asks the cluster.
+    /// Probes the cluster.
     pub(crate) async fn check(&self) -> Result<(), String> {
         let state = if !*self.registered.borrow() {
-            Err("this node is not written down yet: is the cluster up?".into())
+            Err("this node is not registered yet: is the cluster up?".into())
         } else {
             match timeout(PROBE_PATIENCE, self.volumes.condition()).await {
                 Ok(Ok(_)) => Ok(()),
@@ -104,7 +105,8 @@ impl http::Health for Readiness {
     }
 }
 
-/// Serves until `stopped` becomes true (or its sender is gone). `ready` is called once, when calls are answered. Mounts stay when it ends.
+/// Serves until `stopped` becomes true (or its sender is gone). `ready` is called once, when calls are answered. Mounts
+/// stay when it ends.
 ///
 /// # Errors
 /// [`Error`]
@@ -136,7 +138,7 @@ async fn serve(
     let kept = Kept::new(&config.state_dir, Path::new(RUN_DIR), config.cluster.clone(), &config.node_id);
     if config.role.mounts() {
         let registering = tokio::spawn(register(volumes.clone(), config.node_id.clone(), kept.clone(), written));
-        // Whoever is told that we are ready may publish to this node at once, if the cluster is there.
+        // If the cluster is up, register first, so that volumes can be published to this node as soon as it is ready.
         if let Ok(Ok(Err(error))) = timeout(START_PATIENCE, registering).await {
             return Err(Error::Node(error));
         }
@@ -177,13 +179,13 @@ async fn serve(
         _ = stopped.wait_for(|stop| *stop) => {}
     }
     if timeout(STOP_PATIENCE, served).await.is_err() {
-        tracing::warn!("calls are still under way: the next life of this driver takes them up");
+        tracing::warn!("stopping with calls in flight; the next driver process resumes them");
     }
     Ok(())
 }
 
-/// Deletes the inline volumes of a node that is gone for good, and all that is in them, but for those of which a mount is heard from. Returns their names,
-/// and of each that stays why.
+/// Deletes the inline volumes of a permanently lost node, except those with a live mount. Returns each volume's name
+/// and result.
 ///
 /// # Errors
 /// When the cluster does not answer.
@@ -191,8 +193,8 @@ pub async fn prune(cluster: Cluster, node: &str) -> Result<Vec<(String, Result<(
     Volumes::new(cluster, DRIVER).prune(node).await
 }
 
-/// Writes down that this node is there, and on its own disk which inline volumes it has, however long the cluster takes to come. Ends early only with an
-/// id that cannot be one.
+/// Registers this node and marks its inline volumes on disk, retrying until the cluster answers. Fails only for an
+/// invalid id.
 pub(crate) async fn register<C: holdfast_volume::Cluster>(
     volumes: Volumes<C>,
     node: String,
@@ -203,19 +205,19 @@ pub(crate) async fn register<C: holdfast_volume::Cluster>(
         if matches!(error, VolumeError::Invalid { .. }) {
             return Err(error);
         }
-        tracing::warn!(node, %error, "not written down yet");
+        tracing::warn!(node, %error, "cannot register this node yet");
         tokio::time::sleep(PAUSE).await;
     }
-    tracing::info!(node, "written down: volumes can be published to this node");
+    tracing::info!(node, "registered: volumes can be published to this node");
     done.send_replace(true);
     while let Err(refused) = mark_inline(&volumes, &node, &kept).await {
-        tracing::warn!(node, error = refused.message(), "not known yet which inline volumes there are");
+        tracing::warn!(node, error = refused.message(), "cannot list this node's inline volumes yet");
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
 }
 
-/// Marks the inline volumes that a driver without these markers has made.
+/// Marks the inline volumes that were created by a driver without markers.
 async fn mark_inline<C: holdfast_volume::Cluster>(volumes: &Volumes<C>, node: &str, kept: &Kept) -> Result<(), Status> {
     if kept.is_complete() {
         return Ok(());

@@ -1,11 +1,11 @@
-//! Errors in the interface's words: the one table.
+//! The only mapping from errors to gRPC codes.
 
 use crate::metrics::Metrics;
 use holdfast_volume::VolumeError;
 use std::future::Future;
 use tonic::{Code, Response, Status};
 
-/// The code of an error, as the interface's specification has it.
+/// The code that the CSI specification prescribes for an error.
 pub(crate) fn code(error: &VolumeError) -> Code {
     match error {
         VolumeError::NoVolume { .. } | VolumeError::NoNode { .. } => Code::NotFound,
@@ -27,8 +27,8 @@ pub(crate) fn code(error: &VolumeError) -> Code {
     }
 }
 
-/// Whether an orchestrator that hears this asks again, or takes back what it asked for. After any other code it may think that nothing was
-/// done, and never come back (Kubernetes does so).
+/// Whether an orchestrator retries or undoes a call after this status. After any other code it may assume that nothing
+/// happened and never call again, as Kubernetes does.
 pub(crate) fn comes_back(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -36,12 +36,12 @@ pub(crate) fn comes_back(status: &Status) -> bool {
     )
 }
 
-/// An error as an answer.
+/// Converts an error to a status.
 pub(crate) fn status(error: VolumeError) -> Status {
     Status::new(code(&error), error.to_string())
 }
 
-/// The same where a mount that is asked about is not there.
+/// Like [`status`], but a missing mount is `NOT_FOUND`.
 pub(crate) fn status_of_path(error: VolumeError) -> Status {
     match error {
         VolumeError::NotMounted { .. } => Status::not_found(error.to_string()),
@@ -49,7 +49,7 @@ pub(crate) fn status_of_path(error: VolumeError) -> Status {
     }
 }
 
-/// Does what was asked for to its end, whether or not the caller waits for it, and says how it ended.
+/// Runs a call to its end even if the caller gives up, then logs and counts its result.
 pub(crate) async fn finish<T: Send + 'static>(
     metrics: &Metrics,
     call: &'static str,

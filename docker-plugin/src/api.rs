@@ -1,7 +1,6 @@
-//! The engine's volume plugin protocol: a path for each call, JSON both ways, what failed in `Err`.
+//! Docker's volume plugin protocol: one path per call, JSON in both directions, and errors in `Err`.
 //!
-//! A call that is refused is answered with status 200: the engine then shows `Err` as it is. Other statuses are for requests that are
-//! not of this protocol.
+//! A refused call gets status 200, so that the engine shows `Err` unchanged. Other statuses are for malformed requests.
 
 use crate::error::CallError;
 use crate::handlers::{Caller, Plugin};
@@ -16,12 +15,12 @@ use std::time::Instant;
 /// The media type of requests and answers.
 pub const MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// An answer of ours.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The status of HTTP.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// JSON.
+    /// The JSON body.
     pub body: Value,
 }
 
@@ -30,13 +29,13 @@ impl Answer {
         Self { status: StatusCode::OK, body }
     }
 
-    /// It cannot be done.
+    /// An error response.
     pub fn refusal(status: StatusCode, reason: &str) -> Self {
         Self { status, body: json!({ "Err": reason }) }
     }
 }
 
-/// All that a request of the engine may hold; each call has its part of it.
+/// The fields of all requests; each call uses some of them.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Asked {
@@ -46,8 +45,9 @@ struct Asked {
     opts: Option<BTreeMap<String, String>>,
 }
 
-/// Whether a request is the engine's retry of a `Get` that a killed plugin has read: the engine sends the retry without its body. Any
-/// answer would mean "no such volume" to it, whereas a closed connection is an error that keeps the volume on its record.
+/// Whether a request is the engine's retry of a `Get` that a killed plugin has read: the engine sends the retry without
+/// its body. Any answer would mean "no such volume" to it, whereas a closed connection is an error that keeps the
+/// volume on its record.
 pub fn is_emptied_get(path: &str, body: &[u8]) -> bool {
     path == "/VolumeDriver.Get" && body.is_empty()
 }
@@ -95,7 +95,7 @@ pub async fn answer<V: Volumes>(plugin: &Plugin<V>, path: &str, body: &[u8], cal
         Ok(body) => Answer::ok(body),
         Err(error) => {
             let reason = error.to_string();
-            // Asking for a volume that may not be there is how the engine finds out.
+            // The engine probes for names with `Get`, so a missing volume is normal.
             if !matches!(error, CallError::NoVolume(_)) {
                 tracing::warn!(call, volume = name, request = id, reason, "refused");
             }
@@ -104,7 +104,7 @@ pub async fn answer<V: Volumes>(plugin: &Plugin<V>, path: &str, body: &[u8], cal
     }
 }
 
-/// A path as the engine takes it: empty for none.
+/// A path in the protocol's form: the empty string means none.
 fn text(path: Option<PathBuf>) -> String {
     path.as_deref().map(Path::to_string_lossy).unwrap_or_default().into_owned()
 }

@@ -1,14 +1,15 @@
 //! The names of the cluster's volumes as this host last saw them, so that `Get` can be answered during an outage.
 //!
-//! The engine takes any error of `Get` for "no such volume". It then drops its record of the volume and, unless the user named the
-//! driver, creates an empty local volume that hides ours for good. It also calls `Get` for every new local volume, so the plugin cannot
-//! simply claim all names.
+//! The engine takes any error of `Get` for "no such volume". It then drops its record of the volume and, unless the
+//! user named the driver, creates an empty local volume that hides ours for good. It also calls `Get` for every new
+//! local volume, so the plugin cannot simply claim all names.
 //!
 //! Invariants:
-//! * A name that the cluster last reported is never denied during an outage, also after a restart of the plugin or of the host.
+//! * A name that the cluster last reported is never denied during an outage, also after a restart of the plugin or of
+//!   the host.
 //! * A name is denied without the cluster only if this process was following the list of volumes when it lost contact.
-//! * A name that was claimed without proof stays claimed until the cluster confirms it or the user removes it. Its containers fail to
-//!   start; they never get a local volume by surprise.
+//! * A name that was claimed without proof stays claimed until the cluster confirms it or the user removes it. Its
+//!   containers fail to start; they never get a local volume by surprise.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -17,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const FILE: &str = "volumes.json";
-/// For so long after the start of an outage, a `Get` of an unknown name waits for the cluster. With one more attempt it stays below the
-/// minute that the engine waits.
+/// For so long after the start of an outage, a `Get` of an unknown name waits for the cluster. With one more attempt it
+/// stays below the minute that the engine waits.
 pub const UNKNOWN_NAME_WAIT: Duration = Duration::from_secs(45);
 /// Denied names that are remembered for a warning. By eye.
 const DENIED_MAX: usize = 1024;
@@ -59,7 +60,8 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Loads the catalog from a directory. A damaged file counts as empty, which is safe: no name is denied before the first listing.
+    /// Loads the catalog from a directory. A damaged file counts as empty, which is safe: no name is denied before the
+    /// first listing.
     pub fn open(directory: &Path) -> Self {
         let path = directory.join(FILE);
         let names = match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {

@@ -1,9 +1,9 @@
-//! [`Volumes`] in earnest: the cluster's volumes, and mounts that are processes of this host.
+//! The real [`Volumes`]: the cluster's volumes, and mount processes on this host.
 //!
-//! A host that uses a volume is *attached* to it on the cluster's record, with a generation that rises. A single-writer volume has one
-//! *holder*. The engine also mounts for `docker cp` and `docker create`, so any other host first attaches as a *guest*: its mount is
-//! coherent with the holder's, like one of a shared volume, and has a closed gate. The first request of a container waits there while
-//! this host fences the holder and takes its place.
+//! A host that uses a volume is *attached* to it in the cluster, with a rising generation. A single-writer volume has
+//! one *holder*. The engine also mounts for `docker cp` and `docker create`, so any other host first attaches as a
+//! *guest*: its mount is coherent with the holder's, like one of a shared volume, and has a closed gate. A container's
+//! first request waits there while this host fences the holder and replaces it.
 
 use crate::options::{Access, Wanted};
 use crate::users::is_elsewhere;
@@ -18,15 +18,16 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Who manages the volumes that we make.
+/// The driver label of the volumes that this plugin creates.
 const DRIVER: &str = "docker";
-/// Names of what is kept with a volume; as the options are called.
+/// Keys of a volume's stored parameters, named after the options.
 const ACCESS: &str = "access";
 const READ_ONLY: &str = "read-only";
-/// A guest's mount waits until the holder has stopped caching. A holder that renews its session and yet does not stop for so many seconds,
-/// in a cluster that works, is fenced: otherwise it would keep every successor out. A little less than one attempt to mount takes.
+/// A guest's mount waits until the holder has stopped caching. A holder that renews its session but keeps caching for
+/// this long in a healthy cluster is fenced, because it would block every successor. Slightly below the timeout of one
+/// mount attempt.
 const STUCK_HOLDER_SECONDS: u32 = 45;
-/// How long the record of an attachment that is over may take. It is for tidiness: whoever wants the volume takes it over.
+/// Timeout for detaching after an unmount. A leftover attachment is harmless: the next host takes the volume over.
 const DETACH_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The volumes of a cluster, mounted below a directory of this host.
@@ -34,19 +35,19 @@ const DETACH_PATIENCE: Duration = Duration::from_secs(10);
 pub struct ClusterVolumes<C> {
     volumes: holdfast_volume::Volumes<C>,
     mounts: Mounts<C>,
-    /// What this host is called on record. No other host may be called so.
+    /// This host's node id, unique in the cluster.
     node: String,
-    /// Where it mounts: a directory for each volume.
+    /// The parent of all mount points.
     directory: PathBuf,
     gates: Gates,
 }
 
 impl<C: Cluster> ClusterVolumes<C> {
-    /// Volumes of `cluster`, mounted below `directory` with the description of the cluster in `file`.
+    /// Mounts the volumes of `cluster` below `directory`. `file` is the cluster file that mounts get.
     pub fn new(cluster: C, launcher: Launcher, file: PathBuf, node: String, directory: PathBuf) -> Self {
         let volumes = holdfast_volume::Volumes::new(cluster, DRIVER);
         let mounts = Mounts::new(volumes.clone(), launcher, file, node.clone());
-        // As the kernel's table has it.
+        // In the form that the mount table uses.
         let directory = holdfast_mounts::absolute(&directory).unwrap_or(directory);
         Self { volumes, mounts, node, gates: Gates::of(&directory), directory }
     }
@@ -77,7 +78,7 @@ impl<C: Cluster> ClusterVolumes<C> {
         let managed = self.volumes.managed(facts)?;
         let kept = |name: &str| managed.parameters.get(name).map(String::as_str);
         let access = match kept(ACCESS) {
-            // An administrator made it.
+            // An administrator created the volume.
             None => Access::Shared,
             Some(text) => Access::parse(text).ok_or_else(|| {
                 format!("volume {:?} has access={text:?}, which this version does not know", managed.name)
@@ -88,7 +89,7 @@ impl<C: Cluster> ClusterVolumes<C> {
         Ok(Volume { name: managed.name, size_bytes, access, read_only, open })
     }
 
-    /// The right of this host to mount a volume: as a guest, if it is for a single writer and another host is attached.
+    /// Attaches this host: as a guest, if the volume is single-writer and another host is attached.
     async fn admit(&self, volume: &Volume) -> Result<Attachment, VolumeError> {
         use holdfast_volume::Access as Grain;
         let name = volume_name(&volume.name)?;
@@ -102,7 +103,7 @@ impl<C: Cluster> ClusterVolumes<C> {
             attached = self.volumes.attach(&name, &self.node, grain, volume.read_only).await;
         }
         match attached {
-            // The second: this host is a guest already.
+            // `AttachedOtherwise`: this host is already a guest.
             Err(VolumeError::AttachedElsewhere { .. } | VolumeError::AttachedOtherwise { .. })
                 if volume.access == Access::SingleWriter =>
             {
@@ -112,7 +113,7 @@ impl<C: Cluster> ClusterVolumes<C> {
         }
     }
 
-    /// The same, but never as a guest: a single-writer volume is taken over at once.
+    /// Attaches this host, and takes a single-writer volume over at once.
     async fn attach(&self, volume: &Volume) -> Result<Attachment, VolumeError> {
         let attachment = self.admit(volume).await?;
         if !is_guest_of(volume, &attachment) {
@@ -165,11 +166,11 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
 
     async fn list(&self) -> Result<Vec<Volume>, Failure> {
         let (all, _) = self.volumes.list("", 0).await?;
-        // One that cannot be read hides no other.
+        // An unreadable volume must not hide the others.
         let readable = |facts| match self.volume(facts) {
             Ok(volume) => Some(volume),
             Err(error) => {
-                tracing::warn!(volume = facts.record.name, error, "not listed");
+                tracing::warn!(volume = facts.record.name, error, "unreadable volume left out of the list");
                 None
             }
         };
@@ -199,7 +200,8 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
 
     async fn delete(&self, name: &str) -> Result<(), Failure> {
         let Some(facts) = self.facts(name).await? else { return Ok(()) };
-        // Hosts that were lost are still on record, and have nothing mounted. Whoever has keeps the volume, and so does who attaches it now.
+        // Lost hosts are still attached but have no mount. A mount, or an attachment made after this lookup, blocks the
+        // deletion.
         let lost = self.volumes.attachments(&facts)?;
         Ok(self.volumes.delete(&facts.record.name, &lost).await?)
     }
@@ -219,7 +221,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
             Some(at) => match self.mounts.usage(&at).await {
                 Ok(usage) => Some(Used { bytes: usage.bytes.2, inodes: usage.inodes.2 }),
                 Err(error) => {
-                    tracing::warn!(volume = name, %error, "cannot ask how full it is");
+                    tracing::warn!(volume = name, %error, "cannot read the volume's usage");
                     None
                 }
             },
@@ -236,7 +238,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         };
         let gated = is_guest_of(volume, &attachment);
         if gated { self.gates.close(&known) } else { self.gates.open(&known, attachment.generation) }?;
-        // An engine that disables a plugin hides its mounts: containers of this host that come later need a second one (decision 0033).
+        // Disabling a plugin hides its mounts, so later containers of this host need a second mount.
         let options = vec!["noexclusive".into()];
         let how = MountHow { read_only: volume.read_only, options, gated, ..MountHow::default() };
         let mut mounting = Box::pin(self.mounts.mount(&facts, &attachment, &point, &how));
@@ -273,7 +275,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
 
     async fn unmount(&self, name: &str) -> Result<(), Failure> {
         let point = self.point(name)?;
-        // The directory is there as long as it may be mounted, or is being mounted.
+        // The directory exists for as long as the volume may be mounted, or is being mounted.
         if self.mounted_at(name).is_none() && !point.exists() {
             return Ok(());
         }
@@ -283,11 +285,11 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let detached = self.volumes.detach(&known, Some(&self.node));
         match tokio::time::timeout(DETACH_PATIENCE, detached).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(volume = name, %error, "this host stays on record as its holder"),
-            Err(_) => tracing::warn!(volume = name, "this host stays on record as its holder: the cluster is slow"),
+            Ok(Err(error)) => tracing::warn!(volume = name, %error, "cannot detach; this host stays attached"),
+            Err(_) => tracing::warn!(volume = name, "detaching timed out; this host stays attached"),
         }
         if let Err(error) = std::fs::remove_dir(&point) {
-            tracing::debug!(volume = name, %error, "its directory stays");
+            tracing::debug!(volume = name, %error, "cannot remove the mount point");
         }
         Ok(())
     }
@@ -315,8 +317,8 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
     fn mounted(&self) -> Vec<String> {
         let ours = |point: &Path| point.parent() == Some(&self.directory);
         let there = holdfast_mounts::mounted().into_iter().filter(|there| there.is_holdfast() && ours(&there.point));
-        // A name that is not as Docker's are stands there in our way of writing; no request is open under that
-        // name, so it is left out.
+        // The table has escaped names, and requests have Docker's. A name that needed escaping would look unused, so it
+        // is skipped.
         let mut names: Vec<String> =
             there.filter_map(|there| there.source.strip_prefix("holdfast:").map(str::to_owned)).collect();
         names.retain(|name| volume_name(name).is_ok_and(|known| known == *name));

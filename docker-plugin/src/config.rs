@@ -1,4 +1,4 @@
-//! What the plugin is told at its start.
+//! The plugin's configuration.
 
 use holdfast_client::ClusterFile;
 use holdfast_volume::Outlive;
@@ -10,24 +10,24 @@ pub use holdfast_telemetry::http::ADDRESS_DEFAULT as TELEMETRY_DEFAULT;
 /// Settings of a plugin.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where the cluster is, and an administrator's certificate for it: the plugin decides who may mount.
+    /// The cluster's addresses and an administrator's certificate, which the plugin needs to attach volumes.
     pub cluster: ClusterFile,
-    /// The file that says so, for mounts, which have a certificate of their own there.
+    /// The path of the cluster file. Mounts use the client certificate that it names.
     pub cluster_file: PathBuf,
-    /// Where the engine connects to. The name of the file without `.sock` is the name of the driver.
+    /// The socket that the engine connects to. Its name without `.sock` is the driver's name.
     pub socket: PathBuf,
-    /// Where it keeps which containers use what. Must survive a restart of the plugin.
+    /// The state directory. It must survive a restart of the plugin.
     pub state_dir: PathBuf,
-    /// Below which directory it mounts; `mounts` in the state's if not given.
+    /// The parent of all mount points; by default `mounts` in the state directory.
     pub mount_dir: Option<PathBuf>,
-    /// What this host is called on the cluster's record: unlike every other host. If not given, as [`crate::host`] has it.
+    /// This host's node id, unique in the cluster. By default [`crate::host`] derives one.
     pub node_id: Option<String>,
     /// How long a Mount waits for the cluster.
     pub mount_wait: Duration,
     /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics`, or `off`.
     pub telemetry: String,
-    /// The program `holdfast`, which mounts.
+    /// The `holdfast` binary that runs mounts.
     pub program: PathBuf,
-    /// What of it may end without its mounts.
+    /// Which part of the plugin may end without ending its mounts.
     pub mounts_outlive: Outlive,
 }

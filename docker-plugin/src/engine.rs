@@ -1,23 +1,23 @@
-//! Which engine asked for something: one that was killed never takes back what it asked for, and another one after it does not know of
-//! it.
+//! Identifies the engine behind a request. A killed engine never sends its Unmounts, and its successor does not know of
+//! them.
 
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
 
-/// One life of an engine: its process, told from a later one of the same number by when it started.
+/// One engine process. The start time tells it from a later process with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Engine {
     pid: i32,
-    /// In ticks of the kernel since the machine started.
+    /// In clock ticks since boot.
     started: u64,
 }
 
 impl Engine {
-    /// The process of that number, at this moment. `None` if it cannot be seen from here: within a container of our own.
+    /// The process that has this id now. `None` if it is outside our process namespace.
     pub fn of(pid: i32) -> Option<Self> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // Behind the name, which may hold anything, the state is field 3 and the start field 22 (proc(5)).
+        // The name may contain any character. After it, the state is field 3 and the start time field 22 (proc(5)).
         let (_, rest) = stat.rsplit_once(") ")?;
         let started = rest.split(' ').nth(22 - 3)?.parse().ok()?;
         Some(Self { pid, started })
@@ -33,7 +33,8 @@ impl Engine {
         self.pid
     }
 
-    /// Whether a thread is the engine's, or belongs to a child that runs the engine's program: older engines copy files in such children.
+    /// Whether a thread is the engine's, or belongs to a child that runs the engine's program: older engines copy files
+    /// in such children.
     pub fn runs(self, thread: u32) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<i32>().ok());
@@ -43,7 +44,7 @@ impl Engine {
         (field("Tgid:") == Some(self.pid) || (field("PPid:") == Some(self.pid) && has_its_program())) && self.is_alive()
     }
 
-    /// One that has ended.
+    /// An engine that has ended.
     #[cfg(test)]
     pub(crate) fn dead() -> Self {
         let itself = Self::of(std::process::id().cast_signed()).expect("this process");

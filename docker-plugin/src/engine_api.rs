@@ -1,6 +1,7 @@
 //! A client for the three calls of the Docker Engine API that [`crate::restarts`] needs.
 //!
-//! It connects only to a socket on which the given engine itself listens, so it needs no setting and cannot reach another engine.
+//! It connects only to a socket on which the given engine itself listens, so it needs no setting and cannot reach
+//! another engine.
 
 use crate::engine::Engine;
 use crate::volumes::Failure;
@@ -79,7 +80,8 @@ impl EngineApi {
         let open = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).collect();
         let table = read("net/unix").ok()?;
         let path = api_socket(&table, &open, &read("cmdline").ok()?)?;
-        // Through its root, because a managed plugin has another one. `/var/run` is an absolute link, which would lead back into ours.
+        // Through its root, because a managed plugin has another one. `/var/run` is an absolute link, which would lead
+        // back into ours.
         let inside = |path: &str| process.join("root").join(path.trim_start_matches('/'));
         let without_link = path.strip_prefix("/var").filter(|rest| rest.starts_with("/run/")).map(inside);
         Some(Self(without_link.filter(|path| path.exists()).unwrap_or_else(|| inside(path))))
@@ -121,7 +123,8 @@ impl EngineApi {
     }
 }
 
-/// Among the sockets that a process has `open` and listens on, the one that its command line names or that has the default name.
+/// Among the sockets that a process has `open` and listens on, the one that its command line names or that has the
+/// default name.
 fn api_socket<'a>(table: &'a str, open: &HashSet<PathBuf>, command_line: &str) -> Option<&'a str> {
     table.lines().find_map(|line| {
         let [_, _, _, flags, _, _, inode, path] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };

@@ -4,73 +4,73 @@ use crate::options::OptionError;
 use crate::requests::RequestsError;
 use crate::volumes::{Cause, Failure};
 
-/// Why a call of the engine fails; a user of Docker reads it.
+/// Why a call from the engine failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// An option is wrong.
+    /// An option is invalid.
     #[error(transparent)]
     Option(#[from] OptionError),
-    /// The request names no volume, or no request.
+    /// The request lacks the volume's name or the request id.
     #[error("the request has no {0}; the engine is expected to send one")]
     Missing(&'static str),
     /// There is no such volume.
-    #[error("no volume {0:?}; `docker volume create --driver holdfast {0}` makes one")]
+    #[error("no volume {0:?}; `docker volume create --driver holdfast {0}` creates it")]
     NoVolume(String),
-    /// The engine was told during an outage that it exists, and it does not.
+    /// The plugin claimed the name during an outage, and the cluster does not have it.
     #[error(
         "no volume {0:?}: its name was first used while the cluster was out of reach, and nothing was created; remove it with \
          `docker volume rm {0}`, then create it again"
     )]
     NeverCreated(String),
-    /// It exists and is another.
+    /// The volume exists with other options.
     #[error(
         "volume {name:?} exists with {option}={present}, not {wanted}; leave the option out to use it as it is, or choose another name"
     )]
     Differs {
-        /// Which volume.
+        /// The volume's name.
         name: String,
-        /// Which option.
+        /// The option that differs.
         option: &'static str,
-        /// What it is.
+        /// Its present value.
         present: String,
-        /// What was asked for.
+        /// The requested value.
         wanted: String,
     },
-    /// Not as many copies as the cluster keeps.
+    /// The requested number of replicas is not the cluster's.
     #[error(
         "option replicas: the cluster keeps {present} copies of everything, not {wanted}; leave it out, or say replicas={present}"
     )]
     Replicas {
-        /// What the cluster has.
+        /// The cluster's number.
         present: u32,
-        /// What was asked for.
+        /// The requested value.
         wanted: u32,
     },
-    /// Containers of this host use it.
+    /// Containers of this host use the volume.
     #[error("volume {name:?} is in use by {count} containers of this host; remove them first")]
     InUseHere {
-        /// Which volume.
+        /// The volume's name.
         name: String,
-        /// How many.
+        /// The number of containers.
         count: usize,
     },
-    /// It is mounted elsewhere.
+    /// The volume is mounted elsewhere.
     #[error(
-        "volume {name:?} is in use: {by}; end that first, or by force with `holdfast admin fence --volume {name}` if that host is lost"
+        "volume {name:?} is in use: {by}; unmount it there, or run `holdfast admin fence --volume {name}` if that host is lost"
     )]
     InUse {
-        /// Which volume.
+        /// The volume's name.
         name: String,
-        /// By whom.
+        /// The hosts and mount points.
         by: String,
     },
-    /// What is counted cannot be kept.
+    /// The open requests cannot be saved.
     #[error(transparent)]
     Requests(#[from] RequestsError),
     /// The caller did not wait for the answer.
     #[error("volume {0:?}: the engine gave up before it was mounted")]
     GivenUp(String),
-    /// Mount has waited for the cluster in vain.
+    /// Mount timed out waiting for the cluster.
     #[error(
         "the cluster is unavailable ({source}); check `holdfast admin status`. A container with a restart policy will be started when \
          the cluster is back {mark}"
@@ -81,12 +81,12 @@ pub enum CallError {
         /// Identifies the request in the container's recorded error.
         mark: String,
     },
-    /// The cluster or this host cannot do it.
+    /// The cluster or this host failed.
     #[error("{what}: {source}")]
     Failed {
-        /// What was tried.
+        /// The operation.
         what: String,
-        /// Why not.
+        /// The cause.
         source: Failure,
     },
 }
@@ -97,7 +97,7 @@ impl CallError {
     }
 }
 
-/// The cause in front of which it is said what was tried.
+/// For `map_err`: adds the failed operation to its cause.
 pub(crate) fn failed(what: impl Into<String>) -> impl FnOnce(Failure) -> CallError {
     let what = what.into();
     move |source| CallError::Failed { what, source }

@@ -1,10 +1,11 @@
-//! What each call of the engine does.
+//! The handlers of the engine's calls.
 //!
-//! * Calls for one volume follow each other; calls for different volumes do not wait for each other.
-//! * A Mount counts once its volume is mounted, and its Unmount stops counting before the volume is unmounted: whenever this process
-//!   ends, no mount is left uncounted that [`Plugin::reconcile`] would not take away, and none that is counted is taken away.
-//! * A mount that a container uses is never taken away, whatever the count says: the engine also sends Unmount after a Mount that failed.
-//! * A Mount whose caller has given up is not counted: nobody would take it back.
+//! * Calls for one volume are serialized; calls for different volumes run concurrently.
+//! * A Mount is counted after its volume is mounted, and an Unmount is counted before the volume is unmounted. So after
+//!   a crash at any point, [`Plugin::reconcile`] removes every unused mount and no counted one.
+//! * A mount that a container uses is never removed, whatever the count says: the engine also sends Unmount after a
+//!   failed Mount.
+//! * A Mount whose caller has disconnected is not counted, because no Unmount would follow.
 //! * `Get` and `List` are answered from the [`Catalog`] during an outage, and Mount waits for the cluster.
 
 use crate::catalog::{Catalog, Guess};
@@ -26,42 +27,42 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex as AsyncMutex;
 
-/// How long `Get` and `List` wait for one answer of the cluster, and the same once an outage is known: the engine calls `Get` several
-/// times for each container.
+/// How long `Get` and `List` wait for one answer from the cluster: normally, and once an outage is known. The engine
+/// calls `Get` several times for each container.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 const LOOKUP_TIMEOUT_IN_OUTAGE: Duration = Duration::from_secs(2);
-/// Between two attempts.
+/// The pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Does what may block on another thread.
+/// Runs blocking work on another thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
-/// Whether somebody waits for the answer to a call.
+/// The sender of a call.
 pub trait Caller: Send + Sync {
-    /// Nobody does any more.
+    /// Whether it has stopped waiting for the answer.
     fn has_gone(&self) -> bool;
 
-    /// The engine that asks, if it can be seen.
+    /// The calling engine, if its process is visible.
     fn engine(&self) -> Option<Engine>;
 }
 
-/// What serves the engine's calls.
+/// The state behind the engine's calls.
 #[derive(Debug)]
 pub struct Plugin<V> {
     volumes: V,
-    /// Changed by one at a time, on a thread that may wait for the disk.
+    /// Changed only on blocking threads, because each change is synced.
     requests: Arc<Mutex<Requests>>,
     catalog: Arc<Mutex<Catalog>>,
-    /// For each guest mount, the ids of the open requests that got it. Older requests belong to containers that were fenced, and must
-    /// not keep a guest mounted: the holder cannot cache beside it.
+    /// For each guest mount, the ids of the open requests that got it. Older requests belong to containers that were
+    /// fenced, and must not keep a guest mounted: the holder cannot cache beside it.
     guests: Mutex<HashMap<String, Vec<String>>>,
-    /// One for each volume that somebody works on.
+    /// One lock for each volume with a call in flight.
     locks: Mutex<HashMap<String, Weak<AsyncMutex<()>>>>,
     /// How long Mount waits for the cluster.
     mount_wait: Duration,
@@ -70,19 +71,19 @@ pub struct Plugin<V> {
 }
 
 impl<V: Volumes> Plugin<V> {
-    /// Serves these volumes.
+    /// Creates a plugin for `volumes`.
     pub fn new(volumes: V, requests: Requests, catalog: Catalog, mount_wait: Duration, metrics: Metrics) -> Self {
         let (requests, catalog) = (Arc::new(Mutex::new(requests)), Arc::new(Mutex::new(catalog)));
         let (guests, locks, restarts) = Default::default();
         Self { volumes, requests, catalog, guests, locks, mount_wait, restarts, metrics }
     }
 
-    /// What it counts.
+    /// The plugin's metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    /// The turn of a volume.
+    /// The lock that serializes a volume's calls.
     fn lock_of(&self, name: &str) -> Arc<AsyncMutex<()>> {
         let mut locks = locked(&self.locks);
         if let Some(lock) = locks.get(name).and_then(Weak::upgrade) {
@@ -98,7 +99,7 @@ impl<V: Volumes> Plugin<V> {
         locked(&self.requests).count(name)
     }
 
-    /// Changes what is counted, and waits for the disk elsewhere.
+    /// Changes the open requests on a blocking thread.
     async fn keep<T: Send + 'static>(
         &self,
         change: impl FnOnce(&mut Requests) -> Result<T, RequestsError> + Send + 'static,
@@ -119,13 +120,13 @@ impl<V: Volumes> Plugin<V> {
         .await
     }
 
-    /// Notes whether a volume exists.
+    /// Records whether a volume exists.
     async fn note_answer(&self, name: &str, exists: bool) {
         let name = name.to_owned();
         self.note(move |catalog| catalog.answered(&name, exists, Instant::now())).await;
     }
 
-    /// Bounds a question to the cluster whose answer can be done without.
+    /// Limits the wait for a lookup that has a fallback.
     async fn briefly<T>(&self, asked: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let limit = if locked(&self.catalog).is_in_outage() { LOOKUP_TIMEOUT_IN_OUTAGE } else { LOOKUP_TIMEOUT };
         let late = |_| Err(VolumeError::Unavailable { reason: format!("no answer within {limit:?}") }.into());
@@ -136,7 +137,7 @@ impl<V: Volumes> Plugin<V> {
         self.volumes.use_here(name).await.map_err(failed(format!("cannot see which containers use volume {name:?}")))
     }
 
-    /// How many containers need a volume mounted: those that are counted, or one that runs uncounted.
+    /// How many containers need a volume mounted: the counted ones, or 1 if an uncounted one uses it.
     async fn containers(&self, name: &str) -> Result<usize, CallError> {
         match self.count_that_matters(name).await? {
             0 => Ok(usize::from(self.use_here(name).await? == Use::PresentMount)),
@@ -154,8 +155,8 @@ impl<V: Volumes> Plugin<V> {
         Ok(())
     }
 
-    /// Open requests, without those that nobody will take back: an engine that is killed forgets them. While the engine that made one
-    /// runs, it may be starting the container; once it has ended, a container that still runs is seen by what it has mounted.
+    /// Counts a volume's open requests, after dropping those that a killed engine left. A live engine may still be
+    /// starting the container. After the engine has ended, only the container's mount table shows that it runs.
     async fn count_that_matters(&self, name: &str) -> Result<usize, CallError> {
         let count = self.count(name);
         let left_behind = || locked(&self.requests).are_left_behind(name);
@@ -168,7 +169,7 @@ impl<V: Volumes> Plugin<V> {
         tracing::info!(
             volume = name,
             requests = count,
-            "forgotten by an engine that has ended, and no container has it"
+            "dropping the requests of an ended engine; no container uses the volume"
         );
         let volume = name.to_owned();
         self.keep(move |requests| requests.forget(&volume)).await?;
@@ -190,10 +191,10 @@ impl<V: Volumes> Plugin<V> {
         found.ok_or_else(|| missing(name.to_owned()))
     }
 
-    /// Makes a volume, or takes the one that is there if it is as wanted.
+    /// Creates a volume, or accepts an existing one with matching options.
     ///
     /// # Errors
-    /// When an option is wrong, it exists and is another, or the cluster refuses.
+    /// When an option is invalid, the volume exists with other options, or the cluster refuses.
     pub async fn create(&self, name: &str, options: &BTreeMap<String, String>) -> Result<(), CallError> {
         let wanted = Wanted::parse(options)?;
         if let Some(copies) = wanted.replicas {
@@ -215,12 +216,12 @@ impl<V: Volumes> Plugin<V> {
                 self.note_answer(name, true).await;
                 Ok(())
             }
-            // By another host in this moment.
+            // Another host has just created it.
             Created::Exists => as_wanted(&self.find(name).await?, &wanted),
         }
     }
 
-    /// Deletes a volume. Done if there is none: the engine asks again when it did not hear the first answer.
+    /// Deletes a volume. Succeeds if there is none, because the engine retries after a lost answer.
     ///
     /// # Errors
     /// When it is in use here or elsewhere, or the cluster refuses.
@@ -242,7 +243,7 @@ impl<V: Volumes> Plugin<V> {
         if count > 0 {
             return Err(CallError::InUseHere { name: name.into(), count });
         }
-        // One that nobody here counts any more may be left of an unmount that failed.
+        // A failed unmount may have left an uncounted mount.
         self.volumes.unmount(name).await.map_err(failed(format!("cannot unmount volume {name:?}")))?;
         let usage = self.volumes.usage(name).await.map_err(failed(format!("cannot ask who uses volume {name:?}")))?;
         if !usage.users.is_empty() {
@@ -254,10 +255,11 @@ impl<V: Volumes> Plugin<V> {
         Ok(())
     }
 
-    /// Has a volume mounted for a request, and says where. Waits for a cluster that does not answer.
+    /// Mounts a volume for a request and returns the mount point. Waits for an unavailable cluster.
     ///
     /// # Errors
-    /// When there is no such volume, it cannot be mounted, or the caller has gone: then the request is not open.
+    /// When the volume does not exist or cannot be mounted, or the caller has disconnected. The request is then not
+    /// open.
     pub async fn mount(&self, name: &str, id: &str, caller: &impl Caller) -> Result<PathBuf, CallError> {
         if id.is_empty() || name.is_empty() {
             return Err(CallError::Missing(if id.is_empty() { "ID" } else { "Name" }));
@@ -268,7 +270,7 @@ impl<V: Volumes> Plugin<V> {
             let error = match by_deadline(deadline, async { Ok(lock.lock().await) }).await {
                 Ok(_turn) => match self.mount_once(name, id, caller, deadline).await {
                     Ok(at) => return Ok(at),
-                    // During an outage a cleanup would only hold the answer back; `reconcile` does it later.
+                    // During an outage a cleanup would only delay the answer; `reconcile` does it later.
                     Err(error) if error.cause() == Cause::Unavailable => error,
                     Err(error) => {
                         self.clean_up(name).await;
@@ -310,7 +312,7 @@ impl<V: Volumes> Plugin<V> {
             let (volume, id) = (name.to_owned(), id.to_owned());
             self.keep(move |requests| requests.forget_id(&volume, &id)).await?;
         }
-        // An engine that cannot be seen cannot be told from its containers.
+        // If the engine's process is not visible, its requests cannot be told from its containers'.
         let takeover = if by.is_some() { Takeover::Deferred } else { Takeover::Now };
         let was_guest = self.volumes.is_guest(name);
         let mounted = async {
@@ -329,8 +331,8 @@ impl<V: Volumes> Plugin<V> {
         Ok(at)
     }
 
-    /// Decides on a request that waits at the gate of a guest mount, and takes the volume over if it is a container's. `None`: the
-    /// takeover has to be tried again.
+    /// Decides on a request that waits at the gate of a guest mount, and takes the volume over if it is a container's.
+    /// `None`: the takeover has to be tried again.
     pub async fn admit(&self, question: Question) -> Option<Verdict> {
         let is_asked = |name: &&str| volume_name(name).is_ok_and(|known| known == question.name);
         let name = locked(&self.requests).volumes().find(is_asked).unwrap_or(&question.name).to_owned();
@@ -355,10 +357,10 @@ impl<V: Volumes> Plugin<V> {
         self.volumes.mounted_at(name)
     }
 
-    /// A request is over; the last one's end unmounts the volume. Done if it was not open.
+    /// Closes a request, and unmounts the volume after the last one. Succeeds if the request was not open.
     ///
     /// # Errors
-    /// When the volume cannot be unmounted; the request is over all the same, and asking again tries again.
+    /// When the volume cannot be unmounted. The request is closed anyway, and a retry attempts the unmount again.
     pub async fn unmount(&self, name: &str, id: &str) -> Result<(), CallError> {
         if name.is_empty() {
             return Err(CallError::Missing("Name"));
@@ -378,7 +380,7 @@ impl<V: Volumes> Plugin<V> {
     /// The status of a volume.
     ///
     /// # Errors
-    /// Only when this plugin has no such volume, as far as it can tell: that is how the engine takes any error.
+    /// Only when the volume does not exist as far as the plugin can tell, because the engine reads any error that way.
     pub async fn get(&self, name: &str) -> Result<Shown, CallError> {
         if name.is_empty() {
             return Err(CallError::Missing("Name"));
@@ -436,12 +438,12 @@ impl<V: Volumes> Plugin<V> {
         Ok(())
     }
 
-    /// Takes away mounts that no container needs: after a plugin or an engine that was killed, or a mount that came too late. What is
-    /// counted and not mounted, or dead, is mounted again when the next container asks for it.
+    /// Removes mounts that no container needs, left by a killed plugin or engine or by a mount that finished too late.
+    /// A counted volume whose mount is missing or dead is mounted again for the next container.
     pub async fn reconcile(&self) {
         for name in self.volumes.mounted() {
             let lock = self.lock_of(&name);
-            // A volume that a call works on has its turn in the next round.
+            // A volume with a call in flight is checked in the next round.
             let Ok(_turn) = lock.try_lock() else { continue };
             self.clean_up(&name).await;
         }
@@ -449,13 +451,13 @@ impl<V: Volumes> Plugin<V> {
 
     async fn clean_up(&self, name: &str) {
         if let Err(error) = self.unmount_if_unused(name).await {
-            tracing::warn!(volume = name, %error, "an unused mount stays for now");
+            tracing::warn!(volume = name, %error, "cannot remove an unused mount yet");
         }
     }
 }
 
-/// Cancels a step of Mount at the deadline, so that the engine gets our error before its own timeout. Like a kill of the plugin, that is
-/// safe at any point.
+/// Cancels a step of Mount at the deadline, so that the engine gets our error before its own timeout. Like a kill of
+/// the plugin, that is safe at any point.
 async fn by_deadline<T>(deadline: Instant, step: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
     let late = |_| Err(failed("timed out")(VolumeError::Pending { what: "the mount".into() }.into()));
     tokio::time::timeout_at(deadline.into(), step).await.unwrap_or_else(late)
@@ -466,7 +468,7 @@ fn shown(user: &User) -> String {
     format!("mounted on host {} at {}{state}", user.host, user.mount_point)
 }
 
-/// Whether a volume that exists is what was asked for. What was not said is as it is.
+/// Checks an existing volume against the requested options. Omitted options match any value.
 fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallError> {
     let name = || present.name.clone();
     let size = |bytes: Option<u64>| bytes.map_or("no limit".into(), |bytes| Size(bytes).to_string());

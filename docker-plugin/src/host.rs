@@ -1,46 +1,46 @@
-//! What this host is called on the cluster's record, if nobody says: the record says by it who holds a volume that one host at a time may write, so no
-//! two hosts may be called the same. Many call themselves the same: `localhost`, or as the machine whose disk they were copied from.
+//! Derives this host's default node id. The id identifies the holder of a single-writer volume, so it must be unique.
+//! Host names often are not: many hosts are `localhost`, or clones of one disk.
 //!
-//! The name is the host's own, for people to read, and a digest of what tells it from others of that name: `/etc/machine-id`, and a number drawn at random
-//! that stays in the directory of the plugin's state. Either may have been copied with a disk, or be missing in a container.
+//! The id is the host name, for readability, and a digest of `/etc/machine-id` and of a random number kept in the state
+//! directory. Either of the two may have been cloned with a disk, or be missing in a container.
 //!
-//! Mounts outlive the plugin, and are on record under the name that it had when it made them: under another one it would take their volumes over from its
-//! own host, and fence them. So a name holds until the machine starts again, whatever the host is called by then. Releases that kept no name used the
-//! host's own alone; where one of them may have left a mount, that holds.
+//! Mounts outlive the plugin and are attached under the id that it had then. With a new id the plugin would take their
+//! volumes over and fence its own host. So an id is kept until the next boot, even if the host is renamed. Older
+//! releases used the bare host name, which is kept if they may have left a mount.
 
 use crate::requests::Requests;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 
-/// In the directory of the state.
+/// In the state directory.
 const FILE: &str = "host.json";
-/// Another one at each look.
+/// Yields a new value at each read.
 const RANDOM: &str = "/proc/sys/kernel/random/uuid";
 const MACHINE: &str = "/etc/machine-id";
-/// Hexadecimal digits: enough for all hosts that ever had one name.
+/// Hexadecimal digits of the digest: enough for all hosts that ever share a name.
 const DIGITS: usize = 12;
 
-/// The file.
+/// The file's content.
 #[derive(Debug, Serialize, Deserialize)]
 struct Kept {
     /// Drawn at random, once.
     number: String,
-    /// In which the name holds; as the requests have it.
+    /// The boot id for which `node` is valid.
     boot: String,
-    /// The name.
+    /// The node id.
     node: String,
 }
 
-/// The name of this host: the one that is `given`, or else the one that it has had since the machine started, or else a new one. It is kept in the
-/// directory `state` when this returns. `mounts` is where the plugin mounts, `requests` what containers use.
+/// Returns the node id and saves it in the directory `state`: the `given` one, else the one used since boot, else a new
+/// one. `mounts` is the parent of the plugin's mount points.
 ///
 /// # Errors
 /// When the directory cannot be read or written.
 pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Requests) -> io::Result<String> {
     let before: Option<Kept> = match std::fs::read(state.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        // One that makes no sense was cut off when the machine lost its power: no mount is that old.
+        // An unreadable file was torn by a power cut, which no mount survives.
         read => serde_json::from_slice(&read?).ok(),
     };
     let (number, held) = match before {
@@ -51,7 +51,7 @@ pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Re
         Some(node) => node,
         None if may_have_mounts(mounts, requests) => holdfast_mounts::host_name(),
         None => {
-            // In a container there may be none, or that of the image.
+            // In a container the file may be missing, or be the image's.
             let machine = std::fs::read_to_string(MACHINE).unwrap_or_default();
             let digest = holdfast_volume::digest(&format!("{}/{number}", machine.trim()));
             format!("{}-{}", holdfast_mounts::host_name(), &digest[..DIGITS])
@@ -61,7 +61,7 @@ pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Re
     Ok(node)
 }
 
-/// Whether a plugin before this one may have left a mount on this host.
+/// Whether an earlier plugin may have left a mount on this host.
 fn may_have_mounts(mounts: &Path, requests: &Requests) -> bool {
     // As the kernel's table has it.
     let below = holdfast_mounts::absolute(mounts).unwrap_or_else(|_| mounts.to_path_buf());
@@ -69,7 +69,7 @@ fn may_have_mounts(mounts: &Path, requests: &Requests) -> bool {
     requests.volumes().next().is_some() || holdfast_mounts::mounted().iter().any(ours)
 }
 
-/// Whole or not at all. Need not be durable: a host that has lost its power has no container that anybody would take for another host's.
+/// Replaces the file atomically. It needs no sync: after a power cut no container is left that depends on the id.
 fn keep(state: &Path, kept: &Kept) -> io::Result<()> {
     let new = state.join("host.new");
     std::fs::write(&new, serde_json::to_vec_pretty(kept)?)?;
@@ -80,7 +80,7 @@ fn keep(state: &Path, kept: &Kept) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// What a plugin that starts there calls its host.
+    /// The node id of a plugin that starts with this state.
     fn named(state: &Path, boot: &str, given: Option<&str>) -> String {
         let requests = Requests::open_in_boot(state, boot).expect("opens");
         node_id(given.map(str::to_owned), state, &state.join("mounts"), &requests).expect("named")

@@ -1,4 +1,4 @@
-//! `holdfast docker-plugin`: volumes for Docker's containers, by the engine's volume plugin protocol on a Unix socket.
+//! `holdfast docker-plugin`: serves Docker's volume plugin protocol on a Unix socket.
 //!
 //! ```text
 //! engine ── POST /VolumeDriver.* ──▶ server ──▶ api (JSON) ──▶ handlers ──▶ volumes (the cluster, this host's mounts)
@@ -6,10 +6,10 @@
 //!                                                                 └──▶ catalog (which volumes exist, on disk, for outages)
 //! ```
 //!
-//! * The plugin holds no mount: each is a process of its own, and lives on when the plugin or the engine ends or is replaced.
-//! * What the cluster knows of a volume (its limit, its access) is in the cluster alone; here is only its name, and which containers of
-//!   this host use it.
-//! * A volume is unmounted when its last container has gone, and in no other case.
+//! * Each mount is a separate process, and survives the end or the upgrade of the plugin and of the engine.
+//! * A volume's settings are stored only in the cluster. The host stores the volumes' names and which containers use
+//!   them.
+//! * A volume is unmounted only after its last container has gone.
 
 pub mod api;
 pub mod catalog;

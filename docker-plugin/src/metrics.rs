@@ -1,4 +1,4 @@
-//! What a plugin counts: every name with its unit and meaning.
+//! The plugin's metrics, with their units and meanings.
 
 use holdfast_telemetry::metrics::{self, Registry, Times};
 use std::time::Duration;
@@ -6,17 +6,17 @@ use std::time::Duration;
 /// The calls of the engine, as its protocol names them.
 pub const CALLS: [&str; 8] = ["Create", "Remove", "Mount", "Path", "Unmount", "Get", "List", "Capabilities"];
 
-/// Everything a plugin counts.
+/// All metrics of the plugin.
 #[derive(Debug)]
 pub struct Metrics {
     calls: Times,
 }
 
 impl Metrics {
-    /// Registers everything.
+    /// Registers the metrics.
     pub fn register(registry: &mut Registry) -> Self {
-        metrics::start_time(registry, "holdfast_docker_start_time", "When this plugin was started, since 1970");
-        let help = "From the engine's call to its answer";
+        metrics::start_time(registry, "holdfast_docker_start_time", "Start time of the plugin, since 1970");
+        let help = "Duration of the engine's calls";
         Self { calls: Times::register(registry, "holdfast_docker_call", help, "call", CALLS) }
     }
 

@@ -1,7 +1,7 @@
-//! What `docker volume create -o NAME=VALUE` may say.
+//! The options of `docker volume create -o NAME=VALUE`.
 //!
-//! An option that is not known is an error that names the nearest known one: a misspelt `acess=single-writer` must not become a volume
-//! that two hosts write to.
+//! An unknown option is an error that suggests the nearest known one: a misspelt `acess=single-writer` must not create
+//! a volume that two hosts write to.
 
 use holdfast_config::{Size, nearest};
 use holdfast_wire::open::OpenRule;
@@ -11,18 +11,18 @@ use std::fmt;
 /// Options in the order of the documentation.
 const KNOWN: [&str; 5] = ["size", "replicas", "access", "read-only", "open"];
 
-/// Who may have a volume mounted.
+/// How many hosts may use a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Access {
     /// Any number of hosts at once.
     #[default]
     Shared,
-    /// One host at a time: a mount on another one ends what the former had, wherever it is.
+    /// One host at a time: a container that starts on another host fences the previous host.
     SingleWriter,
 }
 
 impl Access {
-    /// As it is written.
+    /// The option's value.
     pub const fn as_str(self) -> &'static str {
         match self {
             Access::Shared => "shared",
@@ -30,7 +30,7 @@ impl Access {
         }
     }
 
-    /// The access that is written so.
+    /// Parses the option's value.
     pub fn parse(text: &str) -> Option<Self> {
         [Access::Shared, Access::SingleWriter].into_iter().find(|access| access.as_str() == text)
     }
@@ -42,18 +42,18 @@ impl fmt::Display for Access {
     }
 }
 
-/// What was asked for. What was not said is `None`.
+/// The requested options; omitted ones are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// Bytes it may hold at the most.
+    /// The size limit in bytes.
     pub size_bytes: Option<u64>,
     /// Copies of each chunk.
     pub replicas: Option<u32>,
-    /// Who may have it mounted.
+    /// How many hosts may use the volume.
     pub access: Option<Access>,
-    /// Containers only read it.
+    /// Containers cannot write.
     pub read_only: Option<bool>,
-    /// Who may have a file open at the same time.
+    /// The open policy.
     pub open: Option<OpenRule>,
 }
 
@@ -65,28 +65,28 @@ pub enum OptionError {
         "unknown option {given:?}; did you mean {nearest:?}? Options are size, replicas, access, read-only and open"
     )]
     Unknown {
-        /// What was given.
+        /// The given name.
         given: String,
-        /// The known option most like it.
+        /// The most similar known option.
         nearest: &'static str,
     },
-    /// The value is not one that it takes.
+    /// The value is invalid.
     #[error("option {name}: {value:?} is not {wanted}")]
     Value {
-        /// Which option.
+        /// The option.
         name: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
-        /// What it takes.
+        /// A description of the valid values.
         wanted: &'static str,
     },
 }
 
 impl Wanted {
-    /// Takes what `docker volume create` was given.
+    /// Parses the options of `docker volume create`.
     ///
     /// # Errors
-    /// [`OptionError`], for the first option in the order of their names that is wrong.
+    /// [`OptionError`] for the first invalid option in alphabetical order.
     pub fn parse(options: &BTreeMap<String, String>) -> Result<Self, OptionError> {
         let mut wanted = Self::default();
         for (name, value) in options {
@@ -122,9 +122,9 @@ impl Wanted {
     }
 }
 
-/// In a user's words.
+/// The valid values, as an error describes them.
 const OPEN: &str = "\"shared\", \"single-writer\" or \"exclusive\"";
-/// In a user's words.
+/// The valid values, as an error describes them.
 const SIZE: &str = "a size greater than 0: a whole number and its unit (B, KiB, MiB, GiB, TiB), for instance \"20GiB\"";
 
 fn size(text: &str) -> Option<u64> {

@@ -1,11 +1,11 @@
-//! Which requests for a mount are open: the engine sends a Mount with an id of its own for each container, and later an Unmount with
-//! the same id. A volume stays mounted as long as one is open.
+//! The open mount requests. The engine sends a Mount with a separate id for each container, and later an Unmount with
+//! the same id. A volume stays mounted while it has an open request.
 //!
-//! * What is said here survives this process and the engine: one small file, written anew and renamed at each change, synced before the
-//!   engine gets its answer.
-//! * Each Mount needs its own Unmount, also under an id that is open already: `docker cp` sends both with a running container's id.
-//!   The file has such repeats as `ID#2`, `ID#3`, so that its format is that of the first release.
-//! * No container survives a restart of the machine, so requests of an earlier boot are void.
+//! * Requests survive the plugin and the engine. Each change atomically replaces one small file, which is synced before
+//!   the engine gets its answer.
+//! * Each Mount needs its own Unmount, also under an id that is open already: `docker cp` sends both with a running
+//!   container's id. The file has such repeats as `ID#2`, `ID#3`, so that its format is that of the first release.
+//! * No container survives a reboot, so requests of an earlier boot are void.
 
 use crate::engine::Engine;
 use rustix::fs::{FlockOperation, flock};
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "requests.json";
 const LOCK: &str = "lock";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Of the file's form.
+/// The version of the file format.
 const VERSION: u32 = 1;
 
 /// The file.
@@ -26,9 +26,9 @@ const VERSION: u32 = 1;
 #[serde(deny_unknown_fields)]
 struct Kept {
     version: u32,
-    /// The kernel's name for the time since the machine started.
+    /// The kernel's boot id.
     boot: String,
-    /// Open requests by the volume they are for and their id, and who made them, if that is known. No volume without one.
+    /// Open requests by volume and id, each with its engine if known. Every listed volume has at least one.
     volumes: BTreeMap<String, BTreeMap<String, Option<Engine>>>,
 }
 
@@ -38,22 +38,22 @@ pub enum RequestsError {
     /// It cannot be read or written.
     #[error("cannot {what} {path}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation.
         what: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
         /// Why not.
         source: io::Error,
     },
-    /// Another plugin has the directory.
+    /// Another plugin has locked the directory.
     #[error("{0} is in use by another docker-plugin; give each its own --state-dir")]
     Locked(PathBuf),
-    /// It is not as we write it.
+    /// The file has an unknown format.
     #[error(
         "{path} cannot be understood: {reason}; if no container uses a volume of this plugin, remove the file and start again"
     )]
     Damaged {
-        /// Which file.
+        /// The file.
         path: PathBuf,
         /// What is wrong.
         reason: String,
@@ -65,9 +65,9 @@ pub enum RequestsError {
 pub struct Requests {
     directory: PathBuf,
     kept: Kept,
-    /// Volumes and ids that an earlier life of the plugin has counted, and that the engine has not named since.
+    /// Volumes and ids that an earlier plugin process counted, and that the engine has not named since.
     inherited: BTreeSet<(String, String)>,
-    /// Held for as long as this lives.
+    /// Locks the directory until dropped.
     _lock: File,
 }
 
@@ -77,7 +77,7 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Requests
 }
 
 impl Requests {
-    /// Reads what was open, and keeps others from the directory, which is made if it is not there.
+    /// Creates and locks the directory, and loads the open requests.
     ///
     /// # Errors
     /// [`RequestsError`]
@@ -109,7 +109,7 @@ impl Requests {
         Ok(Self { directory: directory.into(), inherited: inherited.collect(), kept, _lock: lock })
     }
 
-    /// The kernel's name for the time since the machine started.
+    /// The kernel's boot id.
     pub fn boot(&self) -> &str {
         &self.kept.boot
     }
@@ -138,13 +138,13 @@ impl Requests {
         self.kept.volumes.keys().map(String::as_str)
     }
 
-    /// Whether all who made the requests for a volume have ended.
+    /// Whether all engines with requests for a volume have ended.
     pub fn are_left_behind(&self, volume: &str) -> bool {
         let mut engines = self.kept.volumes.get(volume).into_iter().flat_map(BTreeMap::values);
         engines.all(|engine| engine.is_some_and(|engine| !engine.is_alive()))
     }
 
-    /// Nobody will take back the requests for a volume: none is open any more, durably.
+    /// Closes all requests for a volume, durably.
     ///
     /// # Errors
     /// [`RequestsError::Io`]; then they are still open.
@@ -264,7 +264,7 @@ mod tests {
             assert!(!requests.are_left_behind("db"), "{by:?}");
             requests.remove("db", id).expect("taken back");
         }
-        // The same request again, of an engine that was started again.
+        // A restarted engine repeats the request.
         requests.add("db", "one", itself).expect("kept");
         assert!(!requests.are_left_behind("db"));
         requests.forget("db").expect("forgotten");

@@ -1,12 +1,14 @@
 //! Starts the containers that the engine gave up during an outage.
 //!
-//! The engine waits two minutes for a Mount and never repeats a failed start, whatever the container's restart policy says. After a
-//! power cut the cluster often needs longer than that.
+//! The engine waits two minutes for a Mount and never repeats a failed start, whatever the container's restart policy
+//! says. After a power cut the cluster often needs longer than that.
 //!
 //! A container is started only if all of this holds:
-//! * Its last start failed on a Mount that this process refused because of an outage: its recorded error has that request's mark.
+//! * Its last start failed on a Mount that this process refused because of an outage: its recorded error has that
+//!   request's mark.
 //! * It has a restart policy.
-//! * No other host holds one of its single-writer volumes. The application has then moved, and a start here would fence it.
+//! * No other host holds one of its single-writer volumes. The application has then moved, and a start here would fence
+//!   it.
 
 use crate::engine::Engine;
 use crate::engine_api::{Container, EngineApi};
@@ -39,8 +41,8 @@ impl Restarts {
         mark
     }
 
-    /// Handles each refused Mount once, and keeps it if the cluster or the engine does not answer. A start that fails on another outage
-    /// is recorded anew by its Mount.
+    /// Handles each refused Mount once, and keeps it if the cluster or the engine does not answer. A start that fails
+    /// on another outage is recorded anew by its Mount.
     pub async fn resume(&self, volumes: &impl Volumes) {
         let count = self.queue().len();
         for _ in 0..count {

@@ -1,4 +1,4 @@
-//! The plugin as a process.
+//! Starts the plugin's server and background tasks.
 
 use crate::catalog::Catalog;
 use crate::cluster::ClusterVolumes;
@@ -22,15 +22,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Between two looks for mounts that no container needs. By eye.
+/// The pause between checks for unused mounts. Chosen by eye.
 const RECONCILE_PAUSE: Duration = Duration::from_secs(5);
-/// Between two attempts to start the containers that failed during an outage.
+/// The pause between attempts to start the containers that failed during an outage.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// Between two listings of the cluster's volumes, at the least and at the most. A volume that another host creates in the last pause
+/// Bounds of the pause between listings of the cluster's volumes. A volume that another host creates in the last pause
 /// before an outage is unknown here.
 const REFRESH_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REFRESH_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The pause is so many times what a listing takes, which bounds the load on a cluster with many volumes.
+/// The pause as a multiple of a listing's duration, which bounds the load on a cluster with many volumes.
 const REFRESH_PAUSE_FACTOR: u32 = 10;
 
 /// Why the plugin cannot serve.
@@ -39,37 +39,37 @@ pub enum RunError {
     /// The certificate cannot be used.
     #[error(transparent)]
     Cluster(#[from] RequestError),
-    /// A directory of its own cannot be made.
+    /// One of the plugin's directories cannot be created.
     #[error("cannot create {path}: {source}; run docker-plugin as root, or choose --state-dir and --mount-dir")]
     Directory {
-        /// Which.
+        /// The directory.
         path: PathBuf,
         /// Why not.
         source: std::io::Error,
     },
-    /// What this host is called cannot be kept.
-    #[error("cannot keep in {path} what this host is called: {source}")]
+    /// The node id cannot be saved.
+    #[error("cannot save the node id in {path}: {source}")]
     Host {
-        /// Where.
+        /// The state directory.
         path: PathBuf,
         /// Why not.
         source: std::io::Error,
     },
-    /// What containers use cannot be read.
+    /// The open requests cannot be loaded.
     #[error(transparent)]
     Requests(#[from] RequestsError),
-    /// It cannot listen to the engine.
+    /// The plugin's socket cannot be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// It cannot listen for whoever watches.
+    /// The telemetry address cannot be bound.
     #[error(transparent)]
     Telemetry(#[from] http::ListenError),
-    /// Its mounts would not outlive what they are to.
+    /// Mounts could not outlive the plugin as configured.
     #[error(transparent)]
     Outlive(#[from] OutliveError),
 }
 
-/// As long as it runs it serves; what it serves from may be away, and each call says so.
+/// The plugin is healthy while it runs. Each call reports an unavailable cluster itself.
 struct Runs;
 
 impl Health for Runs {
@@ -82,13 +82,12 @@ impl Health for Runs {
     }
 }
 
-/// Is told the socket, and where telemetry is read, when the engine can connect.
+/// Called with the socket and the telemetry address when the engine can connect.
 pub type Ready<'a> = Box<dyn FnOnce(&Path, Option<SocketAddr>) + Send + 'a>;
 
 /// Serves the engine until `stop` becomes true. Mounts stay.
 ///
-/// `ready` is called once, with the socket and where telemetry is read, when the engine can connect. The cluster need not be there yet:
-/// it is asked when the engine asks.
+/// `ready` is called once, when the engine can connect. The cluster need not be available yet.
 ///
 /// # Errors
 /// [`RunError`], before it serves.
@@ -97,7 +96,7 @@ pub fn run<'a>(
     stop: watch::Receiver<bool>,
     ready: Ready<'a>,
 ) -> Pin<Box<dyn Future<Output = Result<(), RunError>> + Send + 'a>> {
-    // In a box, so that it is compiled once, here, and not in each program that calls it.
+    // Boxed, so that the future is compiled once here and not in each calling crate.
     Box::pin(serve(config, stop, ready))
 }
 
@@ -152,7 +151,8 @@ async fn restart_containers<V: Volumes>(plugin: Arc<Plugin<V>>) {
     }
 }
 
-/// Keeps the catalog up to date, so that it also has the volumes of other hosts and of administrators when an outage begins.
+/// Keeps the catalog up to date, so that it also has the volumes of other hosts and of administrators when an outage
+/// begins.
 async fn follow_volumes<V: Volumes>(plugin: Arc<Plugin<V>>) {
     let (mut took_before, mut answered) = (Duration::ZERO, true);
     loop {

@@ -1,7 +1,8 @@
 //! The Unix socket that the engine connects to.
 //!
-//! * Its file stays when we end: an engine that finds it tries again for half a minute, so that a restart of ours fails no container's start.
-//! * What was begun is finished, even if the engine does not wait for it; it is told to the call, which decides.
+//! * The socket file stays when the plugin ends. An engine that finds it retries for 30 s, so a restart of the plugin
+//!   fails no container's start.
+//! * A call runs to its end even if the engine disconnects. The handler is told, and decides what to do.
 
 use crate::api::{self, Answer, MEDIA_TYPE};
 use crate::engine::Engine;
@@ -21,16 +22,17 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
-/// Connections at a time; further ones wait. The engine keeps two idle and opens one for each call under way. By eye.
+/// Concurrent connections; further ones wait. The engine keeps two idle and opens one for each call in flight. Chosen
+/// by eye.
 const CONNECTIONS_MAX: usize = 256;
-/// Calls at a time, those whose caller has gone included. By eye.
+/// Concurrent calls, including those whose caller has disconnected. Chosen by eye.
 const CALLS_MAX: u32 = 256;
 /// Largest request. A name, an id and a handful of options.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// How long calls under way may take when we end: a little less than systemd waits.
+/// How long calls in flight may take at shutdown: a little less than systemd waits.
 const FINISH_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Serves until told to stop, then finishes what was begun.
+/// Serves until `stop` becomes true, then finishes the calls in flight.
 pub async fn serve<V: Volumes>(listener: UnixListener, plugin: Arc<Plugin<V>>, mut stop: watch::Receiver<bool>) {
     let calls = Arc::new(Semaphore::new(CALLS_MAX as usize));
     let mut connections = JoinSet::new();
@@ -44,8 +46,8 @@ pub async fn serve<V: Volumes>(listener: UnixListener, plugin: Arc<Plugin<V>>, m
                     connections.spawn(connection(stream, Arc::clone(&plugin), Arc::clone(&calls), stop.clone()));
                 }
                 Err(error) => {
-                    // No descriptors left, for instance: others need the time more than we do.
-                    tracing::warn!(%error, "connection of the engine not accepted");
+                    // For example out of descriptors: do not spin.
+                    tracing::warn!(%error, "cannot accept the engine's connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
@@ -54,17 +56,17 @@ pub async fn serve<V: Volumes>(listener: UnixListener, plugin: Arc<Plugin<V>>, m
     drop(listener);
     let finished = async {
         while connections.join_next().await.is_some() {}
-        // Those whose caller has gone, too.
+        // Also wait for the calls whose caller has disconnected.
         let _ = calls.acquire_many(CALLS_MAX).await;
     };
     if tokio::time::timeout(FINISH_PATIENCE, finished).await.is_err() {
-        tracing::warn!("calls under way were not finished; the engine will ask again");
+        tracing::warn!("stopping with calls in flight; the engine will retry them");
     }
 }
 
-/// Waits until told to stop. Nobody left who could tell is the same.
+/// Waits until `stop` is true or its sender is dropped.
 async fn told(stop: &mut watch::Receiver<bool>) {
-    // What it gives may not be taken to another thread, and nobody wants it.
+    // The result is not `Send`.
     drop(stop.wait_for(|stop| *stop).await);
 }
 
@@ -74,7 +76,7 @@ async fn connection<V: Volumes>(
     calls: Arc<Semaphore>,
     mut stop: watch::Receiver<bool>,
 ) {
-    // None for one in another namespace of processes, which has no number here.
+    // A peer in another process namespace has no id here.
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0);
     let engine = pid.and_then(Engine::of);
     let service = service_fn(move |request| call(Arc::clone(&plugin), Arc::clone(&calls), engine, request));
@@ -95,7 +97,7 @@ async fn connection<V: Volumes>(
     }
 }
 
-/// Whoever waits for an answer.
+/// The caller of one HTTP request.
 struct Waiting {
     sender: oneshot::Sender<Answer>,
     engine: Option<Engine>,
@@ -132,13 +134,13 @@ async fn call<V: Volumes>(
         return Err(std::io::Error::other("a Get without a body"));
     }
     let (sender, receiver) = oneshot::channel();
-    // Not in this future, which ends with the connection: a mount that was begun is finished or undone.
+    // Spawned, because this future ends with the connection, and a mount must be finished or undone.
     tokio::spawn(async move {
-        // Never closed.
+        // The semaphore is never closed.
         let Ok(_permit) = calls.acquire_owned().await else { return };
         let caller = Waiting { sender, engine };
         let answer = api::answer(&plugin, head.uri.path(), &body, &caller).await;
-        // Nobody waiting for it any more was the call's to see.
+        // The handler has already dealt with a disconnected caller.
         let _ = caller.sender.send(answer);
     });
     let failed = || Answer::refusal(StatusCode::INTERNAL_SERVER_ERROR, "the plugin failed; its log says where");

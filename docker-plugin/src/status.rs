@@ -3,22 +3,22 @@
 use crate::volumes::{Usage, User, Volume};
 use serde::Serialize;
 
-/// The status of a volume; only grows.
+/// The status of a volume. Fields may be added, but never removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Status {
-    /// Bytes it may hold at the most; none: as the pool allows.
+    /// The size limit in bytes; `None` means limited only by the pool.
     size_bytes: Option<u64>,
-    /// Bytes in its files; none: it is not mounted here.
+    /// Bytes in its files; `None` unless it is mounted here.
     used_bytes: Option<u64>,
-    /// Files, directories, links; likewise.
+    /// Files, directories and links; `None` unless it is mounted here.
     used_inodes: Option<u64>,
     access: &'static str,
     read_only: bool,
-    /// Who may have a file open at the same time, where files do not say so themselves.
+    /// The default open policy of its files.
     open: String,
-    /// Requests of this host's containers that are open.
+    /// This host's containers with an open request.
     containers_here: usize,
-    /// Who has it mounted, all over the cluster.
+    /// Its mounts on all hosts.
     mounted_by: Vec<MountedBy>,
 }
 
@@ -51,7 +51,7 @@ struct MountedBy {
 }
 
 impl Status {
-    /// Of a volume.
+    /// Builds the status of a volume.
     pub fn new(volume: &Volume, usage: Usage, containers_here: usize) -> Self {
         let by = |user: User| MountedBy {
             host: user.host,

@@ -1,7 +1,8 @@
 //! Which processes of this host use a mounted volume, read from `/proc`.
 //!
-//! A container has the volume at a place of its own. Many other processes see the plugin's mount without using it: the whole host,
-//! services with their own mount namespace, monitoring containers that bind `/`. In doubt a process counts as a user.
+//! A container has the volume at a place of its own. Many other processes see the plugin's mount without using it: the
+//! whole host, services with their own mount namespace, monitoring containers that bind `/`. In doubt a process counts
+//! as a user.
 
 use crate::engine::Engine;
 use holdfast_mounts::{Mounted, mounted, mounted_in, place_of};
@@ -40,14 +41,14 @@ fn is_elsewhere_in(table: &[Mounted], own: &[Mounted], mount: &Mounted) -> bool 
     shown.any(|there| place.is_none() || place_of(table, there) != place)
 }
 
-/// Whether a request by `thread` on the mount at `point` calls for a takeover. The engines' own requests (`docker cp`, `docker create`)
-/// never do, nor does a read by a process that merely sees the host's mounts.
+/// Whether a request by `thread` on the mount at `point` calls for a takeover. The engines' own requests (`docker cp`,
+/// `docker create`) never do, nor does a read by a process that merely sees the host's mounts.
 pub(crate) fn needs_takeover(thread: u32, changes: bool, point: Option<&Path>, engines: &[Engine]) -> bool {
     if engines.iter().any(|engine| engine.runs(thread)) {
         return false;
     }
-    // runc looks at a volume before it binds it, so the takeover is complete when `docker start` returns. With another runtime the
-    // container's first access triggers it.
+    // runc looks at a volume before it binds it, so the takeover is complete when `docker start` returns. With another
+    // runtime the container's first access triggers it.
     let is_runtime = std::fs::read(format!("/proc/{thread}/comm")).is_ok_and(|name| name.starts_with(b"runc:["));
     changes || is_runtime || !point.is_some_and(|point| is_bystander(thread, point, engines))
 }

@@ -1,4 +1,5 @@
-//! What the plugin needs of the cluster and of this host's mounts: a trait, so that the protocol can be tested without either.
+//! The plugin's interface to the cluster and to this host's mounts. It is a trait so that the protocol can be tested
+//! without either.
 
 use crate::options::{Access, Wanted};
 use holdfast_volume::VolumeError;
@@ -7,31 +8,31 @@ use std::error::Error;
 use std::future::Future;
 use std::path::PathBuf;
 
-/// A volume, as the cluster has it.
+/// A volume's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// Bytes it may hold at the most; `None`: as the pool allows.
+    /// The size limit in bytes; `None` means limited only by the pool.
     pub size_bytes: Option<u64>,
-    /// Who may have it mounted.
+    /// How many hosts may use the volume.
     pub access: Access,
-    /// Containers only read it.
+    /// Containers cannot write.
     pub read_only: bool,
-    /// Who may have a file open at the same time, where files do not say so themselves.
+    /// The default open policy of its files.
     pub open: OpenRule,
 }
 
-/// Somebody who has a volume mounted.
+/// A mount of a volume, on any host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
-    /// The host, by the name it calls itself.
+    /// The host name that the mount reports.
     pub host: String,
-    /// Where it is mounted there.
+    /// The mount point on that host.
     pub mount_point: String,
     /// The generation of its attachment; 0 without one.
     pub generation: u64,
-    /// It is heard of.
+    /// Its session is being renewed.
     pub alive: bool,
 }
 
@@ -44,26 +45,26 @@ pub struct Used {
     pub inodes: u64,
 }
 
-/// How full a volume is, and who uses it.
+/// A volume's used space and mounts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Known where it is mounted on this host and answers.
+    /// Known only if the volume is mounted on this host and the mount answers.
     pub used: Option<Used>,
-    /// Who has it mounted, all over the cluster.
+    /// Its mounts on all hosts.
     pub users: Vec<User>,
 }
 
-/// Why the cluster, or this host, cannot do it.
+/// An error of the cluster or of this host.
 pub type Failure = Box<dyn Error + Send + Sync>;
 
 /// What a [`Failure`] says about a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The cluster has answered that this plugin cannot have it.
+    /// The cluster has answered that the volume is not available to this plugin.
     Refused,
     /// The cluster has not answered, or is still at work: a later attempt may succeed.
     Unavailable,
-    /// Nothing.
+    /// Any other error.
     Other,
 }
 
@@ -99,12 +100,12 @@ pub enum Takeover {
     Deferred,
 }
 
-/// What came of creating a volume.
+/// The result of creating a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Created {
     /// It is new.
     New,
-    /// Somebody else made one of that name meanwhile.
+    /// Another host has created a volume of that name meanwhile.
     Exists,
 }
 
@@ -119,16 +120,17 @@ pub trait Volumes: Send + Sync + 'static {
     /// All volumes.
     fn list(&self) -> impl Future<Output = Result<Vec<Volume>, Failure>> + Send;
 
-    /// Makes a volume.
+    /// Creates a volume.
     fn create(&self, name: &str, wanted: &Wanted) -> impl Future<Output = Result<Created, Failure>> + Send;
 
-    /// Deletes a volume and all that is in it. Done if there is none.
+    /// Deletes a volume and its contents. Succeeds if there is none.
     fn delete(&self, name: &str) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// How full it is and who uses it.
+    /// The volume's used space and mounts.
     fn usage(&self, name: &str) -> impl Future<Output = Result<Usage, Failure>> + Send;
 
-    /// Has it mounted on this host, and says where. What is mounted and works stays; what is dead, or was ended by others, is replaced.
+    /// Mounts the volume on this host and returns the mount point. A working mount stays; a dead or fenced one is
+    /// replaced.
     fn mount(&self, volume: &Volume, takeover: Takeover) -> impl Future<Output = Result<PathBuf, Failure>> + Send;
 
     /// Whether this host has mounted it as a guest, and has not taken it over.
@@ -140,16 +142,16 @@ pub trait Volumes: Send + Sync + 'static {
     /// Makes the guest mount of this generation the holder. When this returns, the former holder cannot change a byte.
     fn take_over(&self, name: &str, generation: u64) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Takes its mount away. Done if there is none.
+    /// Unmounts the volume. Succeeds if it is not mounted.
     fn unmount(&self, name: &str) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Whether a running container has it.
+    /// Whether a running container uses the volume.
     fn use_here(&self, name: &str) -> impl Future<Output = Result<Use, Failure>> + Send;
 
-    /// Where it is mounted on this host, dead or alive. Asks nobody.
+    /// The volume's mount point on this host, even if the mount is dead. Reads only the mount table.
     fn mounted_at(&self, name: &str) -> Option<PathBuf>;
 
-    /// Names of the volumes that are mounted on this host by this plugin, or by one before it.
+    /// Names of the volumes that this plugin or an earlier one has mounted on this host.
     fn mounted(&self) -> Vec<String>;
 }
 

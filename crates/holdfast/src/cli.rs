@@ -37,7 +37,7 @@ pub enum Command {
     Mount(Mount),
     /// Serve volumes to this host's Docker engine, in the foreground.
     DockerPlugin(DockerPlugin),
-    /// Serve Kubernetes, and whoever else speaks the Container Storage Interface.
+    /// Serve volumes to Kubernetes or another orchestrator over the Container Storage Interface.
     Csi(Csi),
     /// Look at and change a running cluster.
     Admin(Admin),
@@ -199,26 +199,26 @@ pub struct DockerPlugin {
     /// The cluster's cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
     pub cluster: PathBuf,
-    /// Where the engine connects to; the driver is called as the file is, without `.sock`.
+    /// The socket that the engine connects to. Its name without `.sock` is the driver's name.
     #[arg(long, default_value = "/run/docker/plugins/holdfast.sock", value_name = "FILE")]
     pub socket: PathBuf,
-    /// Where it keeps which containers use what.
+    /// The directory that records which containers use which volumes.
     #[arg(long, default_value = "/var/lib/holdfast/docker", value_name = "DIR")]
     pub state_dir: PathBuf,
-    /// Mount volumes below this directory; `mounts` in the state's if not given.
+    /// Mount volumes below this directory; by default `mounts` in the state directory.
     #[arg(long, value_name = "DIR")]
     pub mount_dir: Option<PathBuf>,
     /// How long a container's start waits for an unavailable cluster, from 15s to 115s. After that the start fails, and a container with a
     /// restart policy is started when the cluster is back.
     #[arg(long, default_value = "110s", value_parser = mount_wait, value_name = "DURATION")]
     pub mount_wait: std::time::Duration,
-    /// What of this plugin may end without its mounts.
+    /// Which part of the plugin may end without ending its mounts.
     #[arg(long, value_enum, default_value_t = MountsOutlive::Process, value_name = "WHAT")]
     pub mounts_outlive: MountsOutlive,
-    /// What this host is called on the cluster's record, unlike every other one. If not given: its name, and a digest that no other host has.
+    /// This host's unique id in the cluster; by default its host name and a digest.
     #[arg(long, env = "HOLDFAST_NODE_ID", value_name = "NAME")]
     pub node_id: Option<String>,
-    /// `/healthz`, `/readyz` and `/metrics` over HTTP, in the clear; `off`: nowhere.
+    /// Where to serve /healthz, /readyz and /metrics over plain HTTP, or `off`.
     #[arg(long, default_value = holdfast_docker_plugin::config::TELEMETRY_DEFAULT, value_name = "HOST:PORT")]
     pub telemetry: String,
 }
@@ -229,22 +229,22 @@ pub struct Csi {
     /// The cluster's cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
     pub cluster: PathBuf,
-    /// Which services: `controller` makes volumes and attaches them, `node` mounts on this host.
+    /// The services to offer: `controller` creates and attaches volumes, `node` mounts them on this host.
     #[arg(long, value_enum, default_value_t = CsiRole::All, value_name = "ROLE")]
     pub role: CsiRole,
     /// The socket to serve on, as unix:///PATH.
     #[arg(long, env = "CSI_ENDPOINT", value_name = "URL")]
     pub endpoint: String,
-    /// What the orchestrator calls this node; the host's name if not given.
+    /// The orchestrator's name for this node; by default the host name.
     #[arg(long, env = "NODE_ID", value_name = "ID")]
     pub node_id: Option<String>,
-    /// Where a node keeps which inline volumes it has made; must stay when the machine starts again.
+    /// The directory that records this node's inline volumes. It must survive a reboot.
     #[arg(long, default_value = holdfast_csi_driver::STATE_DIR, value_name = "DIR")]
     pub state_dir: PathBuf,
-    /// What of this plugin may end without its mounts.
+    /// Which part of the plugin may end without ending its mounts.
     #[arg(long, value_enum, default_value_t = MountsOutlive::Process, value_name = "WHAT")]
     pub mounts_outlive: MountsOutlive,
-    /// What the driver calls itself: the `provisioner` of storage classes.
+    /// The driver's name, which storage classes give as `provisioner`.
     #[arg(long, default_value = holdfast_csi_driver::DRIVER_NAME, value_name = "NAME")]
     pub driver_name: String,
     /// Where to listen for /healthz, /readyz and /metrics; `off`: nowhere.
@@ -255,9 +255,9 @@ pub struct Csi {
 /// Services of `holdfast csi`.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum CsiRole {
-    /// Makes volumes and attaches them: one or several for a cluster.
+    /// Creates and attaches volumes; a cluster has one or more.
     Controller,
-    /// Mounts: one on each node.
+    /// Mounts volumes; each node has one.
     Node,
     /// Both.
     All,

@@ -1,17 +1,18 @@
-//! Which node may mount a volume, and that those which may not any more cannot.
+//! Attachments: which nodes may mount a volume, and the fencing of nodes that no longer may.
 //!
 //! ```text
 //!          record it        raise the generation
-//!  none ───────────▶ attached ───────────▶ attached, and nobody of before changes a byte
-//!                        │ record that it ends, with a generation that nobody has
+//!  none ───────────▶ attached ───────────▶ attached, and earlier mounts are fenced
+//!                        │ record that it ends, with an unused generation
 //!                        ▼
-//!  none ◀─────────── ending ───────────▶ ending, and nobody of it changes a byte
-//!        strike it             raise the generation to that
+//!  none ◀─────────── ending ───────────▶ ending, and its mounts are fenced
+//!        remove it             raise the generation to that
 //! ```
 //!
-//! Each step is one request that may be repeated. Who finds an attachment that ends, and in the way, ends it.
+//! Each step is one idempotent request. A caller that is blocked by an ending attachment finishes ending it.
 //!
-//! A *guest* is attached beside a single-node holder without fencing it, and may later take its place with the mount that it has.
+//! A *guest* is attached beside a single-node holder without fencing it, and may later take its place with the mount
+//! that it has.
 
 use crate::book::Book;
 use crate::cluster::Cluster;
@@ -21,28 +22,28 @@ use holdfast_wire::namespace::VolumeFacts;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// How a volume is to be used. The names are those of the Container Storage Interface, which draws the same distinctions as we do.
+/// A volume's access mode, named as in the Container Storage Interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Access {
-    /// On one node, at one place: what those say who do not know of the two below.
+    /// One node, one target path. Used by orchestrators that lack the single-writer and multi-writer modes below.
     SingleNodeWriter,
-    /// On one node, at one place, read only.
+    /// One node, one target path, read-only.
     SingleNodeReader,
-    /// On one node, at one place.
+    /// One node, one target path.
     SingleNodeSingleWriter,
-    /// On one node, at several places.
+    /// One node, several target paths.
     SingleNodeMultiWriter,
-    /// On many nodes, read only.
+    /// Many nodes, read-only.
     MultiNodeReader,
-    /// On many nodes, of which one may write.
+    /// Many nodes, of which one may write.
     MultiNodeSingleWriter,
-    /// On many nodes.
+    /// Many nodes.
     MultiNodeMultiWriter,
 }
 
 impl Access {
-    /// At most one node may have it.
+    /// Whether at most one node may be attached.
     pub fn is_single_node(self) -> bool {
         match self {
             Self::SingleNodeWriter
@@ -53,13 +54,13 @@ impl Access {
         }
     }
 
-    /// At one place of a node only.
+    /// Whether a node may publish the volume at only one path.
     pub fn is_single_place(self) -> bool {
         matches!(self, Self::SingleNodeWriter | Self::SingleNodeReader | Self::SingleNodeSingleWriter)
     }
 
-    /// Whether a node that is attached with this mode may mount with `wanted`: the same mode or a narrower one. Kubernetes attaches a
-    /// claim that has several modes by the widest, and mounts it by the first.
+    /// Whether a node that is attached with this mode may mount with `wanted`: the same mode or a narrower one.
+    /// Kubernetes attaches a claim that has several modes by the widest, and mounts it by the first.
     pub fn covers(self, wanted: Self) -> bool {
         match self {
             Self::MultiNodeMultiWriter => true,
@@ -72,7 +73,7 @@ impl Access {
         }
     }
 
-    /// Nobody may write.
+    /// Whether the mode forbids writes.
     pub fn is_read_only(self) -> bool {
         matches!(self, Self::SingleNodeReader | Self::MultiNodeReader)
     }
@@ -92,29 +93,29 @@ impl fmt::Display for Access {
     }
 }
 
-/// The right of a node to mount a volume. Mounts under it carry its instance and generation.
+/// A node's right to mount a volume. Its mounts carry its instance and generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
-    /// Which orchestrator's.
+    /// The orchestrator.
     pub driver: String,
-    /// Which node of it.
+    /// The orchestrator's id for the node.
     pub node: String,
-    /// How.
+    /// The access mode.
     pub access: Access,
-    /// Nothing may be changed through it.
+    /// Its mounts cannot write.
     pub read_only: bool,
-    /// The instance that mounts under it say they are. The same for all single-node attachments of a volume, so that a later one ends all
-    /// of an earlier; else one of the node's own. That of a volume with one user is the user's ([`Volumes::attach_as`]). A guest
-    /// that has taken a volume over keeps its own.
+    /// The instance name of its mounts. All single-node attachments of a volume share one, so that a later attachment
+    /// fences an earlier one; other attachments have one per node. A volume with a single user has that user's
+    /// ([`Volumes::attach_as`]). A guest that has taken a volume over keeps its own.
     pub instance: String,
-    /// Their generation. Rises with every attachment of the volume.
+    /// The generation of its mounts. It rises with every attachment of the volume.
     pub generation: u64,
-    /// It ends: those of its instance below this generation are being fenced.
+    /// Set while the attachment ends: its instance's sessions below this generation are being fenced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ends_at: Option<u64>,
 }
 
-/// Instance of all single-node attachments.
+/// The instance of all single-node attachments.
 const SINGLE: &str = "single-node";
 
 impl Attachment {
@@ -124,12 +125,12 @@ impl Attachment {
         Self { driver, node, access, read_only, instance, generation, ends_at: None }
     }
 
-    /// Of the same node; a host that two orchestrators use is one for each of them.
+    /// Whether both belong to one node. A host that two orchestrators use is a separate node for each.
     fn is_of_node_of(&self, other: &Self) -> bool {
         self.node == other.node && self.driver == other.driver
     }
 
-    /// The node, as it is called before somebody of that orchestrator.
+    /// The node's name, as shown to users of the orchestrator `driver`.
     pub(crate) fn node_for(&self, driver: &str) -> String {
         if self.driver == driver { self.node.clone() } else { format!("{} of {}", self.node, self.driver) }
     }
@@ -138,34 +139,34 @@ impl Attachment {
         !self.read_only
     }
 
-    /// Whether both may not be at once, on two nodes.
+    /// Whether the two conflict when they are on different nodes.
     fn excludes(&self, other: &Self) -> bool {
         let one_writer = [self, other].iter().any(|a| a.access == Access::MultiNodeSingleWriter);
         self.access.is_single_node() || other.access.is_single_node() || (one_writer && self.writes() && other.writes())
     }
 
-    /// In what it is not what is asked for.
+    /// Describes how this attachment differs from the requested one.
     fn difference(&self, wanted: &Self) -> Option<String> {
         if self.access != wanted.access {
             return Some(format!("as {}, not {}", self.access, wanted.access));
         }
-        let how = |read_only| if read_only { "read only" } else { "to write" };
+        let how = |read_only| if read_only { "read only" } else { "writable" };
         (self.read_only != wanted.read_only).then(|| format!("{}, not {}", how(self.read_only), how(wanted.read_only)))
     }
 }
 
-/// What is in the way of an attachment.
+/// The existing attachment that affects a requested one.
 enum InTheWay {
-    /// Nothing.
+    /// There is none.
     Nothing,
-    /// It is there already.
+    /// The requested attachment exists already.
     Same(Attachment),
-    /// One that ends.
+    /// An ending attachment must be finished first.
     Ending(Attachment),
 }
 
 fn look(name: &str, mut present: Vec<Attachment>, wanted: &Attachment) -> Result<InTheWay, VolumeError> {
-    // What is to be said of this node is said first.
+    // This node's own attachment decides first.
     present.sort_by_key(|other| !other.is_of_node_of(wanted));
     for other in present {
         let here = other.is_of_node_of(wanted);
@@ -187,13 +188,14 @@ fn look(name: &str, mut present: Vec<Attachment>, wanted: &Attachment) -> Result
 }
 
 impl<C: Cluster> Volumes<C> {
-    /// Gives a node the right to mount a volume. When this returns, nobody who had a right that excludes this one changes a byte any more.
+    /// Attaches a volume to a node. When this returns, no mount of a conflicting attachment can change the volume.
     ///
-    /// The same again returns the same attachment, as often as it is asked for.
+    /// Idempotent: a repeated call returns the same attachment.
     ///
     /// # Errors
-    /// [`VolumeError::NoVolume`], [`VolumeError::Foreign`], [`VolumeError::NoNode`] if no such node has been [registered](Volumes::register_node),
-    /// [`VolumeError::AttachedElsewhere`], [`VolumeError::AttachedOtherwise`], [`VolumeError::TooMany`].
+    /// [`VolumeError::NoVolume`], [`VolumeError::Foreign`], [`VolumeError::NoNode`] if no such node has been
+    /// [registered](Volumes::register_node), [`VolumeError::AttachedElsewhere`], [`VolumeError::AttachedOtherwise`],
+    /// [`VolumeError::TooMany`].
     pub async fn attach(
         &self,
         name: &str,
@@ -204,8 +206,8 @@ impl<C: Cluster> Volumes<C> {
         self.attach_as(name, node, access, read_only, None).await
     }
 
-    /// The same, of a volume that has one user in its whole life: mounts under the attachment say that they are `instance`, by which an
-    /// administrator finds that user.
+    /// Like [`Volumes::attach`], for a volume that only ever has one user. Its mounts use the name `instance`, by which
+    /// an administrator finds that user.
     ///
     /// # Errors
     /// As [`Volumes::attach`].
@@ -220,8 +222,8 @@ impl<C: Cluster> Volumes<C> {
         self.attach_among(name, node, (access, read_only || access.is_read_only()), instance, |_| true).await
     }
 
-    /// Attaches a node as a guest: whatever other nodes have, and without fencing them. The caller must keep the volume's users off the
-    /// mount until [`Volumes::take_over`] has returned.
+    /// Attaches a node as a guest, regardless of other nodes' attachments and without fencing them. The caller must
+    /// keep the volume's users off the mount until [`Volumes::take_over`] has returned.
     ///
     /// # Errors
     /// As [`Volumes::attach`], but never [`VolumeError::AttachedElsewhere`].
@@ -230,8 +232,8 @@ impl<C: Cluster> Volumes<C> {
         self.attach_among(name, node, (Access::MultiNodeMultiWriter, read_only), None, is_own).await
     }
 
-    /// Fences the single-node holder of a volume and makes a guest the holder. The guest keeps its instance and `generation`, so its
-    /// mount goes on. Other guests stay. Does nothing more for a node that is the holder already.
+    /// Fences the single-node holder of a volume and makes a guest the holder. The guest keeps its instance and
+    /// `generation`, so its mount goes on. Other guests stay. Does nothing more for a node that is the holder already.
     ///
     /// # Errors
     /// [`VolumeError::NotAttached`] if the node has no attachment of that generation; then no other node is fenced.
@@ -291,7 +293,7 @@ impl<C: Cluster> Volumes<C> {
             match look(&name, present, &wanted)? {
                 InTheWay::Ending(ending) => self.end(&facts, ending).await?,
                 InTheWay::Same(attachment) => {
-                    // Whoever recorded it may have been cut off before it did this.
+                    // The call that recorded it may have been interrupted before it fenced.
                     self.fence_before(&facts, &attachment, attachment.generation).await?;
                     return Ok(attachment);
                 }
@@ -310,11 +312,11 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// Takes the right to mount a volume from a node (from all of this orchestrator, if none is named), and fences what is still mounted under
-    /// it. A volume that is not there, or not attached to that node, is as it should be.
+    /// Detaches a volume from a node, or from all of this orchestrator's nodes if none is named, and fences the
+    /// remaining mounts. Succeeds if the volume does not exist or is not attached.
     ///
     /// # Errors
-    /// When the cluster does not answer, or cannot fence yet: ask again.
+    /// When the cluster does not answer or cannot fence yet; the caller should retry.
     pub async fn detach(&self, name: &str, node: Option<&str>) -> Result<(), VolumeError> {
         let _turn = self.turn(name).await?;
         let which = |other: &Attachment| other.driver == self.driver() && node.is_none_or(|node| node == other.node);
@@ -337,7 +339,7 @@ impl<C: Cluster> Volumes<C> {
         Ok(())
     }
 
-    /// Fences what is left of an attachment that ends, and strikes it.
+    /// Fences the mounts of an ending attachment, then removes its record.
     async fn end(&self, facts: &VolumeFacts, ending: Attachment) -> Result<(), VolumeError> {
         let at = ending.ends_at.expect("on record as one that ends");
         self.fence_before(facts, &ending, at).await?;
@@ -348,7 +350,11 @@ impl<C: Cluster> Volumes<C> {
             }
             book.remove(&ending);
             if self.relabel(&facts, book).await? {
-                tracing::info!(volume = facts.record.name, node = ending.node, "detached, and what was left is fenced");
+                tracing::info!(
+                    volume = facts.record.name,
+                    node = ending.node,
+                    "detached; its remaining mounts are fenced"
+                );
                 break;
             }
         }
@@ -360,7 +366,7 @@ impl<C: Cluster> Volumes<C> {
         raised.map_err(|refusal| refusal.about(&facts.record.name))
     }
 
-    /// The attachment of a volume to a node: what it may mount, and as whom.
+    /// A node's attachment of a volume.
     ///
     /// # Errors
     /// [`VolumeError::NoVolume`], [`VolumeError::NotAttached`].
@@ -369,13 +375,13 @@ impl<C: Cluster> Volumes<C> {
         self.attachment_in(&self.get(name).await?, node)?.ok_or_else(not)
     }
 
-    /// The same, of a volume that was looked up.
+    /// Like [`Volumes::attachment`], for a volume that was already looked up.
     pub(crate) fn attachment_in(&self, facts: &VolumeFacts, node: &str) -> Result<Option<Attachment>, VolumeError> {
         let found = Book::of(facts).attachment(self.driver(), node)?;
         Ok(found.filter(|attachment| attachment.ends_at.is_none()))
     }
 
-    /// The attachments of a volume to this orchestrator's nodes, without those that end.
+    /// A volume's attachments to this orchestrator's nodes, except ending ones.
     ///
     /// # Errors
     /// [`VolumeError::Broken`] when its labels cannot be read.
@@ -384,7 +390,7 @@ impl<C: Cluster> Volumes<C> {
         broken.map_or(Ok(present), Err)
     }
 
-    /// The same, as far as it can be read, and what of it cannot: for those who look at many volumes.
+    /// Like [`Volumes::attachments`], but returns the readable ones beside the error. For listings of many volumes.
     pub fn attachments_readable(&self, facts: &VolumeFacts) -> (Vec<Attachment>, Option<VolumeError>) {
         let (mut present, mut broken) = (Vec::new(), None);
         for each in Book::of(facts).attachments_each() {

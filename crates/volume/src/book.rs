@@ -1,15 +1,15 @@
-//! What is remembered about a volume, as it stands in its labels.
+//! The plugins' record of a volume, stored in its labels.
 //!
 //! | label | value |
 //! | --- | --- |
-//! | `holdfast.io/driver` | who manages the volume |
-//! | `holdfast.io/name` | its name for whoever wanted it |
-//! | `holdfast.io/parameters` | what it was asked for, as a JSON object |
-//! | `holdfast.io/ephemeral` | the node on which it goes with what it was made for |
-//! | `holdfast.io/generation` | the greatest generation that was given to an attachment, or to the end of one |
+//! | `holdfast.io/driver` | the managing orchestrator |
+//! | `holdfast.io/name` | the orchestrator's name for the volume |
+//! | `holdfast.io/parameters` | its parameters, as a JSON object |
+//! | `holdfast.io/ephemeral` | for an inline volume, the node of its pod |
+//! | `holdfast.io/generation` | the highest generation of any attachment or detachment |
 //! | `holdfast.io/node.DIGEST` | an [`Attachment`] as a JSON object; DIGEST is of the orchestrator and the node's id |
 //!
-//! Labels of others are kept as they are.
+//! Other labels are preserved.
 
 use crate::attach::Attachment;
 use crate::error::VolumeError;
@@ -23,12 +23,12 @@ const PARAMETERS: &str = "holdfast.io/parameters";
 const EPHEMERAL: &str = "holdfast.io/ephemeral";
 const GENERATION: &str = "holdfast.io/generation";
 const NODE: &str = "holdfast.io/node.";
-/// Hexadecimal digits of a digest: enough that no two nodes of any cluster have the same.
+/// Hexadecimal digits of a digest: enough to avoid collisions between the nodes of any cluster.
 const DIGEST_DIGITS: usize = 24;
-/// Bytes of labels that attachments leave free: the end of one takes some, too.
+/// Label bytes that attachments leave free, because ending one needs space too.
 const RESERVE_BYTES: usize = 512;
 
-/// A digest of a text that may be too long, or too odd, for a name.
+/// A digest of a text that may be too long for a name, or contain forbidden characters.
 pub fn digest(text: &str) -> String {
     blake3::hash(text.as_bytes()).to_hex()[..DIGEST_DIGITS].to_owned()
 }
@@ -38,7 +38,7 @@ fn key_of(driver: &str, node: &str) -> String {
     format!("{NODE}{}", digest(&format!("{driver}/{node}")))
 }
 
-/// The labels of a volume, to read and to change.
+/// A modifiable copy of a volume's labels.
 #[derive(Clone, Debug)]
 pub(crate) struct Book {
     name: String,
@@ -50,7 +50,7 @@ impl Book {
         Self { name: facts.record.name.clone(), labels: facts.labels.clone() }
     }
 
-    /// Of a new volume.
+    /// The labels of a new volume.
     pub(crate) fn new(name: &str, driver: &str, spec: &VolumeSpec) -> Self {
         let mut labels = Labels::new();
         labels.insert(DRIVER.into(), driver.into());
@@ -74,7 +74,7 @@ impl Book {
         self.word(DRIVER)
     }
 
-    /// Its name for whoever wanted it; for one that nobody manages, the one it has.
+    /// The orchestrator's name for the volume; for an unmanaged volume, its name in the cluster.
     pub(crate) fn asked(&self) -> &str {
         self.word(NAME).unwrap_or(&self.name)
     }
@@ -91,14 +91,14 @@ impl Book {
         self.word(GENERATION).map_or(Ok(0), |text| self.read(GENERATION, text))
     }
 
-    /// A generation that nobody has had.
+    /// Allocates a new generation.
     pub(crate) fn next_generation(&mut self) -> Result<u64, VolumeError> {
         let next = self.generation()? + 1;
         self.labels.insert(GENERATION.into(), next.to_string());
         Ok(next)
     }
 
-    /// Each as it can be read, or why it cannot.
+    /// Each attachment, or the error from parsing it.
     pub(crate) fn attachments_each(&self) -> impl Iterator<Item = Result<Attachment, VolumeError>> {
         let rows = self.labels.iter().filter(|(key, _)| key.starts_with(NODE));
         rows.map(|(key, text)| self.read(key, text))
@@ -108,7 +108,7 @@ impl Book {
         self.attachments_each().collect()
     }
 
-    /// That of one node alone: whatever the others' labels say.
+    /// One node's attachment, even if other labels are unreadable.
     pub(crate) fn attachment(&self, driver: &str, node: &str) -> Result<Option<Attachment>, VolumeError> {
         let key = key_of(driver, node);
         self.word(&key).map(|text| self.read(&key, text)).transpose()
@@ -123,7 +123,7 @@ impl Book {
         self.labels.remove(&key_of(&attachment.driver, &attachment.node));
     }
 
-    /// Whether there is room for all that.
+    /// Whether the labels fit within their size limit, with the reserve.
     pub(crate) fn fits(&self) -> bool {
         labels_bytes(&self.labels) + RESERVE_BYTES <= LABELS_BYTES_MAX
     }

@@ -1,4 +1,4 @@
-//! What is needed of the cluster.
+//! The plugins' interface to the cluster.
 
 use crate::error::VolumeError;
 use holdfast_client::RequestError;
@@ -10,47 +10,48 @@ use holdfast_wire::open::OpenPolicy;
 use std::future::Future;
 use std::time::Duration;
 
-/// Volumes at the most in one answer of [`Cluster::describe_after`].
+/// The most volumes in one answer of [`Cluster::describe_after`].
 pub const PAGE: u32 = 1000;
 
-/// How long a leader is looked for. Shorter than an orchestrator's patience with one call, so that it hears why.
+/// How long a request looks for a leader. Shorter than an orchestrator's call timeout, so that the orchestrator gets
+/// the reason.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long storage nodes may take to acknowledge a fence. Longer than it takes to take one out that does not answer.
+/// How long storage nodes may take to acknowledge a fence. Longer than it takes to remove a silent node.
 const FENCE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Why the cluster did not do it.
+/// Why a request to the cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// There is no such volume.
     #[error("no such volume")]
     NoVolume,
-    /// There is one already.
-    #[error("there is one already")]
+    /// The volume exists already.
+    #[error("the volume exists already")]
     Exists,
-    /// Somebody has it mounted.
+    /// The volume is mounted.
     #[error("mounted by {sessions} session(s)")]
     Busy {
-        /// How many have.
+        /// The number of mounts.
         sessions: u32,
     },
-    /// It makes no sense.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Nobody answers. It may or may not be done.
+    /// The cluster did not answer. The request may have taken effect.
     #[error("{0}")]
     Unavailable(String),
-    /// The answer is to another question, or we may not ask.
+    /// The answer was unexpected, or the request was not permitted.
     #[error("{0}")]
     Odd(String),
 }
 
 impl Refusal {
-    /// In words of this crate, about a volume.
+    /// Converts it to this crate's error for the volume `name`.
     pub(crate) fn about(self, name: &str) -> VolumeError {
         let name = name.to_owned();
         match self {
             Self::NoVolume => VolumeError::NoVolume { name },
-            Self::Exists => VolumeError::Different { name, difference: "somebody else made it at this moment".into() },
+            Self::Exists => VolumeError::Different { name, difference: "was just created by another request".into() },
             Self::Busy { sessions } => VolumeError::InUse {
                 name,
                 by: format!("{sessions} mount(s) of it, which `holdfast admin sessions` shows; unmount first"),
@@ -62,9 +63,9 @@ impl Refusal {
     }
 }
 
-/// A cluster, as orchestrators need it. Everything may be asked again when it is not known whether it was done.
+/// The cluster operations that the plugins need. Each may be retried when its outcome is unknown.
 pub trait Cluster: Clone + Send + Sync + 'static {
-    /// Makes a volume.
+    /// Creates a volume.
     fn create(
         &self,
         name: &str,
@@ -76,24 +77,24 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// A volume, if there is one.
     fn describe(&self, name: &str) -> impl Future<Output = Result<Option<VolumeFacts>, Refusal>> + Send;
 
-    /// Volumes in the order of their names, after one; at the most [`PAGE`]. None: there are no more.
+    /// Up to [`PAGE`] volumes in name order, starting after `after`. Empty at the end.
     fn describe_after(&self, after: &str, limit: u32)
     -> impl Future<Output = Result<Vec<VolumeFacts>, Refusal>> + Send;
 
-    /// Gives a volume other labels if they are still those that were seen; whether they were.
+    /// Replaces a volume's labels if they are unchanged since `seen`. Returns whether it did.
     fn label(&self, seen: &VolumeFacts, labels: Labels) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Sets what a volume may hold.
+    /// Sets a volume's limits.
     fn limit(&self, name: &str, limits: Limits) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Sets how a volume's files are opened.
+    /// Sets a volume's open policy.
     fn set_open(&self, name: &str, open: OpenPolicy) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Deletes a volume that nobody has mounted, if its labels are still those that were seen; whether they were.
+    /// Deletes an unmounted volume if its labels are unchanged since `seen`. Returns whether it did.
     fn delete(&self, seen: &VolumeFacts) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Fences all sessions of an instance with a lesser generation. When this returns nothing is taken from them any more, and none such
-    /// comes in again.
+    /// Fences all sessions of an instance with a lower generation. When this returns, servers refuse their requests and
+    /// admit no new such session.
     fn raise_generation(
         &self,
         volume: VolumeId,
@@ -101,7 +102,7 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         generation: u64,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Nodes, disks, sessions.
+    /// The cluster's nodes, disks and sessions.
     fn status(&self) -> impl Future<Output = Result<ClusterStatus, Refusal>> + Send;
 }
 
@@ -125,7 +126,7 @@ impl From<RequestError> for Refusal {
 }
 
 fn odd<T>(answer: &Response) -> Result<T, Refusal> {
-    Err(Refusal::Odd(format!("the leader answered something else: {answer:?}")))
+    Err(Refusal::Odd(format!("unexpected answer from the leader: {answer:?}")))
 }
 
 async fn facts(cluster: &holdfast_client::Cluster, request: Request) -> Result<Vec<VolumeFacts>, Refusal> {
@@ -163,7 +164,7 @@ impl Cluster for holdfast_client::Cluster {
         let wanted = labels.clone();
         let (volume, version) = (seen.record.id, seen.labels_version);
         let after = facts(self, Request::LabelVolume { volume, version, labels }).await?;
-        // Asked again after a lost answer, the version is not the one that was seen, and the labels are those that were wanted.
+        // A retry after a lost answer finds a newer version, but the wanted labels.
         Ok(after.first().is_some_and(|facts| facts.labels == wanted))
     }
 

@@ -1,4 +1,5 @@
-//! Questions to mounts, which may never answer: each place has one thread that asks, however often and by however many it is wanted to know.
+//! Runs system calls on mounts that may hang. Each path has at most one thread, whose result all concurrent callers
+//! share.
 
 use crate::error::VolumeError;
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use tokio::sync::watch;
 
 type UnderWay<T> = BTreeMap<PathBuf, watch::Receiver<Option<T>>>;
 
-/// What is being asked or done, by its place. Clones are the same one.
+/// The calls in flight, by path. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Errands<T> {
     /// The threads' name.
@@ -22,10 +23,11 @@ impl<T: Clone + Send + Sync + 'static> Errands<T> {
         Self { what, under_way: Arc::default() }
     }
 
-    /// Does something at a place, or waits with those who wanted the same before. `None`: it is not done within `patience`, and goes on.
+    /// Runs `work` for a path, or joins the call in flight for it. `None` if it has not finished within `patience`; it
+    /// keeps running.
     ///
     /// # Errors
-    /// [`VolumeError::Broken`] without a thread, or when the work panics.
+    /// [`VolumeError::Broken`] when no thread can be started, or the work panics.
     pub(crate) async fn run(
         &self,
         at: &Path,
@@ -54,16 +56,16 @@ impl<T: Clone + Send + Sync + 'static> Errands<T> {
         work: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Result<watch::Receiver<Option<T>>, VolumeError> {
         let mut under_way = self.locked();
-        // One whose thread has panicked is told by its sender, which is gone.
+        // A dropped sender means that the thread has panicked.
         if let Some(answer) = under_way.get(at).filter(|answer| answer.has_changed().is_ok()) {
             return Ok(answer.clone());
         }
         let (sender, answer) = watch::channel(None);
         let (this, place) = (self.clone(), at.to_path_buf());
-        // Not in the runtime's pool: what hangs there would keep the process from ending.
+        // Not in the runtime's pool, where a hung call would block the process's exit.
         let started = std::thread::Builder::new().name(self.what.into()).spawn(move || {
             let done = work(&place);
-            // Who comes from now on asks anew.
+            // Later callers start a new call.
             this.locked().remove(&place);
             sender.send_replace(Some(done));
         });
@@ -99,7 +101,7 @@ mod tests {
         }
         assert_eq!(begun.load(Ordering::SeqCst), 1);
         answer.send(7).expect("it waits");
-        // Whether or not the first one has heard by now: nobody hangs, and its place is free again.
+        // The path becomes free again, whether or not the first caller has seen the result.
         let until = std::time::Instant::now() + Duration::from_secs(10);
         while !errands.locked().is_empty() {
             assert!(std::time::Instant::now() < until, "the place is still taken");

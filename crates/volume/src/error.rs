@@ -1,8 +1,8 @@
-//! Why something that an orchestrator wants of a volume cannot be done.
+//! The errors of volume operations.
 
 use std::path::PathBuf;
 
-/// Why not. A plugin translates each to its protocol's word in one place, by exhaustive match.
+/// Why an operation failed. A plugin maps these to its protocol's errors in one exhaustive match.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     /// There is no such volume.
@@ -11,129 +11,129 @@ pub enum VolumeError {
         /// Its name.
         name: String,
     },
-    /// It is another orchestrator's.
-    #[error("volume {name:?} is managed by {driver}, and only that knows who may use it")]
+    /// Another orchestrator manages the volume.
+    #[error("volume {name:?} is managed by {driver}, and can be used only through that orchestrator")]
     Foreign {
         /// Its name.
         name: String,
-        /// Whose it is.
+        /// That orchestrator.
         driver: String,
     },
-    /// An administrator made it, and it is not an orchestrator's to delete.
-    #[error("volume {name:?} was made by an administrator, and only one deletes it: `holdfast admin volume delete`")]
+    /// An administrator created the volume, so an orchestrator may not delete it.
+    #[error("volume {name:?} was created by an administrator; delete it with `holdfast admin volume delete`")]
     Administrators {
         /// Its name.
         name: String,
     },
-    /// There is one of that name which is not as asked for.
+    /// A volume of that name exists with other properties.
     #[error("volume {name:?} exists, and {difference}")]
     Different {
         /// Its name.
         name: String,
-        /// In what.
+        /// How it differs.
         difference: String,
     },
-    /// What was asked for makes no sense.
+    /// The request is invalid.
     #[error("{reason}")]
     Invalid {
-        /// What is wrong, and what would be right.
+        /// The problem and its remedy.
         reason: String,
     },
-    /// A size that cannot be.
+    /// The size is out of range.
     #[error("{reason}")]
     OutOfRange {
-        /// What is wrong, and what would be right.
+        /// The problem and its remedy.
         reason: String,
     },
-    /// It is in use.
+    /// The volume is in use.
     #[error("volume {name:?} is in use: {by}")]
     InUse {
         /// Its name.
         name: String,
-        /// By whom, and what to do about it.
+        /// The user and the remedy.
         by: String,
     },
-    /// It is attached to another node, and may not be to both.
+    /// The volume has a conflicting attachment to another node.
     #[error("volume {name:?} is attached to node {node:?} ({access}); detach it there first")]
     AttachedElsewhere {
         /// Its name.
         name: String,
-        /// Where.
+        /// The node.
         node: String,
-        /// How.
+        /// That attachment's access mode.
         access: String,
     },
-    /// It is attached to this node in another way.
+    /// The volume is attached to this node with other settings.
     #[error("volume {name:?} is attached to node {node:?} already, but {difference}; detach it first")]
     AttachedOtherwise {
         /// Its name.
         name: String,
-        /// Where.
+        /// The mount point.
         node: String,
-        /// In what it differs.
+        /// How they differ.
         difference: String,
     },
-    /// It is not attached to this node, or not any more.
+    /// The volume is not attached to this node, or no longer.
     #[error("volume {name:?} is not attached to node {node:?}{more}")]
     NotAttached {
         /// Its name.
         name: String,
-        /// Where.
+        /// The mount point.
         node: String,
-        /// What is known beyond that.
+        /// Further details, appended to the message.
         more: String,
     },
     /// There is no such node.
-    #[error("there is no node {node:?}: no node plugin of this cluster has said that it is there")]
+    #[error("there is no node {node:?}: no node plugin has registered with that id")]
     NoNode {
-        /// Its id.
+        /// The node's id.
         node: String,
     },
-    /// It is attached to as many nodes as can be.
-    #[error("volume {name:?} is attached to {nodes} nodes, and to more it cannot be")]
+    /// The volume has the maximum number of attachments.
+    #[error("volume {name:?} is attached to {nodes} nodes, which is the maximum")]
     TooMany {
         /// Its name.
         name: String,
-        /// To how many.
+        /// The number of attachments.
         nodes: usize,
     },
-    /// Something else is being done with it, and takes long.
-    #[error("{what} is under way; ask again")]
+    /// An operation on the volume is still in progress.
+    #[error("{what} is still in progress; try again")]
     Pending {
-        /// What.
+        /// The operation.
         what: String,
     },
-    /// Something else is mounted there.
+    /// The mount point is occupied.
     #[error("{point} is in use: {what}")]
     Occupied {
-        /// Where.
+        /// The mount point.
         point: PathBuf,
-        /// What is there.
+        /// What occupies it.
         what: String,
     },
-    /// Nothing of this volume is mounted there.
+    /// The volume is not mounted at that path.
     #[error("volume {name:?} is not mounted on {point}")]
     NotMounted {
         /// Its name.
         name: String,
-        /// Where.
+        /// The mount point.
         point: PathBuf,
     },
-    /// It could not be mounted, or unmounted.
+    /// A mount or an unmount failed.
     #[error("{point}: {reason}")]
     Mount {
-        /// Where.
+        /// The mount point.
         point: PathBuf,
         /// Why.
         reason: String,
     },
-    /// The cluster does not answer. What was asked may or may not be done.
+    /// The cluster does not answer. The request may have taken effect.
     #[error("the cluster does not answer: {reason}; is it up? `holdfast admin status` says")]
     Unavailable {
-        /// What came of it.
+        /// The last error.
         reason: String,
     },
-    /// The cluster or the volume's record is not as it can be.
+    /// The cluster's answer or the volume's record is inconsistent.
     #[error("{reason}")]
     Broken {
         /// What was found.

@@ -1,5 +1,5 @@
-//! A cluster in memory, for tests of this crate and of the plugins: it checks names and labels as the metadata service does, and can be
-//! cut off at any request, before or after it has taken effect.
+//! An in-memory cluster for tests of this crate and of the plugins. It checks names and labels as the metadata service
+//! does, and can disconnect at any request, before or after the request takes effect.
 
 use crate::cluster::{Cluster, Refusal};
 use holdfast_types::{
@@ -11,12 +11,12 @@ use holdfast_wire::open::OpenPolicy;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Where a caller is cut off: what it asks from then on is not answered.
+/// The point from which requests get no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cut {
-    /// Requests that are still answered.
+    /// The number of requests that are still answered.
     pub after: u32,
-    /// The one after those takes effect, and the answer is lost.
+    /// Whether the next request takes effect although its answer is lost.
     pub takes_effect: bool,
 }
 
@@ -31,7 +31,7 @@ struct State {
     cut: Option<Cut>,
 }
 
-/// The cluster. Clones are the same one.
+/// The cluster. Clones share its state.
 #[derive(Clone, Debug, Default)]
 pub struct FakeCluster(Arc<Mutex<State>>);
 
@@ -40,14 +40,15 @@ impl FakeCluster {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever asks is cut off there, counted from now; `None`: not any more. Returns how many requests came since the last call.
+    /// Sets the disconnection point, counted from now; `None` reconnects. Returns the number of requests since the last
+    /// call.
     pub fn cut(&self, cut: Option<Cut>) -> u32 {
         let mut state = self.state();
         state.cut = cut;
         std::mem::take(&mut state.asked)
     }
 
-    /// Groups that wait for copies.
+    /// Sets the number of groups that wait for replicas.
     pub fn set_waiting(&self, groups: u32) {
         self.state().groups_waiting = groups;
     }
@@ -55,7 +56,7 @@ impl FakeCluster {
     /// Mounts a volume as a mount process would.
     ///
     /// # Errors
-    /// When there is no such volume, or a greater generation of the instance was let in or asked for before.
+    /// When there is no such volume, or the instance has already reached a higher generation.
     pub fn open(&self, volume: &str, instance: &str, generation: u64) -> Result<SessionId, String> {
         let mut state = self.state();
         let volume = state.volumes.get(volume).ok_or("no such volume")?.record.id;
@@ -81,25 +82,25 @@ impl FakeCluster {
         self.state().sessions.iter().any(|known| known.id == session)
     }
 
-    /// Nothing is heard from a mount any more.
+    /// Makes a session silent.
     pub fn silence(&self, session: SessionId) {
         for known in self.state().sessions.iter_mut().filter(|known| known.id == session) {
             known.state = SessionState::Silent { since: Timestamp::default() };
         }
     }
 
-    /// A mount is unmounted.
+    /// Closes a session, as an unmount does.
     pub fn close(&self, session: SessionId) {
         self.state().sessions.retain(|known| known.id != session);
     }
 
-    /// All volumes there are, whatever they are for.
+    /// The names of all volumes, including internal ones.
     pub fn names(&self) -> Vec<String> {
         self.state().volumes.keys().cloned().collect()
     }
 
     async fn ask<T>(&self, act: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
-        // Others get a turn between any two requests, as they would.
+        // Let other tasks run between requests, as with a real cluster.
         tokio::task::yield_now().await;
         let mut state = self.state();
         state.asked += 1;
@@ -135,7 +136,7 @@ impl State {
         self.volumes.get_mut(name).ok_or(Refusal::NoVolume)
     }
 
-    /// That very volume, and not another one of its name.
+    /// Match the id, because the name may have been reused.
     fn seen(&mut self, facts: &VolumeFacts) -> Result<&mut VolumeFacts, Refusal> {
         self.volume(&facts.record.name)
             .and_then(|now| if now.record.id == facts.record.id { Ok(now) } else { Err(Refusal::NoVolume) })
@@ -229,7 +230,7 @@ impl Cluster for FakeCluster {
 
     async fn raise_generation(&self, volume: VolumeId, instance: &str, generation: u64) -> Result<(), Refusal> {
         self.ask(|state| {
-            // A lesser one than there was is as good as done.
+            // Raising to a lower generation succeeds without effect.
             let _ = state.raise(volume, instance, generation);
             Ok(())
         })

@@ -1,21 +1,23 @@
 //! The life cycle of a volume that an orchestrator manages, written once for all plugins.
 //!
-//! * [`Volumes`] creates, finds, expands and deletes volumes, and attaches them to nodes: [`Volumes::attach`] gives a node the right to
-//!   mount, [`Volumes::detach`] takes it away and *fences* what is left of it.
-//! * [`Mounts`] mounts on this host: a process of its own for each mount, which outlives whoever started it; by
-//!   [`Launcher`] also that one's cgroup or container.
-//! * [`listen`] is where orchestrators reach a plugin.
-//! * [`Cluster`] is what both need of the cluster: [`holdfast_client::Cluster`] in earnest, [`fake::FakeCluster`] in tests.
+//! * [`Volumes`] creates, finds, expands and deletes volumes, and attaches them to nodes: [`Volumes::attach`] gives a
+//!   node the right to mount, and [`Volumes::detach`] revokes it and *fences* the remaining mounts.
+//! * [`Mounts`] mounts volumes on this host. Each mount is a separate process that outlives the plugin, and with
+//!   [`Launcher`] also the plugin's cgroup or container.
+//! * [`listen`] binds the socket on which a plugin serves its orchestrator.
+//! * [`Cluster`] is the interface to the cluster: [`holdfast_client::Cluster`] in production, [`fake::FakeCluster`] in
+//!   tests.
 //!
-//! Whatever must be remembered is in the labels of the volume itself, which the metadata service keeps and changes by compare-and-set:
-//! there is no state of a plugin that could be lost or disagree.
+//! All state is in the volume's labels, which the metadata service stores and changes by compare-and-set. A plugin has
+//! no copy that could be lost or disagree.
 //!
 //! Invariants:
-//! * Every call may be repeated, by anybody, also after it was cut off at any point: it takes up where the other ended.
-//! * When [`Volumes::attach`] or [`Volumes::detach`] has returned, no earlier attachment that it took the place of changes a byte.
-//! * An attachment is on record before anybody may mount by it, and off the record only when nobody can any more.
-//! * What one orchestrator manages no other one touches.
-//! * A volume that is deleted is attached to no node at that moment: its deletion holds for the record that was looked at, and no later one.
+//! * Any process may repeat any call, also after an interruption at any point; the repeated call finishes the work.
+//! * When [`Volumes::attach`] or [`Volumes::detach`] has returned, no mount of a replaced attachment can change the
+//!   volume.
+//! * An attachment is recorded before a mount can use it, and its record is removed only after its mounts are fenced.
+//! * An orchestrator never touches another orchestrator's volumes.
+//! * A volume has no attachment when it is deleted: the deletion is conditional on the labels that were checked.
 
 mod attach;
 mod book;

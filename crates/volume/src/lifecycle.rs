@@ -1,4 +1,4 @@
-//! Volumes are made, found, changed and deleted.
+//! Creates, finds, changes and deletes volumes.
 
 use crate::attach::Attachment;
 use crate::book::Book;
@@ -12,7 +12,7 @@ use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
 use std::collections::BTreeMap;
 
-/// The volumes of a cluster, as one orchestrator has them. Cheap to clone; clones take turns at the same volume.
+/// One orchestrator's view of a cluster's volumes. Cheap to clone; clones serialize their operations on a volume.
 #[derive(Clone, Debug)]
 pub struct Volumes<C> {
     cluster: C,
@@ -22,37 +22,38 @@ pub struct Volumes<C> {
     turns: Turns,
 }
 
-/// What is on record about a volume beyond what it is.
+/// The plugins' record of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Managed {
-    /// Who manages it; none: an administrator made it.
+    /// The managing orchestrator; `None` if an administrator created the volume.
     pub driver: Option<String>,
-    /// Its name for whoever wanted it.
+    /// The orchestrator's name for the volume.
     pub name: String,
-    /// What it was asked for.
+    /// The parameters that it was created with.
     pub parameters: BTreeMap<String, String>,
-    /// The node on which it goes with what it was made for.
+    /// For an inline volume, the node of its pod.
     pub ephemeral_on: Option<String>,
 }
 
-/// How the cluster is, for whoever uses a volume.
+/// The cluster's health, as reported to a volume's users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
-    /// Something is wrong that applications notice.
+    /// Applications are affected.
     pub abnormal: bool,
-    /// What.
+    /// A description.
     pub message: String,
 }
 
 impl<C: Cluster> Volumes<C> {
-    /// The volumes of a cluster for the orchestrator `driver`: those that it manages, and those that an administrator made. Those of others are
-    /// never touched.
+    /// The volumes available to the orchestrator `driver`: its own, and those that an administrator created. Other
+    /// orchestrators' volumes are never touched.
     pub fn new(cluster: C, driver: &'static str) -> Self {
         Self { cluster, driver, own_only: false, turns: Turns::default() }
     }
 
-    /// For an orchestrator that deletes by itself what it finds in a list: volumes that an administrator made can be used by their names, are not deleted,
-    /// and are listed only while it has them attached. (It compares, and would attach again what it does not find.)
+    /// For an orchestrator that may delete the volumes that it lists. An administrator's volumes can then be used by
+    /// name, but not deleted. They are listed only while attached, because the orchestrator reattaches volumes that are
+    /// missing from the list.
     #[must_use]
     pub fn own_only(self) -> Self {
         Self { own_only: true, ..self }
@@ -72,12 +73,12 @@ impl<C: Cluster> Volumes<C> {
         self.turns.take(name).await
     }
 
-    /// A volume by its name in the cluster, whoever has it.
+    /// Looks a volume up by its name in the cluster, whichever orchestrator manages it.
     pub(crate) async fn find(&self, name: &str) -> Result<Option<VolumeFacts>, VolumeError> {
         self.cluster.describe(name).await.map_err(|refusal| refusal.about(name))
     }
 
-    /// A volume by its name in the cluster.
+    /// Looks a volume up by its name in the cluster.
     ///
     /// # Errors
     /// [`VolumeError::NoVolume`], [`VolumeError::Foreign`].
@@ -87,7 +88,7 @@ impl<C: Cluster> Volumes<C> {
 
     /// A volume that this orchestrator may use, if there is one of that name.
     async fn usable(&self, name: &str) -> Result<Option<VolumeFacts>, VolumeError> {
-        // Those in which nodes are noted down are nobody's to use.
+        // The volumes of the node registry are internal.
         let found = self.find(name).await?.filter(|facts| !nodes::is_ours(&facts.record.name));
         match found.as_ref().and_then(|facts| self.other_driver(facts)) {
             Some(driver) => Err(VolumeError::Foreign { name: name.into(), driver }),
@@ -100,12 +101,12 @@ impl<C: Cluster> Volumes<C> {
         Book::of(facts).driver().filter(|driver| *driver != self.driver).map(str::to_owned)
     }
 
-    /// Whether a volume is an administrator's, and such volumes are not ours to delete.
+    /// Whether a volume is an administrator's and this orchestrator may not delete it.
     fn is_spared(&self, facts: &VolumeFacts) -> bool {
         self.own_only && Book::of(facts).driver().is_none()
     }
 
-    /// What is on record about a volume.
+    /// The plugins' record of a volume.
     ///
     /// # Errors
     /// [`VolumeError::Broken`] when its labels cannot be read.
@@ -119,19 +120,19 @@ impl<C: Cluster> Volumes<C> {
         })
     }
 
-    /// Changes labels, if they are still those that were seen; whether they were.
+    /// Replaces the labels if they are unchanged since `seen`. Returns whether it did.
     pub(crate) async fn relabel(&self, seen: &VolumeFacts, book: Book) -> Result<bool, VolumeError> {
         match self.cluster.label(seen, book.into_labels()).await {
-            // It is gone: whoever looks again sees that.
+            // The caller's next lookup finds that the volume is gone.
             Err(Refusal::NoVolume) => Ok(false),
             done => done.map_err(|refusal| refusal.about(&seen.record.name)),
         }
     }
 
-    /// Makes a volume, or finds the one that was made for the same.
+    /// Creates a volume, or returns the one that was created for the same specification.
     ///
     /// # Errors
-    /// [`VolumeError::Different`] if there is one of that name that is something else, [`VolumeError::Invalid`].
+    /// [`VolumeError::Different`] if a volume of that name has other properties, [`VolumeError::Invalid`].
     pub async fn create(&self, spec: &VolumeSpec) -> Result<VolumeFacts, VolumeError> {
         let name = volume_name(&spec.name)?;
         let _turn = self.turn(&name).await?;
@@ -140,7 +141,7 @@ impl<C: Cluster> Volumes<C> {
                 None => {
                     let labels = Book::new(&name, self.driver, spec).into_labels();
                     match self.cluster.create(&name, spec.limits(), spec.open, labels).await {
-                        // By whom, we see when we look.
+                        // The next lookup shows whether it is ours.
                         Ok(()) | Err(Refusal::Exists) => {}
                         Err(refusal) => return Err(refusal.about(&name)),
                     }
@@ -155,7 +156,7 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// In what a volume is not what is asked for.
+    /// Describes how a volume differs from a specification.
     fn difference(&self, facts: &VolumeFacts, spec: &VolumeSpec) -> Result<Option<String>, VolumeError> {
         let managed = self.managed(facts)?;
         let by = |driver: &Option<String>| driver.clone().unwrap_or_else(|| "an administrator".into());
@@ -170,24 +171,25 @@ impl<C: Cluster> Volumes<C> {
             return Ok(Some(format!("was made with the parameters {has:?}, not {wanted:?}")));
         }
         if managed.ephemeral_on != spec.ephemeral_on {
-            return Ok(Some("lives as long as something else".into()));
+            return Ok(Some("belongs to another node, or differs in being inline".into()));
         }
         let bytes = facts.record.bytes_max;
         if !spec.capacity.admits(bytes) {
-            let has = bytes.map_or_else(|| "has no limit of its size".into(), |bytes| format!("has {bytes} bytes"));
+            let has = bytes.map_or_else(|| "has no size limit".into(), |bytes| format!("has {bytes} bytes"));
             let Capacity { required, limit } = spec.capacity;
             return Ok(Some(format!("{has}, where {required} are required and the limit is {limit} (0: none)")));
         }
         Ok(None)
     }
 
-    /// Deletes a volume and all that is in it, in one step: nothing of it is cut off in the middle. One that is not there is as it should be.
+    /// Atomically deletes a volume and its contents. Succeeds if there is none.
     ///
-    /// Attachments in `lost` are of nodes that are not heard from: only a mount keeps the volume for them, and one that came to be since
-    /// they were looked up.
+    /// The attachments in `lost` belong to silent nodes, and do not block the deletion. A mount does, and so does a
+    /// newer attachment.
     ///
     /// # Errors
-    /// [`VolumeError::InUse`] while it is attached or mounted, [`VolumeError::Foreign`], [`VolumeError::Administrators`].
+    /// [`VolumeError::InUse`] while it is attached or mounted, [`VolumeError::Foreign`],
+    /// [`VolumeError::Administrators`].
     pub async fn delete(&self, name: &str, lost: &[Attachment]) -> Result<(), VolumeError> {
         let _turn = self.turn(name).await?;
         loop {
@@ -205,7 +207,7 @@ impl<C: Cluster> Volumes<C> {
                 self.detach_all(name, |attached| attached.ends_at.is_some()).await?;
                 continue;
             }
-            // Only as it was seen: who attaches it in this moment changes its labels, and keeps it.
+            // Conditional on the labels, so that a concurrent attachment keeps the volume.
             match self.cluster.delete(&facts).await {
                 Ok(true) | Err(Refusal::NoVolume) => return Ok(()),
                 Ok(false) => {}
@@ -214,8 +216,8 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// Makes a volume at least as large as required, at once and while it is in use; it never gets smaller. Returns its size; none: as the
-    /// pool allows.
+    /// Grows a volume to the required size, immediately and online; it never shrinks. Returns its size, or `None` if it
+    /// has no limit.
     ///
     /// # Errors
     /// [`VolumeError::NoVolume`], [`VolumeError::OutOfRange`] if it is larger than the limit already.
@@ -233,13 +235,13 @@ impl<C: Cluster> Volumes<C> {
             }
             other => {
                 let has = other.map_or_else(|| "no limit".into(), |bytes| format!("{bytes} bytes"));
-                let reason = format!("volume {name:?} has {has}, more than {}; it never gets smaller", capacity.limit);
+                let reason = format!("volume {name:?} has {has}, more than {}; volumes cannot shrink", capacity.limit);
                 Err(VolumeError::OutOfRange { reason })
             }
         }
     }
 
-    /// Sets the limits of a volume, from what they are.
+    /// Changes a volume's limits.
     ///
     /// # Errors
     /// [`VolumeError::NoVolume`].
@@ -253,7 +255,7 @@ impl<C: Cluster> Volumes<C> {
         Ok(after)
     }
 
-    /// Sets how the files of a volume are opened that do not say so themselves, from what was said before.
+    /// Changes the default open policy of a volume's files.
     ///
     /// # Errors
     /// [`VolumeError::NoVolume`].
@@ -267,8 +269,8 @@ impl<C: Cluster> Volumes<C> {
         Ok(())
     }
 
-    /// Volumes in the order of their names, after one; at the most `count` (0: all). The second value is the name to go on after, if
-    /// there are more. Those of other orchestrators are not among them.
+    /// Lists up to `count` volumes (0: all) in name order, starting after `after`, without other orchestrators'
+    /// volumes. If there are more, the second value is the name to continue after.
     ///
     /// # Errors
     /// When the cluster does not answer.
@@ -294,7 +296,7 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// Bytes that new volumes could still hold: what is free on the disks in use, divided by the number of copies.
+    /// Bytes that new volumes could still hold: the free space of the disks in use, divided by the number of replicas.
     ///
     /// # Errors
     /// When the cluster does not answer.
@@ -305,17 +307,17 @@ impl<C: Cluster> Volumes<C> {
         Ok(disks.map(|disk| disk.free).sum::<u64>() / u64::from(status.replicas.max(1)))
     }
 
-    /// How the cluster is.
+    /// The cluster's health.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// When the cluster does not answer.
     pub async fn condition(&self) -> Result<Condition, VolumeError> {
         let status = self.cluster.status().await.map_err(|refusal| refusal.about(""))?;
         let (all, degraded, waiting) = (status.groups_total, status.groups_degraded, status.groups_waiting);
         let message = if waiting > 0 {
             format!("{waiting} of {all} groups have too few copies: writes to them wait until a storage node is back")
         } else if degraded > 0 {
-            format!("usable; {degraded} of {all} groups have fewer copies than they should, which is being put right")
+            format!("usable; {degraded} of {all} groups have fewer copies than they should, and are being repaired")
         } else {
             "all data has all its copies".into()
         };

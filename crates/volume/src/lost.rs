@@ -1,9 +1,9 @@
-//! What a node that is gone for good has left: inline volumes, which go with what they were made for. Their own node deletes them, and nobody else.
+//! Prunes the inline volumes of a permanently lost node. Otherwise only its own node deletes an inline volume.
 //!
-//! * Somebody has to say that a node is gone: one that is cut off is as silent, and may come back with its pods.
-//! * Whatever is said of the node, a volume stays if a mount of it is heard from when we look, right before its end, or if it is attached after that look.
-//! * A mount of before that comes back between that look and the fence, a moment later, is fenced, and its volume goes: nothing but the word of who declared
-//!   the node gone tells it from one that never comes.
+//! * An operator must declare the node lost, because a partitioned node is just as silent and may return with its pods.
+//! * A volume stays if it has a live mount at the check just before its deletion, or is attached after that check.
+//! * An old mount that returns between that check and the fence is fenced, and its volume is deleted. Only the
+//!   operator's declaration could tell it from one that never returns.
 
 use crate::book::Book;
 use crate::cluster::Cluster;
@@ -13,8 +13,8 @@ use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::namespace::VolumeFacts;
 
 impl<C: Cluster> Volumes<C> {
-    /// Deletes the inline volumes of a node and all that is in them; what is left of their mounts is fenced before. Returns their names, and why one
-    /// of them stays. The same again does the rest.
+    /// Fences the mounts of a node's inline volumes and deletes the volumes. Returns each name with its result. A
+    /// repeated call handles the rest.
     ///
     /// # Errors
     /// When the cluster does not answer.
@@ -26,7 +26,7 @@ impl<C: Cluster> Volumes<C> {
         Ok(pruned)
     }
 
-    /// The ids that the inline volumes of a node have for whoever wanted them.
+    /// The orchestrator's ids of a node's inline volumes.
     ///
     /// # Errors
     /// When the cluster does not answer.
@@ -42,7 +42,7 @@ impl<C: Cluster> Volumes<C> {
 
     async fn prune_one(&self, facts: &VolumeFacts) -> Result<(), VolumeError> {
         let name = &facts.record.name;
-        // Those that were there before we look: who attaches it later keeps it.
+        // Only the attachments from before the check are ended; a later one keeps the volume.
         let seen = self.attachments(facts)?;
         if let Some(SessionStatus { pid, host, mount_point, .. }) = self.sessions(facts).await?.into_iter().find(lives)
         {
@@ -102,7 +102,7 @@ mod tests {
         let pruned = volumes.prune("lost").await.expect("asked");
         let gone: Vec<(&str, bool)> = pruned.iter().map(|(name, done)| (name.as_str(), done.is_ok())).collect();
         assert_eq!(gone, [("inline-alive", false), ("inline-dead", true), ("inline-unused", true)]);
-        assert!(sessions[1..].iter().all(|session| cluster.is_open(*session)), "nobody who lives was fenced");
+        assert!(sessions[1..].iter().all(|session| cluster.is_open(*session)), "no live mount was fenced");
         assert_eq!(cluster.names(), [".nodes-1", "claim", "inline-alive", "inline-elsewhere"]);
         cluster.silence(sessions[1]);
         let pruned = volumes.prune("lost").await.expect("asked");

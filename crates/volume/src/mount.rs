@@ -1,14 +1,15 @@
 //! Mounts on this host.
 //!
-//! A mount is a process of its own (`holdfast mount --background`), and nobody's child once it is usable: whoever started it may be
-//! stopped, killed and replaced. What is there is learned from the kernel's table of mounts and from the cluster's list of sessions;
-//! nothing is remembered here.
+//! A mount is a separate process (`holdfast mount --background`) that detaches once it is usable, so the plugin may be
+//! stopped, killed or replaced. This module keeps no state: it reads the kernel's mount table and the cluster's
+//! sessions.
 //!
 //! Invariants:
-//! * Where two try to mount at one place, also two lives of one plugin, one is after the other: whoever mounts has the directory beneath
-//!   locked until the mount is usable or has failed, also if whoever asked for it is killed.
-//! * [`Mounts::unmount`] returns only when what was written is durable and the session is closed: a fence after it cuts nothing off.
-//! * A mount that does not answer stops nobody but the call that asks about it, and that for a bounded time.
+//! * Attempts to mount at one path are serialized, also across plugin processes. The underlying directory stays locked
+//!   until the mount is usable or has failed, even if the plugin is killed.
+//! * [`Mounts::unmount`] returns only when all writes are durable and the session is closed, so a later fence loses
+//!   nothing.
+//! * A hung mount blocks only the calls that concern it, and only for a bounded time.
 
 use crate::attach::Attachment;
 use crate::cluster::Cluster;
@@ -30,40 +31,41 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-/// How long a mount may take to become usable before the caller is told to ask again; it goes on meanwhile. Longer than a silent
-/// predecessor is waited for.
+/// How long a mount may take to become usable before the caller is told to retry; it continues meanwhile. Longer than
+/// the wait for a silent predecessor.
 const MOUNT_PATIENCE: Duration = Duration::from_secs(50);
-/// How long what was written may take to reach the cluster after an unmount, before the caller is told to ask again.
+/// How long the flush after an unmount may take before the caller is told to retry.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(50);
-/// How long a mount may take to answer a question about itself.
+/// How long a mount may take to answer a status query.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-/// Mounts taken from one place at the most: each killed mount and each restart may have left one on top of another.
+/// The most stacked mounts that are removed from one path. Each killed mount and each restart may have left one.
 pub(crate) const LAYERS_MAX: usize = 16;
-/// Between two looks: at first, and at the most.
+/// The first and the longest pause between polls.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MOST: Duration = Duration::from_millis(500);
-/// Mount options that say who mounts: they are ours to give.
+/// Mount options that only the plugin may set.
 const OURS: [&str; 4] = ["instance", "generation", "quarantine", "gate"];
 
-/// How something is to be mounted.
+/// The settings of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountHow {
-    /// Nothing can be changed.
+    /// The mount cannot write.
     pub read_only: bool,
     /// Mount options, as after `-o`; each may hold several, separated by commas.
     pub options: Vec<String>,
-    /// A `cluster.toml` for this mount alone, which names credentials of its own. It must stay as long as the mount may be. None: that of all.
+    /// A `cluster.toml` with this mount's own credentials, which must exist for as long as the mount. `None` selects
+    /// the common one.
     pub cluster_file: Option<PathBuf>,
     /// A new mount asks the caller about each request until the caller opens its gate ([`holdfast_mounts::gate`]).
     pub gated: bool,
 }
 
-/// How full what is mounted somewhere is.
+/// A mount's used and free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathUsage {
-    /// Bytes: available, in all, used.
+    /// Bytes: available, total, used.
     pub bytes: (u64, u64, u64),
-    /// Inodes: available, in all, used.
+    /// Inodes: available, total, used.
     pub inodes: (u64, u64, u64),
 }
 
@@ -74,7 +76,7 @@ pub struct Mounts<C> {
     turns: Turns,
     launcher: Launcher,
     cluster_file: PathBuf,
-    /// What the orchestrator calls this host.
+    /// The orchestrator's id for this host.
     node: String,
     deaths: Errands<bool>,
     usages: Errands<Result<PathUsage, Errno>>,
@@ -83,7 +85,8 @@ pub struct Mounts<C> {
 }
 
 impl<C: Cluster> Mounts<C> {
-    /// `cluster_file` is the cluster's `cluster.toml`, `node` what volumes are [attached](Volumes::attach) to here.
+    /// `cluster_file` is the cluster's `cluster.toml`, and `node` the id under which this host is
+    /// [attached](Volumes::attach).
     pub fn new(volumes: Volumes<C>, launcher: Launcher, cluster_file: PathBuf, node: String) -> Self {
         Self {
             volumes,
@@ -98,20 +101,20 @@ impl<C: Cluster> Mounts<C> {
         }
     }
 
-    /// Waits for the turn of a caller that does several things with a volume on this host, which are to be one after the other.
+    /// Locks a volume on this host, for a caller that performs several steps on it.
     ///
     /// # Errors
-    /// [`VolumeError::Pending`] if those before it take long.
+    /// [`VolumeError::Pending`] if earlier callers take too long.
     pub async fn turn(&self, name: &str) -> Result<Turn, VolumeError> {
         self.turns.take(name).await
     }
 
-    /// Mounts a volume on a directory under an attachment of it. The same again is done at once; a mount whose process is gone, or whose
-    /// session is over, is replaced.
+    /// Mounts a volume on a directory under an attachment. Idempotent; a mount whose process or session has ended is
+    /// replaced.
     ///
     /// # Errors
-    /// [`VolumeError::Occupied`] if something else is mounted there, or the same in another way; [`VolumeError::Invalid`] for options that
-    /// make no sense; [`VolumeError::Pending`] if it takes long: it goes on.
+    /// [`VolumeError::Occupied`] if something else is mounted there, or the same volume with another mode;
+    /// [`VolumeError::Invalid`] for invalid options; [`VolumeError::Pending`] if the mount is still in progress.
     pub async fn mount(
         &self,
         facts: &VolumeFacts,
@@ -127,7 +130,7 @@ impl<C: Cluster> Mounts<C> {
         for _ in 0..LAYERS_MAX {
             let Some(there) = mounted_at(&point).await else {
                 let lock = self.lock(&point, deadline).await?;
-                // Whoever had the lock may have mounted.
+                // The previous lock holder may have mounted it.
                 if mounted_at(&point).await.is_none() {
                     return self.start(name, attachment, &point, (read_only, how), lock).await;
                 }
@@ -144,13 +147,13 @@ impl<C: Cluster> Mounts<C> {
                 }
                 return Ok(());
             }
-            tracing::warn!(point = %point.display(), "a mount whose process or session is gone is taken away");
+            tracing::warn!(point = %point.display(), "removing a mount whose process or session has ended");
             self.take_away(&point).await?;
         }
-        Err(VolumeError::Occupied { point, what: "dead mounts, one on top of another; unmount them".into() })
+        Err(VolumeError::Occupied { point, what: "too many dead mounts are stacked there; unmount them".into() })
     }
 
-    /// Whether what is mounted there is of that attachment: that its session is.
+    /// Whether the mount at `point` has a session under this attachment.
     async fn is_of(&self, facts: &VolumeFacts, attachment: &Attachment, point: &Path) -> Result<bool, VolumeError> {
         let mut sessions = self.volumes.sessions(facts).await?;
         sessions.retain(|session| is_let_in_by(session, attachment));
@@ -158,7 +161,7 @@ impl<C: Cluster> Mounts<C> {
         blocking(move || sessions.iter().any(|session| was_at(session, &name, &point))).await
     }
 
-    /// The right to mount on a directory: a lock on it.
+    /// Locks a directory for mounting.
     async fn lock(&self, point: &Path, deadline: Instant) -> Result<File, VolumeError> {
         let failed = |source: std::io::Error| VolumeError::Mount {
             point: point.into(),
@@ -193,7 +196,7 @@ impl<C: Cluster> Mounts<C> {
         let cluster_file = how.cluster_file.as_ref().unwrap_or(&self.cluster_file);
         command.arg("--cluster").arg(cluster_file);
         if attachment.access.is_single_node() {
-            // Before the user's, who may say `noexclusive` to look at the volume from elsewhere.
+            // Before the user's options, so that `noexclusive` can override it.
             command.args(["-o", "exclusive"]);
         }
         for options in &how.options {
@@ -205,7 +208,7 @@ impl<C: Cluster> Mounts<C> {
         let who = format!("instance={},generation={}", attachment.instance, attachment.generation);
         command.arg("-o").arg(who + if read_only { ",ro" } else { ",rw" });
         command.arg("--").arg(name).arg(point);
-        // It has the lock with us: if we are killed it keeps it, until it is done.
+        // The child inherits the lock, and keeps it until it is done even if the plugin is killed.
         command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0);
         let failed = |reason: String| VolumeError::Mount { point: point.into(), reason };
         let child = command.spawn().map_err(|error| {
@@ -227,16 +230,16 @@ impl<C: Cluster> Mounts<C> {
         Err(failed(said))
     }
 
-    /// Unmounts a volume from a directory, and waits until what was written is durable and its session closed. Where it is not mounted it
-    /// is as it should be. The directory stays.
+    /// Unmounts a volume, and waits until its writes are durable and its session is closed. Succeeds if it is not
+    /// mounted there. The directory stays.
     ///
     /// # Errors
-    /// [`VolumeError::InUse`] while files are open there; [`VolumeError::Pending`] if the cluster does not take what is to be written yet.
+    /// [`VolumeError::InUse`] while files are open there; [`VolumeError::Pending`] if the flush has not finished.
     pub async fn unmount(&self, name: &str, point: &Path) -> Result<(), VolumeError> {
         let point = absolute(point).await?;
         let begun = Instant::now();
         if mounted_at(&point).await.is_none() && point.is_dir() {
-            // A mount that is being made comes first; it would be left behind.
+            // Wait for a mount in progress, which would otherwise be left behind.
             drop(self.lock(&point, begun + MOUNT_PATIENCE).await?);
         }
         if let Some(other) = self.shown_elsewhere(name, &point).await {
@@ -259,21 +262,21 @@ impl<C: Cluster> Mounts<C> {
         if closed.is_some_and(|waited| waited || was_there)
             && let Some(log) = holdfast_mounts::log_file(&point)
         {
-            // All went well: nobody will want to read it, and there would be one for each place that ever was.
+            // After a clean unmount the log is not needed, and logs would pile up for every path ever used.
             let _ = std::fs::remove_file(log);
         }
         Ok(())
     }
 
-    /// Waits until nothing is left to send of what was written at a place where the volume is not mounted any more. Whether there was anybody to
-    /// wait for; `None`: this node has no right to the volume any more, and what it had not sent is lost.
+    /// Waits until a mount that was unmounted from `point` has flushed. Returns whether there was a session to wait
+    /// for, or `None` if this node is no longer attached and its unsent writes are lost.
     ///
-    /// Sessions are known by the attachment that let them in: host names change with the containers that we may run in.
+    /// Sessions are identified by their attachment, because the host name changes with the plugin's container.
     async fn wait_closed(&self, name: &str, point: &Path, deadline: Instant) -> Result<Option<bool>, VolumeError> {
         let (mut pause, mut waited, mut doubted) = (PAUSE, None, false);
         loop {
             let Some(facts) = self.volumes.find(name).await? else { return Ok(Some(waited.is_some())) };
-            // Without one, whatever was mounted here is fenced, and has nothing to send that anybody takes.
+            // Without an attachment the mount is fenced, and no server accepts its writes.
             let Some(attached) = self.volumes.attachment_in(&facts, &self.node)? else { return Ok(None) };
             let mut sessions = self.volumes.sessions(&facts).await?;
             sessions.retain(|session| is_let_in_by(session, &attached));
@@ -283,7 +286,7 @@ impl<C: Cluster> Mounts<C> {
             let Some(open) = blocking(move || sessions.into_iter().find(sends)).await? else {
                 match waited.filter(|session| left.contains(session)) {
                     None => return Ok(Some(waited.is_some())),
-                    // It may have left between the two questions.
+                    // The session may have closed between the two queries.
                     Some(_) if !doubted => doubted = true,
                     Some(_) => {
                         let reason = "its process ended before all that was written there had reached the cluster; the mount's log says \
@@ -294,7 +297,7 @@ impl<C: Cluster> Mounts<C> {
                 continue;
             };
             if Instant::now() > deadline {
-                let what = format!("volume {name:?}: process {} still sends what was written", open.pid);
+                let what = format!("volume {name:?}: process {} is still flushing its writes", open.pid);
                 return Err(VolumeError::Pending { what });
             }
             waited = Some(open.id);
@@ -303,7 +306,7 @@ impl<C: Cluster> Mounts<C> {
         }
     }
 
-    /// What is mounted at a place, if it is that volume.
+    /// The mount at a path, if it is of that volume.
     ///
     /// # Errors
     /// [`VolumeError::NotMounted`].
@@ -313,10 +316,10 @@ impl<C: Cluster> Mounts<C> {
         there.ok_or_else(|| VolumeError::NotMounted { name: name.into(), point: at })
     }
 
-    /// How full it is there.
+    /// The used and free space of the mount at a path.
     ///
     /// # Errors
-    /// [`VolumeError::Mount`] when it does not answer, or answers with an error: nobody can use it.
+    /// [`VolumeError::Mount`] when the mount hangs or answers with an error, and so is unusable.
     pub async fn usage(&self, at: &Path) -> Result<PathUsage, VolumeError> {
         let failed = |reason: String| VolumeError::Mount { point: at.into(), reason };
         let Some(answer) = self.usages.run(at, ANSWER_PATIENCE, usage).await? else {
@@ -324,17 +327,17 @@ impl<C: Cluster> Mounts<C> {
         };
         answer.map_err(|errno| match errno {
             Errno::NOTCONN | Errno::CONNABORTED => failed("the mount's process is gone".into()),
-            Errno::IO => failed("the mount's session is over: the volume was given to somebody else".into()),
+            Errno::IO => failed("the mount's session is over: it was fenced".into()),
             errno => failed(errno.to_string()),
         })
     }
 
-    /// Whether the server of what is mounted there is gone. One that does not answer lives, as far as we can tell.
+    /// Whether the mount's process is gone. A mount that does not answer counts as alive.
     async fn is_dead(&self, point: &Path) -> Result<bool, VolumeError> {
         Ok(self.deaths.run(point, ANSWER_PATIENCE, holdfast_mounts::ask_whether_dead).await?.unwrap_or(false))
     }
 
-    /// Unmounts, after all that was written there is durable.
+    /// Unmounts after all writes are durable.
     async fn take_down(&self, name: &str, point: &Path) -> Result<(), VolumeError> {
         if self.is_dead(point).await? {
             return self.take_away(point).await;
@@ -351,7 +354,7 @@ impl<C: Cluster> Mounts<C> {
         }
     }
 
-    /// Takes a mount out of sight, whoever uses it.
+    /// Detaches a mount lazily, even if it is in use.
     pub(crate) async fn take_away(&self, point: &Path) -> Result<(), VolumeError> {
         let detach = |at: &Path| rustix::mount::unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
         match self.detachments.run(point, ANSWER_PATIENCE, detach).await? {
@@ -362,9 +365,9 @@ impl<C: Cluster> Mounts<C> {
     }
 }
 
-/// How full a file system is. Blocks until it answers, which may be never.
+/// A file system's used and free space. May block for ever.
 fn usage(at: &Path) -> Result<PathUsage, Errno> {
-    // What is counted may come from memory; that the session lives is seen from this.
+    // `statvfs` may be answered from a cache; this call proves that the session is alive.
     rustix::fs::statx(rustix::fs::CWD, at, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)?;
     let found = rustix::fs::statvfs(at)?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
@@ -375,42 +378,42 @@ fn usage(at: &Path) -> Result<PathUsage, Errno> {
     })
 }
 
-/// Whether a session mounts under an attachment, and lives.
+/// Whether a session belongs to an attachment and is not ending.
 fn is_let_in_by(session: &SessionStatus, attachment: &Attachment) -> bool {
     session.instance == attachment.instance
         && session.instance_generation.0 == attachment.generation
         && !matches!(session.state, SessionState::Ending { .. })
 }
 
-/// Whether a session is, or was, mounted at a place. Its own words for the place may be others (from within a container, say): then it is that
-/// one unless it is mounted elsewhere.
+/// Whether a session is, or was, mounted at `point`. A session may report another path, for example from within a
+/// container; it then matches unless the volume is mounted at that other path.
 fn was_at(session: &SessionStatus, name: &str, point: &Path) -> bool {
     let at = Path::new(&session.mount_point);
     at == point || !holdfast_mounts::mounted_at(at).is_some_and(|there| is_volume(&there, name))
 }
 
-/// Whether a session whose mount is gone may still have something to send.
+/// Whether an unmounted session may still have writes to send.
 fn may_send(session: &SessionStatus, name: &str) -> bool {
     if holdfast_mounts::is_served(name, Path::new(&session.mount_point)) {
         return true;
     }
-    // Its process is gone, as far as we see; what we do not see is heard of by the cluster as long as it lives.
+    // No process is visible. If some are hidden from us, only the session's silence proves that it has ended.
     !holdfast_mounts::sees_all_processes() && !matches!(session.state, SessionState::Silent { .. })
 }
 
-/// Options that an orchestrator may give.
+/// Rejects options that are reserved for the plugin.
 fn check(options: &[String]) -> Result<(), VolumeError> {
     for option in options.iter().flat_map(|text| text.split(',')).map(str::trim) {
         let name = option.split('=').next().unwrap_or(option);
         if OURS.contains(&name) {
-            let reason = format!("mount option {name} is not for users of an orchestrator: it says who mounts");
+            let reason = format!("mount option {name} is set by the plugin; remove it");
             return Err(VolumeError::Invalid { reason });
         }
     }
     Ok(())
 }
 
-/// Whether mount options say so; of several, the last counts.
+/// Whether the options select read-only; the last of `ro` and `rw` wins.
 fn asks_for_read_only(options: &[String]) -> bool {
     let words = options.iter().flat_map(|text| text.split(',')).map(str::trim);
     words.fold(false, |read_only, word| match word {
@@ -421,10 +424,10 @@ fn asks_for_read_only(options: &[String]) -> bool {
 }
 
 pub(crate) fn words(read_only: bool) -> &'static str {
-    if read_only { "read only" } else { "to write" }
+    if read_only { "read only" } else { "writable" }
 }
 
-/// Does what may wait for a disk elsewhere.
+/// Runs blocking work on another thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, VolumeError> {
     let broken = |error: tokio::task::JoinError| VolumeError::Broken { reason: error.to_string() };
     tokio::task::spawn_blocking(work).await.map_err(broken)
@@ -448,7 +451,7 @@ pub(crate) fn is_volume(there: &Mounted, name: &str) -> bool {
     there.is_holdfast() && there.source == source_of(name)
 }
 
-/// Whether what is mounted there last is that volume; none of it may be beneath something else.
+/// Whether the topmost mount at `point` is that volume. Fails if the volume is covered by another mount.
 pub(crate) async fn is_on_top(name: &str, point: &Path) -> Result<bool, VolumeError> {
     let mut layers = table().await;
     layers.retain(|there| there.point == point);

@@ -1,8 +1,8 @@
-//! Which nodes there are: a node plugin writes down its node's id when it starts, and who attaches a volume to a node looks whether it is
-//! there. So a misspelt node is told from one that is down, and nothing has to be heard from again and again.
+//! The node registry. A node plugin registers its id at startup, and attaching checks it. This tells a misspelt node
+//! from one that is down, without heartbeats.
 //!
-//! The ids are labels of volumes with names of their own, which hold no data: `.nodes-1`, and as each has room for about two hundred,
-//! `.nodes-2` ... as they are needed. A node that is gone stays written down; that harms nobody.
+//! The ids are labels of internal volumes without data. Each holds about 200, and `.nodes-1`, `.nodes-2` ... are
+//! created as needed. A node that is gone stays registered, which is harmless.
 
 use crate::book::digest;
 use crate::cluster::{Cluster, Refusal};
@@ -12,12 +12,12 @@ use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, la
 use holdfast_wire::open::OpenPolicy;
 
 const PREFIX: &str = ".nodes-";
-/// Volumes of ids at the most: twice as many nodes as Kubernetes has at the most.
+/// The most registry volumes: enough for twice the nodes that Kubernetes supports.
 const VOLUMES_MAX: u32 = 50;
-/// Bytes of a node's id, at the most: as of Kubernetes.
+/// The longest node id in bytes, as in Kubernetes.
 const ID_BYTES_MAX: usize = 192;
 
-/// Whether a volume is one of ours and nobody else's business.
+/// Whether a volume belongs to the registry.
 pub(crate) fn is_ours(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
@@ -27,15 +27,15 @@ fn has(facts: &VolumeFacts, node: &str) -> bool {
 }
 
 impl<C: Cluster> Volumes<C> {
-    /// A host may be a node of several orchestrators, of which none may speak for another.
+    /// Includes the orchestrator, because a host may be a separate node of several.
     fn full_id(&self, node: &str) -> String {
         format!("{}/{node}", self.driver())
     }
 
-    /// Writes down that there is a node.
+    /// Registers a node.
     ///
     /// # Errors
-    /// [`VolumeError::Invalid`] for an id that cannot be one.
+    /// [`VolumeError::Invalid`] for an invalid id.
     pub async fn register_node(&self, node: &str) -> Result<(), VolumeError> {
         let plain = |byte: u8| byte.is_ascii_graphic() && byte != b',';
         if node.is_empty() || node.len() > ID_BYTES_MAX || !node.bytes().all(plain) {
@@ -46,7 +46,7 @@ impl<C: Cluster> Volumes<C> {
         let node = &self.full_id(node);
         for number in 1..=VOLUMES_MAX {
             let name = format!("{PREFIX}{number}");
-            // Until it is in this one, or this one is full.
+            // Retry until this volume has the id or is full.
             loop {
                 let Some(facts) = self.find(&name).await? else {
                     // It holds no data, and is never mounted.
@@ -68,10 +68,10 @@ impl<C: Cluster> Volumes<C> {
                 done.map_err(|refusal| refusal.about(&name))?;
             }
         }
-        Err(VolumeError::Invalid { reason: "there are more nodes than can be written down".into() })
+        Err(VolumeError::Invalid { reason: "the node registry is full".into() })
     }
 
-    /// Whether a node was written down.
+    /// Whether a node is registered.
     ///
     /// # Errors
     /// When the cluster does not answer.
@@ -105,7 +105,7 @@ mod tests {
         assert!(volumes.is_node(&id(0)).await.expect("asked") && volumes.is_node(&id(999)).await.expect("asked"));
         assert!(!volumes.is_node(&id(1000)).await.expect("asked"));
         let (listed, _) = volumes.list("", 0).await.expect("listed");
-        assert!(listed.is_empty(), "they are nobody's volumes: {listed:?}");
+        assert!(listed.is_empty(), "they are internal: {listed:?}");
         let others = Volumes::new(volumes.cluster().clone(), "other");
         assert!(!others.is_node(&id(0)).await.expect("asked"), "another orchestrator's nodes are its own");
         for bad in ["", "a b", "a,b", "\u{e4}", &"x".repeat(193)] {

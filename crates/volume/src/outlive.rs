@@ -1,15 +1,17 @@
-//! How a mount gets away from the plugin that starts it (docs/design-plugins.md).
+//! Moves a mount out of the cgroup or container of the plugin that starts it (docs/design-plugins.md).
 //!
 //! ```text
 //! plugin ─▶ nsenter ─▶ unshare ─▶ holdfast mount --background ─▶ supervisor ─▶ worker
 //!           the host's  a copy of   leave_cgroup, leave_root      of the program's copy on the host
 //!           network     the mounts
 //! ```
-//! *The host* is where process 1 is. No process can leave its namespace of processes, so a plugin's container must share the host's.
+//! *The host* means the namespaces of process 1. No process can leave its process namespace, so a plugin's container
+//! must share the host's.
 //!
 //! Invariants:
-//! * A mount has left before it exists. One that cannot leave is not made: there is none that only seems to be safe.
-//! * A mount that has left holds nothing of the container's image, secrets, network or cgroup, and runs no program or library of the host's.
+//! * The process leaves before it mounts. If it cannot leave, it does not mount, so no mount only appears to be safe.
+//! * A mount that has left holds nothing of the container's image, secrets, network or cgroup, and runs no program or
+//!   library of the host's.
 
 mod cgroup;
 mod program;
@@ -25,12 +27,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
-/// Words before a program that give it the host's namespaces, and one of mounts for itself. Both are of util-linux, and take the place of
-/// their caller; to do the same here would take unsafe code.
+/// Command prefixes that enter the host's namespaces and create a private mount namespace. Both are from util-linux and
+/// exec their argument; doing the same here would need unsafe code.
 const ENTER: [&str; 7] = ["nsenter", "--target=1", "--net", "--uts", "--ipc", "--cgroup", "--"];
 const UNSHARE: [&str; 4] = ["unshare", "--mount", "--propagation=unchanged", "--"];
 
-/// What of a plugin may end without its mounts; each includes those before it.
+/// Which part of a plugin may end without ending its mounts. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outlive {
     /// Its process.
@@ -42,20 +44,20 @@ pub enum Outlive {
     Container,
 }
 
-/// Why a mount cannot get away.
+/// Why a mount cannot leave its plugin.
 #[derive(Debug, thiserror::Error)]
 pub enum OutliveError {
-    /// The system refuses a step.
+    /// A system call failed.
     #[error("cannot {what} {path}, for mounts to outlive their plugin: {source}")]
     Io {
-        /// Which.
+        /// The operation.
         what: &'static str,
-        /// With what.
+        /// The path.
         path: PathBuf,
         /// Why.
         source: io::Error,
     },
-    /// The host cannot be seen.
+    /// The host's namespaces are not visible.
     #[error(
         "--mounts-outlive=container: process 1 has the same mounts as this one; run it in a container that shares the host's \
          processes (hostPID, pidhost, --pid=host)"
@@ -64,15 +66,15 @@ pub enum OutliveError {
     /// The host's namespaces cannot be entered.
     #[error("--mounts-outlive=container: {said}; the container needs CAP_SYS_ADMIN, CAP_SYS_PTRACE and util-linux")]
     Refused {
-        /// By the program that tried.
+        /// The error output of the attempt.
         said: String,
     },
-    /// Nobody else would see the mount.
+    /// The mount would not propagate to the host.
     #[error(
-        "what is mounted in {0} would be seen by nobody: give it to the container as a shared mount (Bidirectional, rshared)"
+        "mounts in {0} would not be visible on the host: give it to the container as a shared mount (Bidirectional, rshared)"
     )]
     NotShared(PathBuf),
-    /// The cluster's description.
+    /// The cluster file is unusable.
     #[error(transparent)]
     Cluster(#[from] ClusterFileError),
 }
@@ -98,18 +100,19 @@ enum Leaves {
 }
 
 impl Launcher {
-    /// Of mounts that outlive this process, and no more. `program` is `holdfast`.
+    /// A launcher whose mounts outlive only this process. `program` is the `holdfast` binary.
     pub fn new(program: PathBuf) -> Self {
         Self { program, leaves: Leaves::Nothing }
     }
 
-    /// Of mounts of a cluster that outlive so much. Blocks for a moment; for the one plugin that has its socket, within a runtime.
+    /// A launcher whose mounts outlive what `outlive` names. Blocks briefly. Call it within a runtime, and only after
+    /// binding the plugin's socket.
     ///
-    /// In a container the program is copied below `state`, which must be the host's. Mounts that run another one are told to take it up, and
-    /// their credentials are kept up to date, for as long as the runtime runs.
+    /// In a container it copies the binary below `state`, which must be a host directory. For as long as the runtime
+    /// runs, it upgrades mounts that run another binary and refreshes their credentials.
     ///
     /// # Errors
-    /// When it is known by now that no mount could get away.
+    /// When it is already clear that no mount could leave.
     pub fn start(program: PathBuf, outlive: Outlive, state: &Path, cluster: ClusterId) -> Result<Self, OutliveError> {
         let leaves = match outlive {
             Outlive::Process => Leaves::Nothing,
@@ -125,7 +128,7 @@ impl Launcher {
         Ok(Self { program, leaves })
     }
 
-    /// `holdfast mount --background`, for its other words to be added.
+    /// The command `holdfast mount --background`, to which the caller adds arguments.
     pub(crate) fn command(&self) -> Command {
         let mut command = match self.leaves {
             Leaves::Nothing | Leaves::Cgroup => Command::new(&self.program),
@@ -147,7 +150,7 @@ fn on_the_host(program: &Path) -> std::process::Command {
     command
 }
 
-/// Whoever has set the container up wrongly hears of it at its start, and not from the first who wants a volume.
+/// Reports a misconfigured container at startup instead of at the first mount.
 fn check_way_out(program: &Path) -> Result<(), OutliveError> {
     let tried = on_the_host(program).arg("--version").output().map_err(cannot("run", ENTER[0]))?;
     if !tried.status.success() {
@@ -156,28 +159,28 @@ fn check_way_out(program: &Path) -> Result<(), OutliveError> {
     check_own_mounts()
 }
 
-/// This process has another namespace of mounts than the host.
+/// Checks that this process is not in the host's mount namespace.
 fn check_own_mounts() -> Result<(), OutliveError> {
     let namespace = |link: &str| std::fs::read_link(link).map_err(cannot("read", link));
     if namespace("/proc/1/ns/mnt")? == namespace("/proc/self/ns/mnt")? { Err(OutliveError::NoHost) } else { Ok(()) }
 }
 
-/// An absolute path as it is reached from outside of the root that it is meant for.
+/// An absolute path within `root`, as seen from outside.
 fn below(root: &Path, path: impl AsRef<Path>) -> PathBuf {
     let path = path.as_ref();
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// Makes a directory, and those around it, for root alone.
+/// Creates a directory and its parents, accessible only to root.
 fn make(directory: &Path) -> Result<(), OutliveError> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(cannot("create", directory))
 }
 
-/// Has something made beside a path, and puts it there in one step: a worker may start at any moment.
+/// Replaces a file atomically, because a worker may start at any moment.
 fn replace(path: &Path, fill: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), OutliveError> {
     let new = path.with_file_name(".new");
-    // Of somebody who was killed, if it is there.
+    // A killed plugin may have left one.
     let _ = std::fs::remove_file(&new);
     fill(&new).and_then(|()| std::fs::rename(&new, path)).map_err(cannot("write", path))
 }

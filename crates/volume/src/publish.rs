@@ -1,7 +1,8 @@
-//! What is mounted at one place appears at others: binds, and copies that the kernel makes by itself.
+//! Publishes a mount at other paths with bind mounts, and recognizes the copies that mount propagation creates.
 //!
-//! Whatever lies in a directory that is seen at several places (a kubelet's directory that is bound elsewhere, or shared with a container) is
-//! mounted at all of them. Such a copy is no place of its own: it covers the same directory as its original ([`place_of`]), and goes with it.
+//! A mount inside a directory that is visible at several paths, such as a kubelet's directory that is bound elsewhere
+//! or shared with a container, appears at all of them. Such a copy is not a publication: it covers the same directory
+//! as its original ([`place_of`]), and is unmounted with it.
 
 use crate::book::digest;
 use crate::cluster::Cluster;
@@ -12,15 +13,16 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::path::{Path, PathBuf};
 
-/// Where a mount is made read only before it appears where it is wanted: so it is never there in another way, not even if we are killed.
+/// Where a bind is made read-only before it appears at its target, so that the target is never writable, even if the
+/// plugin is killed.
 const ASIDE: &str = "/run/holdfast";
 
 impl<C: Cluster> Mounts<C> {
-    /// Makes what a volume has mounted at one place appear at another as well. The same again is done at once.
+    /// Binds a volume's mount to another path. Idempotent.
     ///
     /// # Errors
-    /// [`VolumeError::NotMounted`] if it is not mounted there, [`VolumeError::Occupied`] if something else is at the other place, or the
-    /// same in another way.
+    /// [`VolumeError::NotMounted`] if the volume is not mounted at `from`; [`VolumeError::Occupied`] if `to` has
+    /// something else, or the same volume with another mode.
     pub async fn bind(&self, name: &str, from: &Path, to: &Path, read_only: bool) -> Result<(), VolumeError> {
         let (from, to) = (absolute(from).await?, absolute(to).await?);
         let source = mounted_at(&from).await.filter(|there| is_volume(there, name));
@@ -42,14 +44,13 @@ impl<C: Cluster> Mounts<C> {
                 let what = format!("volume {name:?} is there {}", words(there.is_read_only()));
                 return Err(VolumeError::Occupied { point: to, what });
             }
-            tracing::warn!(point = %to.display(), "a bind of a mount that was replaced is taken away");
+            tracing::warn!(point = %to.display(), "removing the bind of a replaced mount");
             self.take_away(&to).await?;
         }
-        Err(VolumeError::Occupied { point: to, what: "dead mounts, one on top of another; unmount them".into() })
+        Err(VolumeError::Occupied { point: to, what: "too many dead mounts are stacked there; unmount them".into() })
     }
 
-    /// Takes a volume from a place where it was bound, whoever uses it there, and removes the directory. Where it is not it is as it
-    /// should be.
+    /// Removes a volume's bind, even if it is in use, and then its directory. Succeeds if there is no bind.
     ///
     /// # Errors
     /// [`VolumeError::Occupied`] if something else is mounted over it, or the directory is not empty.
@@ -66,24 +67,24 @@ impl<C: Cluster> Mounts<C> {
             remove_aside(&copy);
         }
         clear(&aside(&at)).map_err(|errno| VolumeError::Mount { point: at.clone(), reason: errno.to_string() })?;
-        // Another volume's place by now is none of ours.
+        // Leave the directory if another volume is mounted there by now.
         if mounted_at(&at).await.is_some() { Ok(()) } else { remove(&at) }
     }
 
-    /// Where the mount that is at one place is published besides, if it is anywhere but at `but`.
+    /// A path other than `but` at which the mount at `from` is published, if any.
     ///
     /// # Errors
-    /// [`VolumeError::Mount`] when a path's directory cannot be asked.
+    /// [`VolumeError::Mount`] when a path cannot be resolved.
     pub async fn published_beside(&self, name: &str, from: &Path, but: &Path) -> Result<Option<PathBuf>, VolumeError> {
         let (from, but) = (absolute(from).await?, absolute(but).await?);
         let table = table().await;
         let known = [place_at(&table, &from), place_at(&table, &but)];
-        // A part of it, which a kubelet shows as a container's `subPath`, is of a place that is published already.
+        // A bind of a subdirectory is a container's `subPath`, which belongs to an existing publication.
         let whole = |there: &&Mounted| there.root == Path::new("/") && !known.contains(&place_of(&table, there));
         Ok(same_mount(&table, name, &from).find(whole).map(|there| there.point.clone()))
     }
 
-    /// Where else anything of the mount at a place is shown, copies of itself aside.
+    /// Another path that shows any part of the mount at `from`, ignoring propagated copies.
     pub(crate) async fn shown_elsewhere(&self, name: &str, from: &Path) -> Option<PathBuf> {
         let table = table().await;
         let itself = place_at(&table, from);
@@ -91,7 +92,7 @@ impl<C: Cluster> Mounts<C> {
         others.next().map(|there| there.point.clone())
     }
 
-    /// Copies of a mount that did not go with it, and what somebody who was killed left aside.
+    /// Propagated copies that outlived their mount, and temporary binds that a killed plugin left.
     pub(crate) async fn left_behind(&self, name: &str, point: &Path) -> Vec<PathBuf> {
         let table = table().await;
         let itself = place_at(&table, point);
@@ -101,7 +102,7 @@ impl<C: Cluster> Mounts<C> {
     }
 }
 
-/// What shows the mount that is at a place, at other places.
+/// The other mount table entries of the mount at `from`.
 fn same_mount<'a>(table: &'a [Mounted], name: &str, from: &'a Path) -> impl Iterator<Item = &'a Mounted> {
     let source = table.iter().rfind(|there| there.point == from && is_volume(there, name));
     let same = move |there: &&Mounted| source.is_some_and(|source| there.device == source.device);
@@ -112,7 +113,7 @@ fn is_aside(there: &Mounted) -> bool {
     there.point.parent() == Some(Path::new(ASIDE))
 }
 
-/// Removes the directory of something that lay aside, if it is one.
+/// Removes the directory of a temporary bind; does nothing for other paths.
 pub(crate) fn remove_aside(at: &Path) {
     if at.parent() == Some(Path::new(ASIDE)) {
         let _ = std::fs::remove_dir(at);
@@ -153,7 +154,7 @@ fn flags(of: &Mounted) -> MountFlags {
     each.fold(MountFlags::empty(), |all, one| all | one)
 }
 
-/// Takes away what somebody who was killed left aside.
+/// Removes a temporary bind that a killed plugin left.
 fn clear(aside: &Path) -> Result<(), Errno> {
     while holdfast_mounts::mounted_at(aside).is_some() {
         rustix::mount::unmount(aside, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
@@ -172,7 +173,7 @@ fn remove(at: &Path) -> Result<(), VolumeError> {
     match std::fs::remove_dir(at) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => {
-            Err(VolumeError::Occupied { point: at.into(), what: "there are files in the directory beneath".into() })
+            Err(VolumeError::Occupied { point: at.into(), what: "the directory under the mount is not empty".into() })
         }
         done => done.map_err(|error| VolumeError::Mount { point: at.into(), reason: error.to_string() }),
     }

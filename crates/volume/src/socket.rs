@@ -1,8 +1,9 @@
 //! The Unix socket on which a plugin serves its orchestrator.
 //!
-//! * Nobody but this user (and root) connects, not for a moment: the socket gets its name when its mode is set.
-//! * A name is taken over from a plugin that has ended, never from one that serves, and of several that start at once one gets it.
-//! * It stays when a plugin ends: it may be its successor's by then, and whoever finds it tries again for a while.
+//! * Only this user and root can ever connect: the socket gets its name after its mode is set.
+//! * A plugin takes the name over only from one that has ended. Of several that start at once, one gets it.
+//! * The socket file stays when a plugin ends: it may be its successor's by then, and a client that finds it retries
+//!   for a while.
 
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -13,45 +14,45 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::{UnixListener, UnixStream};
 
-/// How long others that start at the same time may take: each has a handful of system calls to make.
+/// How long to wait for plugins that start concurrently; each makes only a few system calls.
 const TURN_PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks.
+/// The pause between polls.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Why a plugin cannot serve there.
+/// Why a plugin cannot bind its socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Somebody does.
-    #[error("{0} is served already: is another one running? End it, or choose another socket")]
+    /// Another process serves the socket.
+    #[error("{0} is served already: is another plugin running? Stop it, or choose another socket")]
     Served(PathBuf),
-    /// The system refuses.
+    /// A system call failed.
     #[error("cannot serve on {path}: {source}")]
     Io {
-        /// Where.
+        /// The socket's path.
         path: PathBuf,
         /// Why not.
         source: io::Error,
     },
 }
 
-/// Listens at a path, whose directory is made if it is not there. A socket that nobody serves any more is replaced, in one step.
+/// Listens at a path, creating its directory if needed. A stale socket is replaced atomically.
 ///
 /// # Errors
-/// [`ListenError`]; then what is there stays. Anything but a socket does, too.
+/// [`ListenError`]; the existing file then stays. A file that is not a socket is never replaced.
 pub async fn listen(path: &Path) -> Result<UnixListener, ListenError> {
     let failed = |source| ListenError::Io { path: path.into(), source };
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::fs::create_dir_all(folder).map_err(failed)?;
-    // Held until the name is ours, and by the kernel no longer than we live.
+    // Held until the socket has its name. The kernel releases it if the process dies.
     let _turn = turn_in(folder).await.map_err(failed)?;
     match UnixStream::connect(path).await {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {}
-        // One that has too much to do to answer serves as well.
+        // A server with a full backlog is alive too.
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(failed(error)),
         _ => return Err(ListenError::Served(path.into())),
     }
     if path.symlink_metadata().is_ok_and(|there| !is_socket(&there)) {
-        return Err(failed(io::Error::new(io::ErrorKind::AlreadyExists, "something that is no socket is there")));
+        return Err(failed(io::Error::new(io::ErrorKind::AlreadyExists, "the existing file is no socket")));
     }
     // Hidden from Docker's engine, which looks for `*.sock`.
     let mut new = path.as_os_str().to_owned();
@@ -66,7 +67,7 @@ pub async fn listen(path: &Path) -> Result<UnixListener, ListenError> {
     Ok(listener)
 }
 
-/// The right to give names in a directory: a lock on it.
+/// Locks a directory for binding sockets.
 async fn turn_in(folder: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let turn = rustix::fs::open(folder, flags, Mode::empty())?;
@@ -118,9 +119,9 @@ mod tests {
     async fn what_is_no_socket_stays() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("plugin.sock");
-        std::fs::write(&path, "somebody's").expect("written");
+        std::fs::write(&path, "kept").expect("written");
         let refused = listen(&path).await.expect_err("refused").to_string();
         assert!(refused.contains("no socket"), "{refused}");
-        assert_eq!(std::fs::read_to_string(&path).expect("there"), "somebody's");
+        assert_eq!(std::fs::read_to_string(&path).expect("there"), "kept");
     }
 }

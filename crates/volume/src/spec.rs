@@ -1,4 +1,4 @@
-//! What volume is wanted.
+//! The specification of a requested volume.
 
 use crate::error::VolumeError;
 use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
@@ -7,38 +7,38 @@ use holdfast_wire::open::OpenPolicy;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The greatest size that a volume may be given, in bytes: 1 EiB. Beyond what any pool holds; a mistake in a unit is found by it.
+/// The largest volume size in bytes: 1 EiB. It exceeds any pool, and catches a wrong unit.
 pub const BYTES_MAX: u64 = 1 << 60;
 
-/// A range of sizes, of which any will do.
+/// A range of acceptable sizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
-    /// At least so many bytes; 0: any.
+    /// The minimum in bytes; 0 means none.
     pub required: u64,
-    /// At most so many bytes; 0: any.
+    /// The maximum in bytes; 0 means none.
     pub limit: u64,
 }
 
 impl Capacity {
-    /// A range, as orchestrators write it.
+    /// Validates a range from an orchestrator.
     ///
     /// # Errors
-    /// [`VolumeError::OutOfRange`] if there is nothing in it.
+    /// [`VolumeError::OutOfRange`] if the range is empty.
     pub fn new(required: i64, limit: i64) -> Result<Self, VolumeError> {
         let out = |reason: String| Err(VolumeError::OutOfRange { reason });
         let (Ok(required), Ok(limit)) = (u64::try_from(required), u64::try_from(limit)) else {
-            return out(format!("sizes are not negative, as {required} or {limit} bytes would be"));
+            return out(format!("sizes must not be negative: {required} bytes required, limit {limit}"));
         };
         if limit > 0 && required > limit {
-            return out(format!("{required} bytes are required, and {limit} are the limit: nothing is both"));
+            return out(format!("the required {required} bytes exceed the limit of {limit}"));
         }
         if required > BYTES_MAX {
-            return out(format!("a volume may have {BYTES_MAX} bytes at the most, and {required} are required"));
+            return out(format!("the required {required} bytes exceed the maximum volume size of {BYTES_MAX}"));
         }
         Ok(Self { required, limit })
     }
 
-    /// Of these, the size that a new volume gets. None: as the pool allows.
+    /// The size that a new volume gets. `None` means no limit.
     pub fn chosen(self) -> Option<u64> {
         match self {
             Self { required: 0, limit: 0 } => None,
@@ -47,52 +47,52 @@ impl Capacity {
         }
     }
 
-    /// Whether a volume of this size (none: as the pool allows) will do.
+    /// Whether a volume of this size (`None`: no limit) is acceptable.
     pub fn admits(self, bytes: Option<u64>) -> bool {
         match bytes {
-            // What has no limit has room for everything, and is too large for whoever set one.
+            // An unlimited volume satisfies any minimum and exceeds any maximum.
             None => self.limit == 0,
             Some(bytes) => bytes >= self.required && (self.limit == 0 || bytes <= self.limit),
         }
     }
 }
 
-/// A volume that somebody wants to have.
+/// A requested volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeSpec {
-    /// Its name for whoever wants it; [`volume_name`] is its name in the cluster. Of the same name there is one.
+    /// The orchestrator's unique name for the volume; [`volume_name`] gives its name in the cluster.
     pub name: String,
-    /// How large.
+    /// The acceptable sizes.
     pub capacity: Capacity,
-    /// Inodes at the most.
+    /// The inode limit.
     pub inodes: Option<u64>,
-    /// How its files are opened, where they do not say so themselves.
+    /// The default open policy of its files.
     pub open: OpenPolicy,
-    /// What was asked for beyond that, in the orchestrator's words: the same again is the same volume.
+    /// The orchestrator's further parameters. A repeated request must match them.
     pub parameters: BTreeMap<String, String>,
-    /// It goes when what it was made for on this node goes.
+    /// For an inline volume, the node of its pod.
     pub ephemeral_on: Option<String>,
 }
 
 impl VolumeSpec {
-    /// Its limits when it is new.
+    /// The limits of the new volume.
     pub fn limits(&self) -> Limits {
         Limits { bytes: self.capacity.chosen(), inodes: self.inodes }
     }
 }
 
-/// The name in the cluster of a volume that an orchestrator calls `asked`: the same, where that is plain; else with `%XX` for what is not,
-/// or, where that is too long, a digest. Two names never get the same.
+/// Maps an orchestrator's volume name to a name in the cluster. Plain names stay, other bytes are escaped as `%XX`, and
+/// a result that is too long becomes a digest. Different names never collide.
 ///
 /// # Errors
-/// [`VolumeError::Invalid`] without a name.
+/// [`VolumeError::Invalid`] for an empty name.
 pub fn volume_name(asked: &str) -> Result<String, VolumeError> {
     if asked.is_empty() {
         return Err(VolumeError::Invalid { reason: "a volume must have a name".into() });
     }
     let mut name = String::with_capacity(asked.len());
     for (at, byte) in asked.bytes().enumerate() {
-        // Not in front: `-` looks like an option on a command line, `.` is for names of our own.
+        // Not as the first byte: `-` looks like a command-line option, and `.` is reserved for internal names.
         let plain = byte.is_ascii_alphanumeric() || byte == b'_' || (at > 0 && matches!(byte, b'-' | b'.'));
         if plain {
             name.push(char::from(byte));
@@ -101,7 +101,7 @@ pub fn volume_name(asked: &str) -> Result<String, VolumeError> {
         }
     }
     if name.len() > VOLUME_NAME_BYTES_MAX {
-        // `%%` is in no name of the other kind.
+        // No escaped name contains `%%`.
         name = format!("%%{}", blake3::hash(asked.as_bytes()).to_hex());
     }
     Ok(name)

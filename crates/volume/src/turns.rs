@@ -1,4 +1,4 @@
-//! One at a time for each volume, within this process. Between processes the compare-and-set of labels decides.
+//! Per-volume locks within this process. Between processes, the compare-and-set of labels decides.
 
 use crate::error::VolumeError;
 use std::collections::BTreeMap;
@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// How long a call waits for those before it. Less than an orchestrator's patience with one call, so that it hears why.
+/// How long a call waits for the lock. Shorter than an orchestrator's call timeout, so that the orchestrator gets the
+/// reason.
 const PATIENCE: Duration = Duration::from_secs(45);
 
-/// Who does something with what.
+/// The locks in use, by volume name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turns(Arc<Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>>);
 
-/// The right to do something with a volume, until dropped.
+/// Holds a volume's lock until dropped.
 #[derive(Debug)]
 pub struct Turn {
     turns: Turns,
@@ -22,11 +23,11 @@ pub struct Turn {
 }
 
 impl Turns {
-    /// Waits for those who came before.
+    /// Waits for a volume's lock.
     pub(crate) async fn take(&self, name: &str) -> Result<Turn, VolumeError> {
         let lock = self.locked().entry(name.to_owned()).or_default().clone();
         let waited = tokio::time::timeout(PATIENCE, lock.lock_owned()).await;
-        // Also when it was waited for in vain, what nobody needs any more is forgotten.
+        // Created before the timeout is checked, so that an unused lock is removed in that case too.
         let mut turn = Turn { turns: self.clone(), name: name.to_owned(), guard: None };
         let pending = |_| VolumeError::Pending { what: format!("another operation on {name:?}") };
         turn.guard = Some(waited.map_err(pending)?);
@@ -42,7 +43,7 @@ impl Drop for Turn {
     fn drop(&mut self) {
         self.guard.take();
         let mut locks = self.turns.locked();
-        // Nobody else waits for it: who wants to clones it under the outer lock.
+        // No other caller waits for it: each clones it under the outer lock.
         if locks.get(&self.name).is_some_and(|lock| Arc::strong_count(lock) == 1) {
             locks.remove(&self.name);
         }
@@ -69,7 +70,7 @@ mod tests {
                 })
             })
             .collect();
-        let other = turns.take("b").await.expect("another name waits for nobody");
+        let other = turns.take("b").await.expect("another name does not wait");
         for one in many {
             one.await.expect("no panic");
         }

@@ -1,4 +1,4 @@
-//! Before a cluster in memory, with a program in the place of `holdfast` that mounts nothing.
+//! Tests against an in-memory cluster, with a stand-in for `holdfast` that mounts nothing.
 
 use super::*;
 use crate::controller::DRIVER;
@@ -28,7 +28,7 @@ impl World {
         Self { folder: tempfile::tempdir().expect("a folder"), authority, cluster: FakeCluster::default() }
     }
 
-    /// A life of the driver, with a directory for its state. Its mounts succeed if `program` does.
+    /// One driver process with its state directory. Its mounts succeed if `program` does.
     async fn driver(&self, state: &str, program: &str) -> NodeService<FakeCluster> {
         let (folder, node) = (self.folder.path(), "a".to_owned());
         let file = cluster(folder, &self.authority);
@@ -55,7 +55,7 @@ impl World {
         self.folder.path().join("target")
     }
 
-    /// Of an inline volume.
+    /// A request to publish an inline volume.
     fn publish(&self) -> NodePublishVolumeRequest {
         NodePublishVolumeRequest {
             volume_id: ID.into(),
@@ -83,7 +83,7 @@ async fn an_inline_volume_that_a_pod_uses_outlives_a_publication_that_fails() {
     let world = World::new();
     let (works, fails) = (world.driver("state", "true").await, world.driver("state", "false").await);
     let refused = fails.clone().publish(world.publish()).await.expect_err("it cannot be mounted");
-    assert_eq!((refused.code(), world.has_volume()), (Code::Internal, false), "nobody comes back for it: {refused}");
+    assert_eq!((refused.code(), world.has_volume()), (Code::Internal, false), "the error is final: {refused}");
     works.clone().publish(world.publish()).await.expect("published");
     let half = [("certificate".to_owned(), "x".to_owned())].into();
     for (driver, secrets) in [(&fails, HashMap::new()), (&works, half)] {
@@ -103,7 +103,7 @@ async fn inline_volumes_of_a_driver_whose_state_is_not_there_are_known_and_go_wi
     let refused = after.clone().publish(world.publish()).await.expect_err("it cannot be mounted");
     assert_eq!((refused.code(), world.has_volume()), (Code::Unavailable, true), "{refused}");
     after.unpublish(world.unpublish()).await.expect("unpublished");
-    assert!(!world.has_volume(), "nobody else deletes it");
+    assert!(!world.has_volume(), "only its node deletes it");
 }
 
 #[tokio::test]

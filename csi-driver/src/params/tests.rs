@@ -32,7 +32,7 @@ fn a_capability_is_a_mount_in_a_known_mode() {
         VolumeCapability { access_mode: None, ..mount(Mode::SingleNodeWriter) },
         VolumeCapability { access_type: None, ..mount(Mode::SingleNodeWriter) },
     ] {
-        // Worse than one that we do not have, wherever it stands.
+        // A malformed capability takes precedence over an unsupported one, in any position.
         assert_eq!(code(capabilities(&[block.clone(), bad.clone()])), Code::InvalidArgument, "{bad:?}");
         assert_eq!(code(wanted(Some(&bad))), Code::InvalidArgument);
     }

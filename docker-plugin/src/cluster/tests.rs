@@ -1,4 +1,4 @@
-//! Before a cluster in memory, which can be cut off at any request. What is mounted is a session that the test opens.
+//! Tests against an in-memory cluster that can fail at any request. A session that the test opens stands for a mount.
 
 use super::*;
 use crate::host::node_id;
@@ -84,7 +84,7 @@ async fn a_single_writers_volume_goes_from_host_to_host_and_the_former_is_fenced
 #[tokio::test]
 async fn an_upgraded_plugin_is_on_the_host_that_has_the_mounts_of_the_one_before() {
     let (cluster, state) = (FakeCluster::default(), tempfile::tempdir().expect("a folder"));
-    // As a release left it that called its host by the host's own name.
+    // The state of an older release, which used the bare host name as its node id.
     let before = host(&cluster, &holdfast_mounts::host_name());
     let volume = made(&before, Access::SingleWriter).await;
     let attachment = before.attach(&volume).await.expect("attached");

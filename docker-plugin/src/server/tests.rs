@@ -1,4 +1,4 @@
-//! The protocol as the engine speaks it, over a socket, before a cluster in memory.
+//! Tests of the protocol over a socket, against an in-memory cluster.
 
 use super::*;
 use crate::catalog::Catalog;
@@ -48,7 +48,7 @@ impl Served {
         Self { folder, memory, stop, server }
     }
 
-    /// Ends, and begins again with the same state and the same mounts.
+    /// Restarts the plugin with the same state and mounts.
     async fn restarted(self) -> Self {
         self.stop.send_replace(true);
         self.server.await.expect("ends");
@@ -59,7 +59,7 @@ impl Served {
         UnixStream::connect(self.folder.path().join("plugins/holdfast.sock")).await.expect("connected")
     }
 
-    /// All that answers a request.
+    /// The whole response to a request.
     async fn raw_text(&self, request: &str) -> String {
         let mut stream = self.connect().await;
         stream.write_all(request.as_bytes()).await.expect("sent");
@@ -68,7 +68,7 @@ impl Served {
         answer
     }
 
-    /// Status and body of what answers a request.
+    /// The status and body of the response.
     async fn raw(&self, request: &str) -> (u16, String) {
         let answer = self.raw_text(request).await;
         let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
@@ -82,21 +82,21 @@ impl Served {
         (status, serde_json::from_str(&body).expect("JSON"))
     }
 
-    /// What answers a call that is of the protocol.
+    /// The answer to a well-formed call.
     async fn call(&self, call: &str, body: Value) -> Value {
         let (status, answer) = self.post(&format!("/VolumeDriver.{call}"), &body.to_string()).await;
         assert_eq!(status, 200, "{call}: {answer}");
         answer
     }
 
-    /// What a call that must work answers.
+    /// The answer to a call that must succeed.
     async fn must(&self, call: &str, body: Value) -> Value {
         let answer = self.call(call, body).await;
         assert_eq!(answer["Err"], "", "{call}");
         answer
     }
 
-    /// Why a call does not work.
+    /// The error of a call that must fail.
     async fn refused(&self, call: &str, body: Value) -> String {
         let answer = self.call(call, body).await;
         let reason = answer["Err"].as_str().expect("a text").to_owned();
@@ -147,7 +147,7 @@ async fn the_life_of_a_volume() {
     served.must("Remove", json!({ "Name": "db" })).await;
     let reason = served.refused("Get", json!({ "Name": "db" })).await;
     assert!(reason.contains("no volume \"db\""), "{reason}");
-    // The engine did not hear the first answer.
+    // The engine retries after a lost answer.
     served.must("Remove", json!({ "Name": "db" })).await;
 }
 
@@ -166,7 +166,7 @@ async fn a_volume_that_exists_is_taken_as_it_is_or_refused_if_other_is_wanted() 
         let reason = served.refused("Create", json!({ "Name": "db", "Opts": { option: value } })).await;
         assert!(reason.contains(is) && reason.contains("\"db\""), "{reason}");
     }
-    // One that the plugin did not make.
+    // A volume that the plugin did not create.
     let made = Volume {
         name: "made".into(),
         size_bytes: None,
@@ -207,7 +207,7 @@ async fn containers_share_a_mount_until_the_last_has_gone_also_over_a_restart() 
     let served = served.restarted().await;
     assert_eq!(served.must("Path", json!({ "Name": "db" })).await["Mountpoint"], "/memory/db");
     served.must("Unmount", json!({ "Name": "db", "ID": "two" })).await;
-    // An engine that was restarted says it again, and says things it never asked for.
+    // A restarted engine repeats calls, and sends Unmounts without a Mount.
     served.must("Unmount", json!({ "Name": "db", "ID": "two" })).await;
     served.must("Unmount", json!({ "Name": "db", "ID": "three" })).await;
     assert_eq!(served.must("Path", json!({ "Name": "db" })).await["Mountpoint"], "/memory/db");
@@ -224,7 +224,7 @@ async fn a_mount_that_nobody_counts_is_taken_away_at_the_next_start_and_a_counte
         served.must("Create", json!({ "Name": name })).await;
     }
     served.must("Mount", json!({ "Name": "counted", "ID": "one" })).await;
-    // As a plugin leaves it that is killed after it mounted and before it counted.
+    // The state after a plugin is killed between mounting and counting.
     served.memory.state().mounted.insert("left".into());
     let served = served.restarted().await;
     assert_eq!(served.must("Path", json!({ "Name": "counted" })).await["Mountpoint"], "/memory/counted");
@@ -279,7 +279,7 @@ async fn a_mount_that_fails_is_not_counted_and_one_whose_caller_has_gone_is_undo
     impatient.write_all(asked.as_bytes()).await.expect("sent");
     wait_until(|| served.memory.state().waiting == 1).await;
     drop(impatient);
-    // One thread serves all: it has seen the end of that connection when it has answered on a later one.
+    // The runtime has one thread, so an answer on a later connection proves that it has seen this one close.
     served.must("List", json!({})).await;
     gate.add_permits(1);
     wait_until(|| served.memory.state().done.iter().any(|deed| deed == "unmount db")).await;
@@ -366,7 +366,7 @@ async fn what_is_not_of_the_protocol_is_refused_with_a_reason_and_the_next_reque
         assert!(reason.contains(&format!("no {missing}")), "{call}: {reason}");
     }
     let large = format!("{{\"Name\": \"{}\"}}", "x".repeat(REQUEST_BYTES_MAX));
-    // The server may answer before it has all of it, and close.
+    // The server may answer and close before it has read the whole request.
     let mut stream = served.connect().await;
     let _ = stream.write_all(request("/VolumeDriver.Create", &large).as_bytes()).await;
     drop(stream);

@@ -1,4 +1,4 @@
-//! A cluster and a host in memory, for tests of what is in front of them.
+//! An in-memory cluster and host, for tests of the handlers.
 
 use super::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
 use crate::options::{Access, Wanted};
@@ -14,9 +14,9 @@ pub(crate) const REPLICAS: u32 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub volumes: BTreeMap<String, Volume>,
-    /// On this host.
+    /// Mounted on this host.
     pub mounted: BTreeSet<String>,
-    /// By containers that run.
+    /// Used by running containers.
     pub in_use: BTreeSet<String>,
     /// Held by another host, so that a deferred takeover mounts them as a guest.
     pub held_elsewhere: BTreeSet<String>,
@@ -24,21 +24,21 @@ pub(crate) struct State {
     pub is_down: bool,
     /// Calls that failed for that reason.
     pub unanswered: usize,
-    /// Who else has it.
+    /// Mounts on other hosts.
     pub others: BTreeMap<String, Vec<User>>,
-    /// Fails with this text, until taken out: by the name of the call.
+    /// Error texts by call name; such a call fails until its entry is removed.
     pub failing: BTreeMap<&'static str, &'static str>,
     /// Mounts that wait to be let through.
     pub waiting: usize,
-    /// What was done, in order.
+    /// The calls so far, in order.
     pub done: Vec<String>,
 }
 
-/// Shared with the test that looks into it.
+/// Shared with the test.
 #[derive(Clone, Debug)]
 pub(crate) struct Memory {
     state: Arc<Mutex<State>>,
-    /// A mount takes one; none there: it waits.
+    /// Each mount takes a permit, and waits if there is none.
     pub mounts_let_through: Arc<Semaphore>,
 }
 
@@ -122,7 +122,7 @@ impl Volumes for Memory {
 
     async fn unmount(&self, name: &str) -> Result<(), Failure> {
         let mut state = self.state();
-        // What is not mounted is no deed.
+        // An unmount without effect is not recorded.
         if !state.mounted.contains(name) {
             return Ok(());
         }

@@ -27,9 +27,9 @@ async fn a_volume_for_one_node_moves_with_a_greater_generation_and_the_zombie_is
     let zombie = cluster.open("v", &first.instance, first.generation).expect("mounted");
     let elsewhere = volumes.attach("v", "b", Rwo, false).await;
     assert!(matches!(elsewhere, Err(VolumeError::AttachedElsewhere { ref node, .. }) if node == "a"), "{elsewhere:?}");
-    assert!(cluster.is_open(zombie), "asking harms nobody");
+    assert!(cluster.is_open(zombie), "asking fences no session");
     volumes.detach("v", Some("b")).await.expect("not attached there is as it should be");
-    assert!(cluster.is_open(zombie), "and harms nobody either");
+    assert!(cluster.is_open(zombie), "and fences no session either");
     volumes.detach("v", Some("a")).await.expect("detached");
     assert!(!cluster.is_open(zombie));
     let late = cluster.open("v", &first.instance, first.generation);
@@ -60,7 +60,7 @@ async fn a_shared_volume_loses_one_node_and_the_others_notice_nothing() {
 
 #[tokio::test]
 async fn what_excludes_what() {
-    // (on node a, on node b, they may be at once)
+    // (mode on node a, mode on node b, whether both may be attached)
     let table = [
         ((Rwx, false), (Rwx, false), true),
         ((Rox, false), (Rox, false), true),
@@ -116,8 +116,8 @@ async fn what_is_not_there_is_said() {
     volumes.detach("v", Some("x")).await.expect("as it should be");
 }
 
-/// Does something, cut off at each request in turn, both before it took effect and after; then again to its end, by another life of the
-/// plugin.
+/// Interrupts an operation at each request in turn, before and after it takes effect, then repeats it from a new plugin
+/// process.
 async fn cut_everywhere<F: Future<Output = ()>>(
     act: impl Fn(Volumes<FakeCluster>) -> F,
     prepare: impl AsyncFn(&FakeCluster, &Volumes<FakeCluster>),
@@ -147,7 +147,7 @@ async fn cut_everywhere<F: Future<Output = ()>>(
 #[tokio::test]
 async fn an_attachment_that_was_cut_off_anywhere_is_finished_by_the_next_try() {
     let prepare = async |cluster: &FakeCluster, volumes: &Volumes<FakeCluster>| {
-        // An earlier one whose end was cut off before its zombie was fenced.
+        // An earlier attachment whose detach was interrupted before its zombie was fenced.
         let zombie = volumes.attach("v", "a", Rwo, false).await.expect("attached");
         cluster.open("v", &zombie.instance, zombie.generation).expect("mounted");
         cluster.cut(Some(Cut { after: 2, takes_effect: false }));
@@ -171,7 +171,7 @@ async fn an_attachment_that_was_cut_off_anywhere_is_finished_by_the_next_try() {
 #[tokio::test]
 async fn an_attachment_fences_what_no_record_tells_of_also_if_it_was_cut_off() {
     let prepare = async |cluster: &FakeCluster, volumes: &Volumes<FakeCluster>| {
-        // As after a backup of the record was restored, or by an administrator's hand.
+        // As after a restored metadata backup, or an administrator's change.
         let forgotten = volumes.attach("v", "a", Rwo, false).await.expect("attached");
         cluster.open("v", &forgotten.instance, forgotten.generation).expect("mounted");
         let facts = volumes.get("v").await.expect("there");
@@ -216,7 +216,7 @@ async fn of_many_drivers_that_attach_at_once_one_wins_and_the_others_are_told() 
         let tries: Vec<_> = ["a", "b", "c", "a", "b", "c"]
             .into_iter()
             .map(|node| {
-                // Drivers of their own: only the compare-and-set is between them.
+                // Separate drivers, coordinated only by compare-and-set.
                 let volumes = Volumes::new(cluster.clone(), "test");
                 tokio::spawn(async move { (node, volumes.attach("v", node, Rwo, false).await) })
             })

@@ -25,7 +25,7 @@ async fn the_same_again_is_the_same_volume_and_something_else_is_refused() {
         VolumeSpec { capacity: Capacity { required: 0, limit: 99 }, ..spec("a/b") },
         VolumeSpec { parameters: [("x".into(), "y".into())].into(), ..spec("a/b") },
         VolumeSpec { ephemeral_on: Some("a".into()), ..spec("a/b") },
-        // Its name in the cluster is the same only by accident, or by an administrator's hand.
+        // The same name in the cluster, by accident or by an administrator's choice.
         VolumeSpec { name: "made-by-hand".into(), ..spec("") },
     ];
     cluster.create("made-by-hand", Limits::default(), Default::default(), Default::default()).await.expect("made");
@@ -51,7 +51,7 @@ async fn a_volume_in_use_is_not_deleted_and_stays_usable() {
     let refused = volumes.delete("v", &[]).await;
     assert!(matches!(refused, Err(VolumeError::InUse { .. })), "{refused:?}");
     volumes.detach("v", Some("a")).await.expect("detached");
-    let by_hand = cluster.open("v", "", 0).expect("mounted by somebody");
+    let by_hand = cluster.open("v", "", 0).expect("mounted by hand");
     let refused = volumes.delete("v", &[]).await;
     assert!(matches!(refused, Err(VolumeError::InUse { .. })), "{refused:?}");
     volumes.attach("v", "a", Access::SingleNodeWriter, false).await.expect("it is not half deleted");
@@ -94,7 +94,7 @@ async fn of_an_attachment_and_a_deletion_at_once_one_is_refused() {
     for round in 0..300 {
         let name = format!("v{round}");
         volumes.create(&spec(&name)).await.expect("made");
-        // Plugins of their own: only the cluster is between them.
+        // Separate plugins, coordinated only by the cluster.
         let [one, other] = [(); 2].map(|()| Volumes::new(cluster.clone(), "test"));
         let (of_one, of_other) = (name.clone(), name.clone());
         let attached =
@@ -122,7 +122,7 @@ async fn a_node_that_was_lost_does_not_keep_a_volume_and_one_that_comes_meanwhil
     volumes.detach("v", Some("b")).await.expect("detached");
     let lost = volumes.attachments(&volumes.get("v").await.expect("there")).expect("read");
     volumes.delete("v", &lost).await.expect("deleted");
-    // Whoever has looked at that one does nothing to the next.
+    // An operation that looked up the old volume must not affect its successor.
     volumes.create(&spec("v")).await.expect("made anew");
     assert_eq!(cluster.delete(&made).await, Err(Refusal::NoVolume));
     assert_eq!(cluster.label(&made, Default::default()).await, Err(Refusal::NoVolume));
@@ -144,7 +144,7 @@ async fn what_another_orchestrator_manages_is_left_alone_and_what_an_administrat
     others.attachment("theirs", "a").await.expect("and theirs stays");
     assert!(volumes.list("", 0).await.expect("listed").0.is_empty());
 
-    // The host of both is a node for each: neither ends what the other has there.
+    // The host is a separate node for each orchestrator, and neither ends the other's attachment.
     cluster.create("made", Limits::default(), Default::default(), Default::default()).await.expect("made");
     let shared = Access::MultiNodeMultiWriter;
     let ours = volumes.attach("made", "a", shared, false).await.expect("attached");
@@ -273,7 +273,7 @@ async fn where_nodes_are_noted_down_is_nobodys_volume() {
     let cluster = FakeCluster::default();
     let volumes = Volumes::new(cluster.clone(), "test");
     volumes.register_node("a").await.expect("noted down");
-    volumes.delete(".nodes-1", &[]).await.expect("there is no such volume, as far as anybody is concerned");
+    volumes.delete(".nodes-1", &[]).await.expect("internal volumes count as missing");
     assert!(matches!(volumes.get(".nodes-1").await, Err(VolumeError::NoVolume { .. })));
     assert!(cluster.describe(".nodes-1").await.expect("answered").is_some(), "every node would be unknown");
 }

@@ -6,9 +6,9 @@
 //! HOME/libraries-DIGEST/   the loader and the libraries of the plugin's image, which fit together only as a whole
 //! ```
 //! Invariants:
-//! * Libraries come before the program that needs them.
-//! * The program is another file than before only if something differs: a plugin that merely starts again disturbs no mount.
-//! * Nothing is synced, and nothing believed: no mount outlives the machine, and each plugin that starts compares every byte.
+//! * Libraries are copied before the program that needs them.
+//! * The program file is replaced only if something differs, so a plain restart of the plugin disturbs no mount.
+//! * Nothing is synced or trusted: no mount survives a reboot, and each starting plugin compares every byte.
 
 use super::{OutliveError, cannot, make, replace};
 use crate::book::digest;
@@ -20,7 +20,7 @@ use std::process::Command;
 pub(super) const PROGRAM: &str = "holdfast";
 pub(super) const LIBRARIES: &str = "libraries";
 
-/// What a program is loaded with, the loader included, as glibc's loader itself tells it. Nothing for one that is linked statically.
+/// A program's libraries and loader, as glibc's loader reports them. Empty for a static program.
 pub(super) fn libraries(program: &Path) -> Result<Vec<PathBuf>, OutliveError> {
     let asked = Command::new(program).arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").output();
     let said = asked.map_err(cannot("run", program))?;
@@ -33,7 +33,7 @@ pub(super) fn libraries(program: &Path) -> Result<Vec<PathBuf>, OutliveError> {
     Ok(paths.map(PathBuf::from).collect())
 }
 
-/// Makes `home` hold this program with its libraries, and nothing older. Processes keep what they run.
+/// Installs this program and its libraries in `home`, and removes older files. Running processes keep theirs.
 pub(super) fn install(program: &Path, home: &Path) -> Result<(), OutliveError> {
     let libraries = libraries(program)?;
     let contents = libraries.iter().map(|library| content(library).map_err(cannot("read", library)));
@@ -56,12 +56,12 @@ pub(super) fn install(program: &Path, home: &Path) -> Result<(), OutliveError> {
     Ok(())
 }
 
-/// A digest of what is in a file.
+/// A digest of a file's content.
 fn content(file: &Path) -> io::Result<String> {
     Ok(blake3::Hasher::new().update_reader(File::open(file)?)?.finalize().to_string())
 }
 
-/// Copies what differs, or `anyway`.
+/// Copies a file if it differs, or if `anyway` is set.
 fn copy(from: &Path, to: &Path, anyway: bool) -> Result<(), OutliveError> {
     if !anyway && content(to).is_ok_and(|has| content(from).is_ok_and(|wanted| has == wanted)) {
         return Ok(());
@@ -90,7 +90,7 @@ mod tests {
         };
         let first = installed("/bin/true");
         assert_eq!(installed("/bin/true"), first);
-        // As a loss of power may leave them.
+        // A power cut may leave them like this.
         for file in [&copy, &home.join(LIBRARIES).join("libc.so.6")] {
             std::fs::write(file, "").expect("emptied");
         }

@@ -1,16 +1,17 @@
-//! The root of a mount that has left a container: in memory, its own, and gone with its last process.
+//! The root file system of a mount that has left a container. It is private, in memory, and freed with its last
+//! process.
 //!
 //! ```text
-//! /.holdfast                    the program's copy on the host, read only; links to it where the loader is looked for
-//! /etc/holdfast                 copies of the cluster's description and of what it names; `origin` says where the plugin has it
-//! /etc/resolv.conf, hosts, ...  copies: names mean what they mean to the plugin
+//! /.holdfast                    the program's copy on the host, read-only; the loader's usual path links to it
+//! /etc/holdfast                 copies of the cluster file and its credentials; `origin` has the plugin's path
+//! /etc/resolv.conf, hosts, ...  copies, so that names resolve as they do for the plugin
 //! /var/lib/holdfast/quarantine  the host's
-//! the mount point's parent      shared with the host: the mount appears there, and is taken away from there
+//! the mount point's parent      shared with the host: the mount appears and is unmounted there
 //! /proc, /sys, a few devices
 //! ```
 //! Invariants:
-//! * Nothing that is mounted or unmounted on the way shows anywhere else.
-//! * No key gets onto a disk, and the administrator's stays with the plugin.
+//! * The mounts and unmounts that build it do not propagate.
+//! * No key is written to a disk, and the administrator's key stays with the plugin.
 
 use super::program::{LIBRARIES, PROGRAM, libraries};
 use super::{OutliveError, below, cannot, check_own_mounts, make, replace};
@@ -27,16 +28,17 @@ const CLUSTER_FILE: &str = "/etc/holdfast/cluster.toml";
 const ORIGIN: &str = "/etc/holdfast/origin";
 const NAMES: [&str; 3] = ["/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf"];
 const DEVICES: [&str; 3] = ["/dev/fuse", "/dev/null", "/dev/urandom"];
-/// Where it is put together: a mount that every container has, and of which nothing is taken along.
+/// Where the root is assembled: a mount that every container has, and from which nothing is needed.
 const SITE: &str = "/sys";
-/// Where the container's root is for a moment.
+/// The temporary location of the container's root.
 const FORMER: &str = "/.former";
 
-/// Gives this process, which must have a namespace of mounts for itself, a root with what a mount on `point` needs. `home` has the program's
-/// copy. Returns how that is started, and where the description of the cluster is now.
+/// Gives this process a root with everything that a mount on `point` needs. The process must have a private mount
+/// namespace, and `home` must hold the program's copy. Returns the command that starts that copy, and the cluster
+/// file's new path.
 ///
 /// # Errors
-/// [`OutliveError`]; this process is of no use then.
+/// [`OutliveError`]; the process must then exit.
 pub fn leave_root(
     home: &Path,
     cluster_file: &Path,
@@ -54,7 +56,7 @@ pub fn leave_root(
     make(&below(root, CONFIG))?;
     symlink(cluster_file, below(root, ORIGIN)).map_err(cannot("write", ORIGIN))?;
     furnish(root)?;
-    // The second one last: it is shared, and whatever came to lie in it would be the host's as well.
+    // The second comes last, because it is shared: any mount inside it would propagate to the host.
     for directory in quarantine.into_iter().chain([around]) {
         make(directory)?;
         bind(directory, &below(root, directory))?;
@@ -62,7 +64,7 @@ pub fn leave_root(
     make(&below(root, FORMER))?;
     rustix::process::pivot_root(root, below(root, FORMER)).map_err(cannot("change the root to", root))?;
     std::env::set_current_dir("/").map_err(cannot("enter", "/"))?;
-    // Were it still shared, all volumes of the host would be unmounted with it.
+    // If it were still shared, unmounting it would unmount all of the host's volumes.
     let apart = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     mount_change(FORMER, apart).map_err(cannot("set apart", FORMER))?;
     rustix::mount::unmount(FORMER, UnmountFlags::DETACH).map_err(cannot("unmount", FORMER))?;
@@ -71,7 +73,7 @@ pub fn leave_root(
     Ok((command, CLUSTER_FILE.into()))
 }
 
-/// Else the mount would be made, and its users be given the empty directory beneath.
+/// Otherwise the mount would succeed, and its users would get the empty directory beneath it.
 fn check_shared(directory: &Path) -> Result<(), OutliveError> {
     let real = directory.canonicalize().map_err(cannot("find", directory))?;
     let table = holdfast_mounts::mounted();
@@ -79,7 +81,7 @@ fn check_shared(directory: &Path) -> Result<(), OutliveError> {
     if shared { Ok(()) } else { Err(OutliveError::NotShared(real)) }
 }
 
-/// A directory without what is mounted in it: other volumes are not held.
+/// A non-recursive bind, so that it keeps no other volume busy.
 fn bind(from: &Path, to: &Path) -> Result<(), OutliveError> {
     make(to)?;
     mount_bind(from, to).map_err(cannot("take along", from))
@@ -102,7 +104,7 @@ fn bring_kernel(root: &Path) -> Result<(), OutliveError> {
 
 fn bring_program(root: &Path, home: &Path) -> Result<(), OutliveError> {
     bind(home, &below(root, HOME))?;
-    // Without `noexec`, which hosts for containers often have on /var.
+    // Clears `noexec`, which container hosts often set on /var.
     let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     mount_remount(below(root, HOME), flags, "").map_err(cannot("protect", home))?;
     for library in libraries(Path::new("/proc/self/exe"))? {
@@ -114,8 +116,8 @@ fn bring_program(root: &Path, home: &Path) -> Result<(), OutliveError> {
     Ok(())
 }
 
-/// Makes the copies in a mount's root what their originals are now, as this process sees them. Credentials stay as they are unless a worker could
-/// start with the new ones, in the same cluster. But for the first time, within a runtime.
+/// Updates the copies in a mount's root from their originals, as this process sees them. Credentials are replaced only
+/// if a worker could start with the new ones in the same cluster. Every call but the first must be within a runtime.
 pub(super) fn furnish(root: &Path) -> Result<(), OutliveError> {
     for file in NAMES {
         match std::fs::read(file) {
@@ -127,10 +129,10 @@ pub(super) fn furnish(root: &Path) -> Result<(), OutliveError> {
     let cluster = ClusterFile::load(&origin)?;
     if let Ok(before) = ClusterFile::load(&below(root, CLUSTER_FILE)) {
         if before.cluster != cluster.cluster {
-            return Err(cannot("go on with", origin)(io::Error::other("it describes another cluster now")));
+            return Err(cannot("use", origin)(io::Error::other("it now describes another cluster")));
         }
-        // The plugin has a certificate of its own, and would not notice. Nothing is sent.
-        Cluster::connect(&cluster).map_err(io::Error::other).map_err(cannot("go on with", origin))?;
+        // Validate them here, because the plugin uses another certificate and would not notice. Nothing is sent.
+        Cluster::connect(&cluster).map_err(io::Error::other).map_err(cannot("use", origin))?;
     }
     let read = |file: &Path| std::fs::read(file).map_err(cannot("read", file));
     let tls = TlsFiles { authority: "ca.pem".into(), certificate: "cert.pem".into(), key: "key.pem".into() };

@@ -1,9 +1,10 @@
-//! What a plugin does for the mounts that have left it, or an earlier one: they get its credentials, its names and its program.
+//! Keeps mounts that have left this plugin or an earlier one up to date with its credentials, DNS settings and binary.
 //!
 //! Invariants:
-//! * Keys go only into a root that has this plugin's own directory in it, of a process in the mounts' cgroup. What a process calls itself proves
-//!   nothing: those of all containers are seen from here.
-//! * A mount is told once to take up this program. If that cannot go on with it the one before does, and is left alone.
+//! * Keys are copied only into a root that contains this plugin's directory and belongs to a process in the mounts'
+//!   cgroup. A process's name proves nothing, because all containers' processes are visible here.
+//! * A mount is told only once to upgrade to this binary. If that fails, the previous binary continues and is left
+//!   alone.
 
 use super::program::PROGRAM;
 use super::root::{HOME, furnish};
@@ -16,31 +17,32 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Between two rounds: about what a kubelet takes to bring a Secret that was changed.
+/// The pause between rounds: about the time that a kubelet takes to deliver a changed Secret.
 const ROUND: Duration = Duration::from_secs(60);
-/// Between two upgrades, so that the workers of a host do not all begin at once: about what one takes.
+/// The pause between upgrades, so that a host's workers do not all restart at once: about the duration of one.
 const STAGGER: Duration = Duration::from_millis(200);
 
-/// Tends the mounts whose program is in `home`, for ever. All that it touches is in memory.
+/// Maintains the mounts whose program is in `home`, for ever. Everything that it touches is in memory.
 pub(super) async fn tend(home: PathBuf) {
     let mut told = HashSet::new();
     loop {
         let members = cgroup::members();
         told.retain(|supervisor| members.contains(supervisor));
         let processes: Vec<Process> = members.iter().filter_map(|process| Process::of(*process, &home)).collect();
-        // Through supervisors: a mount that needs other credentials may have no worker.
+        // Find the mounts by their supervisors, because one with outdated credentials may have no worker.
         for process in processes.iter().filter(|process| !process.is_worker) {
             if let Err(error) = furnish(&through(&process.root)) {
-                tracing::warn!(supervisor = process.id, %error, "a mount keeps the credentials that it has");
+                tracing::warn!(supervisor = process.id, %error, "cannot refresh a mount's credentials; it keeps the old ones");
             }
         }
-        // Through workers: a supervisor that has one heeds the signal, which would end it before.
+        // Find the mounts by their workers: a supervisor handles the signal only once it has one, and would die of it
+        // earlier.
         for worker in processes.iter().filter(|process| process.is_worker && process.is_outdated) {
             let supervisor = worker.parent;
-            // Of one whose supervisor has just been killed, the parent is somebody else.
+            // If the supervisor has just been killed, the worker has another parent.
             if members.contains(&supervisor) && told.insert(supervisor) {
-                tracing::info!(supervisor, "a mount is told to take up this plugin's program");
-                // Gone by itself is gone.
+                tracing::info!(supervisor, "upgrading a mount to this plugin's binary");
+                // A process that has ended needs no signal.
                 let _ = Pid::from_raw(supervisor).map(|process| kill_process(process, Signal::USR2));
                 tokio::time::sleep(STAGGER).await;
             }
@@ -54,20 +56,20 @@ struct Process {
     id: i32,
     parent: i32,
     is_worker: bool,
-    /// Stays the one that was looked at, whoever gets the number of the process.
+    /// Keeps referring to the same process, even if its id is reused.
     root: File,
     is_outdated: bool,
 }
 
 impl Process {
-    /// `None`: it is another plugin's, or has ended.
+    /// `None` if the process belongs to another plugin or has ended.
     fn of(id: i32, home: &Path) -> Option<Self> {
         let process = File::open(format!("/proc/{id}")).ok()?;
         let about = through(&process);
         let line = std::fs::read(about.join("cmdline")).ok()?;
         let is_worker = line.split(|byte| *byte == 0).nth(2)? == b"--worker";
         let root = File::open(about.join("root")).ok()?;
-        // A link there would be followed from our own root.
+        // A symbolic link there would be resolved from our own root.
         if !is_same(&below(&through(&root), HOME).symlink_metadata().ok()?, &home.metadata().ok()?) {
             return None;
         }
@@ -78,7 +80,7 @@ impl Process {
     }
 }
 
-/// A path to a directory that is open.
+/// A path to an open directory.
 fn through(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
