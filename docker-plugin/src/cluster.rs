@@ -135,17 +135,18 @@ impl<C: Cluster> ClusterVolumes<C> {
     /// Detaches guests whose hosts were lost: their sessions would keep the holder from caching for ever.
     async fn detach_silent_guests(&self, name: &str) -> Result<(), VolumeError> {
         let facts = self.volumes.get(name).await?;
-        let others: Vec<_> =
-            self.volumes.attachments(&facts)?.into_iter().filter(|other| other.node != self.node).collect();
-        if others.is_empty() {
+        let mut guests = self.volumes.attachments(&facts)?;
+        guests.retain(|other| other.node != self.node && !other.access.is_single_node());
+        if guests.is_empty() {
             return Ok(());
         }
         let sessions = self.volumes.sessions(&facts).await?;
-        for guest in others.iter().filter(|other| !other.access.is_single_node()) {
+        guests.retain(|guest| {
             let mut its = sessions.iter().filter(|session| session.instance == guest.instance).peekable();
-            if its.peek().is_some() && its.all(|session| matches!(session.state, SessionState::Silent { .. })) {
-                self.volumes.detach(name, Some(&guest.node)).await?;
-            }
+            its.peek().is_some() && its.all(|session| matches!(session.state, SessionState::Silent { .. }))
+        });
+        for guest in guests {
+            self.volumes.detach(name, Some(&guest.node)).await?;
         }
         Ok(())
     }

@@ -38,15 +38,12 @@ fn no_local_volume_hides_ours_during_an_outage() {
         let volume = host.inspect_volume(name).expect("still there");
         assert!(volume["Driver"] == "holdfast" && volume["Status"]["error"].is_string(), "{volume}");
     }
-    std::thread::scope(|scope| {
-        // Without the driver's name.
-        let words = ["run", "--rm", "--network=none", "--volume=db:/data", IMAGE, "/bin/cat", "/data/file"];
-        let host = &host;
-        let run = scope.spawn(move || host.docker(&words));
-        wait_for_log(host, "the mount waits");
-        cluster.restart("metadata-1").expect("starts again");
-        assert_eq!(run.join().expect("no panic").expect("it waits for the cluster"), "precious");
-    });
+    // Without the driver's name.
+    let words = ["run", "--rm", "--network=none", "--volume=db:/data", IMAGE, "/bin/cat", "/data/file"];
+    let run = host.spawn_docker(&words).expect("started");
+    wait_for_log(&host, "the mount waits");
+    cluster.restart("metadata-1").expect("starts again");
+    assert_eq!(run.join().expect("no panic").expect("it waits for the cluster").trim(), "precious");
     assert_eq!(host.docker(&["volume", "ls", "--quiet", "--filter=driver=local"]).expect("listed"), "");
 }
 

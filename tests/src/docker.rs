@@ -193,6 +193,15 @@ impl DockerHost {
         Ok(must(&mut self.command(words)?, COMMAND_LIMIT)?.trim().to_owned())
     }
 
+    /// Runs `docker` with these words on another thread.
+    ///
+    /// # Errors
+    /// When `docker` is not installed.
+    pub fn spawn_docker(&self, words: &[&str]) -> Result<std::thread::JoinHandle<Result<String>>> {
+        let mut command = self.command(words)?;
+        Ok(std::thread::spawn(move || must(&mut command, COMMAND_LIMIT)))
+    }
+
     /// Runs `docker` with these words, which may fail.
     ///
     /// # Errors
