@@ -16,6 +16,7 @@ mod locks;
 mod many_sessions;
 mod membership;
 mod memory;
+mod metadata_directories;
 mod mount_ends;
 mod network_loss;
 mod no_space;

@@ -2,14 +2,17 @@
 
 use crate::{Fixtures, samples};
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, MapVersion, NodeId, OpCount, OpNumber, ServerId, SessionId, Timestamp,
+    DiskId, Epoch, GroupId, Incarnation, LogIndex, MapVersion, NodeId, OpCount, OpNumber, ServerId, SessionId, Term,
+    Timestamp,
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
 use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, DiskFaults, Life, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Standing};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, ServerUpgrade, TakeoverFailure};
 
 fn build() -> Build {
@@ -19,6 +22,28 @@ fn build() -> Build {
 
 fn extensions() -> Extensions {
     Extensions::default().with(&TakeoverFailure { reason: "why".into() })
+}
+
+fn history_report() -> HistoryReport {
+    let shard = |n| ShardHistory {
+        term: Term(n),
+        last: (Term(n + 1), LogIndex(n + 2)),
+        applied: LogIndex(n + 3),
+        voters: vec![vec![ServerId(1), ServerId(2)]],
+    };
+    HistoryReport {
+        from_life: 1,
+        to_life: 2,
+        nonce: 3,
+        echo: 4,
+        asks: true,
+        standing: Standing::Current,
+        run: Some(Run { number: 5, nonce: 6 }),
+        seen: Mark { run: Run { number: 7, nonce: 8 }, applied: [LogIndex(9), LogIndex(10)] },
+        shards: [shard(11), shard(21)],
+        servers: vec![(ServerId(1), "host:1".into())],
+        extensions: extensions(),
+    }
 }
 
 fn requests() -> Vec<(&'static str, Request)> {
@@ -80,5 +105,9 @@ fn messages_of_level_2_are_read_and_written_the_same() {
     fixtures.check("admin.report-mount", &AdminRequest::ReportMount(extensions()));
     fixtures.check("admin.noted", &AdminAnswer::Noted);
     fixtures.check("extensions.disks", &disks());
+    fixtures.check("admin.admission", &AdminRequest::Admission);
+    fixtures.check("admin.admission-answer", &AdminAnswer::Admission { waiting: Some("why".into()) });
+    fixtures.check("admin.proceed", &AdminRequest::Proceed { without: vec![ServerId(7)] });
+    fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
     fixtures.finish();
 }

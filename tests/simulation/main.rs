@@ -88,6 +88,19 @@ fn a_rolling_upgrade_keeps_every_promise_and_the_way_back() {
     }
 }
 
+/// A metadata directory that is rolled back never wins, and does if the servers do not compare their histories.
+#[test]
+fn a_rolled_back_metadata_directory_catches_up_and_never_wins() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=100 } else { 1..=6 };
+    let run = holdfast_simulation::run_with_rollbacks;
+    let failures = seeds.clone().filter_map(|seed| Some(format!("seed {seed}: {}", run(seed, false).err()?.reason)));
+    assert_eq!(failures.collect::<Vec<_>>(), Vec::<String>::new());
+    assert!(
+        seeds.into_iter().any(|seed| run(seed, true).is_err()),
+        "the rollbacks lose nothing without the comparison"
+    );
+}
+
 /// A zombie renews before the leader has swept its leases away, and a file that it had kept is removed: the leader panicked.
 #[test]
 fn a_seed_that_once_failed() {

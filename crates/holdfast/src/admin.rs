@@ -1,7 +1,7 @@
 //! `holdfast admin`: what an administrator sees and does.
 
 use crate::cli::{Admin, AdminCommand, Limit, LimitArguments, MetadataCommand, VolumeCommand};
-use crate::{backup, fsck, holders, layout, scrub, sessions, storage, upgrade};
+use crate::{admission, backup, fsck, holders, layout, scrub, sessions, storage, upgrade};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_config::Size;
@@ -55,6 +55,7 @@ async fn carry_out(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Locks { volume, json } => holders::locks(&cluster, volume.as_deref(), json).await,
         AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which).await,
         AdminCommand::Volume(command) => volume(&cluster, command).await,
+        AdminCommand::Metadata(MetadataCommand::Proceed { without }) => admission::proceed(&cluster, &without).await,
         AdminCommand::Metadata(command) => metadata(&path, &file, &cluster, command).await,
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command).await,
         AdminCommand::Upgrade(command) => upgrade::run(&cluster, command).await,
@@ -112,7 +113,10 @@ async fn metadata(path: &Path, file: &ClusterFile, cluster: &Cluster, command: M
             println!("metadata server {id} is out, for good; its process ends by itself, and its directory may go");
             Ok(ExitCode::SUCCESS)
         }
-        MetadataCommand::Backup { .. } | MetadataCommand::Restore { .. } | MetadataCommand::Verify { .. } => {
+        MetadataCommand::Proceed { .. }
+        | MetadataCommand::Backup { .. }
+        | MetadataCommand::Restore { .. }
+        | MetadataCommand::Verify { .. } => {
             unreachable!("done above")
         }
     }
@@ -337,6 +341,8 @@ async fn status(file: &ClusterFile, cluster: &Cluster, json: bool) -> Result<Exi
     let mut report = report(&known, &servers, whole);
     report.notes.extend(survey.iter().flat_map(upgrade::Survey::notices));
     report.upgrade = survey;
+    report.reasons.extend(admission::waiting(cluster, servers.iter().flatten().map(|server| server.id)).await);
+    report.healthy = report.reasons.is_empty();
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {

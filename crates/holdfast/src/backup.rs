@@ -52,6 +52,7 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, command: &MetadataComman
             restored(file, cluster, (from, config), &lost, *accept_unknown).await
         }
         MetadataCommand::Add { .. }
+        | MetadataCommand::Proceed { .. }
         | MetadataCommand::Remove { .. }
         | MetadataCommand::Replace { .. }
         | MetadataCommand::Verify { .. } => return None,

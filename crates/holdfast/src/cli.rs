@@ -439,6 +439,13 @@ pub enum MetadataCommand {
         /// HOST:PORT that the new one will listen on (UDP). That of the old one, if it does not run any more.
         address: String,
     },
+    /// Go on without servers that are lost, when `admin status` says that the others wait for them. If a directory of the others was
+    /// rolled back, changes that only the lost servers hold are lost too.
+    Proceed {
+        /// This metadata server is lost: do not wait for it. Repeated for several.
+        #[arg(long, value_name = "ID", required = true)]
+        without: Vec<u64>,
+    },
     /// Write all that the metadata servers hold to a file, as it is at one moment, while clients work. Data is not in it: that is on the
     /// storage nodes.
     Backup {

@@ -3,6 +3,7 @@
 //! A library, so that it can be built a second time for tests that need faults on demand (`holdfast-faults`, feature `faults`).
 
 mod admin;
+mod admission;
 mod allocator;
 mod backup;
 mod cli;

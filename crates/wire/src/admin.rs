@@ -83,6 +83,13 @@ pub enum AdminRequest {
     UpgradeStatus,
     /// A mount reports on the session that it renews over this connection. Answer: `Noted`.
     ReportMount(crate::extensions::Extensions),
+    /// Whether a metadata server waits for its peers before it votes. Answer: `Admission`.
+    Admission,
+    /// A metadata server that waits for its peers goes on without some. Answer: `Noted`.
+    Proceed {
+        /// The servers that the operator declares lost.
+        without: Vec<ServerId>,
+    },
 }
 
 /// Answers to [`AdminRequest`].
@@ -127,6 +134,11 @@ pub enum AdminAnswer {
     Upgrade(crate::upgrade::ServerUpgrade),
     /// A report was received.
     Noted,
+    /// Whether a metadata server takes part in full.
+    Admission {
+        /// If not: what it waits for, and what the operator can do.
+        waiting: Option<String>,
+    },
 }
 
 /// How it stands with the scrub of a group, at its primary.

@@ -17,6 +17,7 @@ pub mod evidence;
 pub mod extensions;
 pub mod frame;
 pub mod group;
+pub mod history;
 pub mod kind;
 pub mod lease;
 pub mod level;

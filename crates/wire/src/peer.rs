@@ -63,6 +63,10 @@ pub enum PeerMessage {
     LittleRoom,
     /// From the leader of shard 0 to that of the volumes, every second: how much room the pool has.
     Space(PoolSpace),
+
+    // ---- protocol level 2 ----
+    /// How far the sender's directory is, and how far it has seen the receiver's.
+    History(Box<crate::history::HistoryReport>),
 }
 
 /// Room in a pool, in bytes of files: what its disks have, divided by the copies.

@@ -7,6 +7,7 @@
 //!   never counted while the inbox was not read. Drain the inbox before a tick.
 //! * Every request gets exactly one [`Effect::Answer`], unless it was cancelled before. Peers' messages may be lost.
 
+use crate::admission::History;
 use crate::report::Report;
 use bytes::Bytes;
 use holdfast_store::Table;
@@ -146,6 +147,8 @@ pub struct Mutations {
     pub answer_before_commit: bool,
     /// A `Persist` effect leaves the hard state (term, vote) out.
     pub vote_not_persisted: bool,
+    /// A server that starts takes part at once, without comparing its history with its peers'.
+    pub history_not_compared: bool,
     /// Reads are answered from what this server has applied, without asking a quorum.
     pub read_index_skipped: bool,
     /// The first answer of a mutation is not kept, so a retry is executed again.
@@ -245,6 +248,8 @@ pub struct Recovered {
     pub cluster: RecoveredShard,
     /// Shard 1.
     pub volumes: RecoveredShard,
+    /// What the last [`Effect::PersistHistory`] or the last clean stop wrote.
+    pub history: History,
 }
 
 /// Why a core does not start.
@@ -260,6 +265,16 @@ pub enum StartError {
         shard: ShardId,
         /// What does not fit.
         reason: String,
+    },
+    /// A log was rolled back without the rest of the directory, and no peer has what it lacks.
+    #[error("the log of {shard} is older than the rest of the directory: it ends at {last}, and has held {held}")]
+    RolledBack {
+        /// Which.
+        shard: ShardId,
+        /// Its last index.
+        last: LogIndex,
+        /// What the server is known to have applied.
+        held: LogIndex,
     },
     /// The table cannot be read.
     #[error("table")]
@@ -355,6 +370,13 @@ pub enum Input {
         /// As in the effect.
         applied: LogIndex,
     },
+    /// A `PersistHistory` effect is done.
+    HistoryPersisted,
+    /// The operator declares servers lost: if this one waits for them, it goes on without.
+    Proceed {
+        /// Which.
+        without: Vec<ServerId>,
+    },
     /// A `Chunk` effect is done.
     ChunkDone {
         /// Which.
@@ -399,6 +421,8 @@ pub enum Effect {
         /// Applied index that is covered.
         applied: LogIndex,
     },
+    /// Replace the history on disk, durably, then say [`Input::HistoryPersisted`]. One is in flight at a time.
+    PersistHistory(Box<History>),
     /// Entries up to `base` are not needed any more. Whatever stays behind is told as `base` at the next start.
     /// Durable at leisure, but together with `base`.
     CutLog {
@@ -431,6 +455,11 @@ pub enum Effect {
     },
     /// This server is none of the cluster any more: it must end, and say why.
     Stop {
+        /// Why.
+        reason: String,
+    },
+    /// A clone of this server has taken its place: this process must end, and say why.
+    Superseded {
         /// Why.
         reason: String,
     },

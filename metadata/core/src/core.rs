@@ -3,6 +3,7 @@
 //! Every request that was taken is answered once, by one of: the command it became, the read it waited for, the event it was
 //! parked for, its deadline, or the loss of leadership.
 
+use crate::admission::{Admission, History, Shards};
 use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, ticks};
 use crate::builds::Builds;
 use crate::cluster::Cluster;
@@ -85,6 +86,7 @@ pub struct MetadataCore {
     pub(crate) builds: Builds,
     pub(crate) cluster: Replica<Cluster>,
     pub(crate) volumes: Replica<Volumes>,
+    pub(crate) admission: Admission,
     pub(crate) cluster_lead: ClusterLead,
     pub(crate) volumes_lead: VolumesLead,
     pub(crate) now: Instant,
@@ -106,8 +108,8 @@ pub struct MetadataCore {
     pub(crate) space: Space,
     /// It was said that this server must end.
     pub(crate) stopped: bool,
-    /// The map version whose servers were last told, and those servers.
-    pub(crate) servers_told: (MapVersion, BTreeMap<ServerId, String>),
+    /// As of which own map version and which peer's index the servers were last told, and those servers.
+    pub(crate) servers_told: ((MapVersion, LogIndex), BTreeMap<ServerId, String>),
 }
 
 impl MetadataCore {
@@ -117,8 +119,9 @@ impl MetadataCore {
     /// [`StartError`]: a configuration that makes no sense, or a log and a table that do not fit together.
     pub fn new(config: Config, recovered: Recovered, now: Instant) -> Result<Self, StartError> {
         validate(&config)?;
-        let cluster = Replica::new(ShardId::CLUSTER, &config, recovered.cluster)?;
-        let volumes = Replica::new(ShardId::VOLUMES, &config, recovered.volumes)?;
+        let mut cluster = Replica::new(ShardId::CLUSTER, &config, recovered.cluster)?;
+        let mut volumes = Replica::new(ShardId::VOLUMES, &config, recovered.volumes)?;
+        let admission = Admission::new(&config, recovered.history, Shards(&mut cluster, &mut volumes), now)?;
         let wall = (now, cluster.stamp().max(volumes.stamp()));
         // Not from 1 at each start: an answer to an earlier life of this server would count for another session's fence.
         let forward_next = holdfast_types::prng::mix(config.seed) >> 1;
@@ -128,6 +131,7 @@ impl MetadataCore {
             counters: Counters::default(),
             cluster,
             volumes,
+            admission,
             cluster_lead: ClusterLead::default(),
             volumes_lead: VolumesLead::default(),
             now,
@@ -163,7 +167,16 @@ impl MetadataCore {
             // The votes and acknowledgements of a server that cannot apply the log do not count.
             Input::Peer { from, .. } if self.builds.admit(Caller::Server(from), self.level()).is_err() => {}
             Input::Peer { from, message } => self.peer(from, message),
-            Input::Connected { from, build } => self.builds.connected(from, build),
+            Input::Connected { from, build } => {
+                self.builds.connected(from, build);
+                self.admission.connected(from, build, self.level());
+            }
+            Input::HistoryPersisted => {
+                self.admission.persisted(Shards(&mut self.cluster, &mut self.volumes), &mut self.out)
+            }
+            Input::Proceed { without } => {
+                self.admission.waive(&without, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
+            }
             Input::Leave => {
                 self.leaving = true;
                 self.hand_all_over();
@@ -201,16 +214,6 @@ impl MetadataCore {
         effects.append(&mut self.out);
     }
 
-    /// Raft's messages say whom they mean.
-    fn address_lives(&mut self) {
-        let servers = &self.cluster.machine.servers;
-        for effect in &mut self.out {
-            if let Effect::Send { to, message: PeerMessage::Raft { to_life, .. } } = effect {
-                *to_life = servers.get(to).map_or(0, |row| row.life);
-            }
-        }
-    }
-
     /// This server.
     pub fn id(&self) -> ServerId {
         self.config.id
@@ -242,6 +245,16 @@ impl MetadataCore {
     /// The feature level as applied here; may be behind the leader's.
     pub fn level(&self) -> Level {
         self.cluster.machine.level()
+    }
+
+    /// What this server waits for before it votes freely, and what the operator can do; `None` if it takes part in full.
+    pub fn waiting(&self) -> Option<String> {
+        self.admission.waiting()
+    }
+
+    /// The history to write after the last input, once the logs are closed; `None` if the one on disk is to stay.
+    pub fn history_at_stop(&self) -> Option<History> {
+        self.admission.at_stop([self.cluster.applied_index(), self.volumes.applied_index()])
     }
 
     /// Newest map version applied here, for metrics.
@@ -295,6 +308,7 @@ impl MetadataCore {
     fn tick(&mut self, wall: Timestamp) {
         self.wall = (self.now, wall);
         self.ticks += 1;
+        self.admission.tick(self.now, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
         self.cluster.tick(&mut self.out);
         self.volumes.tick(&mut self.out);
         self.tick_cluster();
@@ -431,6 +445,12 @@ impl MetadataCore {
                     self.cluster.receive(from, &bytes);
                 } else if shard == ShardId::VOLUMES {
                     self.volumes.receive(from, &bytes);
+                }
+            }
+            PeerMessage::History(report) => {
+                if self.is_known(from, ShardId::CLUSTER, (report.from_life, report.to_life)) {
+                    let shards = Shards(&mut self.cluster, &mut self.volumes);
+                    self.admission.receive(self.now, from, &report, shards, &mut self.out);
                 }
             }
             PeerMessage::LittleRoom => self.little_room_there(from),

@@ -14,6 +14,7 @@
 //! * A table is at the state after exactly the entries up to the applied index that is committed with its rows.
 //! * `apply` is a function of the log: two servers at one applied index hold the same rows.
 
+mod admission;
 pub mod api;
 mod builds;
 mod cluster;
@@ -38,6 +39,7 @@ mod txn;
 mod volumes;
 
 pub use crate::core::MetadataCore;
+pub use admission::History;
 pub use api::{
     Caller, ChunkFailure, Config, Counters, Effect, HardState, Input, Limits, LogEntry, LogPosition, LogRecord,
     Mutations, Recovered, RecoveredShard, StartError,

@@ -4,7 +4,7 @@ use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::ClientRecord;
 use std::time::Duration;
 
-/// Something that has happened at the leader of the volumes.
+/// Something that has happened on this server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
     /// A session was ended because of others, and all that it held is free.
@@ -16,6 +16,8 @@ pub enum Report {
         /// Since it was called back.
         took: Duration,
     },
+    /// This server's directory is suspect, or the server waits for its peers before it votes: a warning that names the remedy.
+    Admission(String),
 }
 
 /// What is called back before somebody changes it.

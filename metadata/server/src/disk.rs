@@ -4,6 +4,7 @@
 //! data/START            `form` or `join`: this server has never started and may do so once; written by who prepares the directory
 //! data/RESTORING        a backup is being written here, or was when that was cut short: nobody starts from it
 //! data/IDENTITY         cluster, server, format and the life of its logs, written when the directory is made
+//! data/HISTORY          how far this server and its peers have come, and how it stopped (`history`)
 //! data/shard-0/log/     journal of shard 0        data/shard-0/table/   its table
 //! data/shard-1/log/     the same of shard 1       data/shard-1/table/
 //! ```
@@ -14,16 +15,21 @@
 //! * A first start needs START, or the configuration's word for a while (`first-start`). So a directory that was wiped is no new one: what this server voted and acknowledged is lost with it, and
 //!   only a new server, under a new id, may take its place.
 //! * Each log holds the life that IDENTITY names: one that is gone, or another's, is noticed. A table that lacks what its log begins
-//!   after is noticed by the core; one that is gone while its log is whole is made again from that.
+//!   after is noticed by the core; one that is gone while its log is whole is made again from that. Each table's file OWNER names the life, too.
+//! * Nothing is written into a directory that is refused for being empty, incomplete or another server's.
 
 use crate::config::Config;
 use crate::format::{self, NEWEST, OLDEST};
+use crate::history::{self, HISTORY};
 use crate::log_store::{Birth, LogError, LogStore, RecoveredLog};
 use crate::medium::{self, Medium};
 use holdfast_journal::{JournalConfig, JournalError, Syncing};
+use holdfast_metadata_core::History;
 use holdfast_store::{FjallConfig, FjallTable, KeyRange, StoreError, Table};
+use holdfast_types::checksum::crc32;
 use holdfast_types::size::MIB;
 use holdfast_types::{ServerId, ShardId};
+use holdfast_wire::history::Standing;
 use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -33,6 +39,10 @@ use std::sync::Arc;
 pub const START: &str = "START";
 /// Name of the file that stands there while a backup is written into the directory.
 pub const RESTORING: &str = "RESTORING";
+/// Name of the file in a table's directory that says whose table it is. Release 0.1 ignores it.
+const OWNER: &str = "OWNER";
+const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
+
 /// What a server does at its first start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -98,7 +108,7 @@ pub enum DiskError {
     /// There is nothing, and nobody has allowed a first start.
     #[error(
         "{path} holds no data of metadata server {id}, and no {START}, which `holdfast init` leaves for its first start (nor does `first-start` \
-         allow one any more): the data is lost, or `data` names another directory. If it is lost, this server must not start again under its id; put a new one in its place: \
+         allow one any more): its disk is not mounted, `data` names another directory, or the data is lost. If it is lost, this server must not start again under its id; put a new one in its place: \
          holdfast admin metadata replace {id} NEW-ID HOST:PORT"
     )]
     Lost {
@@ -106,6 +116,38 @@ pub enum DiskError {
         path: PathBuf,
         /// Who.
         id: u64,
+    },
+    /// The configuration allowed a first start, but the cluster knows better.
+    #[error(
+        "{path} is empty, but this is not the first start of metadata server {id}: {reason}. If its disk is not mounted, mount it. If the \
+         data is lost, put a new server in its place: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+    )]
+    NotNew {
+        /// Where.
+        path: PathBuf,
+        /// What the cluster says.
+        reason: String,
+        /// Who.
+        id: u64,
+    },
+    /// A table comes from elsewhere.
+    #[error(
+        "the table in {path} belongs to another shard, server or cluster. Put back this server's own, or put a new server in its place: \
+         holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+    )]
+    ForeignTable {
+        /// Where.
+        path: PathBuf,
+        /// Who.
+        id: u64,
+    },
+    /// The server was started twice.
+    #[error(
+        "{path} is in use by another Holdfast process: stop that one first, or point `data` at this server's own directory"
+    )]
+    InUse {
+        /// Where.
+        path: PathBuf,
     },
     /// One log is gone, or is not the one that belongs here.
     #[error(
@@ -199,9 +241,13 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         return Err(DiskError::HalfRestored { path: path.clone() });
     }
     let known = identity(config)?;
-    let start = read_start(path).map_err(io)?.or_else(|| still_allowed(config));
+    let prepared = read_start(path).map_err(io)?.map(|start| (start, Standing::New));
+    let start = prepared.or_else(|| Some((still_allowed(config)?, Standing::Empty)));
     if known.is_none() && start.is_none() {
         return Err(DiskError::Lost { path: path.clone(), id: config.id });
+    }
+    if let Some(life) = known {
+        SHARDS.into_iter().try_for_each(|shard| check_parts(config, shard, life))?;
     }
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
     let mut shards = [open_shard(config, ShardId::CLUSTER, syncing)?, open_shard(config, ShardId::VOLUMES, syncing)?];
@@ -210,11 +256,65 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         (None, Some(start)) => be_born(config, start, &mut shards)?,
         (None, None) => unreachable!("refused above"),
     };
+    SHARDS.into_iter().try_for_each(|shard| claim_table(config, shard, birth.life)).map_err(io)?;
     make_private(path);
     match std::fs::remove_file(path.join(START)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),
     }
+}
+
+fn shard_path(config: &Config, shard: ShardId) -> PathBuf {
+    config.data.join(format!("shard-{}", shard.0))
+}
+
+fn owner(shard: ShardId, life: u64) -> String {
+    let text = format!("life {life:016x} shard {}", shard.0);
+    format!("{text} {:08x}\n", crc32(text.as_bytes()))
+}
+
+/// Whether an OWNER file has its checksum. A damaged one proves nothing about the table, and is written again.
+fn is_intact(owner: &str) -> bool {
+    owner.rsplit_once(' ').is_some_and(|(text, sum)| sum == format!("{:08x}\n", crc32(text.as_bytes())))
+}
+
+/// Refuses a missing log and a foreign table before opening them changes anything.
+fn check_parts(config: &Config, shard: ShardId, life: u64) -> Result<(), DiskError> {
+    let (log, table) = (shard_path(config, shard).join("log"), shard_path(config, shard).join("table"));
+    let missing = match std::fs::read_dir(&log) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    };
+    if missing {
+        return Err(DiskError::LogLost { shard, path: log, id: config.id });
+    }
+    if std::fs::read_to_string(table.join(OWNER)).is_ok_and(|found| is_intact(&found) && found != owner(shard, life)) {
+        return Err(DiskError::ForeignTable { path: table, id: config.id });
+    }
+    Ok(())
+}
+
+/// Writes a table's OWNER, which a new table, a restored one and one of release 0.1 lack.
+fn claim_table(config: &Config, shard: ShardId, life: u64) -> std::io::Result<()> {
+    let (table, text) = (shard_path(config, shard).join("table"), owner(shard, life));
+    if std::fs::read(table.join(OWNER)).is_ok_and(|found| found == text.as_bytes()) {
+        return Ok(());
+    }
+    write_file(&table, OWNER, &text)
+}
+
+/// Empties a directory again that `first-start` took for new and whose server was never admitted. Returns whether it was one.
+pub(crate) fn undo_first_start(config: &Config) -> bool {
+    let unused = |history: History| history.standing == Standing::Empty && history.own.run.number == 0;
+    if !history::read(&config.data).is_ok_and(unused) {
+        return false;
+    }
+    let files = ["IDENTITY", HISTORY].into_iter().try_for_each(|name| std::fs::remove_file(config.data.join(name)));
+    let shards = || SHARDS.into_iter().try_for_each(|shard| std::fs::remove_dir_all(shard_path(config, shard)));
+    if let Err(error) = files.and_then(|()| shards()) {
+        tracing::warn!(%error, "cannot remove the files that this start has created");
+    }
+    true
 }
 
 /// A directory that another user owns cannot be made private, which is no reason to refuse service.
@@ -242,7 +342,7 @@ fn same_life(config: &Config, life: u64, shards: &[Shard; 2]) -> Result<Birth, D
 }
 
 /// A first start. One that was cut short before IDENTITY was written is made again: nothing was said or promised yet.
-fn be_born(config: &Config, start: Start, shards: &mut [Shard; 2]) -> Result<Birth, DiskError> {
+fn be_born(config: &Config, (start, standing): (Start, Standing), shards: &mut [Shard; 2]) -> Result<Birth, DiskError> {
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
     let founders = match start {
@@ -257,6 +357,8 @@ fn be_born(config: &Config, start: Start, shards: &mut [Shard; 2]) -> Result<Bir
         }
         opened.log.begin(birth.clone()).map_err(|source| DiskError::Log { shard, path: path.clone(), source })?;
     }
+    SHARDS.into_iter().try_for_each(|shard| claim_table(config, shard, birth.life)).map_err(io)?;
+    history::write(path, &History { standing, ..History::default() }).map_err(io)?;
     write_identity(path, &format!("{}{:016x}\n", expected(config, OLDEST), birth.life)).map_err(io)?;
     Ok(birth)
 }
@@ -291,9 +393,12 @@ pub fn prepare(data: &Path, start: Start) -> std::io::Result<()> {
 }
 
 pub(crate) fn open_shard(config: &Config, shard: ShardId, syncing: Syncing) -> Result<Shard, DiskError> {
-    let base = config.data.join(format!("shard-{}", shard.0));
+    let base = shard_path(config, shard);
     let path = base.join("log");
-    let disk = medium::open(&path, syncing).map_err(|source| DiskError::Io { path: path.clone(), source })?;
+    let disk = medium::open(&path, syncing).map_err(|source| match source.kind() {
+        std::io::ErrorKind::ResourceBusy => DiskError::InUse { path: config.data.clone() },
+        _ => DiskError::Io { path: path.clone(), source },
+    })?;
     let id = config.cluster_id().0 ^ (u128::from(config.id) << 32) ^ u128::from(shard.0);
     let journal = JournalConfig { segment_bytes: 16 << 20, ..JournalConfig::new("raft", id) };
     let damaged = |what, path: &Path, error: &dyn std::error::Error| {
@@ -302,6 +407,9 @@ pub(crate) fn open_shard(config: &Config, shard: ShardId, syncing: Syncing) -> R
     };
     let (log, recovered) = LogStore::open(disk, &journal).map_err(|source| match &source {
         LogError::Journal(JournalError::Damaged { .. } | JournalError::Replay { .. }) => damaged("log", &path, &source),
+        LogError::Journal(JournalError::Foreign { .. }) => {
+            DiskError::LogLost { shard, path: path.clone(), id: config.id }
+        }
         LogError::Journal(_) => DiskError::Log { shard, path: path.clone(), source },
     })?;
     let path = base.join("table");
@@ -341,7 +449,6 @@ pub(crate) fn expected(config: &Config, format: u32) -> String {
 fn identity(config: &Config) -> Result<Option<u64>, DiskError> {
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
-    std::fs::create_dir_all(path).map_err(io)?;
     let found = match std::fs::read_to_string(path.join("IDENTITY")) {
         Ok(found) => found,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -364,11 +471,16 @@ fn identity(config: &Config) -> Result<Option<u64>, DiskError> {
 }
 
 pub(crate) fn write_identity(path: &Path, text: &str) -> std::io::Result<()> {
-    let partial = path.join("IDENTITY.new");
+    write_file(path, "IDENTITY", text)
+}
+
+/// Replaces a file of a directory in one step. Durable on return.
+fn write_file(path: &Path, name: &str, text: &str) -> std::io::Result<()> {
+    let partial = path.join(format!("{name}.new"));
     let mut file = std::fs::File::create(&partial)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    std::fs::rename(partial, path.join("IDENTITY"))?;
+    std::fs::rename(partial, path.join(name))?;
     std::fs::File::open(path)?.sync_all()
 }
 

@@ -11,6 +11,7 @@ mod check;
 pub mod config;
 pub mod disk;
 pub mod format;
+mod history;
 pub mod log_store;
 mod log_writer;
 pub mod medium;

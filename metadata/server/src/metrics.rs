@@ -207,6 +207,7 @@ impl Metrics {
     pub fn reported(&self, report: &Report) {
         match report {
             Report::Recalled { what, took } => self.recalls.observe(what.name(), *took, false),
+            Report::Admission(text) => tracing::warn!("{text}"),
             Report::TakenOver(takeover) => {
                 self.takeovers.observe(takeover.cause.name(), takeover.took, false);
                 say_taken_over(takeover);

@@ -14,7 +14,7 @@ use crate::log_writer::Job;
 use crate::metrics::{Journeys, Metrics};
 use crate::peers::Peers;
 use crate::rebuild_log::RebuildLog;
-use holdfast_metadata_core::{Effect, Input, MetadataCore};
+use holdfast_metadata_core::{Effect, History, Input, MetadataCore};
 use holdfast_rpc::Responder;
 use holdfast_types::{LogIndex, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, ServerStatus};
@@ -50,6 +50,8 @@ pub enum Arrival {
     Input(Input),
     /// An administrator asks for this server's own state.
     Status(Responder),
+    /// An administrator asks what this server waits for.
+    Admission(Responder),
     /// A moment has passed.
     Tick,
 }
@@ -79,6 +81,8 @@ pub struct Workers {
     pub logs: [Sender<Job>; 2],
     /// Table persisters by shard.
     pub tables: [Sender<LogIndex>; 2],
+    /// The writer of the history.
+    pub history: Sender<History>,
     /// Connections to other servers and to storage nodes.
     pub peers: Peers,
 }
@@ -128,7 +132,16 @@ struct Machine {
     journeys: Journeys,
     rebuilds: RebuildLog,
     /// Why the cluster wants no more of this server, if so.
-    expelled: Option<String>,
+    expelled: Option<Expelled>,
+}
+
+/// Why the cluster wants no more of this process.
+#[derive(Clone, Debug)]
+pub enum Expelled {
+    /// The server was removed, or has lost its log.
+    ForGood(String),
+    /// Another process has taken its place.
+    Superseded(String),
 }
 
 /// Declares the node dead unless the work ended as it should: by a panic, or because the cluster wants no more of it.
@@ -236,8 +249,13 @@ impl Node {
     }
 
     /// Why the cluster wants no more of this server, if so.
-    pub fn expelled(&self) -> Option<String> {
+    pub fn expelled(&self) -> Option<Expelled> {
         self.machine().expelled.clone()
+    }
+
+    /// The history that records a clean stop, if there is one to write. For a node that is closed.
+    pub fn history_at_stop(&self) -> Option<History> {
+        self.machine().core.history_at_stop()
     }
 
     /// Has others lead what this server leads. Returns when they do; the caller knows how long to wait.
@@ -292,6 +310,10 @@ impl Machine {
             Arrival::Status(respond) => {
                 return respond.send(codec::encode(&AdminAnswer::Server(self.status())), bytes::Bytes::new());
             }
+            Arrival::Admission(respond) => {
+                let answer = AdminAnswer::Admission { waiting: self.core.waiting() };
+                return respond.send(codec::encode(&answer), bytes::Bytes::new());
+            }
             Arrival::Tick => {
                 self.drop_cancelled();
                 Input::Tick { wall: wall() }
@@ -342,6 +364,7 @@ impl Machine {
                 Effect::PersistTables { shard, applied } => {
                     let _ = log_of(&workers.tables, shard).send(applied);
                 }
+                Effect::PersistHistory(history) => drop(workers.history.send(*history)),
                 Effect::Send { to, message } => workers.peers.send(to, &message),
                 Effect::Answer { request, answer } => {
                     self.journeys.answered(request, answer.result.as_ref().err(), &self.metrics);
@@ -354,7 +377,8 @@ impl Machine {
                 }
                 Effect::Report(report) => self.metrics.reported(&report),
                 Effect::Servers { servers, gone } => workers.peers.update(&servers, gone),
-                Effect::Stop { reason } => self.expelled = Some(reason),
+                Effect::Stop { reason } => self.expelled = Some(Expelled::ForGood(reason)),
+                Effect::Superseded { reason } => self.expelled = Some(Expelled::Superseded(reason)),
                 Effect::Halt { shard, index, reason } => {
                     let id = self.core.id().0;
                     let remedy = format!("holdfast admin metadata replace {id} NEW-ID HOST:PORT");

@@ -8,6 +8,7 @@ use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
+use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -79,7 +80,11 @@ impl Peers {
         {
             tracing::debug!(%to, error, "a server that has left is out of reach");
         }
-        if let Some(peer) = self.servers.get(&to)
+        // A report is not queued for a connection that may turn out to be with release 0.1.
+        let understands = |peer: &&Peer| {
+            !matches!(message, PeerMessage::History(_)) || peer.build().is_some_and(|build| build.speaks(Level::V2))
+        };
+        if let Some(peer) = self.servers.get(&to).filter(understands)
             && let Err(error) = peer.cast(Kind::Peer as u16, codec::encode(message), Bytes::new())
         {
             tracing::trace!(%to, %error, "message to peer dropped");

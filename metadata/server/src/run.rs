@@ -3,10 +3,11 @@
 use crate::check::Checks;
 use crate::config::Config;
 use crate::disk::{self, DiskError, Shard};
+use crate::history;
 use crate::log_store::Birth;
 use crate::log_writer;
 use crate::metrics::Metrics;
-use crate::node::{Arrival, Inlet, Node, Workers, now};
+use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
 use crate::peers::Peers;
 use crate::room;
 use crate::service::Service;
@@ -75,6 +76,22 @@ pub enum Error {
         /// Who.
         id: u64,
     },
+    /// A clone runs in its place.
+    #[error(
+        "{0}: it was started twice, from a copy of its data directory. Keep one process, and delete the other's directory"
+    )]
+    Superseded(String),
+    /// Part of the only server's directory is older than the rest.
+    #[error(
+        "{path}: {reason}, and no other metadata server has the changes. Put back the newer files, or use an empty directory and a backup: \
+         holdfast admin metadata restore FILE --config …/config.toml"
+    )]
+    RolledBack {
+        /// The data directory.
+        path: std::path::PathBuf,
+        /// What is older.
+        reason: String,
+    },
     /// The address.
     #[error("cannot listen: {0}")]
     Listen(#[from] ConnectError),
@@ -138,6 +155,9 @@ async fn run_lives(
                     return Ok(());
                 }
             }
+            Err(Error::Expelled { reason, .. }) if disk::undo_first_start(&config) => {
+                return Err(DiskError::NotNew { path: config.data, reason, id: config.id }.into());
+            }
             Err(error) => return Err(error),
         }
     }
@@ -200,9 +220,21 @@ async fn run_once(
     let ended = end(&node, threads).await;
     server.shutdown(GRACE).await;
     match node.expelled() {
-        Some(reason) => Err(Error::Expelled { reason, id: config.id }),
+        Some(Expelled::ForGood(reason)) => Err(Error::Expelled { reason, id: config.id }),
+        Some(Expelled::Superseded(reason)) => Err(Error::Superseded(reason)),
         None if died || !ended => Err(Error::Died),
-        None => Ok(how),
+        None => {
+            record_clean_stop(&config, &node).await;
+            Ok(how)
+        }
+    }
+}
+
+/// Lets the next start go on with any quorum that has stopped cleanly too.
+async fn record_clean_stop(config: &Config, node: &Node) {
+    let (data, Some(history)) = (config.data.clone(), node.history_at_stop()) else { return };
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || history::write(&data, &history)).await {
+        tracing::warn!(%error, "cannot record the clean stop; the next start will count it as a crash");
     }
 }
 
@@ -252,11 +284,13 @@ fn assemble(
         entries: shard.recovered.entries.clone(),
         table: shard.table.clone(),
     };
-    let recovered = Recovered { cluster: recovered(&cluster), volumes: recovered(&volumes) };
+    let history = history::read(&config.data).map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
+    let recovered = Recovered { cluster: recovered(&cluster), volumes: recovered(&volumes), history };
     let core = MetadataCore::new(core_config(config, birth), recovered, now()).map_err(|error| match &error {
         StartError::Damaged { .. } | StartError::Store(_) => {
             Error::Start { reason: disk::with_causes(&error), id: config.id }
         }
+        StartError::RolledBack { .. } => Error::RolledBack { path: config.data.clone(), reason: error.to_string() },
         StartError::Config(_) | StartError::Raft(_) => Error::Core(error),
     })?;
     let servers = config.servers.iter().map(|server| (ServerId(server.id), server.address.clone()));
@@ -270,9 +304,10 @@ fn assemble(
     let [table_0, table_1] = tables;
     let (persist_0, thread_2) = table_persister(ShardId::CLUSTER, table_0, metrics.clone(), confirm())?;
     let (persist_1, thread_3) = table_persister(ShardId::VOLUMES, table_1, metrics.clone(), confirm())?;
-    let workers = Workers { logs: [log_0, log_1], tables: [persist_0, persist_1], peers };
+    let (history, thread_4) = history::start_writer(config.data.clone(), confirm())?;
+    let workers = Workers { logs: [log_0, log_1], tables: [persist_0, persist_1], history, peers };
     let node = Node::new(core, workers, Arc::clone(metrics), &inlet);
-    Ok((node, inlet, vec![thread_0, thread_1, thread_2, thread_3]))
+    Ok((node, inlet, vec![thread_0, thread_1, thread_2, thread_3, thread_4]))
 }
 
 fn core_config(config: &Config, birth: &Birth) -> CoreConfig {

@@ -50,8 +50,13 @@ impl Service {
                 self.mounts.reported(respond.link().id(), &report);
                 AdminAnswer::Noted
             }
+            AdminRequest::Admission => return self.inlet.send(Arrival::Admission(respond)),
             _ if from.role != Role::Admin => {
                 AdminAnswer::Refused("this needs the administrator's certificate (admin/cert.pem)".into())
+            }
+            AdminRequest::Proceed { without } => {
+                self.inlet.send(Arrival::Input(Input::Proceed { without }));
+                AdminAnswer::Noted
             }
             AdminRequest::CheckBegin => self.checks.begin(),
             AdminRequest::CheckPoll { check } => self.checks.poll(check),

@@ -105,6 +105,8 @@ impl Inspector {
             AdminRequest::ServerStatus
             | AdminRequest::UpgradeStatus
             | AdminRequest::ReportMount(_)
+            | AdminRequest::Admission
+            | AdminRequest::Proceed { .. }
             | AdminRequest::CheckBegin
             | AdminRequest::CheckPoll { .. }
             | AdminRequest::BackupBegin { .. }

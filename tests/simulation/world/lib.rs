@@ -41,6 +41,7 @@ mod upgrade;
 pub use run::crossing::run_crossing;
 pub use run::exchange::run_exchange;
 pub use run::orders::{Start, all_orders, run_in_order};
+pub use run::rollback::run_with_rollbacks;
 pub use run::slow::{SlowIn, run_with_one_slow};
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};
@@ -89,6 +90,8 @@ enum Local {
     TableDone {
         shard: usize,
     },
+    /// A server's history is on its disk.
+    HistoryDone(Box<holdfast_metadata_core::History>),
     NodeTick,
     Beat,
     FollowMap,
@@ -403,6 +406,10 @@ impl Sim {
             Local::ServerTick { due } => self.server_tick(at, due),
             Local::LogDone { shard } => self.log_done(at, shard),
             Local::TableDone { shard } => self.table_done(at, shard),
+            Local::HistoryDone(history) => {
+                self.servers[at].history = *history;
+                self.server_input(at, holdfast_metadata_core::Input::HistoryPersisted);
+            }
             Local::CallTimeout { call } => {
                 let reason = "the deadline has passed".into();
                 self.chunk_done(at, call, Err(holdfast_metadata_core::ChunkFailure { reason }));

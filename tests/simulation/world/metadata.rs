@@ -11,8 +11,8 @@ use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::api::{TICK, ticks};
 use holdfast_metadata_core::inspect::declared_silent;
 use holdfast_metadata_core::{
-    Caller, ChunkFailure, Config, Counters, Effect, Input, LogEntry, LogPosition, LogRecord, MetadataCore, Recovered,
-    RecoveredShard,
+    Caller, ChunkFailure, Config, Counters, Effect, History, Input, LogEntry, LogPosition, LogRecord, MetadataCore,
+    Mutations, Recovered, RecoveredShard,
 };
 use holdfast_metadata_server::log_store::LogStore;
 use holdfast_sim::{Actor, Latency};
@@ -21,6 +21,8 @@ use holdfast_types::limits::NODE_TTL;
 use holdfast_types::prng::mix;
 use holdfast_types::{ClusterId, Instant, LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkAnswer;
+use holdfast_wire::history::Standing;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -30,6 +32,8 @@ use std::time::Duration;
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 /// How long the service waits for a storage node.
 const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
+/// How long writing the history takes.
+const HISTORY_WRITE: Duration = Duration::from_millis(3);
 /// For so many ticks a node's process may be taken for ended because its peers said so. By eye.
 const REPORT_TICKS: u64 = 100;
 
@@ -39,6 +43,9 @@ pub(super) struct Server {
     pub(super) actor: Actor,
     pub(super) disks: [MemoryDisk; 2],
     pub(super) tables: [MemoryTable; 2],
+    pub(super) history: History,
+    /// The deliberate bug: it does not compare its history with its peers'.
+    pub(super) trusting: bool,
     pub(super) life: Option<Life>,
     starts: u64,
 }
@@ -103,7 +110,10 @@ impl Server {
         if planted == Some(Mutation::SkipLogFsync) {
             disks.iter().for_each(|disk| disk.set_lying(true));
         }
-        Self { id: ServerId(id), actor, disks, tables: Default::default(), life: None, starts: 0 }
+        let history = History { standing: Standing::New, ..History::default() };
+        // The comparison makes up for a forgotten vote or entry, and would hide those bugs.
+        let trusting = matches!(planted, Some(Mutation::VoteNotPersisted | Mutation::SkipLogFsync));
+        Self { id: ServerId(id), actor, disks, tables: Default::default(), history, trusting, life: None, starts: 0 }
     }
 
     fn open(&self, shard: usize) -> Result<(LogStore<MemoryDisk>, RecoveredShard), String> {
@@ -132,15 +142,18 @@ impl Sim {
         self.stats.torn += u64::from(log_0.found_torn()) + u64::from(log_1.found_torn());
         let mirror =
             [&cluster, &volumes].map(|shard| shard.entries.iter().map(|e| (e.at.index.0, e.clone())).collect());
+        let build = self.upgrade.build_of(server.actor);
+        // Release 0.1 neither compares nor reports histories.
+        let history_not_compared = server.trusting || !build.speaks(Level::V2);
         let config = Config {
-            build: self.upgrade.build_of(server.actor),
+            build,
             replicas: 3,
             groups: self.setup.groups,
             storage_expected: 4,
             out_after: self.setup.out_after,
             first_volume: VOLUME.into(),
             limits: self.setup.metadata_limits.clone(),
-            mutations: Mutation::metadata(self.setup.planted),
+            mutations: Mutations { history_not_compared, ..Mutation::metadata(self.setup.planted) },
             ..Config::new(
                 server.id,
                 ClusterId(1),
@@ -148,7 +161,8 @@ impl Sim {
                 mix(self.seed ^ mix(server.id.0 ^ (server.starts << 8))),
             )
         };
-        let core = match MetadataCore::new(config, Recovered { cluster, volumes }, now) {
+        let core = match MetadataCore::new(config, Recovered { cluster, volumes, history: server.history.clone() }, now)
+        {
             Ok(core) => core,
             Err(error) => {
                 let reason = format!("{} does not start: {error}", server.id);
@@ -249,6 +263,7 @@ impl Sim {
                     self.world.after(actor, delay.sample(&mut self.prng), Local::TableDone { shard });
                 }
             }
+            Effect::PersistHistory(history) => self.world.after(actor, HISTORY_WRITE, Local::HistoryDone(history)),
             Effect::Send { to, message } => {
                 let to = self.servers[to.0 as usize - 1].actor;
                 self.send(actor, to, Body::Peer(message));
@@ -276,7 +291,7 @@ impl Sim {
                 self.after_local(actor, CHUNK_PATIENCE, Local::CallTimeout { call });
             }
             Effect::Servers { .. } | Effect::Report(_) => {}
-            Effect::Stop { reason } => {
+            Effect::Stop { reason } | Effect::Superseded { reason } => {
                 let reason = format!("{} is told to end: {reason}", self.servers[at].id);
                 self.fail(reason);
             }

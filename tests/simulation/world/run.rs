@@ -7,6 +7,8 @@ pub(super) mod exchange;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod rollback;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
 pub(super) mod upgrade;
 

@@ -182,6 +182,8 @@ impl Mutation {
         metadata::Mutations {
             answer_before_commit: is(Self::AnswerBeforeCommit),
             vote_not_persisted: is(Self::VoteNotPersisted),
+            // Planted per server.
+            history_not_compared: false,
             read_index_skipped: is(Self::ReadIndexSkipped),
             answer_forgotten: is(Self::AnswerForgotten),
             answers_purged_early: is(Self::AnswersPurgedEarly),

@@ -220,6 +220,16 @@ impl MetadataCore {
         true
     }
 
+    /// Adds the receiver's life to each Raft message.
+    pub(crate) fn address_lives(&mut self) {
+        let servers = &self.cluster.machine.servers;
+        for effect in &mut self.out {
+            if let Effect::Send { to, message: PeerMessage::Raft { to_life, .. } } = effect {
+                *to_life = servers.get(to).map_or(0, |row| row.life);
+            }
+        }
+    }
+
     /// Another server says that nobody listens to this one.
     pub(crate) fn is_stranger(&mut self, from: ServerId, life: u64) {
         if self.cluster.machine.servers.get(&from).is_some_and(is_gone) {
@@ -355,15 +365,18 @@ impl MetadataCore {
 
     /// Tells the shell where the servers are, when that has changed.
     pub(crate) fn tell_servers(&mut self) {
-        let version = self.cluster.machine.version();
+        let (known_at, known) = self.admission.addresses_beyond(self.cluster.applied_index());
+        let version = (self.cluster.machine.version(), known_at);
         if version == self.servers_told.0 {
             return;
         }
-        let addresses = self.cluster.machine.addresses();
+        let mut addresses = self.cluster.machine.addresses();
+        addresses.extend(known.iter().cloned());
         if !addresses.is_empty() && addresses != self.servers_told.1 {
             let gone = self.cluster.machine.servers.iter().filter(|(_, row)| is_gone(row));
             let gone = gone.map(|(id, row)| (*id, row.address.clone())).collect();
-            self.out.push(Effect::Servers { servers: addresses.clone().into_iter().collect(), gone });
+            // First: this step may have answered a server that the shell does not know yet.
+            self.out.insert(0, Effect::Servers { servers: addresses.clone().into_iter().collect(), gone });
         }
         self.servers_told = (version, addresses);
     }

@@ -7,6 +7,7 @@
 //! * A replica that finds its own state wrong halts, names the entry, and does nothing any more.
 
 mod apply;
+pub(crate) mod gate;
 mod log;
 pub(crate) mod members;
 mod reads;
@@ -21,10 +22,12 @@ use crate::tables::Row;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::members::MembersRow;
 use crate::txn::Hot;
+use gate::{Gate, LogEnd, Verdict};
 use holdfast_store::Table;
 use holdfast_types::prng::Prng;
 use holdfast_types::{LogIndex, ServerId, ShardId, Term, Timestamp};
 use holdfast_wire::admin::ShardStatus;
+use holdfast_wire::history::ShardHistory;
 use log::LogStore;
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 use raft::{RawNode, StateRole};
@@ -99,6 +102,7 @@ pub(crate) struct Replica<M> {
     pub(crate) machine: M,
     config: Config,
     node: RawNode<LogStore>,
+    gate: Gate,
     table: Arc<dyn Table>,
     hot: Hot,
     applied: AppliedRow,
@@ -145,6 +149,7 @@ impl<M: Machine> Replica<M> {
             machine,
             config: config.clone(),
             node,
+            gate: Gate::default(),
             table,
             hot,
             applied,
@@ -246,7 +251,9 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.ticks += 1;
-        self.node.tick();
+        if self.gate.is_open() {
+            self.node.tick();
+        }
         self.draw_election();
         self.reads.ask_again(self.ticks);
         self.tick_snapshots(effects);
@@ -271,9 +278,40 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.heard.insert(from.0, self.ticks);
-        // An error means that raft ignores the message.
-        let _ = self.node.step(message);
+        match self.gate.screen(&mut self.node.raft, &mut message) {
+            // An error means that raft ignores the message.
+            Verdict::Deliver => drop(self.node.step(message)),
+            Verdict::Drop => {}
+            Verdict::Diverged(index) => self.halt(index, gate::diverged(self.config.id, from)),
+        }
         self.draw_election();
+    }
+
+    /// The log as peers are told of it.
+    pub(crate) fn history(&self) -> ShardHistory {
+        gate::describe(&self.node.raft, self.applied.index, self.halted.is_some())
+    }
+
+    /// Begins to take part, without a new vote in any term up to `spent`. `waited` ticks count towards the election timeout.
+    pub(crate) fn admit(&mut self, spent: Term, waited: u64) {
+        self.gate.open(&mut self.node.raft, spent);
+        self.node.raft.election_elapsed += waited as usize;
+        self.draw_election();
+    }
+
+    /// Takes no part until it is admitted again.
+    pub(crate) fn exclude(&mut self) {
+        self.gate.close(&mut self.node.raft);
+    }
+
+    /// Helps to elect no log that ends before `floor`.
+    pub(crate) fn set_floor(&mut self, floor: LogEnd) {
+        self.gate.set_floor(floor);
+    }
+
+    /// A follower has restarted, and may hold less than it has acknowledged.
+    pub(crate) fn probe_again(&mut self, follower: ServerId) {
+        gate::probe_again(&mut self.node.raft, follower);
     }
 
     /// Raft draws waits before an election from a generator of its own; ours is seeded, so that a run can be repeated.
@@ -399,7 +437,9 @@ fn recover(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result
     }
     let mut first_records = Vec::new();
     if raft::Storage::term(&log, applied.index.0).ok() != Some(applied.term.0) {
-        // A snapshot was installed into the table, and the crash came before the log was told.
+        // A snapshot was installed into the table, and the crash came before the log was told; or the log alone was rolled back. In the
+        // second case the table may hold rows that are not durable yet, and the log is about to begin after them.
+        table.persist()?;
         log.restart(applied.at());
         first_records.push(LogRecord::Restart { base: applied.at() });
     }

@@ -23,6 +23,7 @@ mod raft;
 mod rebuild;
 mod released;
 mod restore;
+mod rollback;
 mod room;
 mod sessions;
 mod slow;
@@ -30,6 +31,7 @@ mod sources;
 mod views;
 
 use self::disk::ShardDisk;
+use crate::History;
 use crate::api::{Caller, Config, Effect, Input, LogRecord, Recovered, TICK};
 use crate::core::MetadataCore;
 use crate::report::Report;
@@ -39,6 +41,7 @@ use holdfast_types::{
     ShardId, Timestamp,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::history::Standing;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Answer, ClientRecord, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, NewNode, Outcome, Query, VolumeRecord};
@@ -52,6 +55,7 @@ const RESERVE: u64 = 1 << 30;
 struct Server {
     core: Option<MetadataCore>,
     disks: [ShardDisk; 2],
+    history: History,
     halted: Option<String>,
     /// Why it had to end.
     stopped: Option<String>,
@@ -183,7 +187,9 @@ impl World {
     pub(crate) fn make_server(&mut self, id: u64, joins: bool) {
         let life = 1000 + id * 10 + u64::from(self.servers.contains_key(&id));
         let (disks, writes) = (Default::default(), VecDeque::new());
-        self.servers.insert(id, Server { core: None, disks, halted: None, stopped: None, life, joins, writes });
+        let history = History { standing: Standing::New, ..History::default() };
+        self.servers
+            .insert(id, Server { core: None, disks, history, halted: None, stopped: None, life, joins, writes });
         self.start(id);
     }
 
@@ -193,7 +199,8 @@ impl World {
         if server.joins {
             (config.voters, config.servers) = (Vec::new(), Vec::new());
         }
-        let recovered = Recovered { cluster: server.disks[0].recover(), volumes: server.disks[1].recover() };
+        let [cluster, volumes] = server.disks.each_ref().map(ShardDisk::recover);
+        let recovered = Recovered { cluster, volumes, history: server.history.clone() };
         server.core = Some(MetadataCore::new(config, recovered, self.now).unwrap());
     }
 
@@ -258,6 +265,10 @@ impl World {
                 self.servers[&id].disks[shard.0 as usize].table.persist().unwrap();
                 self.step(id, Input::TablesPersisted { shard, applied });
             }
+            Effect::PersistHistory(history) => {
+                self.servers.get_mut(&id).unwrap().history = *history;
+                self.step(id, Input::HistoryPersisted);
+            }
             Effect::CutLog { shard, base } => {
                 let disk = &mut self.servers.get_mut(&id).unwrap().disks[shard.0 as usize];
                 disk.base = base;
@@ -274,7 +285,7 @@ impl World {
             }
             Effect::Report(report) => self.reports.push(report),
             Effect::Servers { .. } => {}
-            Effect::Stop { reason } => {
+            Effect::Stop { reason } | Effect::Superseded { reason } => {
                 let server = self.servers.get_mut(&id).unwrap();
                 (server.core, server.stopped) = (None, Some(reason));
                 server.writes.clear();

@@ -67,7 +67,16 @@ fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
     });
     let mut world = World::new(1, 3, |_| {});
     let writes = VecDeque::new();
-    let server = Server { core: None, disks, halted: None, stopped: None, life: plan.life, joins: false, writes };
+    let server = Server {
+        core: None,
+        disks,
+        history: Default::default(),
+        halted: None,
+        stopped: None,
+        life: plan.life,
+        joins: false,
+        writes,
+    };
     world.servers.insert(1, server);
     world.start(1);
     world.storage = before.storage.clone();

@@ -1,0 +1,72 @@
+//! Metadata servers that wait for their peers before they vote: what `admin status` says of them, and `admin metadata proceed`.
+
+use anyhow::{Result, bail, ensure};
+use holdfast_client::{Cluster, Member};
+use holdfast_types::ServerId;
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::level::Level;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// How long one server may take to answer.
+const SERVER_PATIENCE: Duration = Duration::from_secs(2);
+/// How long the servers may take to elect a leader and catch up after `proceed`, and how often they are asked meanwhile.
+const PROCEED_PATIENCE: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(100);
+
+/// What each of these servers waits for, if it does.
+pub async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for server in servers {
+        // Release 0.1 never waits, and would log the request as a warning.
+        let build = cluster.build_of(&Member::Metadata(server), SERVER_PATIENCE).await;
+        if !build.is_some_and(|build| build.speaks(Level::V2)) {
+            continue;
+        }
+        let answer = cluster.ask_server(server, AdminRequest::Admission, SERVER_PATIENCE).await;
+        if let Some(AdminAnswer::Admission { waiting }) = answer {
+            reasons.extend(waiting);
+        }
+    }
+    reasons
+}
+
+/// Tells the servers that wait to go on without those that are lost.
+pub async fn proceed(cluster: &Cluster, without: &[u64]) -> Result<ExitCode> {
+    let lost: Vec<ServerId> = without.iter().copied().map(ServerId).collect();
+    let (mut up, mut waiting) = (0, Vec::new());
+    for server in cluster.servers() {
+        let Some(answer) = cluster.ask_server(server, AdminRequest::Admission, SERVER_PATIENCE).await else { continue };
+        ensure!(
+            !lost.contains(&server),
+            "metadata server {} is running, so it is not lost; see `admin status`",
+            server.0
+        );
+        up += 1;
+        if matches!(answer, AdminAnswer::Admission { waiting: Some(_) }) {
+            waiting.push(server);
+        }
+    }
+    ensure!(up > 0, "no metadata server answers; start those that are left");
+    if waiting.is_empty() {
+        println!("no metadata server is waiting; nothing was changed");
+        return Ok(ExitCode::SUCCESS);
+    }
+    for server in waiting.iter().copied() {
+        match cluster.ask_server(server, AdminRequest::Proceed { without: lost.clone() }, SERVER_PATIENCE).await {
+            Some(AdminAnswer::Noted) => {}
+            Some(AdminAnswer::Refused(reason)) => bail!("{reason}"),
+            _ => bail!("metadata server {} does not answer; run this command again", server.0),
+        }
+    }
+    let deadline = Instant::now() + PROCEED_PATIENCE;
+    while let Some(reason) = self::waiting(cluster, waiting.iter().copied()).await.first() {
+        ensure!(Instant::now() < deadline, "a server still waits: {reason}");
+        tokio::time::sleep(POLL).await;
+    }
+    println!("the metadata servers no longer wait");
+    for id in without {
+        println!("when `admin status` shows a leader, run: holdfast admin metadata replace {id} NEW-ID HOST:PORT");
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,85 @@
+//! What metadata servers tell each other about their data directories, so that a directory that was rolled back is exposed before it votes.
+//!
+//! Protocol level 2. The rules are in `metadata/core/src/admission`.
+
+use crate::extensions::Extensions;
+use holdfast_types::{LogIndex, ServerId, Term};
+use serde::{Deserialize, Serialize};
+
+/// One start of a server after which it took part in Raft.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// Rises with each run; 0 before the first.
+    pub number: u64,
+    /// Drawn by the process. An older copy of the directory can repeat a number, but not its nonce.
+    pub nonce: u64,
+}
+
+/// A point in a server's history that its directory holds durably, and therefore never falls behind unless it is rolled back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// The newest run.
+    pub run: Run,
+    /// The applied index of each shard.
+    pub applied: [LogIndex; 2],
+}
+
+/// How far a server's directory can be trusted to hold everything that the server has acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// The server did not stop cleanly, or cannot tell what it has missed.
+    #[default]
+    Unclean,
+    /// The server stopped cleanly after it had caught up.
+    Clean,
+    /// The directory was prepared for a first start.
+    New,
+    /// The directory was empty, and the configuration allows a first start: it may as well have been lost.
+    Empty,
+    /// The directory is not the one that the server wrote, but a copy of unknown age.
+    Copied,
+    /// The directory lacks something that the server is known to have held.
+    RolledBack,
+    /// The server is running and has caught up with its peers.
+    Current,
+}
+
+/// One shard's log on the sender.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardHistory {
+    /// The current Raft term.
+    pub term: Term,
+    /// Term and index of the last durable entry. Ordered as Raft compares logs in an election.
+    pub last: (Term, LogIndex),
+    /// The applied index.
+    pub applied: LogIndex,
+    /// The voters as of `applied`: two sets during a joint change, none on a server that has not joined yet.
+    pub voters: Vec<Vec<ServerId>>,
+}
+
+/// Sent to every other member several times a second, and at once when asked for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryReport {
+    /// As in [`crate::peer::PeerMessage::Raft`].
+    pub from_life: u64,
+    /// As in [`crate::peer::PeerMessage::Raft`].
+    pub to_life: u64,
+    /// The nonce of the sender's process.
+    pub nonce: u64,
+    /// The last nonce that the sender received from the receiver. It proves that the report was made after the receiver started.
+    pub echo: u64,
+    /// The sender has no report with its own nonce from the receiver yet, and asks for one.
+    pub asks: bool,
+    /// The sender's standing.
+    pub standing: Standing,
+    /// The sender's run, once it is durable.
+    pub run: Option<Run>,
+    /// The newest point of the receiver's history that the sender has seen.
+    pub seen: Mark,
+    /// Shards 0 and 1.
+    pub shards: [ShardHistory; 2],
+    /// The servers on record with `HOST:PORT`: an old directory may not know today's members.
+    pub servers: Vec<(ServerId, String)>,
+    /// None so far.
+    pub extensions: Extensions,
+}

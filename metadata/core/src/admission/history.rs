@@ -1,0 +1,96 @@
+//! What a server keeps on disk about its own history and its peers', and when that is written.
+//!
+//! * A run is announced to peers only after it is durable, so no peer remembers more than an intact directory holds.
+//! * A peer's mark only rises.
+
+use crate::api::ticks;
+use holdfast_types::{LogIndex, ServerId};
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::history::{Mark, Run, Standing};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Least time between two writes that only raise applied indexes. By eye: rare beside the syncs of a busy log.
+const WRITE_TICKS: u64 = ticks(Duration::from_secs(2));
+
+/// The durable record. The default stands for a directory that has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The standing with which the next start begins.
+    pub standing: Standing,
+    /// How far this server has come. A log that ends before it was restored without the rest of the directory.
+    pub own: Mark,
+    /// How far each peer was seen to have come.
+    pub peers: BTreeMap<ServerId, Mark>,
+    /// None so far.
+    pub extensions: Extensions,
+}
+
+/// The history in memory, and what of it is on disk.
+#[derive(Debug)]
+pub(super) struct Recorder {
+    current: History,
+    durable: History,
+    in_flight: Option<History>,
+    /// The tick of the last write.
+    written: u64,
+}
+
+impl Recorder {
+    pub(super) fn new(history: History) -> Self {
+        Self { current: history.clone(), durable: history, in_flight: None, written: 0 }
+    }
+
+    pub(super) fn history(&self) -> &History {
+        &self.current
+    }
+
+    pub(super) fn set_standing(&mut self, standing: Standing) {
+        self.current.standing = standing;
+    }
+
+    /// Begins a run whose number is above every run that a peer has `seen`.
+    pub(super) fn begin_run(&mut self, seen: u64, nonce: u64) {
+        let number = self.current.own.run.number.max(seen) + 1;
+        self.current.own.run = Run { number, nonce };
+    }
+
+    pub(super) fn is_run_durable(&self) -> bool {
+        self.durable.own.run == self.current.own.run
+    }
+
+    pub(super) fn set_applied(&mut self, applied: [LogIndex; 2]) {
+        self.current.own.applied = applied;
+    }
+
+    pub(super) fn saw(&mut self, peer: ServerId, mark: Mark) {
+        let known = self.current.peers.entry(peer).or_default();
+        if mark.run.number > known.run.number {
+            *known = mark;
+        } else if mark.run == known.run {
+            known.applied = [0, 1].map(|shard| known.applied[shard].max(mark.applied[shard]));
+        }
+    }
+
+    /// What to write now, if anything.
+    pub(super) fn write_due(&mut self, tick: u64) -> Option<History> {
+        let (new, old) = (&self.current, &self.durable);
+        let run_of = |(id, mark): (&ServerId, &Mark)| (*id, mark.run);
+        let urgent = (new.standing, new.own.run) != (old.standing, old.own.run)
+            || !new.peers.iter().map(run_of).eq(old.peers.iter().map(run_of));
+        if self.in_flight.is_some() || new == old || !(urgent || tick >= self.written + WRITE_TICKS) {
+            return None;
+        }
+        self.written = tick;
+        self.in_flight = Some(new.clone());
+        self.in_flight.clone()
+    }
+
+    /// The write in flight is durable.
+    pub(super) fn persisted(&mut self) {
+        if let Some(written) = self.in_flight.take() {
+            self.durable = written;
+        }
+    }
+}

@@ -1,0 +1,431 @@
+//! Admits a restarted server to Raft. A directory that was rolled back looks intact from within, but has forgotten entries and votes that
+//! quorums counted on, so the server first compares it with its peers (the recovery protocol of Viewstamped Replication).
+//!
+//! ```text
+//! Comparing ──enough reports (`rule`)──▶ Recording ──the new run is durable──▶ Admitted
+//!     ▲                                                                           │
+//!     └──────────────── a late report proves that the directory was rolled back ──┘
+//! ```
+//!
+//! Invariants:
+//! * Before it is admitted, a server sends no Raft message and takes none.
+//! * Only reports that were made after this process started count.
+//! * An admitted server casts no new vote in a term that a peer had reached, and helps to elect no log that is older than a peer's was.
+//! * A suspect directory stays suspect, across restarts, until it has caught up.
+
+mod history;
+mod notice;
+mod roster;
+mod rule;
+
+use crate::api::{Caller, Config, Effect, StartError, ticks};
+use crate::cluster::Cluster;
+use crate::replica::Replica;
+use crate::replica::gate::LogEnd;
+use crate::report::Report;
+use crate::volumes::Volumes;
+pub use history::History;
+use history::Recorder;
+use holdfast_types::{Instant, LogIndex, ServerId, ShardId, Term, prng};
+use holdfast_wire::build::Build;
+use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Standing};
+use holdfast_wire::level::Level;
+use holdfast_wire::peer::PeerMessage;
+use roster::Roster;
+use rule::Witness;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Time between two reports to a peer that has not asked.
+const REPORT_TICKS: u64 = ticks(Duration::from_millis(250));
+/// A sole voter listens for so long before it begins: its directory may predate the other servers. Raft's shortest election timeout,
+/// which runs meanwhile.
+const SOLE_VOTER_TICKS: u64 = ticks(Duration::from_millis(500));
+/// After a pause this long, the peers may have gone on without this server.
+const PAUSE: Duration = Duration::from_secs(2);
+/// A leader or a peer that was last heard so long ago is not taken for present. Above the longest election timeout.
+const PRESENT_TICKS: u64 = ticks(Duration::from_millis(1_250));
+/// A wait is logged after so long, and then repeatedly.
+const NOTICE_TICKS: u64 = ticks(Duration::from_secs(2));
+const NOTICE_AGAIN_TICKS: u64 = ticks(Duration::from_secs(30));
+
+/// The two Raft nodes that are admitted together.
+pub(crate) struct Shards<'a>(pub(crate) &'a mut Replica<Cluster>, pub(crate) &'a mut Replica<Volumes>);
+
+impl Shards<'_> {
+    fn histories(&self) -> [ShardHistory; 2] {
+        [self.0.history(), self.1.history()]
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Comparing,
+    Recording,
+    Admitted,
+}
+
+/// Another server, as heard since this one started.
+#[derive(Debug, Default)]
+struct Peer {
+    /// The nonce of its last report, and the tick at which that came.
+    nonce: u64,
+    heard: u64,
+    /// The last of its processes that was seen before it was admitted.
+    restarted: u64,
+    /// From its last report that echoed this server's nonce.
+    standing: Option<Standing>,
+    terms: [Term; 2],
+    /// Per shard: where its log ended, until this server's log has reached that.
+    floors: [Option<LogEnd>; 2],
+    /// The number of this server's newest run that it has seen.
+    seen_run: u64,
+    /// It runs a release that sends no reports.
+    released: bool,
+    /// The operator has declared it lost.
+    waived: bool,
+}
+
+/// One server's way from its start into Raft, and its testimony for its peers.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    me: (ServerId, u64),
+    nonce: u64,
+    phase: Phase,
+    /// What the directory held at the start: its last run, and the last index of each log.
+    found: (Run, [LogIndex; 2]),
+    /// The standing until the server has caught up.
+    standing: Standing,
+    recorder: Recorder,
+    roster: Roster,
+    peers: BTreeMap<ServerId, Peer>,
+    ticks: u64,
+    /// When the server last took a tick or a report.
+    active_at: Instant,
+    /// The tick of a pause during which the peers may have gone on, until a leader is known again.
+    paused: Option<u64>,
+    /// The tick since which the server waits.
+    waiting_since: Option<u64>,
+    /// The deliberate bug: every directory is trusted.
+    trusting: bool,
+}
+
+impl Admission {
+    /// # Errors
+    /// [`StartError::RolledBack`] if a log is older than the history and no peer can make up for it.
+    pub(crate) fn new(config: &Config, history: History, shards: Shards<'_>, now: Instant) -> Result<Self, StartError> {
+        let logs = shards.histories();
+        let mut roster = Roster::default();
+        roster.learn(&logs, &[]);
+        let last = [0, 1].map(|shard| logs[shard].last.1);
+        let trusting = config.mutations.history_not_compared;
+        let behind = (0..2).find(|shard| last[*shard] < history.own.applied[*shard] && !trusting);
+        if let Some(at) = behind.filter(|_| roster.voters() == [config.id].into()) {
+            let (shard, held) = (ShardId(at as u32), history.own.applied[at]);
+            return Err(StartError::RolledBack { shard, last: last[at], held });
+        }
+        if trusting {
+            shards.0.admit(Term(0), 0);
+            shards.1.admit(Term(0), 0);
+        }
+        Ok(Self {
+            me: (config.id, config.life),
+            nonce: prng::mix(config.seed ^ prng::mix(now.0 ^ history.own.run.nonce)).max(1),
+            phase: if trusting { Phase::Admitted } else { Phase::Comparing },
+            found: (history.own.run, last),
+            standing: if behind.is_some() { Standing::RolledBack } else { history.standing },
+            recorder: Recorder::new(history),
+            roster,
+            peers: BTreeMap::new(),
+            ticks: 0,
+            active_at: now,
+            paused: None,
+            waiting_since: None,
+            trusting,
+        })
+    }
+
+    pub(crate) fn tick(&mut self, now: Instant, mut shards: Shards<'_>, out: &mut Vec<Effect>) {
+        if self.trusting {
+            return;
+        }
+        self.ticks += 1;
+        if self.ticks == 1 && matches!(self.standing, Standing::Copied | Standing::RolledBack) {
+            self.warn(out);
+        }
+        self.watch_for_pause(now, &shards);
+        let periodic = self.ticks.is_multiple_of(REPORT_TICKS);
+        if !periodic && self.is_caught_up() {
+            return;
+        }
+        self.advance(&mut shards, out);
+        let mut members = self.roster.members();
+        if self.phase == Phase::Comparing {
+            members.extend(self.peers.keys());
+        }
+        for to in members.into_iter().filter(|id| *id != self.me.0) {
+            if periodic || self.phase == Phase::Comparing && self.witness(to) == Witness::Silent {
+                self.send(to, &shards, out);
+            }
+        }
+        let waited = self.waiting_since.map_or(0, |since| self.ticks - since);
+        if waited % NOTICE_AGAIN_TICKS == NOTICE_TICKS {
+            out.extend(self.waiting().map(|text| Effect::Report(Report::Admission(text))));
+        }
+    }
+
+    /// A server that was stopped or starved has missed what its peers did meanwhile, and cannot vouch for them.
+    fn watch_for_pause(&mut self, now: Instant, shards: &Shards<'_>) {
+        let before = std::mem::replace(&mut self.active_at, now);
+        if now.since(before) >= PAUSE {
+            let present = |id: &&ServerId| self.peers.get(id).is_some_and(|p| self.ticks < p.heard + PRESENT_TICKS);
+            if self.roster.sets().any(|set| set.iter().filter(present).count() > set.len() / 2) {
+                self.paused = Some(self.ticks);
+            }
+        }
+        let led = shards.0.leader().is_some() && shards.1.leader().is_some();
+        self.paused = self.paused.filter(|since| !led || self.ticks < since + PRESENT_TICKS);
+    }
+
+    /// A peer's report has arrived.
+    pub(crate) fn receive(
+        &mut self,
+        now: Instant,
+        from: ServerId,
+        report: &HistoryReport,
+        mut shards: Shards<'_>,
+        out: &mut Vec<Effect>,
+    ) {
+        if self.trusting || from == self.me.0 {
+            return;
+        }
+        self.watch_for_pause(now, &shards);
+        self.roster.learn(&report.shards, &report.servers);
+        if self.is_reverted(&report.seen, &shards) {
+            // The reports so far, and the nonce that they echo, belong to the abandoned history.
+            self.nonce = prng::mix(self.nonce ^ report.nonce ^ now.0).max(1);
+            self.peers.retain(|_, peer| peer.released);
+            self.compare_again(&mut shards, out);
+        }
+        let peer = self.peers.entry(from).or_default();
+        (peer.nonce, peer.heard, peer.released) = (report.nonce, self.ticks, false);
+        if report.run.is_none() && std::mem::replace(&mut peer.restarted, report.nonce) != report.nonce {
+            shards.0.probe_again(from);
+            shards.1.probe_again(from);
+        }
+        let known = peer.standing.is_some();
+        let (own, seen) = (self.recorder.history().own.run, report.seen.run);
+        if known && self.phase == Phase::Admitted && seen.number >= own.number && seen.nonce != own.nonce {
+            let reason = format!("metadata server {} has admitted another process under this server's id", from.0);
+            return out.push(Effect::Superseded { reason });
+        }
+        if report.echo == self.nonce {
+            self.take(from, report);
+            if !known && self.is_exposed_by(&report.seen) {
+                self.compare_again(&mut shards, out);
+            }
+        }
+        self.advance(&mut shards, out);
+        if report.asks {
+            self.send(from, &shards, out);
+        }
+    }
+
+    /// Takes a report that was made after this process started.
+    fn take(&mut self, from: ServerId, report: &HistoryReport) {
+        let peer = self.peers.entry(from).or_default();
+        let first = peer.standing.replace(report.standing).is_none();
+        peer.waived = false;
+        peer.seen_run = peer.seen_run.max(report.seen.run.number);
+        for (at, shard) in report.shards.iter().enumerate() {
+            peer.terms[at] = peer.terms[at].max(shard.term);
+            // What a peer has dropped since was not committed, and may never be seen again.
+            peer.floors[at] = if first { Some(shard.last) } else { peer.floors[at].map(|end| end.min(shard.last)) };
+        }
+        // The old mark is evidence until the peer has received it.
+        if let Some(run) = report.run.filter(|_| !report.asks) {
+            self.recorder.saw(from, Mark { run, applied: [0, 1].map(|shard| report.shards[shard].applied) });
+        }
+    }
+
+    /// Whether a peer has seen this server further than its directory was at the start.
+    fn is_exposed_by(&self, seen: &Mark) -> bool {
+        let (run, last) = self.found;
+        let other_run = seen.run.number >= run.number && seen.run != run;
+        seen.run.nonce != self.nonce && (other_run || (0..2).any(|shard| seen.applied[shard] > last[shard]))
+    }
+
+    /// Whether a peer has seen this very process beyond its log: the host was reverted to a snapshot that includes its memory.
+    fn is_reverted(&self, seen: &Mark, shards: &Shards<'_>) -> bool {
+        seen.run.nonce == self.nonce
+            && shards.histories().iter().zip(seen.applied).any(|(log, applied)| applied > log.last.1)
+    }
+
+    fn compare_again(&mut self, shards: &mut Shards<'_>, out: &mut Vec<Effect>) {
+        if std::mem::replace(&mut self.standing, Standing::RolledBack) != Standing::RolledBack {
+            self.warn(out);
+        }
+        self.phase = Phase::Comparing;
+        shards.0.exclude();
+        shards.1.exclude();
+    }
+
+    fn warn(&self, out: &mut Vec<Effect>) {
+        let then = if self.is_sole_voter() {
+            "It has no peer to compare it with. If the copy is old, stop it and use `holdfast admin metadata restore`"
+        } else {
+            "It compares its history with the other metadata servers and catches up before it votes"
+        };
+        let text = format!("metadata server {}: {}. {then}", self.me.0.0, notice::cause(self.standing));
+        out.push(Effect::Report(Report::Admission(text)));
+    }
+
+    /// The history is durable as last asked for.
+    pub(crate) fn persisted(&mut self, mut shards: Shards<'_>, out: &mut Vec<Effect>) {
+        self.recorder.persisted();
+        self.advance(&mut shards, out);
+    }
+
+    /// A peer has connected. Until the upgrade is finalized, a server of release 0.1, which cannot report, counts as a running witness.
+    pub(crate) fn connected(&mut self, from: Caller, build: Build, level: Level) {
+        let Caller::Server(from) = from else { return };
+        let released = !build.speaks(Level::V2) && level < Level::V2;
+        if from != self.me.0 && (released || self.peers.contains_key(&from)) {
+            self.peers.entry(from).or_default().released = released;
+        }
+    }
+
+    /// The operator declares servers lost. Has no effect on a server that does not wait, or for a peer that reports again.
+    pub(crate) fn waive(&mut self, lost: &[ServerId], mut shards: Shards<'_>, out: &mut Vec<Effect>) {
+        if self.is_caught_up() {
+            return;
+        }
+        for id in self.roster.voters().into_iter().filter(|id| lost.contains(id) && *id != self.me.0) {
+            self.peers.entry(id).or_default().waived = true;
+            let text = format!("the operator has declared metadata server {} lost: it is not waited for", id.0);
+            out.push(Effect::Report(Report::Admission(text)));
+        }
+        self.advance(&mut shards, out);
+    }
+
+    /// Takes every step that is due.
+    fn advance(&mut self, shards: &mut Shards<'_>, out: &mut Vec<Effect>) {
+        let logs = shards.histories();
+        let servers: Vec<_> = shards.0.machine.addresses().into_iter().collect();
+        self.roster.learn(&logs, &servers);
+        if self.phase == Phase::Comparing && self.has_compared() {
+            let seen = self.peers.values().map(|peer| peer.seen_run).max().unwrap_or(0);
+            self.recorder.begin_run(seen, self.nonce);
+            self.phase = Phase::Recording;
+        }
+        if self.phase == Phase::Recording && self.recorder.is_run_durable() {
+            let spent = |at: usize| self.peers.values().map(|peer| peer.terms[at]).max().unwrap_or_default();
+            let waited = if self.is_sole_voter() { self.ticks } else { 0 };
+            shards.0.admit(spent(0), waited);
+            shards.1.admit(spent(1), waited);
+            self.phase = Phase::Admitted;
+        }
+        for peer in self.peers.values_mut() {
+            peer.floors = [0, 1].map(|at| peer.floors[at].filter(|floor| *floor > logs[at].last));
+        }
+        let floor = |at| self.floors(at).map(|(_, floor)| floor).max().unwrap_or_default();
+        shards.0.set_floor(floor(0));
+        shards.1.set_floor(floor(1));
+        if self.is_caught_up() {
+            (self.standing, self.waiting_since) = (Standing::Unclean, None);
+            self.recorder.set_applied([0, 1].map(|at| logs[at].applied));
+        } else {
+            self.waiting_since.get_or_insert(self.ticks);
+        }
+        // A clean stop is on record only until the server takes part again.
+        let keeps = self.phase == Phase::Comparing || rule::is_suspect(self.standing);
+        self.recorder.set_standing(if keeps { self.standing } else { Standing::Unclean });
+        out.extend(self.recorder.write_due(self.ticks).map(|history| Effect::PersistHistory(Box::new(history))));
+    }
+
+    fn has_compared(&self) -> bool {
+        if self.roster.sets().next().is_none() {
+            return self.peers.values().any(|peer| peer.released);
+        }
+        if self.is_sole_voter() && self.found.0.number > 0 && self.ticks < SOLE_VOTER_TICKS {
+            return false;
+        }
+        self.roster.sets().all(|set| rule::is_met(set, (self.me.0, self.standing), |id| self.witness(id)))
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.roster.voters() == [self.me.0].into()
+    }
+
+    fn witness(&self, id: ServerId) -> Witness {
+        match self.peers.get(&id) {
+            Some(Peer { released: true, .. }) => Witness::Reported(Standing::Current),
+            Some(Peer { standing: Some(standing), .. }) => Witness::Reported(*standing),
+            Some(Peer { waived: true, .. }) => Witness::Waived,
+            Some(_) | None => Witness::Silent,
+        }
+    }
+
+    /// The voters whose log in a shard this server has not reached yet.
+    fn floors(&self, shard: usize) -> impl Iterator<Item = (ServerId, LogEnd)> {
+        let counted = self.peers.iter().filter(move |(id, peer)| !peer.waived && self.roster.votes_in(shard, **id));
+        counted.filter_map(move |(id, peer)| Some((*id, peer.floors[shard]?)))
+    }
+
+    fn is_caught_up(&self) -> bool {
+        self.phase == Phase::Admitted && (0..2).all(|shard| self.floors(shard).next().is_none())
+    }
+
+    fn send(&self, to: ServerId, shards: &Shards<'_>, out: &mut Vec<Effect>) {
+        let (peer, history) = (self.peers.get(&to), self.recorder.history());
+        if peer.is_some_and(|peer| peer.released) {
+            return;
+        }
+        let report = HistoryReport {
+            from_life: self.me.1,
+            to_life: shards.0.machine.servers.get(&to).map_or(0, |row| row.life),
+            nonce: self.nonce,
+            echo: peer.map_or(0, |peer| peer.nonce),
+            asks: peer.is_none_or(|peer| peer.standing.is_none()),
+            standing: if self.is_caught_up() && self.paused.is_none() { Standing::Current } else { self.standing },
+            run: (self.phase == Phase::Admitted).then_some(history.own.run),
+            seen: history.peers.get(&to).copied().unwrap_or_default(),
+            shards: shards.histories(),
+            servers: shards.0.machine.addresses().into_iter().collect(),
+            ..HistoryReport::default()
+        };
+        out.push(Effect::Send { to, message: PeerMessage::History(Box::new(report)) });
+    }
+
+    /// What the server waits for and what the operator can do, unless it takes part in full.
+    pub(crate) fn waiting(&self) -> Option<String> {
+        let me = self.me.0;
+        match self.phase {
+            Phase::Comparing | Phase::Recording if self.is_sole_voter() => Some(notice::starting(me)),
+            Phase::Comparing => {
+                let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(*id), Witness::Reported(_));
+                let silent: Vec<ServerId> = self.roster.voters().into_iter().filter(is_silent).collect();
+                let is_quorum = |set: &[ServerId]| set.iter().filter(|id| !is_silent(id)).count() > set.len() / 2;
+                Some(notice::comparing(me, self.standing, &silent, self.roster.sets().all(is_quorum)))
+            }
+            Phase::Recording => Some(notice::starting(me)),
+            Phase::Admitted => {
+                let ahead: BTreeSet<ServerId> = (0..2).flat_map(|at| self.floors(at)).map(|(id, _)| id).collect();
+                let ahead: Vec<ServerId> = ahead.into_iter().collect();
+                (!ahead.is_empty()).then(|| notice::catching_up(me, self.standing, &ahead))
+            }
+        }
+    }
+
+    /// What to write once the logs are closed, if the server has caught up: the record of a clean stop.
+    pub(crate) fn at_stop(&self, applied: [LogIndex; 2]) -> Option<History> {
+        let history = self.recorder.history();
+        let own = Mark { applied, ..history.own };
+        self.is_caught_up().then(|| History { standing: Standing::Clean, own, ..history.clone() })
+    }
+
+    /// The addresses that a peer beyond `applied` in shard 0 has on record, and as of which index; none without such a peer.
+    pub(crate) fn addresses_beyond(&self, applied: LogIndex) -> (LogIndex, &[(ServerId, String)]) {
+        self.roster.addresses_beyond(applied)
+    }
+}

@@ -1,0 +1,64 @@
+//! What the operator reads about a server that does not vote yet.
+
+use holdfast_types::ServerId;
+use holdfast_wire::history::Standing;
+
+/// Why a server has to compare its history.
+pub(super) fn cause(standing: Standing) -> &'static str {
+    match standing {
+        Standing::Unclean | Standing::Current => "it did not stop cleanly",
+        Standing::Clean => "it has restarted",
+        Standing::New => "this is its first start",
+        Standing::Empty => "its data directory was empty, which means a first start or a lost disk",
+        Standing::Copied => "its data directory is a copy, which may be out of date",
+        Standing::RolledBack => "its data directory was rolled back to an older state",
+    }
+}
+
+/// A server needs no more reports, and has not recorded its start yet.
+pub(super) fn starting(me: ServerId) -> String {
+    format!("metadata server {} is starting. If that lasts, check that it can write to its data directory", me.0)
+}
+
+/// A server waits for reports from the `silent` voters. `has_quorum`: it could go on without them.
+pub(super) fn comparing(me: ServerId, standing: Standing, silent: &[ServerId], has_quorum: bool) -> String {
+    let start = format!("metadata server {} does not vote yet: {}", me.0, cause(standing));
+    if silent.is_empty() {
+        return format!("{start}, and it waits for the other metadata servers to contact it");
+    }
+    let way_out = if has_quorum {
+        proceed(silent)
+    } else {
+        "If a majority is lost for good, restore a backup: holdfast admin metadata restore".to_owned()
+    };
+    format!(
+        "{start}, and it waits to compare its history with {}. Start them; if they are running, check that they reach this server at its \
+         address and that no other process runs under its id. {way_out}",
+        list(silent)
+    )
+}
+
+/// A server waits for entries that the servers `ahead` hold.
+pub(super) fn catching_up(me: ServerId, standing: Standing, ahead: &[ServerId]) -> String {
+    format!(
+        "metadata server {} is catching up: {}, and it votes only for a log that is as new as that of {}. {}",
+        me.0,
+        cause(standing),
+        list(ahead),
+        proceed(ahead)
+    )
+}
+
+fn proceed(without: &[ServerId]) -> String {
+    let flags: Vec<String> = without.iter().map(|id| format!("--without {}", id.0)).collect();
+    format!(
+        "If they are lost for good, run `holdfast admin metadata proceed {}`; a directory that was rolled back then loses the changes \
+         that only they hold",
+        flags.join(" ")
+    )
+}
+
+fn list(servers: &[ServerId]) -> String {
+    let ids: Vec<String> = servers.iter().map(|id| id.0.to_string()).collect();
+    format!("metadata server{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+}

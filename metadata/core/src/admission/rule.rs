@@ -1,0 +1,84 @@
+//! When a restarted server has compared its history with enough of one set of voters.
+//!
+//! An entry or a vote that counted is on a quorum. If this server has lost it, the rest of that quorum still has it, so reports from all
+//! but `quorum - 2` of the others are certain to include it: both peers of three servers, three of five.
+//!
+//! Requiring that always would stop a cluster whenever one server is down and another restarts. A quorum is therefore enough if nothing
+//! speaks against this server's directory, and either a member of that quorum has kept running, or the whole quorum stopped cleanly.
+
+use holdfast_types::ServerId;
+use holdfast_wire::history::Standing;
+
+/// What is known of another voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Witness {
+    /// It has not reported since this server started.
+    Silent,
+    /// It is silent, and the operator has declared it lost.
+    Waived,
+    Reported(Standing),
+}
+
+/// Whether the directory may be older than it looks, so that no peer can vouch for it.
+pub(super) fn is_suspect(standing: Standing) -> bool {
+    matches!(standing, Standing::Empty | Standing::Copied | Standing::RolledBack)
+}
+
+/// Whether server `me` may take part, as far as one set of voters is concerned.
+pub(super) fn is_met(voters: &[ServerId], me: (ServerId, Standing), witness: impl Fn(ServerId) -> Witness) -> bool {
+    let (me, own) = me;
+    let others: Vec<Witness> = voters.iter().filter(|id| **id != me).map(|id| witness(*id)).collect();
+    let count = |is: fn(Witness) -> bool| others.iter().filter(|witness| is(**witness)).count();
+    let (quorum, myself) = (voters.len() / 2 + 1, voters.len() - others.len());
+    let reported = count(|witness| matches!(witness, Witness::Reported(_)));
+    if reported >= (voters.len() - quorum + 1).min(others.len()) {
+        return true;
+    }
+    if myself + reported < quorum {
+        return false;
+    }
+    if count(|witness| witness == Witness::Silent) == 0 {
+        return true;
+    }
+    let running = count(|witness| witness == Witness::Reported(Standing::Current)) > 0;
+    let clean = count(|witness| matches!(witness, Witness::Reported(Standing::Clean | Standing::New)));
+    !is_suspect(own) && (running || matches!(own, Standing::Clean | Standing::New) && myself + clean >= quorum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Witness::{Reported, Silent, Waived};
+    use super::*;
+    use Standing::{Clean, Copied, Current, Empty, New, RolledBack, Unclean};
+
+    #[test]
+    fn a_quorum_is_enough_only_with_a_running_peer_or_after_a_clean_stop() {
+        let cases: &[(Standing, &[Witness], bool)] = &[
+            (Copied, &[], true),
+            (Unclean, &[Silent], false),
+            (RolledBack, &[Reported(Unclean)], true),
+            (Unclean, &[Reported(Current), Silent], true),
+            (Unclean, &[Reported(Unclean), Silent], false),
+            (Unclean, &[Reported(Clean), Silent], false),
+            (Clean, &[Reported(Unclean), Silent], false),
+            (Clean, &[Reported(Copied), Silent], false),
+            (Clean, &[Reported(Clean), Silent], true),
+            (New, &[Reported(New), Silent], true),
+            (Empty, &[Reported(Empty), Silent], false),
+            (Copied, &[Reported(Current), Silent], false),
+            (RolledBack, &[Reported(Current), Silent], false),
+            (RolledBack, &[Reported(Unclean), Reported(Unclean)], true),
+            (RolledBack, &[Reported(Unclean), Waived], true),
+            (Unclean, &[Waived, Waived], false),
+            (Unclean, &[Reported(Unclean), Reported(Unclean), Silent, Silent], false),
+            (Unclean, &[Reported(Current), Reported(Unclean), Silent, Silent], true),
+            (Unclean, &[Reported(Current), Silent, Silent, Silent], false),
+            (RolledBack, &[Reported(Unclean), Reported(Unclean), Reported(Unclean), Silent], true),
+        ];
+        for (own, others, met) in cases {
+            let voters: Vec<ServerId> = (0..=others.len() as u64).map(ServerId).collect();
+            let found = is_met(&voters, (ServerId(0), *own), |id| others[id.0 as usize - 1]);
+            assert_eq!(found, *met, "{own:?} with {others:?}");
+        }
+    }
+}

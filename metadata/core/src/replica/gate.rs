@@ -1,0 +1,160 @@
+//! Stands between the network and a Raft node, because Raft assumes that no server ever forgets what it has acknowledged.
+//!
+//! Invariants:
+//! * While the gate is closed, the node neither receives messages nor counts time.
+//! * The node grants no vote to a log that ends below the floor, and wins no election with such a log.
+//! * A heartbeat commits only entries that are known to match the leader's log.
+//! * A leader does not rely on an acknowledgement that the follower has contradicted since.
+//! * Committed entries are never replaced: a leader whose log contradicts them is reported.
+
+use super::log::LogStore;
+use holdfast_types::{LogIndex, ServerId, Term};
+use holdfast_wire::history::ShardHistory;
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_ID, ProgressState, Raft, StateRole};
+
+/// Term and index of a log's last entry, ordered as Raft compares logs.
+pub(crate) type LogEnd = (Term, LogIndex);
+
+/// What to do with a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Deliver,
+    Drop,
+    /// The sender leads with another entry at this index, which is committed here.
+    Diverged(LogIndex),
+}
+
+/// Closed at first.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    open: bool,
+    /// This server may have acknowledged entries up to here and lost them.
+    floor: LogEnd,
+}
+
+impl Gate {
+    pub(super) fn is_open(&self) -> bool {
+        self.open
+    }
+
+    /// Lets the node take part. It may have voted in any term up to `spent` and forgotten it, so it casts no new vote in those.
+    pub(super) fn open(&mut self, raft: &mut Raft<LogStore>, spent: Term) {
+        self.open = true;
+        if spent.0 > raft.term {
+            raft.become_follower(spent.0, INVALID_ID);
+        }
+        if spent.0 > 0 && spent.0 == raft.term && raft.vote == INVALID_ID {
+            raft.vote = raft.id;
+        }
+    }
+
+    pub(super) fn close(&mut self, raft: &mut Raft<LogStore>) {
+        if std::mem::take(&mut self.open) {
+            raft.become_follower(raft.term, INVALID_ID);
+        }
+    }
+
+    pub(super) fn set_floor(&mut self, floor: LogEnd) {
+        self.floor = floor;
+    }
+
+    /// Checks a message before Raft gets it, and removes a commit index that does not hold for this log.
+    pub(super) fn screen(&self, raft: &mut Raft<LogStore>, message: &mut Message) -> Verdict {
+        if !self.open {
+            return Verdict::Drop;
+        }
+        let deliver_if = |condition| if condition { Verdict::Deliver } else { Verdict::Drop };
+        match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                deliver_if((Term(message.log_term), LogIndex(message.index)) >= self.floor)
+            }
+            // The node still asks for votes: the requests tell its peers what is committed.
+            MessageType::MsgRequestVoteResponse
+            | MessageType::MsgRequestPreVoteResponse
+            | MessageType::MsgTimeoutNow => {
+                let end = (Term(raft.raft_log.last_term()), LogIndex(raft.raft_log.last_index()));
+                deliver_if(message.reject || end >= self.floor)
+            }
+            MessageType::MsgHeartbeat if message.term >= raft.term => {
+                screen_heartbeat(raft, message);
+                Verdict::Deliver
+            }
+            MessageType::MsgAppend if message.term >= raft.term => {
+                contradiction(raft, message).map_or(Verdict::Deliver, Verdict::Diverged)
+            }
+            MessageType::MsgAppendResponse if message.term == raft.term && raft.state == StateRole::Leader => {
+                let matched = raft.prs().get(message.from).map_or(0, |progress| progress.matched);
+                if message.reject && matched > 0 && message.index.min(message.reject_hint + 1) <= matched {
+                    probe_again(raft, ServerId(message.from));
+                    return Verdict::Drop;
+                }
+                deliver_if(message.reject || message.index <= raft.raft_log.last_index())
+            }
+            _ => Verdict::Deliver,
+        }
+    }
+}
+
+/// A heartbeat's commit index rests on what this server once acknowledged, and Raft takes it unchecked.
+fn screen_heartbeat(raft: &mut Raft<LogStore>, heartbeat: &mut Message) {
+    let last = raft.raft_log.last_index();
+    if heartbeat.commit > last {
+        // An idle leader sends no entries that this server could reject.
+        let (from, to, term, index) = (raft.id, heartbeat.from, heartbeat.term, heartbeat.commit);
+        let mut rejection = Message { from, to, term, index, reject: true, reject_hint: last, ..Message::default() };
+        rejection.set_msg_type(MessageType::MsgAppendResponse);
+        raft.msgs.push(rejection);
+    }
+    // A log that ends with an entry of this leader matches the leader's log throughout.
+    heartbeat.commit = if raft.raft_log.last_term() == heartbeat.term { heartbeat.commit.min(last) } else { 0 };
+}
+
+/// The first index at which an append contradicts an entry that is committed here.
+fn contradiction(raft: &Raft<LogStore>, append: &Message) -> Option<LogIndex> {
+    let (log, base) = (&raft.raft_log, raft.store().base());
+    let entries = append.entries.iter().map(|entry| (entry.index, entry.term));
+    let mut committed = std::iter::once((append.index, append.log_term))
+        .chain(entries)
+        .take_while(|(index, _)| *index <= log.committed);
+    let differs = |(index, term): &(u64, u64)| {
+        if *index < base.index.0 { *term > base.term.0 } else { !log.match_term(*index, *term) }
+    };
+    committed.find(differs).map(|(index, _)| LogIndex(index))
+}
+
+/// Why a server halts after [`Verdict::Diverged`].
+pub(super) fn diverged(me: ServerId, leader: ServerId) -> String {
+    format!(
+        "this server holds committed changes that the leader, metadata server {}, has lost through a rolled-back directory. To keep a \
+         copy of them, run `holdfast admin metadata backup --unconfirmed {} FILE` before you replace this server",
+        leader.0, me.0
+    )
+}
+
+/// Makes a leader find out anew what a follower holds. Raft itself never lowers what it counts as matched.
+pub(super) fn probe_again(raft: &mut Raft<LogStore>, follower: ServerId) {
+    if raft.state != StateRole::Leader || follower.0 == raft.id {
+        return;
+    }
+    let Some(progress) = raft.mut_prs().get_mut(follower.0).filter(|progress| progress.matched > 0) else { return };
+    if progress.state != ProgressState::Snapshot {
+        // Probing begins at the old position, which is right unless the follower has lost entries.
+        progress.become_probe();
+    }
+    progress.matched = 0;
+}
+
+/// The log as peers are told of it.
+pub(super) fn describe(raft: &Raft<LogStore>, applied: LogIndex, halted: bool) -> ShardHistory {
+    // A halted shard is never elected, so its peers must not wait for its uncommitted entries.
+    let index = if halted { applied.0 } else { raft.raft_log.persisted.max(applied.0) };
+    let members = raft.store().members();
+    let sets = [&members.voters, &members.voters_outgoing].into_iter().filter(|set| !set.is_empty());
+    ShardHistory {
+        term: Term(raft.term),
+        last: (Term(raft.raft_log.term(index).unwrap_or(0)), LogIndex(index)),
+        applied,
+        voters: sets.map(|set| set.iter().copied().map(ServerId).collect()).collect(),
+    }
+}

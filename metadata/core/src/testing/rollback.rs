@@ -1,0 +1,392 @@
+//! A server whose directory is rolled back catches up or waits; it never decides an election with what it has forgotten.
+
+use super::{Server, World, name};
+use crate::History;
+use crate::api::{Caller, Config, Input, Limits, Recovered, StartError};
+use crate::core::MetadataCore;
+use crate::testing::disk::ShardDisk;
+use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
+use holdfast_types::{InodeId, LogIndex, ServerId, SessionId, ShardId};
+use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::build::Build;
+use holdfast_wire::history::{HistoryReport, Standing};
+use holdfast_wire::namespace::{NewNode, Outcome, Query};
+use holdfast_wire::peer::PeerMessage;
+use raft::eraftpb::{Message, MessageType};
+use std::time::Duration;
+
+const ROOT: InodeId = InodeId::ROOT;
+const VOLUMES: ShardId = ShardId::VOLUMES;
+
+/// A snapshot of a server's disk.
+#[derive(Clone)]
+struct Snapshot {
+    disks: [ShardDisk; 2],
+    history: History,
+}
+
+fn duplicate(disk: &ShardDisk) -> ShardDisk {
+    let (table, mut rows) = (MemoryTable::new(), Batch::new());
+    disk.table.range(KeyRange::all()).map(Result::unwrap).for_each(|(key, value)| rows.put(key, value));
+    table.commit(rows).unwrap();
+    table.persist().unwrap();
+    ShardDisk { table, ..disk.clone() }
+}
+
+impl World {
+    fn server(&mut self, id: u64) -> &mut Server {
+        self.servers.get_mut(&id).unwrap()
+    }
+
+    fn snapshot(&self, id: u64) -> Snapshot {
+        let server = &self.servers[&id];
+        Snapshot { disks: server.disks.each_ref().map(duplicate), history: server.history.clone() }
+    }
+
+    fn roll_back(&mut self, id: u64, snapshot: Snapshot) {
+        self.crash(id, 0);
+        (self.server(id).disks, self.server(id).history) = (snapshot.disks, snapshot.history);
+    }
+
+    fn stop_cleanly(&mut self, id: u64) {
+        self.server(id).history = self.core(id).history_at_stop().expect("it has caught up");
+        self.crash(id, 0);
+    }
+
+    /// The leader of the volumes, then the others.
+    fn roles(&mut self) -> [u64; 3] {
+        self.run(20);
+        let leader = self.leader(VOLUMES).unwrap();
+        [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
+    }
+
+    fn has(&mut self, session: SessionId, text: &str) -> bool {
+        let found = self.query(session, Query::Lookup { parent: ROOT, name: name(text) });
+        matches!(found, Ok(Outcome::Entry { .. }))
+    }
+
+    /// Lets many election timeouts pass, and returns what a server waits for. No server may lead by then.
+    fn waits(&mut self, id: u64) -> String {
+        self.run(100);
+        assert_eq!([ShardId::CLUSTER, VOLUMES].map(|shard| self.leader(shard)), [None, None]);
+        self.core(id).waiting().expect("it waits")
+    }
+
+    fn until_caught_up(&mut self, id: u64) {
+        self.until("it catches up", |world| {
+            let applied = |id: u64| world.core(id).shards()[1].applied;
+            world.core(id).waiting().is_none()
+                && world.leader(VOLUMES).is_some_and(|leader| applied(id) == applied(leader))
+        });
+    }
+}
+
+/// An entry is committed on A and B only. Everything crashes, B is rolled back, and B and C start first.
+fn without_the_only_holder(change: impl FnOnce(&mut Config), stopped: bool) -> (World, SessionId, [u64; 3]) {
+    let mut world = World::new(3, 3, change);
+    let (s, _) = world.attach();
+    let [a, b, c] = world.roles();
+    world.crash(c, 1);
+    if stopped {
+        world.stop_cleanly(b);
+    }
+    let snapshot = world.snapshot(b);
+    if stopped {
+        world.start(b);
+    }
+    world.create(s, ROOT, "acknowledged", NewNode::File);
+    // A remembers after the crash that the entry is committed.
+    world.server(a).disks[1].table.persist().unwrap();
+    world.crash(a, 2);
+    world.roll_back(b, snapshot);
+    [b, c].into_iter().for_each(|id| world.start(id));
+    (world, s, [a, b, c])
+}
+
+#[test]
+fn a_rolled_back_server_and_a_lagging_one_wait_for_the_third() {
+    for stopped in [false, true] {
+        let (mut world, s, [a, b, c]) = without_the_only_holder(|_| {}, stopped);
+        for id in [b, c] {
+            assert!(world.waits(id).contains(&format!("admin metadata proceed --without {a}")));
+        }
+        world.start(a);
+        assert!(world.has(s, "acknowledged"));
+        world.until_caught_up(b);
+        world.check();
+    }
+    let (mut world, s, _) = without_the_only_holder(|config| config.mutations.history_not_compared = true, false);
+    assert!(!world.has(s, "acknowledged"), "without the comparison the entry is lost");
+}
+
+#[test]
+fn a_server_that_has_compared_its_history_elects_no_older_log() {
+    let (mut world, s, [a, b, c]) = without_the_only_holder(|_| {}, false);
+    world.start(a);
+    world.run(2);
+    world.crash(a, 3);
+    world.run(100);
+    assert_eq!(world.leader(VOLUMES), None);
+    for id in [b, c] {
+        assert!(world.core(id).waiting().is_some_and(|text| text.contains("is catching up")));
+    }
+    world.start(a);
+    assert!(world.has(s, "acknowledged"));
+    world.check();
+}
+
+#[test]
+fn the_operator_may_go_on_without_a_server_which_halts_if_it_returns_with_lost_entries() {
+    let (mut world, s, [a, b, c]) = without_the_only_holder(|_| {}, false);
+    world.waits(b);
+    [b, c].into_iter().for_each(|id| world.step(id, Input::Proceed { without: vec![ServerId(a)] }));
+    world.create(s, ROOT, "afterwards", NewNode::File);
+    world.start(a);
+    world.until("it halts", |world| world.halted(a).is_some());
+    assert!(world.halted(a).unwrap().contains(&format!("backup --unconfirmed {a}")), "{:?}", world.halted(a));
+    world.run(40);
+    assert!(world.has(s, "afterwards"));
+}
+
+#[test]
+fn a_follower_that_is_rolled_back_under_an_idle_leader_catches_up() {
+    let small = Limits { persist_tables_after: 8, log_kept: 4, snapshot_part_bytes: 512, ..Limits::default() };
+    // Without the comparison the leader hears of no restart, as when its news is lost.
+    for (limits, unannounced) in [(Limits::default(), false), (small, false), (Limits::default(), true)] {
+        let mut world = World::new(3, 3, |config| {
+            (config.limits, config.mutations.history_not_compared) = (limits, unannounced);
+        });
+        let (s, _) = world.attach();
+        let [a, b, c] = world.roles();
+        let snapshot = world.snapshot(b);
+        for n in 0..30 {
+            world.create(s, ROOT, &format!("f{n}"), NewNode::File);
+        }
+        world.run(10);
+        world.roll_back(b, snapshot);
+        world.start(b);
+        world.until_caught_up(b);
+        assert_eq!(world.leader(VOLUMES), Some(a), "without an election");
+        world.crash(c, 1);
+        world.create(s, ROOT, "with it", NewNode::File);
+        world.check();
+    }
+}
+
+#[test]
+fn a_heartbeat_does_not_commit_entries_that_a_rollback_has_brought_back() {
+    let mut world = World::formed(3, 3);
+    let (s, _) = world.attach();
+    let [a, ..] = world.roles();
+    world.isolated.insert(a);
+    for n in 0..20 {
+        let never = world.mutation(s, super::create(ROOT, &format!("never{n}"), NewNode::File, false));
+        world.ask_as(a, Caller::Client, never);
+    }
+    let snapshot = world.snapshot(a);
+    world.create(s, ROOT, "kept", NewNode::File);
+    world.isolated.clear();
+    world.until_caught_up(a);
+    let leader = world.leader(VOLUMES).unwrap();
+    let status = world.core(leader).shards()[1].clone();
+    world.roll_back(a, snapshot);
+    world.start(a);
+    world.run(1);
+    // It was sent before the leader heard of the restart.
+    let mut heartbeat = Message { term: status.term.0, commit: status.applied.0, ..Message::default() };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    deliver(&mut world, (leader, a), heartbeat);
+    world.until_caught_up(a);
+    world.check();
+}
+
+fn deliver(world: &mut World, (from, to): (u64, u64), message: Message) {
+    let bytes = protobuf::Message::write_to_bytes(&Message { from, to, ..message }).unwrap().into();
+    let message = PeerMessage::Raft { shard: VOLUMES, from_life: 0, to_life: 0, bytes };
+    world.step(to, Input::Peer { from: ServerId(from), message });
+}
+
+#[test]
+fn a_forgotten_vote_is_not_cast_again() {
+    let mut world = World::formed(3, 3);
+    let [a, b, c] = world.roles();
+    let snapshots = [b, c].map(|id| (id, world.snapshot(id)));
+    world.crash(a, 1);
+    world.until("another leads", |world| world.leader(VOLUMES).is_some());
+    let (voter, snapshot) = snapshots.into_iter().find(|(id, _)| world.leader(VOLUMES) != Some(*id)).unwrap();
+    let term = world.core(voter).shards()[1].term;
+    world.roll_back(voter, snapshot);
+    [a, voter].into_iter().for_each(|id| world.start(id));
+    let is_history = |(_, _, message): &(u64, u64, PeerMessage)| matches!(message, PeerMessage::History(_));
+    world.step(voter, Input::Tick { wall: world.core(voter).stamp() });
+    world.deliver_while(|world| {
+        world.messages.retain(is_history);
+        true
+    });
+    assert!(world.core(voter).waiting().is_none_or(|text| text.contains("is catching up")), "it is admitted");
+    let mut request = Message { term: term.0, log_term: term.0, index: 1 << 20, ..Message::default() };
+    request.set_msg_type(MessageType::MsgRequestVote);
+    deliver(&mut world, (a, voter), request);
+    let state = world.servers[&voter].disks[1].hard_state;
+    assert!(state.term == term && state.vote != ServerId(a), "{state:?}");
+}
+
+#[test]
+fn with_one_server_dead_the_others_restart_by_themselves_unless_both_crash() {
+    let mut world = World::formed(3, 3);
+    let (s, _) = world.attach();
+    let [a, b, c] = world.roles();
+    world.crash(c, 1);
+    for (round, id) in [b, a, a, b].into_iter().enumerate() {
+        world.crash(id, round as u64);
+        world.run(30);
+        world.start(id);
+        world.create(s, ROOT, &format!("f{round}"), NewNode::File);
+        world.run(10);
+    }
+    [a, b].into_iter().for_each(|id| world.stop_cleanly(id));
+    [a, b].into_iter().for_each(|id| world.start(id));
+    world.create(s, ROOT, "after a clean stop", NewNode::File);
+    [a, b].into_iter().for_each(|id| world.crash(id, id));
+    [a, b].into_iter().for_each(|id| world.start(id));
+    assert!(world.waits(a).contains("did not stop cleanly"));
+    assert!(world.core(a).history_at_stop().is_none(), "a stop while it waits is no clean one");
+    [a, b].into_iter().for_each(|id| world.step(id, Input::Proceed { without: vec![ServerId(c)] }));
+    assert!(world.has(s, "after a clean stop"));
+    world.start(c);
+    world.until_caught_up(c);
+    world.check();
+}
+
+#[test]
+fn a_peer_remembers_a_later_run_across_a_clean_stop() {
+    let mut world = World::formed(3, 3);
+    let (s, _) = world.attach();
+    let [a, b, c] = world.roles();
+    world.stop_cleanly(b);
+    let snapshot = world.snapshot(b);
+    world.start(b);
+    world.run(20);
+    world.stop_cleanly(c);
+    world.create(s, ROOT, "acknowledged", NewNode::File);
+    world.stop_cleanly(a);
+    world.roll_back(b, snapshot);
+    [b, c].into_iter().for_each(|id| world.start(id));
+    assert!(world.waits(b).contains("rolled back"));
+    // Restarts do not make it forget that.
+    world.crash(b, 1);
+    assert_eq!(world.servers[&b].history.standing, Standing::RolledBack);
+    [a, b].into_iter().for_each(|id| world.start(id));
+    assert!(world.has(s, "acknowledged"));
+    world.check();
+}
+
+#[test]
+fn a_peer_that_was_cut_off_or_frozen_does_not_vouch_for_a_copy() {
+    for frozen in [false, true] {
+        let mut world = World::formed(3, 3);
+        let (s, _) = world.attach();
+        let [a, b, c] = world.roles();
+        let mut snapshot = world.snapshot(b);
+        let core = if frozen { world.server(c).core.take() } else { None };
+        world.isolated.insert(c);
+        world.create(s, ROOT, "acknowledged", NewNode::File);
+        world.crash(a, 1);
+        if frozen {
+            world.now = world.now + Duration::from_secs(3);
+            world.server(c).core = core;
+            world.run(1);
+        } else {
+            snapshot.history.standing = Standing::Copied;
+        }
+        world.roll_back(b, snapshot);
+        world.isolated.clear();
+        world.start(b);
+        world.waits(b);
+        world.start(a);
+        assert!(world.has(s, "acknowledged"));
+        world.check();
+    }
+}
+
+#[test]
+fn a_copy_from_before_its_peers_joined_learns_the_members_from_them() {
+    let mut world = World::formed(1, 3);
+    let (s, _) = world.attach();
+    let mut snapshot = world.snapshot(1);
+    snapshot.history.standing = Standing::Copied;
+    for id in [2, 3] {
+        world.join(id, None).unwrap();
+        world.make_server(id, true);
+        world.until("it votes", |world| world.place(id) == Some(ServerPlace::Voter));
+    }
+    world.create(s, ROOT, "acknowledged", NewNode::File);
+    world.roll_back(1, snapshot);
+    world.start(1);
+    world.until_caught_up(1);
+    assert!(world.has(s, "acknowledged"));
+    world.check();
+}
+
+#[test]
+fn of_two_processes_with_one_id_the_older_ends() {
+    let mut world = World::formed(3, 3);
+    let [_, b, _] = world.roles();
+    let snapshot = world.snapshot(b);
+    let original = world.server(b).core.take();
+    world.roll_back(b, snapshot);
+    world.start(b);
+    world.run(20);
+    world.server(b).core = original;
+    world.until("it ends", |world| world.servers[&b].stopped.is_some());
+    assert!(world.servers[&b].stopped.as_ref().unwrap().contains("another process"));
+}
+
+#[test]
+fn a_process_that_a_peer_has_seen_beyond_its_log_compares_its_history_again() {
+    let mut world = World::formed(3, 3);
+    let (s, _) = world.attach();
+    let [a, b, c] = world.roles();
+    let mut seen = world.servers[&c].history.peers[&ServerId(b)];
+    world.crash(a, 1);
+    // As after a revert of the whole host, with its memory.
+    seen.applied[1] = LogIndex(world.core(b).shards()[1].last.0 + 1);
+    let message = PeerMessage::History(Box::new(HistoryReport { seen, ..HistoryReport::default() }));
+    world.step(b, Input::Peer { from: ServerId(c), message });
+    assert!(world.waits(b).contains("rolled back"));
+    world.start(a);
+    world.until_caught_up(b);
+    world.create(s, ROOT, "afterwards", NewNode::File);
+    world.check();
+}
+
+#[test]
+fn a_single_server_restarts_by_itself_and_refuses_one_shard_from_another_time() {
+    let mut world = World::formed(1, 3);
+    let (s, _) = world.attach();
+    let [_, old] = world.snapshot(1).disks;
+    world.create(s, ROOT, "acknowledged", NewNode::File);
+    world.crash(1, 1);
+    world.start(1);
+    assert!(world.has(s, "acknowledged"));
+    world.stop_cleanly(1);
+    let server = &world.servers[&1];
+    let recovered =
+        Recovered { cluster: server.disks[0].recover(), volumes: old.recover(), history: server.history.clone() };
+    let refused = MetadataCore::new(world.config.clone(), recovered, world.now).map(drop);
+    assert!(matches!(refused, Err(StartError::RolledBack { shard: VOLUMES, .. })), "{refused:?}");
+}
+
+#[test]
+fn a_server_does_not_wait_for_reports_from_peers_of_the_first_release() {
+    let mut world = World::new(3, 3, |config| config.build = Build::RELEASE_0_1).when_formed();
+    let [a, b, c] = world.roles();
+    world.crash(b, 1);
+    world.start(b);
+    world.isolated.extend([a, c]);
+    world.run(20);
+    assert!(world.core(b).waiting().is_some());
+    world.step(b, Input::Connected { from: Caller::Server(ServerId(a)), build: Build::RELEASE_0_1 });
+    world.run(2);
+    assert_eq!(world.core(b).waiting(), None);
+}

@@ -1,0 +1,113 @@
+//! The file `HISTORY`: the core's [`History`], and what tells the directory from a copy of it.
+//!
+//! ```text
+//! HISTORY:  "HFHIST01" | crc32 of the rest | codec: the files' identities, the history
+//! ```
+//! * The file is replaced in one step, and is durable before the core is told.
+//! * It names the inode number and birth time of itself and of each log's directory. `cp`, `rsync` and `tar` cannot preserve those, so a
+//!   directory restored with them is recognized even if no peer can tell. A snapshot of the block device preserves them.
+//! * Release 0.1 ignores the file.
+
+use holdfast_metadata_core::{History, Input};
+use holdfast_types::checksum::crc32;
+use holdfast_wire::codec;
+use holdfast_wire::history::Standing;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Name of the file.
+pub(crate) const HISTORY: &str = "HISTORY";
+/// Its name while it is written.
+const HISTORY_NEW: &str = "HISTORY.new";
+const MAGIC: &[u8; 8] = b"HFHIST01";
+/// Pause before a failed write is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// What a copy of a file does not share with it. The device is left out: its number may change with a reboot.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct FileIdentity {
+    inode: u64,
+    /// Since 1970; not every file system has it.
+    born: Option<Duration>,
+}
+
+impl FileIdentity {
+    fn of(metadata: &Metadata) -> Self {
+        let born = metadata.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        Self { inode: metadata.ino(), born }
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.inode == other.inode && self.born.zip(other.born).is_none_or(|(one, other)| one == other)
+    }
+}
+
+/// The identities of the history file and of both logs' directories.
+fn identities(data: &Path, file: &Path) -> io::Result<[FileIdentity; 3]> {
+    let of = |path: &Path| fs::metadata(path).map(|metadata| FileIdentity::of(&metadata));
+    Ok([of(file)?, of(&data.join("shard-0/log"))?, of(&data.join("shard-1/log"))?])
+}
+
+/// Reads a directory's history. A directory of release 0.1 has none; one that is damaged or was copied has the standing `Copied`.
+pub(crate) fn read(data: &Path) -> io::Result<History> {
+    let path = data.join(HISTORY);
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(History::default()),
+        other => other?,
+    };
+    let Some((written, mut history)) = decode(&bytes) else {
+        tracing::warn!(path = %path.display(), "the file is damaged; the directory is treated as a copy of unknown age");
+        return Ok(History { standing: Standing::Copied, ..History::default() });
+    };
+    let same = identities(data, &path)?.iter().zip(&written).all(|(now, written)| now.is_same(written));
+    if !same && history.standing != Standing::RolledBack {
+        history.standing = Standing::Copied;
+    }
+    Ok(history)
+}
+
+fn decode(bytes: &[u8]) -> Option<([FileIdentity; 3], History)> {
+    let (sum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
+    (u32::from_le_bytes(*sum) == crc32(body)).then(|| codec::decode(body).ok())?
+}
+
+/// Replaces the file. Durable on return.
+pub(crate) fn write(data: &Path, history: &History) -> io::Result<()> {
+    let partial = data.join(HISTORY_NEW);
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
+    let body = codec::encode(&(identities(data, &partial)?, history));
+    file.write_all(&[MAGIC, &crc32(&body).to_le_bytes()[..], &body].concat())?;
+    file.sync_all()?;
+    fs::rename(partial, data.join(HISTORY))?;
+    File::open(data)?.sync_all()
+}
+
+/// Starts the thread that writes the file for the core, and retries until a write succeeds. It ends when the sender is dropped.
+pub(crate) fn start_writer(
+    data: PathBuf,
+    confirm: impl Fn(Input) + Send + 'static,
+) -> io::Result<(Sender<History>, JoinHandle<()>)> {
+    let (sender, queue) = channel::<History>();
+    let thread = std::thread::Builder::new().name("history".into()).spawn(move || {
+        while let Ok(history) = queue.recv() {
+            let mut logged = false;
+            while let Err(error) = write(&data, &history) {
+                if !std::mem::replace(&mut logged, true) {
+                    tracing::warn!(%error, directory = %data.display(), "cannot write {HISTORY}; retrying");
+                }
+                // The core asks for one write at a time, so nothing else arrives meanwhile.
+                if queue.recv_timeout(RETRY).err() == Some(RecvTimeoutError::Disconnected) {
+                    return;
+                }
+            }
+            confirm(Input::HistoryPersisted);
+        }
+    })?;
+    Ok((sender, thread))
+}

@@ -1,0 +1,174 @@
+//! A world in which clients work while one metadata directory after the other is rolled back, in whole or in part.
+//!
+//! Each rollback is one that the design can expose: the peers run and are connected, or all servers crash, or the copy is recognized as one.
+//! The usual checks judge the run: one leader per term, one entry per index, and no acknowledged change lost.
+
+use super::{Failure, Outcome, Sim, judged};
+use crate::Local;
+use crate::setup::{Flavour, Setup};
+use holdfast_journal::memory::Loss;
+use holdfast_journal::{Disk, DiskFile, MemoryDisk};
+use holdfast_metadata_core::History;
+use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
+use holdfast_wire::history::Standing;
+use std::time::Duration;
+
+const ROUNDS: u32 = 6;
+/// All rounds are over by then.
+const OVER_BY: Duration = Duration::from_secs(100);
+/// With all servers up, they have caught up after so long.
+const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(15);
+
+/// A server's directory at one moment.
+struct Snapshot {
+    logs: [MemoryDisk; 2],
+    tables: [MemoryTable; 2],
+    history: History,
+}
+
+/// What becomes of the third server while entries are committed without it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Third {
+    KeepsUp,
+    Crashes,
+    IsCutOff,
+}
+
+fn copy_disk(disk: &MemoryDisk, seed: u64) -> std::io::Result<MemoryDisk> {
+    let copy = MemoryDisk::new(seed);
+    for (name, bytes) in disk.contents() {
+        let file = copy.create(&name)?;
+        file.write_at(&bytes, 0)?;
+        file.sync_data()?;
+    }
+    copy.sync_directory()?;
+    Ok(copy)
+}
+
+fn copy_table(table: &MemoryTable) -> MemoryTable {
+    let (copy, mut rows) = (MemoryTable::new(), Batch::new());
+    table.range(KeyRange::all()).flatten().for_each(|(key, value)| rows.put(key, value));
+    copy.commit(rows).and_then(|()| copy.persist()).expect("a table in memory takes everything");
+    copy
+}
+
+fn snapshot(sim: &Sim, at: usize) -> Snapshot {
+    let server = &sim.servers[at];
+    Snapshot {
+        logs: server.disks.each_ref().map(|disk| copy_disk(disk, sim.seed).expect("a disk in memory has room")),
+        tables: server.tables.each_ref().map(copy_table),
+        history: server.history.clone(),
+    }
+}
+
+/// Puts back the whole directory, one shard's folder, or one log.
+fn restore(sim: &mut Sim, at: usize, snapshot: Snapshot) {
+    let (part, shard) = (sim.prng.below(4), sim.prng.below(2) as usize);
+    let server = &mut sim.servers[at];
+    if part < 2 {
+        (server.disks, server.tables, server.history) = (snapshot.logs, snapshot.tables, snapshot.history);
+        return;
+    }
+    server.disks[shard] = snapshot.logs[shard].clone();
+    if part == 2 {
+        server.tables[shard] = snapshot.tables[shard].clone();
+    }
+}
+
+fn pause(sim: &mut Sim, ms_min: u64, ms_max: u64) -> Result<(), String> {
+    let length = Duration::from_millis(sim.prng.between(ms_min, ms_max));
+    sim.advance(length)
+}
+
+fn until_caught_up(sim: &mut Sim) -> Result<(), String> {
+    let end = sim.world.now() + CAUGHT_UP_WITHIN;
+    loop {
+        let waiting = sim.servers.iter().flat_map(|server| &server.life).find_map(|life| life.core.waiting());
+        if waiting.is_none() && sim.leader_of(0).is_some() && sim.leader_of(1).is_some() {
+            return sim.advance(Duration::from_millis(500));
+        }
+        if sim.world.now() > end {
+            return Err(format!("the servers are all up, and do not catch up: {waiting:?}"));
+        }
+        sim.advance(Duration::from_millis(50))?;
+    }
+}
+
+fn round(sim: &mut Sim) -> Result<(), String> {
+    let mut order = [0, 1, 2];
+    sim.prng.shuffle(&mut order);
+    let [holder, victim, third] = order.map(|at| sim.servers[at].actor);
+    let stopped = sim.prng.chance(1, 2);
+    if stopped {
+        let clean = sim.servers[order[1]].life.as_ref().and_then(|life| life.core.history_at_stop());
+        sim.crash_actor(victim, Loss::Process);
+        sim.servers[order[1]].history = clean.ok_or("a server that has caught up cannot stop cleanly")?;
+    }
+    let copy = snapshot(sim, order[1]);
+    sim.restart_actor(victim);
+    pause(sim, 0, 600)?;
+    let fate = *sim.prng.pick(&[Third::KeepsUp, Third::Crashes, Third::Crashes, Third::IsCutOff]);
+    sim.world.trace().note(&[], || format!("rollback of {victim}, stopped: {stopped}; {third} {fate:?}"));
+    match fate {
+        Third::KeepsUp => {}
+        Third::Crashes => sim.crash_actor(third, Loss::Power),
+        Third::IsCutOff => [holder, victim].into_iter().for_each(|other| {
+            sim.world.network().block(third, other);
+            sim.world.network().block(other, third);
+        }),
+    }
+    pause(sim, 500, 3_000)?;
+    sim.crash_actor(victim, Loss::Process);
+    if fate != Third::KeepsUp {
+        sim.crash_actor(holder, Loss::Power);
+    }
+    restore(sim, order[1], copy);
+    if fate == Third::IsCutOff {
+        sim.servers[order[1]].history.standing = Standing::Copied;
+    }
+    sim.world.network().unblock_all();
+    // Mostly the one server that holds everything comes last.
+    let mut starts = [third, victim, holder];
+    let shuffled = if sim.prng.chance(1, 3) { 3 } else { 2 };
+    sim.prng.shuffle(&mut starts[..shuffled]);
+    for actor in starts {
+        sim.restart_actor(actor);
+        pause(sim, 0, 2_500)?;
+    }
+    until_caught_up(sim)
+}
+
+/// Runs it to the end. `trusting` plants the bug that servers do not compare their histories.
+///
+/// # Errors
+/// [`Failure`]: a rolled-back directory has won, a server has panicked or halted, or the servers did not catch up.
+pub fn run_with_rollbacks(seed: u64, trusting: bool) -> Result<Outcome, Failure> {
+    // No ambushes: those are other flavours'.
+    let (flavour, hostile) = (Flavour::Slow, OVER_BY);
+    let (calls, slots, think_ms) = (1_500, 2, 300);
+    let setup = Setup {
+        flavour,
+        hostile,
+        calls,
+        slots,
+        think_ms,
+        nodes: 4,
+        clients: 3,
+        directed: true,
+        ..Setup::of(seed, None)
+    };
+    judged(Sim::new(seed, setup, 0), |sim| {
+        for at in 0..sim.servers.len() {
+            sim.servers[at].trusting = trusting;
+            sim.start_server(at);
+        }
+        (0..sim.nodes.len()).for_each(|at| sim.start_node(at));
+        for at in 0..3 {
+            sim.world.after(sim.clients[at].actor, Duration::from_millis(500), Local::MountNow);
+        }
+        sim.world.after(sim.director, hostile, Local::Heal);
+        sim.advance(Duration::from_secs(5))?;
+        (0..ROUNDS).try_for_each(|_| round(sim))?;
+        sim.run_to_the_end()
+    })
+}
