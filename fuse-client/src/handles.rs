@@ -23,6 +23,9 @@ struct OpenFile {
     may_map: bool,
     /// The request that opened it.
     request: u64,
+    /// Reads through it use the page cache and set the access time. Not part of the record that the next worker gets.
+    #[serde(skip)]
+    reads_cached: bool,
 }
 
 /// What to write through.
@@ -49,6 +52,8 @@ struct Table {
     open: HashMap<InodeId, usize>,
     /// Open files that have lost writes for lack of space since their last `fsync`.
     out_of_space: HashMap<u64, Errno>,
+    /// How many of them read through the page cache and set the access time.
+    cached_readers: HashMap<InodeId, usize>,
     /// Where they are on record, if anybody goes on after us.
     store: Option<Arc<Store>>,
 }
@@ -109,11 +114,30 @@ impl Handles {
     /// need; with the kernel's write-back cache for writing at all.
     pub fn opened(&self, handle: HandleId, inode: InodeId, mode: OpenMode, may_map: bool, request: u64) -> u64 {
         let mut table = lock(&self.0);
-        let file = OpenFile { inode, mode, other: None, may_map, request };
+        let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false };
         table.count(&file);
         table.files.insert(handle.0, file);
         table.note(handle.0);
         handle.0
+    }
+
+    /// Notes that reads through an open file use the page cache and set the access time.
+    pub fn set_reads_cached(&self, number: u64) {
+        let Table { files, cached_readers, .. } = &mut *lock(&self.0);
+        if let Some(file) = files.get_mut(&number) {
+            file.reads_cached = true;
+            *cached_readers.entry(file.inode).or_default() += 1;
+        }
+    }
+
+    /// Whether that was noted of an open file.
+    pub fn reads_cached(&self, number: u64) -> bool {
+        lock(&self.0).files.get(&number).is_some_and(|file| file.reads_cached)
+    }
+
+    /// Whether it was noted of any open file of an inode.
+    pub fn has_cached_reader(&self, inode: InodeId) -> bool {
+        lock(&self.0).cached_readers.contains_key(&inode)
     }
 
     /// Whether the kernel may hold pages of a file that were written to through a mapping, and that we have not seen. A mapping keeps
@@ -181,6 +205,9 @@ impl Handles {
         count_down(&mut table.open, file.inode);
         if file.may_map {
             count_down(&mut table.mappable, file.inode);
+        }
+        if file.reads_cached {
+            count_down(&mut table.cached_readers, file.inode);
         }
         [Some(HandleId(number)), file.other].into_iter().flatten().collect()
     }

@@ -27,13 +27,21 @@ struct Inode {
     attributes_until: Option<Instant>,
     /// The kernel may believe that it has set-id bits.
     set_ids: bool,
+    /// It was seen under the name of a WAL index.
+    wal_index: bool,
     /// Of a directory that other hosts may remove: how it was told last. Whoever has just opened it looks at it (opendir(3)).
     directory: Option<Box<Attributes>>,
 }
 
 /// One of which the kernel knows what an earlier process has told it.
-const UNKNOWN: Inode =
-    Inode { lookups: 0, kind: FileKind::File, attributes_until: None, set_ids: false, directory: None };
+const UNKNOWN: Inode = Inode {
+    lookups: 0,
+    kind: FileKind::File,
+    attributes_until: None,
+    set_ids: false,
+    wal_index: false,
+    directory: None,
+};
 
 /// A name within a directory.
 pub type Name = (InodeId, Box<[u8]>);
@@ -88,6 +96,16 @@ impl Known {
     /// Set-id bits were cleared by a write, whose answer does not tell the mode. True if the kernel may believe otherwise.
     pub fn set_ids_cleared(&self, inode: InodeId) -> bool {
         lock(&self.inodes).get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.set_ids))
+    }
+
+    /// Notes that a known inode has the name of a WAL index.
+    pub fn set_wal_index(&self, inode: InodeId) {
+        lock(&self.inodes).entry(inode).and_modify(|known| known.wal_index = true);
+    }
+
+    /// Whether that was noted.
+    pub fn is_wal_index(&self, inode: InodeId) -> bool {
+        lock(&self.inodes).get(&inode).is_some_and(|known| known.wal_index)
     }
 
     /// The kernel forgot lookups. Returns whether they were the last.

@@ -3,21 +3,24 @@
 //! Invariants:
 //! * It is done by threads that serve no request: forgetting an inode may wait for its pages (a read that we have yet to answer),
 //!   forgetting a name for its directory's lock (a mutation that we have yet to answer).
-//! * [`Invalidator::run`] returns when the kernel believes nothing of what it was given, with one exception: if no name was
-//!   forgotten for [`NAME_PATIENCE`], a directory's lock is held by a mutation of our own. Two hosts that change each other's
-//!   directories would wait for each other for ever, so all names are expired at once, which takes no lock (Linux 6.16); where the
-//!   kernel cannot, the wait goes on: the mutation in front will be answered, for the service never queues it behind a recall.
+//! * [`Invalidator::run`] returns when the kernel has nothing cached of what it was given. It waits for a directory's lock: the service
+//!   never queues the mutation that holds it behind a recall. No name outlives [`TIMEOUT_MAX`], so neither does that wait.
+//! * Names are expired, never dropped: dropping one (`FUSE_NOTIFY_INC_EPOCH`, or a plain invalidation) unmounts whatever is mounted on or
+//!   below it, in every namespace. A kernel that cannot expire names gets short timeouts, and they are waited out.
 
 use crate::device::KernelCache;
+use crate::fs::TIMEOUT_MAX;
 use crate::inodes::Name;
 use crate::sync::lock;
 use holdfast_types::InodeId;
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
+use std::time::{Duration, Instant};
 
-/// How long no name may be forgotten before a lock is suspected.
-const NAME_PATIENCE: Duration = Duration::from_millis(20);
+/// Timeout of names on a kernel that cannot expire them: a second host's mount waits so long.
+pub(crate) const UNEXPIRABLE_NAME_TIMEOUT: Duration = Duration::from_secs(1);
+/// The kernel starts a timeout when the caller takes up the answer, and counts in ticks. By eye.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
 /// Threads. More than one, so that one that waits does not hold up the rest.
 const THREADS: usize = 4;
 
@@ -61,16 +64,38 @@ impl Invalidator {
 
     /// Makes the kernel forget these inodes' attributes and pages (dirty mapped ones are written first) and these names. Blocks.
     pub fn run(&self, inodes: Vec<InodeId>, names: Vec<Name>) {
-        let names = self.submit(names, |kernel, (parent, name)| kernel.forget_name(parent, &name));
-        let inodes = self.submit(inodes, |kernel, inode| kernel.forget_inode(inode));
-        if names.stalls(NAME_PATIENCE) {
-            if self.0.kernel.forget_all_names() {
-                tracing::debug!("a directory is locked: all names were expired at once");
-            } else {
-                names.wait();
-            }
+        let batch = Arc::new(Batch { left: Mutex::new(inodes.len()), changed: Condvar::new() });
+        for inode in inodes {
+            let batch = batch.clone();
+            self.start(move |kernel| {
+                kernel.forget_inode(inode);
+                batch.finished_one();
+            });
         }
-        inodes.wait();
+        if !names.is_empty() {
+            self.expire(names);
+        }
+        batch.wait();
+    }
+
+    /// Returns when the names have expired, at the latest by their own timeouts.
+    fn expire(&self, names: Vec<Name>) {
+        if !self.0.kernel.expires_names() {
+            return std::thread::sleep(UNEXPIRABLE_NAME_TIMEOUT + TIMEOUT_MARGIN);
+        }
+        let limit = TIMEOUT_MAX + TIMEOUT_MARGIN;
+        let (work, run_out, (done, finished)) = (self.0.clone(), Instant::now() + limit, mpsc::channel::<()>());
+        // Not on the shared threads: a rename holds its directory while it waits for a write to the file, which may need one of them.
+        let thread = std::thread::Builder::new().name("inval-names".into()).spawn(move || {
+            for (parent, name) in names.iter().take_while(|_| Instant::now() < run_out) {
+                work.kernel.forget_name(*parent, name);
+            }
+            drop(done);
+        });
+        match thread {
+            Ok(_) => _ = finished.recv_timeout(limit),
+            Err(_) => std::thread::sleep(limit),
+        }
     }
 
     /// The kernel, for what does not wait.
@@ -82,18 +107,6 @@ impl Invalidator {
     pub(crate) fn start(&self, job: impl FnOnce(&dyn KernelCache) + Send + 'static) {
         lock(&self.0.queue).jobs.push_back(Box::new(job));
         self.0.arrived.notify_one();
-    }
-
-    fn submit<T: Send + 'static>(&self, all: Vec<T>, forget: fn(&dyn KernelCache, T)) -> Arc<Batch> {
-        let batch = Arc::new(Batch { left: Mutex::new(all.len()), changed: Condvar::new() });
-        for one in all {
-            let batch = batch.clone();
-            self.start(move |kernel| {
-                forget(kernel, one);
-                batch.finished_one();
-            });
-        }
-        batch
     }
 }
 
@@ -113,23 +126,6 @@ impl Batch {
     fn wait(&self) {
         let left = lock(&self.left);
         drop(self.changed.wait_while(left, |left| *left > 0).unwrap_or_else(PoisonError::into_inner));
-    }
-
-    /// Waits until all is done; true if for `patience` nothing was.
-    fn stalls(&self, patience: Duration) -> bool {
-        let mut left = lock(&self.left);
-        while *left > 0 {
-            let before = *left;
-            let (now, timeout) = self
-                .changed
-                .wait_timeout_while(left, patience, |left| *left == before)
-                .unwrap_or_else(PoisonError::into_inner);
-            if timeout.timed_out() && *now == before {
-                return true;
-            }
-            left = now;
-        }
-        false
     }
 }
 
@@ -153,13 +149,12 @@ fn work_on(work: &Work) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::mpsc;
 
     struct Kernel {
         forgotten: mpsc::Sender<String>,
         /// Names in this directory wait until something arrives here.
         locked: (InodeId, Mutex<mpsc::Receiver<()>>),
-        epoch: bool,
+        expires: bool,
     }
 
     impl KernelCache for Kernel {
@@ -178,16 +173,15 @@ mod tests {
             let _ = self.forgotten.send(format!("{parent}/{}", name.escape_ascii()));
         }
 
-        fn forget_all_names(&self) -> bool {
-            let _ = self.forgotten.send("all".into());
-            self.epoch
+        fn expires_names(&self) -> bool {
+            self.expires
         }
     }
 
-    fn kernel(epoch: bool) -> (Invalidator, mpsc::Receiver<String>, mpsc::Sender<()>) {
+    fn kernel(expires: bool) -> (Invalidator, mpsc::Receiver<String>, mpsc::Sender<()>) {
         let (forgotten, seen) = mpsc::channel();
         let (unlock, locked) = mpsc::channel();
-        let kernel = Kernel { forgotten, locked: (InodeId(5), Mutex::new(locked)), epoch };
+        let kernel = Kernel { forgotten, locked: (InodeId(5), Mutex::new(locked)), expires };
         (Invalidator::new(kernel).expect("threads start"), seen, unlock)
     }
 
@@ -201,24 +195,26 @@ mod tests {
     }
 
     #[test]
-    fn a_locked_directory_does_not_hold_up_the_answer() {
+    fn a_locked_directory_is_waited_for_and_holds_up_no_other_job() {
         let (invalidator, seen, unlock) = kernel(true);
-        invalidator.run(vec![InodeId(7)], vec![(InodeId(5), Box::from(*b"x")), (InodeId::ROOT, Box::from(*b"y"))]);
-        let mut all: Vec<String> = seen.try_iter().collect();
-        all.sort();
-        assert_eq!(all, ["all", "ino1/y", "ino7"]);
-        unlock.send(()).expect("a thread waits");
-        assert_eq!(seen.recv().expect("it goes on"), "ino5/x");
+        let names = vec![(InodeId(5), Box::from(*b"x")); THREADS];
+        std::thread::scope(|scope| {
+            let waits = scope.spawn(|| invalidator.run(vec![InodeId(7)], names));
+            assert_eq!(seen.recv().expect("inodes do not wait for it"), "ino7");
+            invalidator.start(|kernel| kernel.forget_inode(InodeId(8)));
+            assert_eq!(seen.recv().expect("nor do later jobs"), "ino8");
+            assert!(!waits.is_finished());
+            drop(unlock);
+        });
+        assert_eq!(seen.try_iter().collect::<Vec<_>>(), ["ino5/x"; THREADS]);
     }
 
     #[test]
-    fn a_kernel_without_epochs_is_waited_for() {
-        let (invalidator, seen, unlock) = kernel(false);
-        let waits = std::thread::spawn(move || invalidator.run(vec![], vec![(InodeId(5), Box::from(*b"x"))]));
-        assert_eq!(seen.recv().expect("it is tried"), "all");
-        assert!(!waits.is_finished());
-        unlock.send(()).expect("a thread waits");
-        waits.join().expect("returns");
-        assert_eq!(seen.recv().expect("forgotten"), "ino5/x");
+    fn names_that_the_kernel_cannot_expire_are_left_to_run_out() {
+        let (invalidator, seen, _unlock) = kernel(false);
+        let begun = Instant::now();
+        invalidator.run(vec![InodeId(7)], vec![(InodeId::ROOT, Box::from(*b"x"))]);
+        assert!(begun.elapsed() > UNEXPIRABLE_NAME_TIMEOUT);
+        assert_eq!(seen.try_iter().collect::<Vec<_>>(), ["ino7"]);
     }
 }

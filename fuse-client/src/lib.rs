@@ -5,7 +5,8 @@
 //! blocks.
 //!
 //! `run` a mount from beginning to end · `config` · `options` the text after `-o` · `mount`, `mounted` · `device/` · `fs/` · `inodes`, `pages` what the
-//! kernel knows · `handles` open files · `attrs` · `invalidate` making the kernel forget · `syncfs` making it write · `memfd` the
+//! kernel knows · `handles` open files · `listings` open directories · `credentials` of callers ·
+//! `attrs` · `invalidate` making the kernel forget · `syncfs` making it write · `memfd` the
 //! write buffer's memory · `errno` the one table · `sync` locks · `barrier` syncs and unmounts that wait ·
 //! `supervisor`, `survival/` what outlives this process · `aftermath`, `lost` what becomes of bytes that cannot be sent any more.
 
@@ -13,6 +14,7 @@ mod aftermath;
 pub mod attrs;
 mod barrier;
 mod config;
+mod credentials;
 pub mod device;
 pub mod errno;
 pub mod fs;
@@ -20,6 +22,7 @@ mod gate;
 mod handles;
 mod inodes;
 mod invalidate;
+mod listings;
 mod lost;
 mod memfd;
 pub mod mount;

@@ -34,6 +34,8 @@ struct Told {
 struct File {
     /// It may have pages, beside those that are being dropped.
     filled: bool,
+    /// No page was filled at or above this offset, apart from those that are being dropped.
+    filled_to: u64,
     /// Drops under way.
     dropping: u32,
     /// Requests under way that fill pages, or ask for attributes.
@@ -89,11 +91,29 @@ impl Pages {
         std::mem::replace(&mut table.files.entry(inode).or_default().filled, true) && !table.in_doubt(inode)
     }
 
-    /// A request fills pages, or asks for the attributes of a file that may have some.
-    pub fn request_begins(&self, inode: InodeId, fills: bool) {
+    /// An earlier process may have filled any page of a file.
+    pub fn inherited(&self, inode: InodeId) {
         let mut table = lock(&self.0);
         let file = table.files.entry(inode).or_default();
-        file.filled |= fills;
+        (file.filled, file.filled_to) = (true, u64::MAX);
+    }
+
+    /// A direct write has changed the bytes from `start` up to `end`. Returns whether pages may show the old ones; the caller drops them.
+    pub fn bypassed(&self, inode: InodeId, start: u64, end: u64) -> bool {
+        let mut table = lock(&self.0);
+        let Some(file) = table.files.get_mut(&inode).filter(|file| start < file.filled_to) else { return false };
+        if end >= file.filled_to {
+            file.filled_to = start;
+        }
+        true
+    }
+
+    /// A request fills pages up to an offset, or asks for the attributes of a file that may have some.
+    pub fn request_begins(&self, inode: InodeId, fills_to: Option<u64>) {
+        let mut table = lock(&self.0);
+        let file = table.files.entry(inode).or_default();
+        file.filled |= fills_to.is_some();
+        file.filled_to = file.filled_to.max(fills_to.unwrap_or(0));
         file.requests += 1;
     }
 
@@ -200,10 +220,22 @@ mod tests {
     }
 
     #[test]
+    fn a_direct_write_drops_pages_only_where_some_were_filled() {
+        let pages = Pages::default();
+        pages.opened(A);
+        assert!(!pages.bypassed(A, 0, 100), "nothing was read");
+        pages.request_begins(A, Some(8192));
+        assert!(!pages.bypassed(A, 8192, 9000));
+        assert!(pages.bypassed(A, 0, 100) && pages.bypassed(A, 5000, 5100), "pages above the first write stay");
+        assert!(pages.bypassed(A, 5100, u64::MAX), "an append");
+        assert!(!pages.bypassed(A, 5200, u64::MAX), "the last page was not read again");
+    }
+
+    #[test]
     fn pages_without_a_lease_are_due_when_the_first_is_old_and_none_is_being_filled() {
         let (pages, now) = (Pages::default(), Instant::now());
         for later in [Duration::ZERO, UNLEASED / 2] {
-            pages.request_begins(A, true);
+            pages.request_begins(A, Some(4096));
             pages.unleased(A, now + later);
             assert!(pages.due(now + UNLEASED).is_empty());
             pages.request_ended(A);

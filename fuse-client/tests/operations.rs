@@ -92,9 +92,6 @@ impl KernelCache for Kernel {
         let _ = self.0.send(inode);
     }
     fn forget_name(&self, _: InodeId, _: &[u8]) {}
-    fn forget_all_names(&self) -> bool {
-        false
-    }
 }
 
 /// On a volume that answers at once and may be cached, and on one that answers later and may not.

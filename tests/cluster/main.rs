@@ -35,6 +35,7 @@ mod start_order;
 mod storage_disks;
 mod survival;
 mod telemetry;
+mod two_hosts;
 mod two_mounts;
 mod up;
 mod upgrade;

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -21,35 +21,6 @@ fn python(at: &Path, script: &str) -> String {
     let said = run(&mut command, LIMIT).expect("ends");
     assert!(said.success, "{script}\n{}{}", said.stdout, said.stderr);
     said.stdout.trim().to_owned()
-}
-
-#[test]
-fn a_write_by_a_stranger_to_the_group_leaves_a_bit_that_means_nothing() {
-    let name = "differences::a_write_by_a_stranger_to_the_group_leaves_a_bit_that_means_nothing";
-    if !can_mount(name, &["setpriv"]) {
-        return;
-    }
-    let up = Up::start(&[]).expect("up is ready");
-    let file = up.mount().join("f");
-    let write = |mode: u32, user: &[&str]| {
-        fs::write(&file, "x").expect("writes");
-        chown(&file, Some(1000), Some(1000)).expect("given away");
-        fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("set");
-        let mut command = Command::new("setpriv");
-        command.args(user).args(["bash", "-c", "echo more >> \"$0\""]).arg(&file);
-        must(&mut command, LIMIT).expect("writes");
-        file.metadata().expect("stat").mode() & 0o7777
-    };
-    let stranger = ["--reuid", "65534", "--regid", "65534", "--clear-groups"];
-    let member = ["--reuid", "65534", "--regid", "65534", "--groups", "1000"];
-    assert_eq!(write(0o2666, &stranger), 0o2666, "a local disk says 666");
-    assert_eq!(write(0o2666, &member), 0o2666, "as on a local disk");
-    assert_eq!(
-        write(0o6777, &stranger),
-        0o777,
-        "as on a local disk: where the group may execute it, the bit means something"
-    );
-    assert_eq!(write(0o6777, &member), 0o777, "as on a local disk");
 }
 
 #[test]

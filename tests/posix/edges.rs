@@ -346,7 +346,6 @@ fn reading_sets_the_access_time_once() {
     fs::write(up.mount().join("f"), "text").expect("writes");
     let (before, changed, ctime) = times(up.mount());
     assert!(before <= changed);
-    // The kernel has the file's pages in its cache, and what it reads there nobody sees.
     up.process().terminate(LIMIT).expect("ends");
     up.restart().expect("starts again");
     assert_eq!(fs::read(up.mount().join("f")).expect("reads"), b"text");

@@ -7,6 +7,7 @@ mod differences;
 mod edges;
 mod mount_helper;
 mod oracle;
+mod permissions;
 mod turns;
 
 use std::collections::BTreeSet;

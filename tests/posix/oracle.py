@@ -30,25 +30,9 @@ def acl(entries):
 LONG_AGO = 1_300_000_000 * 10**9
 
 
-class Mode:
-    """A file's mode. A write by somebody who is not of the file's group takes its set-group-id bit on a local disk, also where the group may
-    not execute it; the kernel does not tell a file system in user space who is of which group (docs/posix.md). Of an inode that such a
-    write has been tried on (`blurred`) the bit says nothing, until it is set anew; of all others it must be the same."""
-
-    def __init__(self, bits, blurred):
-        self.bits, self.blurred = bits, blurred
-
-    def __eq__(self, other):
-        differs = self.bits ^ other.bits
-        return differs == 0 or (differs == stat.S_ISGID and (self.blurred or other.blurred))
-
-    def __repr__(self):
-        return oct(self.bits) + "?" * self.blurred
-
-
 class Read:
-    """A time of reading. One that was set is the same on both sides as long as neither has seen a read, which the mount does not see where
-    the kernel reads from its own cache (docs/posix.md)."""
+    """A time of reading. One that was set is the same on both sides as long as neither has seen a read, which the mount does not always
+    see where the kernel reads from its own cache (docs/posix.md)."""
 
     def __init__(self, nanos):
         self.nanos = nanos
@@ -69,8 +53,8 @@ class Side:
         # Not so when it is tried out on two local directories.
         self.is_mount = any(line.split()[1] == os.path.realpath(path) and line.split()[2].endswith(".holdfast") for line in open("/proc/mounts"))
         self.open = {}
-        # Inodes whose set-group-id bit a write may have taken or not; and the last time of change that was seen of each.
-        self.blurred, self.changed = set(), {}
+        # The last time of change that was seen of each inode.
+        self.changed = {}
 
     def path(self, name):
         return f"/proc/self/fd/{self.root}/".encode() + name
@@ -109,16 +93,6 @@ class Oracle:
         used = [slot for slot in self.slots if slot in self.sides[0].open]
         return self.random.choice(used) if used else None
 
-    def writes(self, side, target):
-        """What is to be said before a file, open or by its name, is written to."""
-        uid, gid, groups = self.user
-        try:
-            seen = os.fstat(target) if isinstance(target, int) else os.stat(target, dir_fd=side.root)
-        except OSError:
-            return
-        if uid != 0 and seen.st_mode & stat.S_ISGID and not seen.st_mode & stat.S_IXGRP and seen.st_gid not in [gid, *groups]:
-            side.blurred.add(seen.st_ino)
-
     # ---- operations: each returns what is done on a side, or None if it does not apply now ----
 
     def op_open(self):
@@ -130,8 +104,6 @@ class Oracle:
         def do(side):
             if slot in side.open:
                 os.close(side.open.pop(slot))
-            if flags & os.O_TRUNC:
-                self.writes(side, name)
             side.open[slot] = os.open(name, flags | os.O_CLOEXEC | os.O_NONBLOCK, mode, dir_fd=side.root)
         return do
 
@@ -147,22 +119,18 @@ class Oracle:
         slot = self.slot()
         return slot is not None and (lambda side: os.close(side.open.pop(slot)))
 
-    def with_open(self, action, writes=False):
+    def with_open(self, action):
         slot = self.slot()
-        def do(side):
-            if writes:
-                self.writes(side, side.open[slot])
-            return action(side.open[slot])
-        return slot is not None and do
+        return slot is not None and (lambda side: action(side.open[slot]))
 
     def op_write(self):
         (start, length), long = self.range(), self.random.random() < 0.05
         data = self.bytes(length * (10 if long else 1))
-        return self.with_open(lambda fd: os.pwrite(fd, data, start), writes=True)
+        return self.with_open(lambda fd: os.pwrite(fd, data, start))
 
     def op_append(self):
         data = self.bytes(self.random.randrange(1, 5000))
-        return self.with_open(lambda fd: os.write(fd, data) and os.lseek(fd, 0, os.SEEK_CUR), writes=True)
+        return self.with_open(lambda fd: os.write(fd, data) and os.lseek(fd, 0, os.SEEK_CUR))
 
     def op_read(self):
         start, length = self.range()
@@ -180,7 +148,6 @@ class Oracle:
                 buffer = mmap.mmap(-1, length)
                 if write:
                     buffer.write(data)
-                    self.writes(side, fd)
                     return os.pwritev(fd, [buffer], start)
                 count = os.preadv(fd, [buffer], start)
                 return buffer[:count]
@@ -206,18 +173,15 @@ class Oracle:
     def op_truncate(self):
         size = self.random.choice([0, self.range()[0], self.random.randrange(LENGTH)])
         if self.random.random() < 0.5:
-            return self.with_open(lambda fd: os.ftruncate(fd, size), writes=True)
+            return self.with_open(lambda fd: os.ftruncate(fd, size))
         name = self.name()
-        def do(side):
-            self.writes(side, name)
-            os.truncate(side.path(name), size)
-        return do
+        return lambda side: os.truncate(side.path(name), size)
 
     def op_fallocate(self):
         start, length = self.range()
         mode = self.random.choice([0, KEEP, PUNCH | KEEP, PUNCH | KEEP, ZERO, ZERO | KEEP, PUNCH, ZERO | PUNCH | KEEP])
         length = 0 if self.random.random() < 0.02 else length * self.random.choice([1, 1, 10])
-        return self.with_open(lambda fd: fallocate(fd, mode, start, length), writes=True)
+        return self.with_open(lambda fd: fallocate(fd, mode, start, length))
 
     def op_collapse(self):
         mode, slot = self.random.choice([COLLAPSE, INSERT]), self.slot()
@@ -238,7 +202,6 @@ class Oracle:
         length *= self.random.choice([1, 20])
         def do(side):
             done = 0
-            self.writes(side, side.open[target])
             while done < length:
                 count = os.copy_file_range(side.open[source], side.open[target], length - done, start + done, to + done)
                 if count == 0:
@@ -313,10 +276,7 @@ class Oracle:
 
     def op_chmod(self):
         name, mode = self.any(), self.random.choice([0o644, 0o4755, 0o2750, 0o2666, 0o1777, 0o070, 0o007, 0o751])
-        def do(side):
-            os.chmod(name, mode, dir_fd=side.root)
-            side.blurred.discard(os.stat(name, dir_fd=side.root).st_ino)
-        return do
+        return lambda side: os.chmod(name, mode, dir_fd=side.root)
 
     def op_chown(self):
         name, ids = self.any(), [-1, 0, 1000, 1001, 1002, 1003]
@@ -382,7 +342,6 @@ class Oracle:
             fd = os.open(name, flags | os.O_NONBLOCK | os.O_NOFOLLOW, dir_fd=side.root)
             try:
                 regular = stat.S_ISREG(os.fstat(fd).st_mode)
-                self.writes(side, fd)
                 return os.write(fd, data) if write and regular and flags != os.O_RDONLY else None
             finally:
                 os.close(fd)
@@ -421,9 +380,6 @@ class Oracle:
         except OSError as error:
             return errno.errorcode[error.errno]
 
-    def mode(self, side, seen):
-        return Mode(seen.st_mode, seen.st_ino in side.blurred)
-
     def times(self, side, seen):
         """Times that were set, and no others; and none of change that goes back."""
         before = side.changed.get(seen.st_ino, seen.st_ctime_ns)
@@ -441,14 +397,14 @@ class Oracle:
         except OSError as error:
             return errno.errorcode[error.errno]
         size = 0 if stat.S_ISDIR(seen.st_mode) else seen.st_size
-        return self.mode(side, seen), seen.st_nlink, seen.st_uid, seen.st_gid, size, seen.st_rdev, self.times(side, seen)
+        return oct(seen.st_mode), seen.st_nlink, seen.st_uid, seen.st_gid, size, seen.st_rdev, self.times(side, seen)
 
     def look_at_open(self, side, fd):
         try:
             seen = os.fstat(fd)
         except OSError as error:
             return errno.errorcode[error.errno]
-        return self.mode(side, seen), seen.st_nlink, 0 if stat.S_ISDIR(seen.st_mode) else seen.st_size, self.times(side, seen)
+        return oct(seen.st_mode), seen.st_nlink, 0 if stat.S_ISDIR(seen.st_mode) else seen.st_size, self.times(side, seen)
 
     def tree(self, side):
         found = {}
@@ -475,12 +431,6 @@ class Oracle:
 
     def compare_trees(self, number):
         trees = [self.tree(side) for side in self.sides]
-        for side in self.sides:
-            # A local disk gives the numbers of inodes that are gone to others.
-            there = {os.fstat(fd).st_ino for fd in side.open.values()}
-            for path in os.fwalk(b".", dir_fd=side.root):
-                there |= {os.stat(name, dir_fd=path[3], follow_symlinks=False).st_ino for name in path[1] + path[2] + [b"."]}
-            side.blurred &= there
         for path in sorted(trees[0].keys() | trees[1].keys()):
             seen = [tree.get(path) for tree in trees]
             if seen[0] != seen[1]:

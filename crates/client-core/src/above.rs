@@ -9,8 +9,9 @@
 use crate::core::ClientCore;
 use crate::effect::Effect;
 use crate::session::{Caching, State};
+use bytes::Bytes;
 use holdfast_types::{InodeId, Instant};
-use holdfast_wire::namespace::Attributes;
+use holdfast_wire::namespace::{Attributes, without_set_ids};
 use std::time::Duration;
 
 /// Whose attributes are not to be believed any longer.
@@ -33,7 +34,38 @@ pub enum PageLease {
     Exclusive,
 }
 
+/// The extended attribute that holds a file's capabilities (capabilities(7)).
+pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
+
+/// What a change of a file's bytes may have to take from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Privileges {
+    /// Its mode, with the set-id bits.
+    pub mode: u16,
+    /// Its group.
+    pub gid: u32,
+    /// It may have [`CAPABILITY_XATTR`].
+    pub capability: bool,
+    /// False: another host may have changed these since the service last answered.
+    pub current: bool,
+}
+
 impl ClientCore {
+    /// The privileges of a file that is in use here, from memory.
+    pub fn privileges(&mut self, inode: InodeId) -> Option<Privileges> {
+        let (alone, cached) = (self.has_alone(inode), self.caching() || self.holds_leases());
+        let file = self.files.get(&inode)?;
+        let mode = if file.clear_set_ids { without_set_ids(file.base.mode) } else { file.base.mode };
+        let name = Bytes::from_static(CAPABILITY_XATTR);
+        let capability = file.base.xattrs && !(cached && self.names.xattr(inode, &name) == Some(None));
+        Some(Privileges { mode, gid: file.base.gid, capability, current: alone && !file.is_changing() })
+    }
+
+    /// Whether the session keeps all other sessions off its volume.
+    pub fn is_exclusive(&self) -> bool {
+        self.config.client.exclusive
+    }
+
     /// Why pages of a file that are filled now may be kept above.
     pub fn page_lease(&self, now: Instant, inode: InodeId) -> PageLease {
         if self.session.caching == Caching::On || self.delegated(inode).is_some() {

@@ -1,15 +1,18 @@
 //! When files were last read, as `relatime` has it (mount(8)): a read sets the time if it is not later than the last change of the file,
 //! or is older than a day.
 //!
-//! Callers of this host see it at once. The service is told a while later, of many files in one request, and before this session stops
-//! caching or leaves. It is told in good faith: the time of a read is lost with the session, and is refused for a file that was changed
-//! meanwhile. What the kernel answers from its own cache is not seen here, so that it changes nothing.
+//! Callers on this host see the new time at once, also while writes to the file are buffered. The client sends the times to the service
+//! later, many in one request, and before it stops caching or unmounts. A time that was not sent is lost with the session.
+//!
+//! The service accepts a time only together with the file's current `ctime`, so the client follows that until it has sent the time. An
+//! access time set explicitly after the read wins.
 
+use crate::HandleId;
 use crate::control::Purpose;
 use crate::core::{ClientCore, Timer};
 use crate::error::ClientError;
 use crate::session::State;
-use holdfast_types::{InodeId, Timestamp};
+use holdfast_types::{InodeId, Instant, Timestamp};
 use holdfast_wire::namespace::{ACCESS_TIMES_MAX, AccessTime, Attributes, Mutation, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,12 +24,21 @@ const DELAY: Duration = Duration::from_secs(5);
 /// Files whose times wait or are under way; more reads change nothing. By eye: some requests.
 const WAITING_MAX: usize = 16 * ACCESS_TIMES_MAX;
 
-/// A read of which the service is not known to know.
+/// A read that the service has not confirmed.
 #[derive(Clone, Copy)]
 struct Access {
     atime: Timestamp,
-    /// The file's time of change then.
+    /// The access time that the service had before.
+    before: Timestamp,
+    /// The newest time of change that the service is known to have.
     ctime: Timestamp,
+}
+
+impl Access {
+    /// False if the access time was set to something else since.
+    fn applies_to(&self, attributes: &Attributes) -> bool {
+        (self.before..=self.atime).contains(&attributes.atime)
+    }
 }
 
 /// Those of all files.
@@ -52,9 +64,22 @@ impl Accesses {
 
     /// Attributes as callers see them.
     pub fn show(&self, attributes: &mut Attributes) {
-        if let Some(read) = self.reads.get(&attributes.inode).filter(|read| read.ctime == attributes.ctime) {
-            attributes.atime = attributes.atime.max(read.atime);
+        if let Some(read) = self.reads.get(&attributes.inode).filter(|read| read.applies_to(attributes)) {
+            attributes.atime = read.atime;
         }
+    }
+
+    /// Takes up the service's attributes of an inode.
+    pub fn follow(&mut self, attributes: &Attributes) {
+        if let Some(read) = self.reads.get_mut(&attributes.inode).filter(|read| read.applies_to(attributes)) {
+            read.ctime = read.ctime.max(attributes.ctime);
+        }
+    }
+
+    /// Drops the read of a file whose access time is set explicitly.
+    pub fn forget(&mut self, inode: InodeId) {
+        self.reads.remove(&inode);
+        self.fresh.remove(&inode);
     }
 }
 
@@ -65,27 +90,39 @@ fn is_due(attributes: &Attributes, now: Timestamp) -> bool {
 }
 
 impl ClientCore {
-    /// Bytes of a file that is open here are being read.
-    pub(crate) fn accessed(&mut self, inode: InodeId) {
-        if !self.config.relatime || self.config.read_only || self.accesses.reads.len() >= WAITING_MAX {
-            return;
-        }
-        // What comes now would keep others waiting: they wait until the service knows of all.
-        if self.is_making_way() {
-            return;
-        }
+    /// Whether the next read of a file that shows these attributes moves its access time past its last change.
+    pub fn awaits_read(&self, now: Instant, attributes: &Attributes) -> bool {
+        let now = self.stamp_at(now);
+        self.records_reads() && is_due(attributes, now) && attributes.mtime.max(attributes.ctime) <= now
+    }
+
+    fn records_reads(&self) -> bool {
+        // Another host waits until the service has all access times, so none are added meanwhile.
+        self.config.relatime
+            && !self.config.read_only
+            && self.accesses.reads.len() < WAITING_MAX
+            && !self.is_making_way()
+    }
+
+    /// A file is being read through a handle.
+    pub(crate) fn accessed(&mut self, handle: HandleId) {
+        let open = self.handles.get(&handle).filter(|open| !open.mode.keep_atime && self.records_reads());
+        let Some(file) = open.and_then(|open| self.files.get(&open.inode)).filter(|file| !file.gone) else { return };
+        let (inode, before, ctime) = (file.inode, file.base.atime, file.base.ctime);
+        let mut shown = file.base.clone();
+        self.show(&mut shown);
         let now = self.stamp();
-        let Some(file) = self.files.get(&inode).filter(|file| !file.gone) else { return };
-        // Writes of our own that are not published will change the file once more; a read after that is soon enough.
-        if file.needs_publish(false) || !file.is_clean() || !is_due(&file.base, now) {
+        if !is_due(&shown, now) {
             return;
         }
-        let ctime = file.base.ctime;
-        let told = !self.accesses.fresh.contains(&inode);
-        if self.accesses.reads.get(&inode).is_some_and(|read| told || read.ctime == ctime) {
-            return;
-        }
-        self.accesses.reads.insert(inode, Access { atime: now, ctime });
+        // Strictly later than every change so far, even if the clock has not moved.
+        let atime = Timestamp::from_nanos(now.as_nanos() + 1);
+        self.session.stamped = atime;
+        self.accesses.reads.insert(inode, Access { atime, before, ctime });
+        self.queue_access(inode);
+    }
+
+    fn queue_access(&mut self, inode: InodeId) {
         self.accesses.fresh.insert(inode);
         if self.accesses.fresh.len() >= ACCESS_TIMES_MAX {
             self.tell_accesses();
@@ -107,7 +144,7 @@ impl ClientCore {
         let fresh: Vec<InodeId> = std::mem::take(&mut self.accesses.fresh).into_iter().collect();
         for part in fresh.chunks(ACCESS_TIMES_MAX) {
             let time = |inode: &InodeId| {
-                let Access { atime, ctime } = self.accesses.reads[inode];
+                let Access { atime, ctime, .. } = self.accesses.reads[inode];
                 AccessTime { inode: *inode, atime, ctime }
             };
             let times: Vec<AccessTime> = part.iter().map(time).collect();
@@ -118,7 +155,12 @@ impl ClientCore {
     /// The service knows, or will not hear of it.
     pub(crate) fn accesses_told(&mut self, times: &[AccessTime], result: &Result<Outcome, ClientError>) {
         for time in times {
-            self.accesses.reads.remove(&time.inode);
+            let is_same = |read: &Access| (read.atime, read.ctime) == (time.atime, time.ctime);
+            match self.accesses.reads.get(&time.inode) {
+                // The file was read again, or a change overtook the request and the service ignored the time.
+                Some(read) if result.is_ok() && !is_same(read) => self.queue_access(time.inode),
+                _ => self.accesses.forget(time.inode),
+            }
             if let Some(file) = self.files.get_mut(&time.inode).filter(|file| file.base.ctime == time.ctime)
                 && result.is_ok()
             {

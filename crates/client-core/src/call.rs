@@ -30,6 +30,9 @@ pub struct OpenMode {
     pub append: bool,
     /// `O_SYNC` or `O_DSYNC`: every write is durable before it is answered.
     pub durable: Durability,
+    /// `O_NOATIME`: reads leave the access time alone. Not part of the record that the next worker gets.
+    #[serde(skip)]
+    pub keep_atime: bool,
 }
 
 impl OpenMode {
@@ -197,6 +200,11 @@ pub enum Call {
         offset: u64,
         /// Bytes wanted.
         length: u32,
+    },
+    /// Sets the access time as `Read` does, for a read that a cache above answers. Reply: `Done`, on the spot.
+    MarkRead {
+        /// The handle.
+        handle: HandleId,
     },
     /// Writes all the bytes, at `offset` or (`OpenMode::append`) at the end. The bytes are kept, not copied, when they are large.
     /// Reply: `Written`. While caching it is answered from memory unless the buffer is full or the handle is durable; else it is

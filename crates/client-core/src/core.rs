@@ -23,6 +23,7 @@ use crate::retry::{Retries, Service};
 use crate::room::Room;
 use crate::seek::Seeks;
 use crate::session::{Caching, Session, State};
+use crate::survey::Survey;
 use crate::write::Buffer;
 use crate::{Config, HandleId};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -84,6 +85,8 @@ pub struct ClientCore {
     pub(crate) reclaim: Reclaim,
     pub(crate) reads: Reads,
     pub(crate) seeks: Seeks,
+    /// Large ranges that are about to be zeroed, by file.
+    pub(crate) surveys: BTreeMap<InodeId, Survey>,
     pub(crate) accesses: Accesses,
     /// Files to look at before the step ends.
     pub(crate) touched: BTreeSet<InodeId>,
@@ -147,6 +150,7 @@ impl ClientCore {
             reclaim: Reclaim::default(),
             reads: Reads::new(),
             seeks: Seeks::default(),
+            surveys: BTreeMap::new(),
             accesses: Accesses::default(),
             touched: BTreeSet::new(),
             opening: BTreeMap::new(),
@@ -349,8 +353,14 @@ impl ClientCore {
 
     /// Civil time as the metadata leader has it; never goes back within a session.
     pub(crate) fn stamp(&mut self) -> Timestamp {
-        self.session.stamped = self.session.stamped.max(Timestamp::from_nanos(self.leaders_nanos()));
+        self.session.stamped = self.stamp_at(self.now);
         self.session.stamped
+    }
+
+    /// What [`Self::stamp`] would return at a moment of this client's clock.
+    pub(crate) fn stamp_at(&self, now: Instant) -> Timestamp {
+        let later = now.since(self.now).as_nanos() as i128;
+        self.session.stamped.max(Timestamp::from_nanos(self.leaders_nanos() + later))
     }
 
     /// What the leader's clock shows now, less the time that the answer which told of it was under way.
@@ -440,6 +450,10 @@ impl ClientCore {
             Call::Release { handle } => self.release(id, handle),
             Call::Flush { handle } => self.flush(id, handle),
             Call::Read { .. } => self.read(id, call),
+            Call::MarkRead { handle } => {
+                self.accessed(handle);
+                self.complete(id, Ok(Reply::Done));
+            }
             Call::Seek { .. } => self.seek(id, call),
             Call::Write { .. } => self.write(id, call),
             Call::Fsync { .. } | Call::SyncAll => match self.after_early(id, call) {

@@ -39,6 +39,8 @@ pub(crate) enum DataPurpose {
     Flush { inode: InodeId, start: u64, last: bool },
     /// A part of a range that is to read as zeros.
     Zero { inode: InodeId },
+    /// Where one of the groups has bytes in a range that is to read as zeros.
+    Survey { inode: InodeId, question: crate::survey::Question },
     /// Bytes for readers.
     Fetch(u64),
     /// Where one of the groups has bytes, for `Call::Seek`: its number, the share, and how far was asked.
@@ -53,7 +55,10 @@ impl DataPurpose {
     /// The file whose return waits for it.
     fn of_file(self) -> Option<InodeId> {
         match self {
-            Self::Flush { inode, .. } | Self::Zero { inode } | Self::Check { inode, .. } => Some(inode),
+            Self::Flush { inode, .. }
+            | Self::Zero { inode }
+            | Self::Survey { inode, .. }
+            | Self::Check { inode, .. } => Some(inode),
             Self::Fetch(_) | Self::Seek { .. } | Self::Past => None,
         }
     }
@@ -348,10 +353,11 @@ impl ClientCore {
                 }
             }
             (ChunkOp::Allocated { .. }, ChunkAnswer::Allocated { ranges, through }) => {
-                if let Some(Operation { purpose: DataPurpose::Seek { number, share, upto }, .. }) =
-                    self.data.operations.remove(&number)
-                {
-                    self.allocated(number, share, upto, Ok((ranges, through)));
+                let answer = Ok((ranges, through));
+                match self.data.operations.remove(&number).map(|operation| operation.purpose) {
+                    Some(DataPurpose::Seek { number, share, upto }) => self.allocated(number, share, upto, answer),
+                    Some(DataPurpose::Survey { inode, question }) => self.surveyed(inode, question, answer),
+                    _ => {}
                 }
             }
             (_, ChunkAnswer::Refused(refusal)) => self.data_refused(number, refusal),
@@ -476,6 +482,10 @@ impl ClientCore {
             DataPurpose::Past => {
                 let Operation { sequence, op, payload, contended, .. } = operation;
                 self.past_changed(sequence.unwrap_or_default(), &op, &payload, contended, result.is_ok());
+            }
+            DataPurpose::Survey { inode, question } => {
+                let result = result.and(Err(ClientError::Protocol { detail: "storage answered something else" }));
+                self.surveyed(inode, question, result);
             }
             DataPurpose::Fetch(fetch) => self.fetched(fetch, result),
             DataPurpose::Check { inode, sequence } => self.checked(inode, sequence, result.map(|_| false)),

@@ -198,6 +198,7 @@ impl ClientCore {
             *self.early.inodes.entry(*inode).or_default() += 1;
         }
         self.learn_mutation(&early.mutation, outcome, at);
+        outcome.attributes().for_each(|attributes| self.accesses.follow(attributes));
         if let (Mutation::SetAttributes { inode, .. }, Outcome::Attributes { attributes }) = (&early.mutation, outcome)
             && let Some(file) = self.files.get_mut(inode)
         {

@@ -73,12 +73,7 @@ pub(crate) enum Change {
         set: SetAttributes,
         quiet: bool,
     },
-    Zero {
-        id: CallId,
-        offset: u64,
-        length: u64,
-        extend: bool,
-    },
+    Zero(crate::survey::Zeroing),
 }
 
 impl Change {
@@ -86,7 +81,7 @@ impl Change {
     pub fn touches_data(&self) -> bool {
         match self {
             Self::Set { set, .. } => set.size.is_some(),
-            Self::Zero { .. } => true,
+            Self::Zero(_) => true,
         }
     }
 }

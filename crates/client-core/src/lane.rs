@@ -463,6 +463,9 @@ impl ClientCore {
     // ---- truncating, zeroing, setting ----
 
     pub(crate) fn set_attributes(&mut self, id: CallId, inode: InodeId, set: SetAttributes) {
+        if set.atime.is_some() {
+            self.accesses.forget(inode);
+        }
         if !self.files.contains_key(&inode) && set.size.is_some() {
             // A size meets buffered bytes: it needs a file, even if nobody has it open.
             match self.names.attributes_at(inode) {
@@ -513,7 +516,7 @@ impl ClientCore {
         }
         match self.files.get_mut(&inode).and_then(|file| file.changes.pop_front()) {
             Some(Change::Set { id, set, quiet }) => self.run_set(id, inode, set, quiet),
-            Some(Change::Zero { id, offset, length, extend }) => self.run_zero(id, inode, offset, length, extend),
+            Some(Change::Zero(zeroing)) => self.begin_zero(inode, zeroing),
             None => {}
         }
     }

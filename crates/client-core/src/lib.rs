@@ -21,7 +21,7 @@ pub mod error;
 pub mod memory;
 pub mod payload;
 
-pub use above::{Expired, PageLease};
+pub use above::{CAPABILITY_XATTR, Expired, PageLease, Privileges};
 pub use call::{Call, CallId, Data, Durability, HandleId, OpenMode, Reply, Seek, ZeroMode};
 pub use config::{Config, Mutations};
 pub use effect::{Effect, Failure, Input, Notice, Ticket};
@@ -62,6 +62,7 @@ mod retry;
 mod room;
 mod seek;
 mod session;
+mod survey;
 mod write;
 mod zero;
 

@@ -126,7 +126,12 @@ impl ClientCore {
     pub(crate) fn show(&self, attributes: &mut Attributes) {
         self.accesses.show(attributes);
         if let Some(file) = self.files.get(&attributes.inode).filter(|f| !f.gone) {
+            let published = attributes.size.max(file.base.size);
             file.show(attributes);
+            if self.shares_file(attributes.inode) {
+                // Reads end there while a write is in flight. A kernel that was told more would fill the rest of its page with zeros.
+                attributes.size = published;
+            }
         }
     }
 
@@ -158,10 +163,17 @@ impl ClientCore {
                 changed.into_iter().for_each(|inode| self.names.forget(inode, at));
             }
         }
+        if let Request::Mutate(Mutation::SetXattr { inode, name, .. }) = &operation.request
+            && let Some(file) = self.files.get_mut(inode)
+        {
+            // The answer carries no attributes.
+            file.base.xattrs |= result.is_ok() && !name.starts_with(XATTR_PREFIX);
+        }
         match result {
             Ok(outcome) => {
                 for attributes in outcome.attributes() {
                     self.learn_file(attributes, at);
+                    self.accesses.follow(attributes);
                     // What is written here after a change is not older than the change.
                     self.session.stamped = self.session.stamped.max(attributes.ctime);
                 }

@@ -231,7 +231,7 @@ impl ClientCore {
         if offset >= end {
             return self.complete(id, Ok(Reply::Data(Data::default())));
         }
-        self.accessed(inode);
+        self.accessed(handle);
         let file = self.files.get_mut(&inode).expect("a handle keeps its file");
         let mut parts = Assembly { start: offset, end, parts: BTreeMap::new() };
         let short = known == Known::Before && end - offset < u64::from(length);

@@ -493,6 +493,7 @@ impl ClientCore {
         self.buffer.clear();
         self.reads.clear();
         self.seeks.clear();
+        self.surveys.clear();
         self.accesses.clear();
         self.session.waiting.clear();
         self.session.after_telling.clear();

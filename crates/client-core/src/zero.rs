@@ -6,11 +6,17 @@ use crate::core::ClientCore;
 use crate::data::{DataPurpose, chunk_key};
 use crate::error::ClientError;
 use crate::file::{Change, Lane, Waiter};
+use crate::survey::{Allocated, Question, Survey, Zeroing};
 use holdfast_types::InodeId;
-use holdfast_types::limits::FILE_BYTES_MAX;
+use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::pieces;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::namespace::{NamespaceError, SetAttributes, SetTime};
+use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+
+/// Up to this length every chunk of a range is zeroed, whether or not it exists. By eye: a few requests cost less than one more round trip.
+const UNSURVEYED_BYTES_MAX: u64 = 16 * CHUNK_BYTES;
 
 impl ClientCore {
     /// Takes such a call; it waits for its turn in the file's lane.
@@ -33,11 +39,54 @@ impl ClientCore {
             file.wants_fresh = file.number_next;
             file.number_next += 1;
         }
-        file.changes.push_back(Change::Zero { id, offset, length, extend: mode == ZeroMode::Extend });
+        file.changes.push_back(Change::Zero(Zeroing { id, offset, length, extend: mode == ZeroMode::Extend }));
         self.touched.insert(inode);
     }
 
-    pub(crate) fn run_zero(&mut self, id: CallId, inode: InodeId, offset: u64, length: u64, extend: bool) {
+    /// The call has its turn. A large range is surveyed first.
+    pub(crate) fn begin_zero(&mut self, inode: InodeId, zeroing: Zeroing) {
+        let groups = self.session.volume().groups;
+        let Some(file) = self.files.get_mut(&inode) else { return };
+        let end = (zeroing.offset + zeroing.length).min(file.stored_end());
+        if end.saturating_sub(zeroing.offset) <= UNSURVEYED_BYTES_MAX {
+            return self.run_zero(inode, zeroing, None);
+        }
+        file.lane = Some(Lane::Change { left: 1 });
+        let chunks = (zeroing.offset / CHUNK_BYTES, (end - 1) / CHUNK_BYTES);
+        let (survey, questions) = Survey::new(zeroing, file.base.generation, chunks, groups);
+        self.surveys.insert(inode, survey);
+        questions.into_iter().for_each(|question| self.ask_group(inode, question));
+    }
+
+    fn ask_group(&mut self, inode: InodeId, question: Question) {
+        let Some(generation) = self.surveys.get(&inode).map(Survey::generation) else { return };
+        let Question { name, from, upto } = question;
+        let op = ChunkOp::Allocated { volume: self.session.volume().id, inode, generation, from, upto };
+        self.data_start(name, inode, op, Vec::new(), DataPurpose::Survey { inode, question });
+    }
+
+    /// A group has said where it has data.
+    pub(crate) fn surveyed(&mut self, inode: InodeId, question: Question, answer: Allocated) {
+        let Entry::Occupied(mut survey) = self.surveys.entry(inode) else { return };
+        if let Some(next) = survey.get_mut().on_answer(question, answer) {
+            return self.ask_group(inode, next);
+        }
+        let Some(file) = self.files.get_mut(&inode).filter(|_| survey.get().is_complete()) else { return };
+        file.lane = None;
+        self.touched.insert(inode);
+        let is_same_content = survey.get().generation() == file.base.generation;
+        match survey.remove().finish() {
+            // An interrupted call must not zero what its caller writes next.
+            (zeroing, _) if !self.waits(zeroing.id) => {}
+            (zeroing, Err(error)) => self.complete(zeroing.id, Err(error)),
+            (zeroing, Ok(held)) if is_same_content => self.run_zero(inode, zeroing, Some(held)),
+            (zeroing, Ok(_)) => self.begin_zero(inode, zeroing),
+        }
+    }
+
+    /// `held`: the chunks that hold data, if the range was surveyed.
+    fn run_zero(&mut self, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
+        let Zeroing { id, offset, length, extend } = zeroing;
         let volume = self.session.volume().clone();
         let stamp = self.stamp();
         let now = self.now;
@@ -76,7 +125,14 @@ impl ClientCore {
         let target = file.number_next;
         file.number_next += 1;
         let stored = end.min(file.stored_end()).min(file.base.trim_from.unwrap_or(u64::MAX));
-        let parts: Vec<_> = pieces(offset, stored.saturating_sub(offset)).collect();
+        let within =
+            |start: u64, end: u64| pieces(start.max(offset), end.min(stored).saturating_sub(start.max(offset)));
+        let parts: Vec<_> = match held {
+            Some(held) => {
+                held.iter().flat_map(|chunk| within(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES)).collect()
+            }
+            None => within(offset, stored).collect(),
+        };
         file.lane = (!parts.is_empty()).then_some(Lane::Change { left: parts.len() });
         let through = self.write_through(inode);
         if !grows {

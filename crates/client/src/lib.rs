@@ -15,8 +15,8 @@ mod transport;
 pub use cluster::{Asked, Cluster, Member, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
 pub use holdfast_client_core::{
-    Call, CallId, ClientError, Config, Data, Durability, Expired, HandleId, LostFile, Notice, OpenMode, PageLease,
-    Reopened, Reply, Seek, ZeroMode, memory,
+    CAPABILITY_XATTR, Call, CallId, ClientError, Config, Data, Durability, Expired, HandleId, LostFile, Notice,
+    OpenMode, PageLease, Privileges, Reopened, Reply, Seek, ZeroMode, memory,
 };
 pub use holdfast_config::{nearest, port};
 pub use metrics::Metrics;

@@ -307,6 +307,21 @@ impl Client {
         self.shared.lock().core.page_lease(now(), inode)
     }
 
+    /// The privileges of a file that is in use here, from memory.
+    pub fn privileges(&self, inode: InodeId) -> Option<holdfast_client_core::Privileges> {
+        self.shared.lock().core.privileges(inode)
+    }
+
+    /// Whether the next read of a file that shows these attributes moves its access time.
+    pub fn awaits_read(&self, attributes: &Attributes) -> bool {
+        self.shared.lock().core.awaits_read(now(), attributes)
+    }
+
+    /// Whether the session keeps all other sessions off its volume.
+    pub fn is_exclusive(&self) -> bool {
+        self.shared.lock().core.is_exclusive()
+    }
+
     /// Says that nothing is cached above any more: the answer to `Notice::StopCaching`.
     pub fn invalidated(&self, event: u64) {
         let state = self.shared.lock();

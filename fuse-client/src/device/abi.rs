@@ -10,8 +10,6 @@ pub const MINOR: u32 = 40;
 pub const MINOR_LEAST: u32 = 31;
 /// From this minor version on the kernel sends `SYNCFS` to `fuseblk` mounts (Linux 6.18).
 pub const MINOR_BLOCK_SYNCFS: u32 = 45;
-/// From this minor version on the kernel forgets all names at once when told `INC_EPOCH` (Linux 6.16).
-pub const MINOR_EPOCH: u32 = 44;
 
 /// Bytes before every request.
 pub const IN_HEADER_BYTES: usize = 40;
@@ -89,7 +87,5 @@ pub const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 pub const NOTIFY_INVAL_INODE: i32 = 2;
 /// Notification: a name.
 pub const NOTIFY_INVAL_ENTRY: i32 = 3;
-/// Notification: every name.
-pub const NOTIFY_INC_EPOCH: i32 = 8;
 /// INVAL_ENTRY: only let the name's timeout pass.
 pub const EXPIRE_ONLY: u32 = 1;

@@ -244,17 +244,17 @@ impl DirectoryBuffer {
     }
 }
 
-/// A notification's body: forget an inode's attributes and, from `offset` on, its pages (-1: only attributes).
-pub fn inval_inode(inode: u64, offset: i64) -> Vec<u8> {
+/// A notification's body: forget an inode's attributes and `length` bytes of its pages (0: all) from `offset` on (-1: only attributes).
+pub fn inval_inode(inode: u64, offset: i64, length: u64) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u64(inode).u64(offset.cast_unsigned()).u64(0);
+    w.u64(inode).u64(offset.cast_unsigned()).u64(length);
     w.0
 }
 
-/// A notification's body: forget a name, or only let its timeout pass.
-pub fn inval_entry(parent: u64, name: &[u8], expire_only: bool) -> Vec<u8> {
+/// A notification's body: let a name's timeout pass.
+pub fn expire_entry(parent: u64, name: &[u8]) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u64(parent).u32(name.len() as u32).u32(if expire_only { abi::EXPIRE_ONLY } else { 0 });
+    w.u64(parent).u32(name.len() as u32).u32(abi::EXPIRE_ONLY);
     w.0.extend_from_slice(name);
     w.0.push(0);
     w.0

@@ -10,7 +10,7 @@
 //! * `HANDLE_KILLPRIV_V2` cannot be used, and without it the kernel asks for `security.capability` before *every* `write(2)`,
 //!   which doubles the requests of a stream of small writes;
 //! * `FUSE_INTERRUPT` is answered `ENOSYS`, so that nothing waiting for the cluster can be killed;
-//! * the size of a directory request and the open flags are not passed on, expire-only and epoch notifications do not exist.
+//! * the size of a directory request and the open flags are not passed on, expire-only notifications do not exist.
 //!
 //! Of the operations of Linux 6.18 (FUSE 7.45) all are decoded and served but these (`abi::op::UNSERVED`), which are answered `ENOSYS`:
 //!

@@ -4,7 +4,7 @@
 //! an answer of ours: they are made only by threads that serve no request (see `invalidate`).
 
 use super::Channel;
-use super::abi::{self, NOTIFY_INC_EPOCH, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE};
+use super::abi::{self, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE};
 use super::encode;
 use super::session::Negotiated;
 use super::transport::Transport;
@@ -22,10 +22,20 @@ pub trait KernelCache: Send + Sync + 'static {
     fn writes_back(&self) -> bool {
         false
     }
-    /// Lets a name be looked up again before its next use. May wait.
+    /// As [`Self::forget_inode`], of the pages that touch `length` bytes at `offset` only; of all from there on without a length.
+    fn forget_pages(&self, inode: InodeId, _offset: u64, _length: Option<u64>) {
+        self.forget_inode(inode);
+    }
+    /// Whether a file that was opened for direct I/O can be mapped shared (Linux 6.6).
+    fn maps_direct_files(&self) -> bool {
+        true
+    }
+    /// Whether it can expire a name and keep what is mounted there (Linux 6.2).
+    fn expires_names(&self) -> bool {
+        true
+    }
+    /// Lets a name be looked up again before its next use, if [`Self::expires_names`]. May wait.
     fn forget_name(&self, parent: InodeId, name: &[u8]);
-    /// Forgets all names without waiting; false if this kernel cannot.
-    fn forget_all_names(&self) -> bool;
 }
 
 /// The kernel behind a mount.
@@ -59,13 +69,18 @@ impl<T: Transport> Notifier<T> {
 
 impl<T: Transport> KernelCache for Notifier<T> {
     fn forget_inode(&self, inode: InodeId) {
-        if let Err(errno) = self.notify(NOTIFY_INVAL_INODE, &encode::inval_inode(inode.0, 0)) {
+        self.forget_pages(inode, 0, None);
+    }
+
+    fn forget_pages(&self, inode: InodeId, offset: u64, length: Option<u64>) {
+        let body = encode::inval_inode(inode.0, offset.cast_signed(), length.unwrap_or(0));
+        if let Err(errno) = self.notify(NOTIFY_INVAL_INODE, &body) {
             tracing::warn!(%inode, %errno, "kernel did not invalidate an inode");
         }
     }
 
     fn forget_attributes(&self, inode: InodeId) {
-        if let Err(errno) = self.notify(NOTIFY_INVAL_INODE, &encode::inval_inode(inode.0, -1)) {
+        if let Err(errno) = self.notify(NOTIFY_INVAL_INODE, &encode::inval_inode(inode.0, -1, 0)) {
             tracing::warn!(%inode, %errno, "kernel did not invalidate attributes");
         }
     }
@@ -74,15 +89,17 @@ impl<T: Transport> KernelCache for Notifier<T> {
         self.negotiated.has(abi::init::WRITEBACK_CACHE)
     }
 
-    fn forget_name(&self, parent: InodeId, name: &[u8]) {
-        // Expiring leaves the name in place, so working directories and mounts below it survive; before Linux 6.2 it is dropped.
-        let body = encode::inval_entry(parent.0, name, self.negotiated.has(abi::init::HAS_EXPIRE_ONLY));
-        if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &body) {
-            tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not invalidate a name");
-        }
+    fn maps_direct_files(&self) -> bool {
+        self.negotiated.has(abi::init::DIRECT_IO_ALLOW_MMAP)
     }
 
-    fn forget_all_names(&self) -> bool {
-        self.negotiated.minor >= abi::MINOR_EPOCH && self.notify(NOTIFY_INC_EPOCH, &[]).is_ok()
+    fn expires_names(&self) -> bool {
+        self.negotiated.has(abi::init::HAS_EXPIRE_ONLY)
+    }
+
+    fn forget_name(&self, parent: InodeId, name: &[u8]) {
+        if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &encode::expire_entry(parent.0, name)) {
+            tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not invalidate a name");
+        }
     }
 }

@@ -1,21 +1,29 @@
 //! Attributes, extended attributes, totals.
 
 use super::names::permissions;
+use super::privileges::{Changer, privileges_of};
 use super::waiting::Patience;
 use super::{FileSystem, Volume, is_empty, unexpected};
+use crate::credentials::{Capability, Credentials};
 use crate::device::{Answer, Caller, NewAttributes, Reply};
 use crate::errno;
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_client::{Call, ClientError, Reply as Answered};
+use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_types::limits::{FILE_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes, XattrMode, without_set_ids};
+use holdfast_wire::open::XATTR_PREFIX;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Duration;
 
+const TRUSTED: &[u8] = b"trusted.";
+/// The namespaces of extended attributes: ext4's, and our own.
+const NAMESPACES: [&[u8]; 6] = [b"user.", b"security.", b"system.", TRUSTED, b"gnu.", XATTR_PREFIX];
+
 impl<V: Volume> FileSystem<V> {
-    pub(super) fn get_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId) {
+    /// `handle`: the open file for which the kernel asks, before it reads from its cache (see `access_time`).
+    pub(super) fn get_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>) {
         if let Some(last) = self.known.last_of(inode) {
             return self.answer_attributes(reply, last);
         }
@@ -23,7 +31,13 @@ impl<V: Volume> FileSystem<V> {
         let look = self.look(inode);
         self.ask_patiently(reply, Call::GetAttributes { inode }, patience, move |fs, reply, answered| match answered {
             Ok(Answered::Attributes(attributes)) => {
-                fs.after_pages(look, attributes, |fs, attributes| fs.answer_attributes(reply, attributes))
+                match handle.filter(|number| fs.handles.reads_cached(*number) && fs.awaits_cached_read(&attributes)) {
+                    Some(number) => fs.ask(reply, Call::MarkRead { handle: HandleId(number) }, move |fs, reply, _| {
+                        drop(look);
+                        fs.get_attributes(reply, inode, None);
+                    }),
+                    None => fs.after_pages(look, attributes, |fs, attributes| fs.answer_attributes(reply, attributes)),
+                }
             }
             Ok(_) => unexpected(reply),
             Err(error) => match fs.last_of_removed(inode, &error) {
@@ -91,7 +105,17 @@ impl<V: Volume> FileSystem<V> {
             mtime: new.mtime,
             clear_set_ids: new.mode.is_none() && (clear_owner || (new.size.is_some() && new.kill_set_ids)),
         };
-        self.set(reply, inode, set);
+        let resizes = new.size.is_some();
+        if !resizes && !clear_owner {
+            return self.set(reply, inode, set);
+        }
+        // With a change of owner the kernel sets `kill_set_ids` for every caller.
+        let changer = Changer { caller, keeps_set_ids: (!clear_owner).then_some(!new.kill_set_ids) };
+        self.with_privileges(reply, inode, move |fs, reply, file| {
+            // One call for both: a worker that takes over tells the calls of a request apart only by their kind.
+            let set = SetAttributes { mode: set.mode.or_else(|| changer.mode_for_outsider(file)), ..set };
+            fs.drop_capability(reply, inode, resizes && file.capability, move |fs, reply| fs.set(reply, inode, set));
+        });
     }
 
     /// `chown(2)` to nobody else, or a `fallocate(2)` that takes set-id bits (the kernel asks for both alike, and the second takes them
@@ -103,9 +127,12 @@ impl<V: Volume> FileSystem<V> {
                 if caller.uid != 0 && caller.uid != attributes.uid {
                     return fs.answer_attributes(reply, attributes);
                 }
-                let clear_set_ids =
-                    attributes.kind != FileKind::Directory && without_set_ids(attributes.mode) != attributes.mode;
-                fs.set(reply, inode, SetAttributes { clear_set_ids, ..SetAttributes::default() });
+                let mut set = SetAttributes::default();
+                if attributes.kind != FileKind::Directory {
+                    set.clear_set_ids = without_set_ids(attributes.mode) != attributes.mode;
+                    set.mode = Changer { caller, keeps_set_ids: None }.mode_for_outsider(privileges_of(&attributes));
+                }
+                fs.set(reply, inode, set);
             }
             _ => unexpected(reply),
         });
@@ -127,6 +154,9 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn set_xattr(self: &Arc<Self>, reply: Reply, inode: InodeId, name: &[u8], value: &[u8], flags: u32) {
         let Some(reply) = xattr_name_allowed(name, reply) else { return };
+        if let Some(errno) = namespace_refusal(name) {
+            return reply.error(errno);
+        }
         if value.len() > XATTR_VALUE_BYTES_MAX {
             return reply.error(Errno::TOOBIG);
         }
@@ -163,15 +193,22 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn get_xattr(self: &Arc<Self>, reply: Reply, inode: InodeId, name: &[u8], size: u32) {
         let Some(reply) = xattr_name_allowed(name, reply) else { return };
         let call = Call::GetXattr { inode, name: Bytes::copy_from_slice(name) };
-        self.ask(reply, call, move |_, reply, answered| match answered {
-            Answered::Bytes(value) => reply.finish(sized(value, size)),
-            _ => unexpected(reply),
+        let refusal = namespace_refusal(name);
+        self.ask_all(reply, call, move |_, reply, result| match result {
+            Ok(Answered::Bytes(value)) => reply.finish(sized(value, size)),
+            Ok(_) => unexpected(reply),
+            Err(error) => reply.error(errno_of_xattr(&error, refusal)),
         });
     }
 
-    pub(super) fn list_xattrs(self: &Arc<Self>, reply: Reply, inode: InodeId, size: u32) {
+    pub(super) fn list_xattrs(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, size: u32) {
         self.ask(reply, Call::ListXattrs { inode }, move |_, reply, answered| match answered {
-            Answered::Names(names) => {
+            Answered::Names(mut names) => {
+                // The kernel guards the values of trusted attributes, but leaves their names to the file system.
+                let is_trusted = |name: &Bytes| name.starts_with(TRUSTED);
+                if names.iter().any(is_trusted) && !Credentials::of(caller).has(Capability::Administer) {
+                    names.retain(|name| !is_trusted(name));
+                }
                 let mut list = BytesMut::with_capacity(names.iter().map(|name| name.len() + 1).sum());
                 for name in names {
                     list.put(name);
@@ -185,7 +222,11 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn remove_xattr(self: &Arc<Self>, reply: Reply, inode: InodeId, name: &[u8]) {
         let Some(reply) = xattr_name_allowed(name, reply) else { return };
-        self.ask_done(reply, Call::RemoveXattr { inode, name: Bytes::copy_from_slice(name) });
+        let (call, refusal) =
+            (Call::RemoveXattr { inode, name: Bytes::copy_from_slice(name) }, namespace_refusal(name));
+        self.ask_all(reply, call, move |_, reply, result| {
+            reply.finish(result.map(|_| Answer::Done).map_err(|error| errno_of_xattr(&error, refusal)));
+        });
     }
 }
 
@@ -199,6 +240,21 @@ fn sized(value: Bytes, size: u32) -> Result<Answer, Errno> {
     } else {
         Ok(Answer::Data(vec![value]))
     }
+}
+
+/// How ext4 refuses a name that is in none of its namespaces, or is only a prefix.
+fn namespace_refusal(name: &[u8]) -> Option<Errno> {
+    match NAMESPACES.iter().find_map(|prefix| name.strip_prefix(*prefix)) {
+        None => Some(Errno::OPNOTSUPP),
+        Some([]) => Some(Errno::INVAL),
+        Some(_) => None,
+    }
+}
+
+/// Older mounts store attributes of any name. Those can be read and removed, so `refusal` applies only to one that does not exist.
+fn errno_of_xattr(error: &ClientError, refusal: Option<Errno>) -> Errno {
+    let errno = errno::of_client(error);
+    refusal.filter(|_| errno == Errno::NODATA).unwrap_or(errno)
 }
 
 /// Answers `EOPNOTSUPP` for `system.*` but access lists: what is stored but not obeyed would be a lie.

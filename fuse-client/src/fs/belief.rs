@@ -44,7 +44,7 @@ impl<V: Volume> FileSystem<V> {
     /// For how long attributes may be believed that are about to be told.
     pub(super) fn attributes_valid(&self, pass: &Pass<'_>, attributes: &Attributes) -> Duration {
         // Whoever reads is to ask for as long as its pages are in doubt.
-        if self.pages.told(attributes, Instant::now()) {
+        if self.pages.told(attributes, Instant::now()) || self.awaits_cached_read(attributes) {
             return Duration::ZERO;
         }
         if !pass.valid.is_zero() {

@@ -1,12 +1,14 @@
 //! Listing directories.
 //!
 //! A position is the cookie of the entry before it: 1 is after `.`, 2 after `..`, above that what the service gave. Positions stay
-//! valid while entries come and go, so no state is kept between two requests, and nothing listed is older than its request.
+//! valid while entries come and go, and nothing listed is older than its request. Between requests only the bound of the pass is kept
+//! (`listings`).
 
 use super::{FileSystem, Volume, unexpected};
 use crate::device::{Answer, DirectoryBuffer, Listed, OpenHints, Reply};
 use crate::errno;
-use holdfast_client::{Call, Reply as Answered};
+use crate::listings::Listing;
+use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind};
 use rustix::io::Errno;
@@ -19,24 +21,55 @@ const AFTER_PARENT: u64 = 2;
 /// Entries asked for at once, at the most.
 const ENTRIES_MAX: u32 = 10_000;
 
+/// What a request for entries says.
+#[derive(Clone, Copy)]
+pub(super) struct DirectoryRead {
+    pub inode: InodeId,
+    pub handle: u64,
+    pub offset: u64,
+    pub size: u32,
+    pub plus: bool,
+}
+
 impl<V: Volume> FileSystem<V> {
     pub(super) fn open_directory(&self, reply: Reply) {
-        reply.finish(Ok(Answer::Opened(0, OpenHints::default())));
+        // The number of a request is not used twice, also not after another worker has taken over.
+        let handle = reply.unique();
+        reply.finish(Ok(Answer::Opened(handle, OpenHints::default())));
     }
 
-    pub(super) fn read_directory(self: &Arc<Self>, reply: Reply, inode: InodeId, offset: u64, size: u32, plus: bool) {
+    pub(super) fn release_directory(&self, reply: Reply, handle: u64) {
+        self.listings.remove(handle);
+        reply.done();
+    }
+
+    pub(super) fn read_directory(self: &Arc<Self>, reply: Reply, read: DirectoryRead) {
+        // Position 0 begins a new pass: rewinddir(3).
+        if let Some(listing) = self.listings.get(read.handle).filter(|_| read.offset != 0) {
+            return self.list(reply, read, listing);
+        }
+        self.ask_all(reply, Call::GetAttributes { inode: read.inode }, move |fs, reply, result| match result {
+            Ok(Answered::Attributes(directory)) => fs.list(reply, read, Listing::new(read.offset, directory.size)),
+            Ok(_) => unexpected(reply),
+            Err(error) => reply.error(errno_of_listing(&error)),
+        });
+    }
+
+    fn list(self: &Arc<Self>, reply: Reply, read: DirectoryRead, listing: Listing) {
+        let DirectoryRead { inode, offset, size, plus, .. } = read;
         let buffer = DirectoryBuffer::new(size, plus);
+        if offset >= AFTER_PARENT && listing.ends_at(offset) {
+            return reply.finish(Ok(Answer::Directory(buffer)));
+        }
         let after = if offset <= AFTER_PARENT { 0 } else { offset };
         let limit = buffer.capacity().min(ENTRIES_MAX);
         let call = Call::ReadDirectory { inode, after, limit, plus };
         self.ask_all(reply, call, move |fs, reply, result| match result {
             Ok(Answered::Directory { entries, parent, .. }) => {
-                fs.answer_directory(reply, buffer, (inode, parent), offset, entries);
+                fs.answer_directory(reply, buffer, (read, listing), parent, entries);
             }
             Ok(_) => unexpected(reply),
-            // Another host has removed it since it was opened: as where it was removed here, which whoever lists takes for the end.
-            Err(error) if errno::of_client(&error) == Errno::STALE => reply.error(Errno::NOENT),
-            Err(error) => reply.error(errno::of_client(&error)),
+            Err(error) => reply.error(errno_of_listing(&error)),
         });
     }
 
@@ -44,18 +77,21 @@ impl<V: Volume> FileSystem<V> {
         &self,
         reply: Reply,
         mut buffer: DirectoryBuffer,
-        (inode, parent): (InodeId, InodeId),
-        offset: u64,
+        (read, mut listing): (DirectoryRead, Listing),
+        parent: InodeId,
         entries: Vec<DirectoryEntry>,
     ) {
+        let DirectoryRead { inode, handle, offset, .. } = read;
         let dots = [(&b"."[..], inode, AFTER_SELF), (&b".."[..], parent, AFTER_PARENT)];
         for (name, inode, cookie) in dots.into_iter().filter(|(_, _, cookie)| *cookie > offset) {
             if !buffer.add(&Listed { name, inode, kind: FileKind::Directory, cookie, entry: None }) {
+                self.listings.put(handle, listing);
                 return reply.finish(Ok(Answer::Directory(buffer)));
             }
         }
         let pass = self.pass();
         for entry in entries {
+            let Some(further) = listing.with(entry.cookie) else { break };
             let name = entry.name.as_bytes();
             let attributes = if buffer.is_plus() { entry.attributes } else { None };
             let looked_up = attributes.map(|attributes| self.entry(&pass, inode, name, attributes));
@@ -67,7 +103,17 @@ impl<V: Volume> FileSystem<V> {
                 }
                 break;
             }
+            listing = further;
         }
+        self.listings.put(handle, listing);
         reply.finish(Ok(Answer::Directory(buffer)));
+    }
+}
+
+/// A directory that another host has removed since it was opened gives `ENOENT`, as one removed here does; readdir(3) takes that for the end.
+fn errno_of_listing(error: &ClientError) -> Errno {
+    match errno::of_client(error) {
+        Errno::STALE => Errno::NOENT,
+        other => other,
     }
 }

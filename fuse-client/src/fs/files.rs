@@ -2,9 +2,11 @@
 
 use super::names::permissions;
 use super::page_cache::Busy;
+use super::privileges::Changer;
 use super::waiting::Patience;
+use super::wal_index::is_wal_index;
 use super::{FileSystem, Volume, name_of, unexpected};
-use crate::device::{Answer, Caller, Entry, Reply};
+use crate::device::{Answer, Caller, Entry, OpenHints, Reply};
 use crate::errno;
 use crate::handles::ForWrite;
 use bytes::Bytes;
@@ -17,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// `open(2)`: writes go to the end.
-const O_APPEND: u32 = libc::O_APPEND.cast_unsigned();
+pub(super) const O_APPEND: u32 = libc::O_APPEND.cast_unsigned();
+pub(super) const O_NOATIME: u32 = libc::O_NOATIME.cast_unsigned();
 const O_EXCL: u32 = libc::O_EXCL.cast_unsigned();
 const O_SYNC: u32 = libc::O_SYNC.cast_unsigned();
 const O_DSYNC: u32 = libc::O_DSYNC.cast_unsigned();
@@ -25,11 +28,17 @@ const O_DSYNC: u32 = libc::O_DSYNC.cast_unsigned();
 /// What a write request says, its handle apart.
 pub(super) struct Write<V: Volume> {
     pub inode: InodeId,
+    pub caller: Caller,
     pub offset: u64,
     pub data: Bytes,
     pub from_cache: bool,
     pub kill_set_ids: bool,
     pub fill: Option<Busy<V>>,
+}
+
+/// `O_RDONLY`, `O_WRONLY` or `O_RDWR`.
+pub(super) fn access_mode(flags: u32) -> i32 {
+    flags.cast_signed() & libc::O_ACCMODE
 }
 
 fn open_mode(flags: u32) -> OpenMode {
@@ -39,8 +48,9 @@ fn open_mode(flags: u32) -> OpenMode {
         O_DSYNC => Durability::Data,
         _ => Durability::Buffered,
     };
-    let write = flags & libc::O_ACCMODE.cast_unsigned() != libc::O_RDONLY.cast_unsigned();
-    OpenMode { write, append: flags & O_APPEND != 0, durable }
+    // The write-back cache reads through a write-only handle to fill a page, which is no access.
+    let keep_atime = flags & O_NOATIME != 0 || access_mode(flags) == libc::O_WRONLY;
+    OpenMode { write: access_mode(flags) != libc::O_RDONLY, append: flags & O_APPEND != 0, durable, keep_atime }
 }
 
 /// Answers a request with the call's error, or else with an earlier one.
@@ -67,32 +77,47 @@ impl<V: Volume> FileSystem<V> {
 
     /// Whether the kernel may come to have dirty pages of a file that is opened so.
     fn may_map(&self, flags: u32) -> bool {
-        let access = (flags & libc::O_ACCMODE.cast_unsigned()).cast_signed();
+        let access = access_mode(flags);
         access == libc::O_RDWR || (access == libc::O_WRONLY && self.writes_back())
     }
 
     pub(super) fn open(self: &Arc<Self>, reply: Reply, inode: InodeId, flags: u32) {
         let mode = self.open_mode(flags);
-        self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| match answered {
-            Answered::Opened { handle, keep_cache, attributes } => {
-                fs.answer_opened(reply, &attributes, handle, flags, keep_cache)
-            }
-            _ => unexpected(reply),
-        });
+        let open = move |fs: &Arc<Self>, reply| {
+            fs.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| match answered {
+                Answered::Opened { handle, keep_cache, attributes } => {
+                    let pass = fs.pass();
+                    let (number, hints) = fs.record_open(&pass, &reply, &attributes, handle, flags, keep_cache);
+                    reply.finish(Ok(Answer::Opened(number, hints)));
+                }
+                _ => unexpected(reply),
+            });
+        };
+        if mode.write && self.known.is_wal_index(inode) && !self.volume.is_exclusive() {
+            self.guard_wal_index(reply, inode, open)
+        } else {
+            open(self, reply)
+        }
     }
 
-    fn answer_opened(&self, reply: Reply, file: &Attributes, handle: HandleId, flags: u32, keep: bool) {
-        let (pass, inode) = (self.pass(), file.inode);
-        let hints = self.hints(&pass, file, keep);
-        let number = self.handles.opened(handle, inode, self.open_mode(flags), self.may_map(flags), reply.unique());
-        reply.finish(Ok(Answer::Opened(number, hints)));
+    /// Records an open file. Returns the kernel's number for it, and how the kernel is to treat it.
+    fn record_open(
+        &self,
+        pass: &super::Pass<'_>,
+        reply: &Reply,
+        file: &Attributes,
+        handle: HandleId,
+        flags: u32,
+        keep: bool,
+    ) -> (u64, OpenHints) {
+        let number =
+            self.handles.opened(handle, file.inode, self.open_mode(flags), self.may_map(flags), reply.unique());
+        (number, self.watch_reads(number, file, flags, self.hints(pass, file, flags, keep)))
     }
 
-    /// As above, of a file that was just made.
+    /// Answers with a file that was just made.
     fn answer_created(&self, reply: Reply, pass: &super::Pass<'_>, entry: Entry, handle: HandleId, flags: u32) {
-        let inode = entry.attributes.inode;
-        let hints = self.hints(pass, &entry.attributes, false);
-        let number = self.handles.opened(handle, inode, self.open_mode(flags), self.may_map(flags), reply.unique());
+        let (number, hints) = self.record_open(pass, &reply, &entry.attributes, handle, flags, false);
         reply.finish(Ok(Answer::Created(entry, number, hints)));
     }
 
@@ -122,9 +147,13 @@ impl<V: Volume> FileSystem<V> {
         };
         self.ask_all(reply, call, move |fs, reply, result| match result {
             Ok(Answered::Created { attributes, handle: Some(handle), .. }) if attributes.kind == FileKind::File => {
-                let pass = fs.pass();
-                let entry = fs.entry(&pass, parent, name.as_bytes(), attributes);
-                fs.answer_created(reply, &pass, entry, handle, flags);
+                let (inode, is_index) = (attributes.inode, is_wal_index(name.as_bytes()));
+                let answer = move |fs: &Arc<Self>, reply| {
+                    let pass = fs.pass();
+                    let entry = fs.entry(&pass, parent, name.as_bytes(), attributes);
+                    fs.answer_created(reply, &pass, entry, handle, flags);
+                };
+                if is_index { fs.guard_new_wal_index(reply, inode, handle, answer) } else { answer(fs, reply) }
             }
             Ok(_) => unexpected(reply),
             Err(ClientError::Namespace(NamespaceError::Exists)) if flags & O_EXCL == 0 => reply.error(Errno::STALE),
@@ -197,7 +226,7 @@ impl<V: Volume> FileSystem<V> {
             return reply.error(Errno::FBIG);
         }
         match self.handles.for_write(number, append) {
-            ForWrite::Ready(handle) => self.write_through(reply, (number, handle), write),
+            ForWrite::Ready(handle) => self.write_through(reply, (number, handle), append, write),
             ForWrite::Unknown => reply.error(Errno::BADF),
             ForWrite::Open(inode, mode) => self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| {
                 let Answered::Opened { handle: made, .. } = answered else { return unexpected(reply) };
@@ -206,26 +235,28 @@ impl<V: Volume> FileSystem<V> {
                     fs.release_handle(surplus);
                 }
                 match usable {
-                    Some(handle) => fs.write_through(reply, (number, handle), write),
+                    Some(handle) => fs.write_through(reply, (number, handle), append, write),
                     None => reply.error(Errno::BADF),
                 }
             }),
         }
     }
 
-    fn write_through(self: &Arc<Self>, reply: Reply, (number, handle): (u64, HandleId), write: Write<V>) {
-        let Write { inode, offset, data, from_cache, kill_set_ids, fill } = write;
+    fn write_through(self: &Arc<Self>, reply: Reply, (number, handle): (u64, HandleId), append: bool, write: Write<V>) {
+        let Write { inode, caller, offset, data, from_cache, kill_set_ids, fill } = write;
         // Whoever wrote those was told long ago that they are written.
         let acknowledged = from_cache.then(|| data.clone());
         let clear_set_ids = kill_set_ids && !from_cache;
-        let call = Call::Write { handle, offset, data, clear_set_ids };
-        self.ask_all(reply, call, move |fs, reply, result| {
-            let _fill = fill;
+        let is_direct = !from_cache && fill.is_none();
+        // Writing back a page takes no privileges: `write(2)` has done that, and a store to a mapping does not.
+        let seen = if from_cache { None } else { self.volume.privileges(inode) };
+        let change = (Changer { caller, keeps_set_ids: Some(!clear_set_ids) }, seen);
+        let written = move |fs: &Arc<Self>, reply: Reply, result| {
             if let (Err(ClientError::SessionOver { .. }), Some(data)) = (&result, acknowledged) {
                 fs.came_too_late(inode, offset, data);
             }
-            let length = match result {
-                Ok(Answered::Written { length, .. }) => length,
+            let (at, length) = match result {
+                Ok(Answered::Written { offset, length }) => (offset, length),
                 Ok(_) => return unexpected(reply),
                 Err(error) => {
                     if from_cache && error.is_out_of_space() {
@@ -237,7 +268,20 @@ impl<V: Volume> FileSystem<V> {
             if clear_set_ids {
                 fs.set_ids_cleared(inode);
             }
-            reply.finish(Ok(Answer::Written(length)));
+            fs.after_write(reply, inode, change, move |fs, reply| {
+                let answer = move || reply.finish(Ok(Answer::Written(length)));
+                // The kernel's idea of where an append went may differ from where it did.
+                let range = if append { (at.min(offset), None) } else { (at, Some(length.into())) };
+                if is_direct {
+                    fs.after_direct_write(inode, range, answer)
+                } else {
+                    answer()
+                }
+                drop(fill);
+            });
+        };
+        self.before_write(reply, inode, change, move |fs, reply| {
+            fs.ask_all(reply, Call::Write { handle, offset, data, clear_set_ids }, written);
         });
     }
 
@@ -273,7 +317,7 @@ impl<V: Volume> FileSystem<V> {
         reply.done();
     }
 
-    fn release_handle(&self, handle: HandleId) {
+    pub(super) fn release_handle(&self, handle: HandleId) {
         self.volume.call(
             Call::Release { handle },
             Box::new(|result| {
@@ -320,7 +364,7 @@ impl<V: Volume> FileSystem<V> {
             (None, None) => fs.touch(reply, inode),
         };
         let then = move |fs: &Arc<Self>, reply: Reply| {
-            if caller.uid == 0 { then(fs, reply) } else { fs.clear_set_ids_then(reply, inode, then) }
+            fs.drop_privileges(reply, inode, Changer { caller, keeps_set_ids: None }, then);
         };
         if mode == PUNCH_HOLE { then(self, reply) } else { self.check_space_then(reply, inode, range, then) }
     }
@@ -346,27 +390,6 @@ impl<V: Volume> FileSystem<V> {
                     None => then(fs, reply),
                 }
             });
-        });
-    }
-
-    /// A change by somebody without privilege takes set-id bits, and for `fallocate` the kernel leaves that to us.
-    fn clear_set_ids_then(
-        self: &Arc<Self>,
-        reply: Reply,
-        inode: InodeId,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
-    ) {
-        const SET_IDS: u16 = 0o6000;
-        self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
-            Answered::Attributes(attributes) if attributes.mode & SET_IDS == 0 => then(fs, reply),
-            Answered::Attributes(_) => {
-                let set = SetAttributes { clear_set_ids: true, ..SetAttributes::default() };
-                fs.ask(reply, Call::SetAttributes { inode, set }, move |fs, reply, _| {
-                    fs.set_ids_cleared(inode);
-                    then(fs, reply);
-                });
-            }
-            _ => unexpected(reply),
         });
     }
 

@@ -11,9 +11,9 @@
 //! * A call that waits can be given up by a signal: at once if the caller is being killed or waits for a lock, soon if it is asked to
 //!   end, else after [`INTERRUPT_PATIENCE`], for a program that only has a timer running does not expect `EINTR` from `mkdir`.
 //!
-//! Known limits, on purpose: what the kernel reads from its own cache sets no `atime`; pages that are mapped follow another host's
-//! writes within a second, and not at once.
+//! A known limit: mapped pages follow another host's writes within a second, and not at once.
 
+mod access_time;
 mod attributes;
 mod belief;
 mod directories;
@@ -21,9 +21,11 @@ mod files;
 mod locks;
 mod names;
 mod page_cache;
+mod privileges;
 mod survival;
 mod volume;
 mod waiting;
+mod wal_index;
 mod write_back;
 
 pub use belief::Belief;
@@ -35,14 +37,15 @@ use crate::device::{Answer, Entry, KernelCache, NewAttributes, Operation, Reply,
 use crate::errno;
 use crate::handles::Handles;
 use crate::inodes::{Known, Name};
-use crate::invalidate::Invalidator;
+use crate::invalidate::{Invalidator, UNEXPIRABLE_NAME_TIMEOUT};
+use crate::listings::Listings;
 use crate::pages::Pages;
 use crate::sync::{read, write};
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::acl::{ACCESS, DEFAULT};
-use holdfast_wire::namespace::Attributes;
+use holdfast_wire::namespace::{Attributes, FileKind};
 use locks::Lockers;
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,6 +67,7 @@ pub struct FileSystem<V> {
     volume: V,
     known: Known,
     handles: Handles,
+    listings: Listings,
     waiting: Waiting,
     lockers: Lockers,
     gate: RwLock<Gate>,
@@ -94,6 +98,7 @@ impl<V: Volume> FileSystem<V> {
             volume,
             known: Known::default(),
             handles: Handles::default(),
+            listings: Listings::default(),
             waiting: Waiting::default(),
             lockers: Lockers::default(),
             gate: RwLock::new(Gate { open: true }),
@@ -234,8 +239,18 @@ impl<V: Volume> FileSystem<V> {
     fn entry(&self, pass: &Pass<'_>, parent: InodeId, name: &[u8], attributes: Attributes) -> Entry {
         let attributes_valid = self.attributes_valid(pass, &attributes);
         self.known.looked_up(&attributes, attributes_valid, pass.valid.is_zero());
-        let name_valid = if self.known.told_name(parent, name, pass.valid) { pass.valid } else { Duration::ZERO };
+        if attributes.kind == FileKind::File && wal_index::is_wal_index(name) {
+            self.known.set_wal_index(attributes.inode);
+        }
+        let name_valid = self.tell_name(pass, parent, name);
         Entry { attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
+    }
+
+    /// A name, present or absent, is about to be told; recorded. Returns its timeout.
+    fn tell_name(&self, pass: &Pass<'_>, parent: InodeId, name: &[u8]) -> Duration {
+        let expires = self.kernel().is_none_or(|kernel| kernel.expires_names());
+        let valid = if expires { pass.valid } else { pass.valid.min(UNEXPIRABLE_NAME_TIMEOUT) };
+        if self.known.told_name(parent, name, valid) { valid } else { Duration::ZERO }
     }
 
     fn answer_entry(&self, reply: Reply, parent: InodeId, name: &FileName, attributes: Attributes) {
@@ -343,7 +358,7 @@ impl<V: Volume> Service for Server<V> {
             Operation::GetAttributes { handle: Some(_) } if fs.cut_off.load(Ordering::SeqCst) => {
                 reply.error(Errno::NOTCONN)
             }
-            Operation::GetAttributes { .. } => fs.get_attributes(reply, inode),
+            Operation::GetAttributes { handle } => fs.get_attributes(reply, inode, handle),
             Operation::SetAttributes(new) => fs.set_attributes(reply, caller, inode, &new),
             Operation::StatFs => fs.stat_volume(reply),
             Operation::SyncAll => fs.ask_done(reply, Call::SyncAll),
@@ -352,7 +367,7 @@ impl<V: Volume> Service for Server<V> {
                 None => fs.set_xattr(reply, inode, name, value, flags),
             },
             Operation::GetXattr { name, size } => fs.get_xattr(reply, inode, name, size),
-            Operation::ListXattrs { size } => fs.list_xattrs(reply, inode, size),
+            Operation::ListXattrs { size } => fs.list_xattrs(reply, caller, inode, size),
             Operation::RemoveXattr { name } => match acl_of(name) {
                 Some(default) => fs.set_acl(reply, inode, default, None, false),
                 None => fs.remove_xattr(reply, inode, name),
@@ -366,11 +381,12 @@ impl<V: Volume> Service for Server<V> {
             }
             Operation::GetAllAttributes => fs.get_all_attributes(reply, inode),
             Operation::Read { handle, offset, size, fills, .. } => {
-                fs.read(reply, handle, offset, size, fills.then(|| fs.fill(inode)))
+                fs.read(reply, handle, offset, size, fills.then(|| fs.fill(inode, offset, size.into())))
             }
             Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills } => {
-                let fill = fills.then(|| fs.fill(inode));
-                fs.write(reply, handle, flags, files::Write { inode, offset, data, from_cache, kill_set_ids, fill });
+                let fill = fills.then(|| fs.fill(inode, offset, data.len() as u64));
+                let write = files::Write { inode, caller, offset, data, from_cache, kill_set_ids, fill };
+                fs.write(reply, handle, flags, write);
             }
             Operation::Flush { handle, owner } => fs.flush(reply, inode, handle, owner),
             Operation::Release { handle } => fs.release(reply, inode, handle),
@@ -383,8 +399,11 @@ impl<V: Volume> Service for Server<V> {
                 fs.allocate(reply, caller, (inode, handle), (offset, length), mode);
             }
             Operation::OpenDirectory { .. } => fs.open_directory(reply),
-            Operation::ReadDirectory { offset, size, plus, .. } => fs.read_directory(reply, inode, offset, size, plus),
-            Operation::ReleaseDirectory { .. } | Operation::Destroy => reply.done(),
+            Operation::ReadDirectory { handle, offset, size, plus } => {
+                fs.read_directory(reply, directories::DirectoryRead { inode, handle, offset, size, plus });
+            }
+            Operation::ReleaseDirectory { handle } => fs.release_directory(reply, handle),
+            Operation::Destroy => reply.done(),
             // The kernel checks permissions itself, and does without what we do not offer.
             Operation::Access { .. } | Operation::Unknown(_) => reply.error(Errno::NOSYS),
         }

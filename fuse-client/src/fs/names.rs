@@ -1,5 +1,6 @@
 //! Operations on names: lookup, creation, removal, renaming.
 
+use super::wal_index::is_wal_index;
 use super::{FileSystem, TIMEOUT_MAX, Volume, name_of, unexpected};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
@@ -20,11 +21,8 @@ impl<V: Volume> FileSystem<V> {
             Err(ClientError::Namespace(NamespaceError::NotFound)) => {
                 let pass = fs.pass();
                 // Absent names are cached too: compilers and shells look for the same ones again and again.
-                if !pass.valid.is_zero() && fs.known.told_name(parent, name.as_bytes(), pass.valid) {
-                    reply.finish(Ok(Answer::Absent(pass.valid)));
-                } else {
-                    reply.error(Errno::NOENT);
-                }
+                let valid = fs.tell_name(&pass, parent, name.as_bytes());
+                reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
             }
             Err(error) => reply.error(errno::of_client(&error)),
         });
@@ -146,11 +144,21 @@ impl<V: Volume> FileSystem<V> {
             fs.removed(answered);
             let pass = fs.pass();
             if !pass.valid.is_zero() {
-                for (parent, name) in believed {
-                    fs.known.told_name(parent, name.as_bytes(), TIMEOUT_MAX);
+                for (parent, name) in &believed {
+                    fs.known.told_name(*parent, name.as_bytes(), TIMEOUT_MAX);
                 }
             }
-            reply.done();
+            let Some((parent, name)) = believed.into_iter().find(|(_, name)| is_wal_index(name.as_bytes())) else {
+                return reply.done();
+            };
+            drop(pass);
+            // The kernel will open the file by its new name without a lookup.
+            fs.ask_all(reply, Call::Lookup { parent, name }, |fs, reply, found| {
+                if let Ok(Answered::Attributes(attributes)) = found {
+                    fs.known.set_wal_index(attributes.inode);
+                }
+                reply.done();
+            });
         });
     }
 

@@ -2,7 +2,11 @@
 //!
 //! They last as long as the lease on their file. A recall takes the attributes back at once and has a thread drop the pages; nobody elsewhere waits
 //! for that thread. `read(2)` goes past them, unless nobody may write to the file.
+//!
+//! Appends go past them on every mount that another host can join. The kernel splits a cached write at a page boundary, another host's append
+//! could land between the parts, and an open file cannot switch to direct I/O later.
 
+use super::files::{O_APPEND, access_mode};
 use super::{FileSystem, Pass, Shared, Volume};
 use crate::device::OpenHints;
 use holdfast_client::PageLease;
@@ -25,28 +29,53 @@ impl<V: Volume> Drop for Busy<V> {
 
 impl<V: Volume> FileSystem<V> {
     /// How the kernel is to treat the pages of a file that is opened. `keep`: as [`holdfast_client::Reply::Opened`] says.
-    pub(super) fn hints(&self, pass: &Pass<'_>, file: &Attributes, keep: bool) -> OpenHints {
+    pub(super) fn hints(&self, pass: &Pass<'_>, file: &Attributes, flags: u32, keep: bool) -> OpenHints {
+        let access = access_mode(flags);
+        let appends = access != libc::O_RDONLY && flags & O_APPEND != 0;
         if self.writes_back() || !pass.valid.is_zero() {
             let are_right = self.pages.opened(file.inode) && keep;
-            return OpenHints { direct: false, keep_pages: are_right || self.writes_back() };
+            let direct = appends && !self.writes_back() && !self.volume.is_exclusive();
+            return OpenHints { direct, keep_pages: are_right || self.writes_back() };
         }
         let is_quiet = keep && self.volume.page_lease(file.inode) == PageLease::Shared;
+        // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in any case.
+        let may_bypass = access == libc::O_WRONLY || self.kernel().is_none_or(|kernel| kernel.maps_direct_files());
         // How a file was opened cannot be changed when a writer comes.
-        let direct = !is_quiet || file.mode & WRITABLE != 0;
+        let direct = appends || (may_bypass && (!is_quiet || file.mode & WRITABLE != 0));
         OpenHints { direct, keep_pages: is_quiet && self.pages.knows(file.inode) && self.pages.opened(file.inode) }
     }
 
-    /// A request is about to fill pages.
-    pub(super) fn fill(self: &Arc<Self>, inode: InodeId) -> Busy<V> {
-        self.pages.request_begins(inode, true);
+    /// A request is about to fill pages with `length` bytes at `offset`.
+    pub(super) fn fill(self: &Arc<Self>, inode: InodeId, offset: u64, length: u64) -> Busy<V> {
+        self.pages.request_begins(inode, Some(offset.saturating_add(length)));
         self.is_leased(inode);
         Busy(self.clone(), inode)
+    }
+
+    /// Calls `answer` when no page shows what a direct write has replaced: `length` bytes at `offset`, or all from there on.
+    ///
+    /// Mappings and `sendfile` use pages however the file was opened. A last page that was filled before an append ends in zeros, which they
+    /// would take for data as soon as the kernel raises the size.
+    pub(super) fn after_direct_write(
+        &self,
+        inode: InodeId,
+        (offset, length): (u64, Option<u64>),
+        answer: impl FnOnce() + Send + 'static,
+    ) {
+        let end = length.map_or(u64::MAX, |length| offset + length);
+        match self.invalidator.get().filter(|_| self.pages.bypassed(inode, offset, end)) {
+            Some(threads) => threads.start(move |kernel| {
+                kernel.forget_pages(inode, offset, length);
+                answer();
+            }),
+            None => answer(),
+        }
     }
 
     /// A request asks for attributes. `None`: of something that has no pages.
     pub(super) fn look(self: &Arc<Self>, inode: InodeId) -> Option<Busy<V>> {
         self.pages.knows(inode).then(|| {
-            self.pages.request_begins(inode, false);
+            self.pages.request_begins(inode, None);
             Busy(self.clone(), inode)
         })
     }

@@ -22,7 +22,7 @@ impl<V: Volume> FileSystem<V> {
         let memory = store.memory();
         let open = self.handles.restore(&memory);
         for open in &open {
-            self.pages.opened(open.inode);
+            self.pages.inherited(open.inode);
         }
         self.lockers.restore(&memory);
         let _ = self.told_before.set(Instant::now() + TIMEOUT_MAX);

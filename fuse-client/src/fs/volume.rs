@@ -2,7 +2,7 @@
 //!
 //! The one implementation that counts is [`holdfast_client::Client`]; tests bring a volume in memory.
 
-use holdfast_client::{Call, CallId, Client, ClientError, PageLease, Reply};
+use holdfast_client::{Call, CallId, Client, ClientError, PageLease, Privileges, Reply};
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
@@ -32,6 +32,18 @@ pub trait Volume: Send + Sync + 'static {
     /// Why the kernel may keep pages of a file that are filled now.
     fn page_lease(&self, _inode: InodeId) -> PageLease {
         if self.cache_ttl().is_zero() { PageLease::None } else { PageLease::Exclusive }
+    }
+    /// The privileges of a file that is in use here, from memory.
+    fn privileges(&self, _inode: InodeId) -> Option<Privileges> {
+        None
+    }
+    /// Whether the next read of a file that shows these attributes moves its access time.
+    fn awaits_read(&self, _attributes: &Attributes) -> bool {
+        false
+    }
+    /// Whether no other host can mount the volume.
+    fn is_exclusive(&self) -> bool {
+        false
     }
     /// Whether the session is over, for ever.
     fn is_over(&self) -> bool {
@@ -68,6 +80,18 @@ impl Volume for Client {
 
     fn page_lease(&self, inode: InodeId) -> PageLease {
         Client::page_lease(self, inode)
+    }
+
+    fn privileges(&self, inode: InodeId) -> Option<Privileges> {
+        Client::privileges(self, inode)
+    }
+
+    fn awaits_read(&self, attributes: &Attributes) -> bool {
+        Client::awaits_read(self, attributes)
+    }
+
+    fn is_exclusive(&self) -> bool {
+        Client::is_exclusive(self)
     }
 
     fn is_over(&self) -> bool {

@@ -61,7 +61,9 @@ impl<V: Volume> FileSystem<V> {
             self.answer_attributes(reply, last);
         } else if new.handle.is_some() {
             // It comes before each `fsync`, which would be two trips. futimens(3) names no handle.
-            self.ask(reply, Call::SetWriteTime { inode, mtime }, move |fs, reply, _| fs.get_attributes(reply, inode));
+            self.ask(reply, Call::SetWriteTime { inode, mtime }, move |fs, reply, _| {
+                fs.get_attributes(reply, inode, None)
+            });
         } else {
             return Some(reply);
         }

@@ -211,6 +211,7 @@ fn name(call: &Call) -> &'static str {
         Call::Release { .. } => "release",
         Call::Flush { .. } => "flush",
         Call::Read { .. } => "read",
+        Call::MarkRead { .. } => "mark-read",
         Call::Write { .. } => "write",
         Call::Fsync { .. } => "fsync",
         Call::SyncAll => "sync-all",

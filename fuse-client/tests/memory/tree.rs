@@ -144,9 +144,12 @@ impl Tree {
     // tidy: long because it is one table, a few lines for each call
     pub fn serve(&mut self, call: Call) -> Served {
         match call {
-            Call::Mount | Call::Unmount | Call::SyncAll | Call::SetWriteTime { .. } | Call::Flush { .. } => {
-                Ok(Reply::Done)
-            }
+            Call::Mount
+            | Call::Unmount
+            | Call::SyncAll
+            | Call::SetWriteTime { .. }
+            | Call::MarkRead { .. }
+            | Call::Flush { .. } => Ok(Reply::Done),
             Call::Lookup { parent, name } => self.entry(parent, &name).and_then(|inode| self.attributes(inode)),
             Call::GetAttributes { inode } => self.attributes(inode),
             Call::SetAttributes { inode, set } => self.set_attributes(inode, &set),

@@ -58,6 +58,22 @@ fn the_first_read_after_a_change_sets_the_time_and_the_service_hears_of_it_later
 }
 
 #[test]
+fn a_read_of_buffered_bytes_sets_the_time_and_later_changes_keep_it() {
+    let mut world = world();
+    let (inode, handle) = written(&mut world, "f");
+    world.write(handle, 0, vec![2; 100]).unwrap();
+    world.read(handle, 0, 10).unwrap();
+    let read = world.stat(inode);
+    assert!(read.atime > read.mtime, "{read:?}");
+    world.run_for(Duration::from_millis(10));
+    world.write(handle, 0, vec![3; 100]).unwrap();
+    assert_eq!(world.stat(inode).atime, read.atime);
+    world.service.now = world.core.stamp();
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.service.inodes[&inode].attributes.atime, read.atime);
+}
+
+#[test]
 fn many_reads_are_told_at_once() {
     let mut world = world();
     for n in 0..600 {

@@ -9,7 +9,8 @@ use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttribute
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
-const WRITE: OpenMode = OpenMode { write: true, append: false, durable: crate::Durability::Buffered };
+const WRITE: OpenMode =
+    OpenMode { write: true, append: false, durable: crate::Durability::Buffered, keep_atime: false };
 
 fn early(seed: u64, remember: bool) -> World {
     let mut service = Service::new();

@@ -88,6 +88,27 @@ fn a_file_with_a_hole_says_that_it_may_have_some() {
 }
 
 #[test]
+fn zeroing_a_large_range_asks_only_for_the_chunks_that_hold_data() {
+    for caching in [true, false] {
+        let mut world = World::new(5);
+        world.service.caching = caching;
+        world.mount();
+        let (inode, handle) = world.create("f");
+        // More of them in one group than one answer covers.
+        let chunks = [0, 8, 16, 24, 32, 1001, 4999, 5000];
+        for chunk in chunks {
+            world.write(handle, chunk * CHUNK_BYTES, vec![1; 4]).unwrap();
+        }
+        world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+        let before = world.sent_chunks;
+        world.ask(Call::Zero { handle, offset: 2, length: 5000 * CHUNK_BYTES, mode: ZeroMode::KeepSize }).unwrap();
+        assert!(world.sent_chunks - before <= 20, "{} requests", world.sent_chunks - before);
+        let stored: Vec<&[u8]> = world.service.chunks.values().map(|bytes| &bytes[..]).collect();
+        assert_eq!(stored.concat(), [&[1, 1][..], &[0; 28], &[1, 1]].concat());
+    }
+}
+
+#[test]
 fn a_closed_handle_has_no_holes() {
     let mut world = World::new(3);
     world.mount();

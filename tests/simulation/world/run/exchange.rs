@@ -17,7 +17,8 @@ const OVER_BY: Duration = Duration::from_secs(120);
 /// No call takes longer: a session that says nothing is ended later, which would free its files as well.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
 
-const WRITES: OpenMode = OpenMode { write: true, append: false, durable: holdfast_client_core::Durability::Buffered };
+const WRITES: OpenMode =
+    OpenMode { write: true, append: false, durable: holdfast_client_core::Durability::Buffered, keep_atime: false };
 
 impl Sim {
     /// A host mounts so that another process can go on with it.

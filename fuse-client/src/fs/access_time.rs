@@ -1,0 +1,43 @@
+//! Access times of reads that the kernel answers from its page cache.
+//!
+//! FUSE does not report such reads. But `read(2)` first refreshes expired attributes, and names its handle in that request, which `stat(2)` does
+//! not. So while a file is open for cached reads and its access time is due, its attributes get timeout 0, and a request for them through such a
+//! handle counts as a read. That costs one request for each change of the file.
+//!
+//! Mappings and `sendfile` send no such request. A small file that is opened read-only loses its pages instead, so every way to read it is seen.
+
+use super::files::{O_NOATIME, access_mode};
+use super::{FileSystem, Volume};
+use crate::device::OpenHints;
+use holdfast_wire::namespace::Attributes;
+
+/// A file up to this size is read again in one request.
+const REREAD_BYTES_MAX: u64 = 128 << 10;
+
+impl<V: Volume> FileSystem<V> {
+    /// Makes sure that the first read through a new handle reaches us if it is to set the access time. Returns the hints to open with.
+    pub(super) fn watch_reads(&self, number: u64, file: &Attributes, flags: u32, hints: OpenHints) -> OpenHints {
+        let access = access_mode(flags);
+        // With the write-back cache `write(2)` sends the same request as `read(2)`.
+        let reads = access == libc::O_RDONLY || (access == libc::O_RDWR && !self.writes_back());
+        if !reads || hints.direct || flags & O_NOATIME != 0 {
+            return hints;
+        }
+        self.handles.set_reads_cached(number);
+        if !hints.keep_pages || file.size == 0 || !self.volume.awaits_read(file) {
+            return hints;
+        }
+        if file.size <= REREAD_BYTES_MAX && !self.handles.may_be_mapped(file.inode) {
+            return OpenHints { keep_pages: false, ..hints };
+        }
+        if let Some(kernel) = self.kernel() {
+            kernel.forget_attributes(file.inode);
+        }
+        hints
+    }
+
+    /// Whether the kernel must ask for these attributes again before it answers a read.
+    pub(super) fn awaits_cached_read(&self, file: &Attributes) -> bool {
+        file.size > 0 && self.handles.has_cached_reader(file.inode) && self.volume.awaits_read(file)
+    }
+}

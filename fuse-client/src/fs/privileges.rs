@@ -1,0 +1,154 @@
+//! Takes set-id bits and file capabilities from a file whose bytes or owner change, as Linux does.
+//!
+//! With `HANDLE_KILLPRIV_V2` the kernel leaves that to us. The rules:
+//! * Capabilities go with every change of the bytes, also by root. (For a change of owner the kernel removes them itself.)
+//! * Without `CAP_FSETID`, set-user-id goes, and set-group-id if the group may execute the file or the caller is not in the group.
+//!
+//! A write to a file without privileges costs no call: the client knows that from memory.
+
+use super::{FileSystem, Volume, unexpected};
+use crate::credentials::{Capability, Credentials};
+use crate::device::{Caller, Reply};
+use crate::errno;
+use bytes::Bytes;
+use holdfast_client::{CAPABILITY_XATTR, Call, ClientError, Privileges, Reply as Answered};
+use holdfast_types::InodeId;
+use holdfast_wire::namespace::{Attributes, NamespaceError, SetAttributes, without_set_ids};
+use std::sync::Arc;
+
+const SET_GROUP_ID: u16 = 0o2000;
+
+/// The caller that changes a file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Changer {
+    pub caller: Caller,
+    /// Whether it has `CAP_FSETID`, if the request says so.
+    pub keeps_set_ids: Option<bool>,
+}
+
+impl Changer {
+    fn is_privileged(self) -> bool {
+        self.keeps_set_ids.unwrap_or_else(|| Credentials::of(self.caller).has(Capability::KeepSetIds))
+    }
+
+    /// The mode to set if the file loses a set-group-id bit that `clear_set_ids` would leave: one without the group's right to execute.
+    pub(super) fn mode_for_outsider(self, file: Privileges) -> Option<u16> {
+        let left = without_set_ids(file.mode);
+        let loses = left & SET_GROUP_ID != 0
+            && self.caller.gid != file.gid
+            && !self.is_privileged()
+            && !Credentials::of(self.caller).is_in(file.gid);
+        loses.then_some(left & !SET_GROUP_ID)
+    }
+
+    /// The change that takes the set-id bits, if the file loses any.
+    fn clearing(self, file: Privileges) -> Option<SetAttributes> {
+        let mode = self.mode_for_outsider(file);
+        let loses = mode.is_some() || (without_set_ids(file.mode) != file.mode && !self.is_privileged());
+        loses.then(|| SetAttributes { mode, clear_set_ids: true, ..SetAttributes::default() })
+    }
+}
+
+/// The privileges that these attributes show.
+pub(super) fn privileges_of(file: &Attributes) -> Privileges {
+    Privileges { mode: file.mode, gid: file.gid, capability: file.xattrs, current: true }
+}
+
+impl<V: Volume> FileSystem<V> {
+    /// Calls `then` with the current privileges of an inode.
+    pub(super) fn with_privileges(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        then: impl FnOnce(&Arc<Self>, Reply, Privileges) + Send + 'static,
+    ) {
+        if let Some(file) = self.volume.privileges(inode).filter(|file| file.current) {
+            return then(self, reply, file);
+        }
+        self.ask(reply, Call::GetAttributes { inode }, |fs, reply, answered| match answered {
+            Answered::Attributes(attributes) => then(fs, reply, privileges_of(&attributes)),
+            _ => unexpected(reply),
+        });
+    }
+
+    /// Takes from a file all that a change of its bytes takes, then calls `then`.
+    pub(super) fn drop_privileges(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        changer: Changer,
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+    ) {
+        self.with_privileges(reply, inode, move |fs, reply, file| {
+            let Some(set) = changer.clearing(file) else {
+                return fs.drop_capability(reply, inode, file.capability, then);
+            };
+            fs.ask(reply, Call::SetAttributes { inode, set }, move |fs, reply, _| {
+                // The answer to the request does not carry the mode.
+                if let Some(kernel) = fs.kernel() {
+                    kernel.forget_attributes(inode);
+                }
+                fs.drop_capability(reply, inode, file.capability, then);
+            });
+        });
+    }
+
+    /// Removes the capabilities of a file that `may_have` some, then calls `then`.
+    pub(super) fn drop_capability(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        may_have: bool,
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+    ) {
+        if !may_have {
+            return then(self, reply);
+        }
+        let name = || Bytes::from_static(CAPABILITY_XATTR);
+        let finish = |fs: &Arc<Self>, reply: Reply, result| match result {
+            Ok(_) | Err(ClientError::Namespace(NamespaceError::NoAttribute)) => then(fs, reply),
+            Err(error) => reply.error(errno::of_client(&error)),
+        };
+        // The client caches that there is none; a removal would always be a proposal.
+        self.ask_all(reply, Call::GetXattr { inode, name: name() }, move |fs, reply, found| match found {
+            Ok(_) => fs.ask_all(reply, Call::RemoveXattr { inode, name: name() }, finish),
+            Err(_) => finish(fs, reply, found),
+        });
+    }
+
+    /// Before a write: takes what the write's own `clear_set_ids` does not. `seen` is what the client remembers of the file.
+    pub(super) fn before_write(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        (changer, seen): (Changer, Option<Privileges>),
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+    ) {
+        match seen {
+            Some(file) if changer.mode_for_outsider(file).is_some() => {
+                self.drop_privileges(reply, inode, changer, then)
+            }
+            _ => self.drop_capability(reply, inode, seen.is_some_and(|file| file.capability), then),
+        }
+    }
+
+    /// After a write: takes what another host had given the file since it was `seen`. The write has refreshed the client's memory.
+    pub(super) fn after_write(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        (changer, seen): (Changer, Option<Privileges>),
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+    ) {
+        let both = seen.filter(|seen| !seen.current).and_then(|seen| Some((seen, self.volume.privileges(inode)?)));
+        match both {
+            Some((_, now)) if changer.clearing(now).is_some() => self.drop_privileges(reply, inode, changer, then),
+            _ => self.drop_capability(
+                reply,
+                inode,
+                both.is_some_and(|(seen, now)| now.capability && !seen.capability),
+                then,
+            ),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Bounds each pass over an open directory, so that it ends although its reader keeps adding names.
+//!
+//! A new name gets a position after all others, so the entries that exist when a pass begins come first. A pass therefore ends after as many
+//! entries as the directory had then. It returns every entry that exists throughout, and a newer one only in place of one that was removed
+//! before it was reached. POSIX leaves open whether newer entries are returned.
+
+use crate::sync::lock;
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+/// One pass over a directory.
+#[derive(Clone, Copy, Debug)]
+pub struct Listing {
+    /// The furthest position so far. Entries up to it may be asked for again, and do not count twice.
+    reached: u64,
+    /// Entries beyond it that may still be returned.
+    left: u64,
+}
+
+impl Listing {
+    /// A pass that begins at `position` in a directory with so many entries.
+    pub fn new(position: u64, entries: u64) -> Self {
+        Self { reached: position, left: entries }
+    }
+
+    /// Whether nothing is returned after this position.
+    pub fn ends_at(&self, position: u64) -> bool {
+        self.left == 0 && position >= self.reached
+    }
+
+    /// The pass after the entry at `position` is returned; `None` if the entry lies beyond its end.
+    pub fn with(self, position: u64) -> Option<Self> {
+        if position <= self.reached {
+            return Some(self);
+        }
+        Some(Self { reached: position, left: self.left.checked_sub(1)? })
+    }
+}
+
+/// The current pass of each open directory, by handle.
+#[derive(Debug, Default)]
+pub struct Listings(Mutex<HashMap<u64, Listing>>);
+
+impl Listings {
+    /// The pass of a handle, if it has begun one.
+    pub fn get(&self, handle: u64) -> Option<Listing> {
+        lock(&self.0).get(&handle).copied()
+    }
+
+    /// Records how far it has come.
+    pub fn put(&self, handle: u64, listing: Listing) {
+        // An older worker gave every directory handle 0: such a pass is not bounded.
+        if handle != 0 {
+            lock(&self.0).insert(handle, listing);
+        }
+    }
+
+    /// The directory is closed.
+    pub fn remove(&self, handle: u64) {
+        lock(&self.0).remove(&handle);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pass_ends_after_its_entries_and_repeated_ones_do_not_count() {
+        let pass = [3, 7, 3, 7, 9].into_iter().try_fold(Listing::new(0, 3), Listing::with).expect("three entries");
+        assert!(pass.with(10).is_none() && pass.with(7).is_some());
+        assert_eq!([7, 9].map(|position| pass.ends_at(position)), [false, true]);
+    }
+}
