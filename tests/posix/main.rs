@@ -6,6 +6,7 @@
 mod differences;
 mod edges;
 mod mount_helper;
+mod old_kernel;
 mod oracle;
 mod permissions;
 mod turns;

@@ -140,6 +140,22 @@ pub fn shellcheck() -> Result<PathBuf> {
     Ok("shellcheck".into())
 }
 
+/// Debian 12's Linux 6.1, unpacked but not installed, and qemu to run it. Returns the kernel's folder.
+///
+/// # Errors
+/// When apt cannot download it.
+pub fn old_kernel(target: &Path) -> Result<PathBuf> {
+    const UNPACK: &str = r"package=$(apt-cache search --names-only '^linux-image-6\.1\.0-[0-9]+-cloud-amd64$' | sort -V | tail -n 1)
+        rm -f ./*.deb; apt-get download ${package%% *}; dpkg -x ./*.deb partial; mv partial root";
+    install(&[("qemu-system-x86_64", "qemu-system-x86")])?;
+    let folder = tools(target).join("linux-6.1");
+    if !folder.join("root").exists() {
+        std::fs::create_dir_all(&folder)?;
+        must(Command::new("sh").args(["-ec", UNPACK]).current_dir(&folder))?;
+    }
+    Ok(folder.join("root"))
+}
+
 /// Installs a program from PyPI into an environment of its own, unless it is there already.
 ///
 /// # Errors

@@ -122,6 +122,12 @@ impl Run<'_> {
                 }
             }
         }
+        if extent == Extent::Long && self.chosen.iter().any(|suite| suite.name == "posix") {
+            match needs::old_kernel(target) {
+                Ok(folder) => environment.push(("HOLDFAST_TEST_KERNEL", folder.to_string_lossy().into_owned())),
+                Err(error) => println!("    {error:#}"),
+            }
+        }
         let with_steps = self.chosen.iter().filter(|_| self.filter.is_none());
         let steps = with_steps.map(|suite| Ok((suite.name, (suite.steps)(&self.context)?))).collect::<Result<_>>()?;
         Ok(Tools { nextest: needs::nextest(target)?, environment, steps })

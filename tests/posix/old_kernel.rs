@@ -1,0 +1,29 @@
+//! The checks of `permissions.py` and `two_hosts.py` on Debian 12's Linux 6.1, which cannot map a file that is open for direct I/O.
+
+use std::process::Command;
+use std::time::Duration;
+
+use holdfast_tests::command::{holdfast, repository, run};
+use holdfast_tests::report::long;
+use holdfast_tests::{can_mount, note, skip};
+
+const LIMIT: Duration = Duration::from_secs(3600);
+
+#[test]
+fn the_basic_cases_pass_on_an_old_kernel() {
+    let name = "old_kernel::the_basic_cases_pass_on_an_old_kernel";
+    if !long() {
+        return skip(name, "takes minutes; HOLDFAST_TEST_LONG=1 runs it");
+    }
+    if !can_mount(name, &["qemu-system-x86_64", "busybox", "mkfs.ext4", "python3"]) {
+        return;
+    }
+    let kernel = std::env::var_os("HOLDFAST_TEST_KERNEL")
+        .expect("HOLDFAST_TEST_KERNEL names an unpacked kernel package; `cargo xtask posix --long` downloads one");
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut command = Command::new(repository().join("tests/posix/old_kernel.sh"));
+    command.arg(kernel).arg(holdfast().expect("built")).arg(folder.path());
+    let said = run(&mut command, LIMIT).expect("ends");
+    let passed = said.stdout.lines().find(|line| line.trim_end().ends_with(": 0 checks failed"));
+    note(passed.unwrap_or_else(|| panic!("{}{}", said.stdout, said.stderr)));
+}

@@ -1,0 +1,27 @@
+"""What old_kernel.sh runs in its guest: a cluster of one replica, and the checks on one mount and on two. Usage: old_kernel_guest.py FOLDER"""
+
+import os
+import subprocess
+import sys
+
+import permissions
+import two_hosts
+
+
+def start(*arguments):
+    process = subprocess.Popen(["holdfast", *arguments], stdout=subprocess.PIPE, env=os.environ | {"HOLDFAST_LOG": "warn"})
+    assert process.stdout.readline().startswith(b"ready"), arguments
+
+
+def main(top):
+    data, first, second = (f"{top}/{name}" for name in ("data", "first", "second"))
+    os.mkdir(second)
+    start("up", "--data", data, "--mount", first, "--metadata", "1", "--storage", "1", "--replicas", "1")
+    failed = permissions.check_all(first)
+    failed += two_hosts.check_all(first, second, lambda: start("mount", "--cluster", f"{data}/cluster.toml", "main", second))
+    failed += permissions.check_all(first)
+    print(f"Linux {os.uname().release}: {failed} checks failed")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
