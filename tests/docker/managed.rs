@@ -3,7 +3,7 @@
 use crate::{can_run, cluster, host};
 use holdfast_tests::command::{holdfast, quote, repository, shell};
 use holdfast_tests::docker::{DockerHost, IMAGE};
-use holdfast_tests::until;
+use holdfast_tests::{Cluster, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -65,13 +65,8 @@ fn mounts_outlive_the_plugins_container(host: &DockerHost) {
     until("the mount's end", LIMIT, || host.machine.shell("! pgrep --full '^[^ ]*holdfast mount'")).expect("ended");
 }
 
-#[test]
-fn the_engine_runs_the_plugin_itself() {
-    if !can_run("docker::managed::the_engine_runs_the_plugin_itself") {
-        return;
-    }
-    let cluster = cluster();
-    let mut host = host(&cluster, "client");
+/// Replaces a host's plugin by the managed one.
+fn install(cluster: &Cluster, host: &mut DockerHost) {
     host.stop_plugin().expect("ends");
     let (directory, state) = (cluster.folder().join("managed"), cluster.folder().join("managed-state"));
     std::fs::create_dir_all(&state).expect("made");
@@ -84,6 +79,36 @@ fn the_engine_runs_the_plugin_itself() {
     let config = cluster.file().parent().expect("a folder").to_path_buf();
     host.docker(&["plugin", "set", "managed", &source("cluster", &config), &source("state", &state)]).expect("set");
     host.docker(&["plugin", "enable", "managed"]).expect("enabled");
+}
+
+#[test]
+fn a_managed_plugin_takes_over_for_a_start_and_not_for_a_copy() {
+    if !can_run("docker::managed::a_managed_plugin_takes_over_for_a_start_and_not_for_a_copy") {
+        return;
+    }
+    let cluster = cluster();
+    let (mut one, two) = (host(&cluster, "client"), host(&cluster, "client-2"));
+    install(&cluster, &mut one);
+    two.create_volume("db", &["access=single-writer"]).expect("created");
+    two.start_container("live", "db", "while true; do sleep 1; done").expect("runs");
+    let append = || two.docker(&["exec", "live", "/bin/sh", "-c", "echo line >> /data/file && sync /data/file"]);
+    append().expect("written");
+    let words = ["create", "--network=none", "--name=standby", "--volume-driver=managed", "--volume=db:/data", IMAGE];
+    one.docker(&[&words[..], &["/bin/cat", "/data/file"]].concat()).expect("created");
+    one.docker(&["cp", "standby:/data/file", &cluster.folder().join("copy").to_string_lossy()]).expect("copied");
+    append().expect("the writer is not fenced");
+    assert_eq!(one.docker(&["start", "--attach", "standby"]).expect("takes over"), "line\nline");
+    append().expect_err("the former writer is fenced");
+}
+
+#[test]
+fn the_engine_runs_the_plugin_itself() {
+    if !can_run("docker::managed::the_engine_runs_the_plugin_itself") {
+        return;
+    }
+    let cluster = cluster();
+    let mut host = host(&cluster, "client");
+    install(&cluster, &mut host);
     host.docker(&["volume", "create", "--driver", "managed", "--opt", "access=single-writer", "db"]).expect("created");
     run(&host, &["--rm"], "echo kept > /data/file").expect("written");
     assert_eq!(run(&host, &["--rm"], "cat /data/file").expect("read"), "kept");
