@@ -1,9 +1,10 @@
-//! What is mounted on this host, and whether it answers: learned without being stopped by a mount that does not.
+//! Inspects this host's mounts without blocking on an unresponsive one.
 //!
-//! * [`mounted_at`], [`mounted`]: the kernel's table.
-//! * [`is_dead`]: whether a mount's server is gone.
-//! * [`is_served`]: whether a process of this host has a volume at a place, mounted still or not any more.
-//! * [`host_name`], [`log_file`]: what this host is called, and where a mount that runs in the background writes.
+//! * [`mounted_at`], [`mounted`]: the kernel's mount table.
+//! * [`is_dead`]: whether a mount's FUSE server is gone.
+//! * [`is_served`]: whether a local process serves a volume at a mount point, even after the unmount.
+//! * [`host_name`], [`log_file`]: this host's name, and the log file of a background mount.
+//! * [`gate`]: holds a mount's requests for its plugin.
 
 pub mod gate;
 mod process;
@@ -18,19 +19,20 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// Type of a mount of ours, as `mount(8)` shows it: what the kernel takes as `fuse`, with a surname.
+/// The file system type of a Holdfast mount, as `mount(8)` shows it: `fuse` with a subtype.
 pub const TYPE: &str = "fuse.holdfast";
-/// The type of a mount of ours over a loop device, where `sync` and `umount` wait. [`Mounted::is_holdfast`] knows both types.
+/// The type of a Holdfast mount over a loop device, where `sync` and `umount` wait. [`Mounted::is_holdfast`] accepts
+/// both types.
 pub const BLOCK_TYPE: &str = "fuseblk.holdfast";
-/// How long a file system may take to say that it lives.
+/// How long [`is_dead`] waits for a mount to respond.
 const ALIVE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a mount of ours calls its source.
+/// Returns the source field of a Holdfast mount.
 pub fn source_of(volume: &str) -> String {
     format!("holdfast:{volume}")
 }
 
-/// The absolute path of a mount point without asking the mount point itself, which may be dead.
+/// Returns the absolute path of a mount point without accessing the mount, which may be dead.
 ///
 /// # Errors
 /// When its parent is there and cannot be asked.
@@ -47,14 +49,14 @@ pub fn absolute(point: &Path) -> std::io::Result<PathBuf> {
     }
 }
 
-/// What this host calls itself. In a container that is the container's name, which changes with it: for people to read, and never to
-/// tell one host from another.
+/// Returns this host's name. In a container it is the container's name and changes with it, so use it only for display,
+/// never to tell hosts apart.
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Where a mount that runs in the background writes its log: one file for each mount point, begun anew at each mount. `None`: this user
-/// has no place for it.
+/// Returns the log file of a background mount: one per mount point, restarted at each mount. Returns `None` if this
+/// user has no directory for it.
 pub fn log_file(point: &Path) -> Option<PathBuf> {
     let base = match std::env::var_os("XDG_STATE_HOME") {
         Some(state) => PathBuf::from(state).join("holdfast"),
@@ -65,9 +67,9 @@ pub fn log_file(point: &Path) -> Option<PathBuf> {
     Some(base.join(format!("mount-{name}.log")))
 }
 
-/// Whether a mounted file system's server is gone. One that does not answer in time lives, as far as we can tell. Blocks for
-/// [`ALIVE_PATIENCE`] at the most, and leaves a thread behind where nobody ever answers: whoever asks again and again asks by
-/// [`ask_whether_dead`], on a thread of his own.
+/// Whether a mount's FUSE server is gone. A mount that does not respond within [`ALIVE_PATIENCE`] counts as alive.
+///
+/// Leaks a thread if the mount never responds. A caller that polls should use [`ask_whether_dead`] on its own thread.
 pub fn is_dead(point: &Path) -> bool {
     let (sender, answer) = mpsc::channel();
     let point = point.to_path_buf();
@@ -77,9 +79,9 @@ pub fn is_dead(point: &Path) -> bool {
     asked.is_ok() && answer.recv_timeout(ALIVE_PATIENCE).unwrap_or(false)
 }
 
-/// Whether a mounted file system's server is gone. Blocks until it answers, which may be never.
+/// Whether a mount's FUSE server is gone. Blocks until the mount responds, possibly forever.
 pub fn ask_whether_dead(point: &Path) -> bool {
-    // Forced: for some seconds the kernel would still answer from what it has cached.
+    // Force a round trip, or the kernel would answer from its cache for a few seconds.
     let asked = (AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS);
     matches!(rustix::fs::statx(CWD, point, asked.0, asked.1), Err(Errno::NOTCONN | Errno::CONNABORTED))
 }

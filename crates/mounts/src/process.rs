@@ -1,25 +1,26 @@
-//! Processes behind mounts. They are known by what they were started with: their numbers are others in each container, and may be another
-//! process's by now.
+//! Finds the processes that serve mounts by their command lines, because process ids differ between containers and are
+//! reused.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// What `/proc/self/ns/pid` leads to on the host itself (the kernel's `PROC_PID_INIT_INO`).
+/// The target of `/proc/self/ns/pid` in the host's process namespace (the kernel's `PROC_PID_INIT_INO`).
 const OF_THE_HOST: &str = "pid:[4026531836]";
 
-/// Whether every process of this host is seen from here. In a container it is not, unless that shares the host's processes.
+/// Whether all processes of this host are visible. In a container, that needs the host's process namespace.
 pub fn sees_all_processes() -> bool {
     std::fs::read_link("/proc/self/ns/pid").is_ok_and(|to| to == Path::new(OF_THE_HOST))
 }
 
-/// Whether a process that is seen from here serves a volume at a mount point, or has served it and not ended: after an unmount it still
-/// sends what was written.
+/// Whether a visible process serves a volume at a mount point. That includes one that is still flushing after an
+/// unmount.
 pub fn is_served(volume: &str, point: &Path) -> bool {
     command_lines(volume, point).next().is_some()
 }
 
-/// How many mounts of a volume at a mount point are still served. A mount that was detached lives on while a container uses it.
+/// Counts the mounts of a volume at a mount point that are still served. A detached mount lives on while a container
+/// uses it.
 pub fn supervisors(volume: &str, point: &Path) -> usize {
     let is_helper = |word: &[u8]| word == b"--worker" || word == b"--background";
     command_lines(volume, point).filter(|line| !line.split(|byte| *byte == 0).any(is_helper)).count()

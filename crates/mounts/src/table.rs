@@ -1,43 +1,43 @@
-//! The kernel's table of mounts, `/proc/self/mountinfo`: the one way to learn what is mounted without asking it.
+//! The kernel's mount table, `/proc/self/mountinfo`: the only way to inspect a mount without accessing it.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// A mount, as far as we care.
+/// One entry of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mounted {
-    /// The kernel's number for it.
+    /// The kernel's mount id.
     pub id: u32,
-    /// That of the mount on which it is.
+    /// The id of the parent mount.
     pub parent: u32,
     /// Its device number, `MAJOR:MINOR`.
     pub device: String,
-    /// Which directory of its file system is shown.
+    /// The directory of the file system that is mounted.
     pub root: PathBuf,
-    /// Where.
+    /// The mount point.
     pub point: PathBuf,
     /// Type of the file system.
     pub kind: String,
-    /// What is mounted, in the file system's own words.
+    /// The mount source, whose meaning depends on the file system.
     pub source: String,
     /// Options of the mount and of the file system, separated by commas.
     pub options: String,
-    /// What is mounted in it appears in its copies, those of other namespaces included.
+    /// Whether mounts below it propagate to its peers, including those in other namespaces.
     pub shared: bool,
 }
 
-/// What is mounted on exactly this (absolute) path; of several, the topmost.
+/// Returns the topmost mount on exactly this absolute path.
 pub fn mounted_at(point: &Path) -> Option<Mounted> {
     mounted().into_iter().rfind(|mounted| mounted.point == point)
 }
 
-/// Everything that is mounted, what was mounted later after what was mounted before.
+/// Returns all mounts, oldest first.
 pub fn mounted() -> Vec<Mounted> {
     mounted_in(OsStr::new("self"))
 }
 
-/// Everything that a process sees mounted, by its number in `/proc`. Nothing, if it has ended.
+/// Returns the mounts that a process sees, given its name in `/proc`. Empty if the process has exited.
 pub fn mounted_in(process: &OsStr) -> Vec<Mounted> {
     parse(&std::fs::read(Path::new("/proc").join(process).join("mountinfo")).unwrap_or_default()).collect()
 }
@@ -54,16 +54,16 @@ impl Mounted {
     }
 }
 
-/// The directory that a mount covers, as the file system beneath knows it: its device and a path. The kernel copies a mount to wherever the
-/// directory around it is seen as well (a bind mount of it, the root of a container): such copies cover the same one. `None` when what is
-/// beneath cannot be seen from here.
+/// Returns the directory that a mount covers, as a device and a path within the underlying file system. Copies of a
+/// mount that the kernel propagates to bind mounts and containers all give the same result. Returns `None` if the
+/// parent mount is not in `table`.
 pub fn place_of<'a>(table: &'a [Mounted], mounted: &Mounted) -> Option<(&'a str, PathBuf)> {
     let beneath = table.iter().find(|other| other.id == mounted.parent)?;
     let below = mounted.point.strip_prefix(&beneath.point).ok()?;
     Some((&beneath.device, beneath.root.join(below)))
 }
 
-/// The same for an absolute path, whether or not anything is mounted on it.
+/// Like [`place_of`] for an absolute path, whether or not anything is mounted on it.
 pub fn place_at<'a>(table: &'a [Mounted], path: &Path) -> Option<(&'a str, PathBuf)> {
     let (beneath, inside) = within(table.iter().filter(|other| other.point != path), path)?;
     Some((&beneath.device, inside))
@@ -76,7 +76,7 @@ pub fn seen_through<'a>(table: &'a [Mounted], path: &Path) -> Option<(&'a Mounte
 
 fn within<'a>(mounts: impl Iterator<Item = &'a Mounted>, path: &Path) -> Option<(&'a Mounted, PathBuf)> {
     let around = mounts.filter(|mounted| path.starts_with(&mounted.point));
-    // Of several on one directory the last one counts, which is what `max_by_key` returns.
+    // The last mount on a directory hides the others, and `max_by_key` returns the last maximum.
     let mounted = around.max_by_key(|mounted| mounted.point.components().count())?;
     let below = path.strip_prefix(&mounted.point).ok()?;
     Some((mounted, mounted.root.join(below)))
@@ -112,7 +112,7 @@ fn parse(table: &[u8]) -> impl Iterator<Item = Mounted> + '_ {
     })
 }
 
-/// Blanks, tabs, newlines and backslashes stand as `\` and three octal digits.
+/// Decodes the octal escapes (`\040`) of blanks, tabs, newlines and backslashes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_a_mount_cover_the_same_directory_and_binds_of_it_another() {
+    fn propagated_copies_share_a_place_but_bind_mounts_do_not() {
         // A volume in a directory that is seen at two places, and bound to a third.
         let table = b"1 0 8:1 / / rw - ext4 /dev/a rw\n\
             2 1 8:2 / /data rw - ext4 /dev/b rw\n\
