@@ -1,4 +1,4 @@
-//! `holdfast admin`: what an administrator sees and does.
+//! `holdfast admin`: dispatches the subcommands, and implements `status`, `volume` and metadata membership changes.
 
 use crate::cli::{Admin, AdminCommand, Limit, LimitArguments, MetadataCommand, VolumeCommand};
 use crate::{admission, backup, fsck, holders, layout, scrub, sessions, storage, upgrade};
@@ -21,10 +21,10 @@ use std::time::Duration;
 pub const PATIENCE: Duration = Duration::from_secs(15);
 /// How long a server may take to leave.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(60);
-/// How long one server may take to say how it is.
+/// How long one server may take to report its status.
 const SERVER_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Runs an administrator's command. For `status` and `fence`, 1 means something of its own: whatever keeps them from asking is 2.
+/// Runs an admin command. `status` and `fence` give exit status 1 a meaning of their own, so their errors exit with 2.
 pub async fn run(admin: Admin) -> Result<ExitCode> {
     let asks = matches!(admin.command, AdminCommand::Status { .. } | AdminCommand::Fence { .. });
     match carry_out(admin).await {
@@ -38,7 +38,7 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
 
 async fn carry_out(admin: Admin) -> Result<ExitCode> {
     if let AdminCommand::Metadata(MetadataCommand::Verify { file }) = &admin.command {
-        // Of a file alone.
+        // Needs only the file, not a cluster.
         return backup::verify(file);
     }
     let path =
@@ -62,7 +62,8 @@ async fn carry_out(admin: Admin) -> Result<ExitCode> {
     }
 }
 
-/// `init` writes the administrator's certificate beside the clients'. Where it is not there (a host that only mounts), the file's own is used.
+/// Switches to the admin certificate that `init` writes beside the client's. If it is absent, as on a host that only
+/// mounts, the certificate named in the cluster file stays in use.
 pub fn prefer_admin_certificate(file: &mut ClusterFile) {
     let Some(base) = file.tls.certificate.parent().and_then(|p| p.parent()) else { return };
     let (certificate, key) = (base.join("admin/cert.pem"), base.join("admin/key.pem"));
@@ -72,7 +73,7 @@ pub fn prefer_admin_certificate(file: &mut ClusterFile) {
     }
 }
 
-/// How the cluster stands, as its leader says.
+/// Fetches the cluster status from the leader.
 pub async fn ask_status(cluster: &Cluster) -> Result<ClusterStatus> {
     match cluster.request(ShardId::CLUSTER, Request::Status, PATIENCE).await? {
         Response::Status(status) => Ok(*status),
@@ -80,7 +81,7 @@ pub async fn ask_status(cluster: &Cluster) -> Result<ClusterStatus> {
     }
 }
 
-/// The servers on record.
+/// Fetches the leader's list of metadata servers, and tells `cluster` their addresses.
 async fn records(cluster: &Cluster) -> Result<Vec<ServerRecord>> {
     let status = ask_status(cluster).await?;
     let known = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
@@ -126,7 +127,7 @@ fn place_of(record: &ServerRecord) -> MetadataAddress {
     MetadataAddress { id: record.id.0, address: record.address.clone() }
 }
 
-/// Brings cluster.toml and the servers' directories here up to the record: who is gone is in no file, and is not started any more.
+/// Updates cluster.toml and the local server directories, so that removed servers are no longer listed or started.
 fn tidy_up(directory: &Path, (path, file): (&Path, &ClusterFile), known: &[ServerRecord]) -> Result<()> {
     let (gone, present): (Vec<_>, Vec<_>) = known.iter().partition(|record| record.place == ServerPlace::Gone);
     let present: Vec<MetadataAddress> = present.into_iter().map(place_of).collect();
@@ -136,7 +137,7 @@ fn tidy_up(directory: &Path, (path, file): (&Path, &ClusterFile), known: &[Serve
     gone.into_iter().try_for_each(|record| layout::retire(directory, "metadata", record.id.0))
 }
 
-/// Prepares a new server's directory, and has the cluster take it in.
+/// Prepares a new server's directory and asks the leader to add the server.
 async fn join(
     directory: &Path,
     path: &Path,
@@ -156,7 +157,7 @@ async fn join(
     let request =
         Request::AddServer { server: ServerId(id), address: address.to_owned(), replaces: replaces.map(ServerId) };
     cluster.request(ShardId::CLUSTER, request, PATIENCE).await?;
-    // Whom it replaces stays until it is out: it votes, and may have to be asked.
+    // The replaced server stays listed until it is removed: it still votes, and clients may need to reach it.
     let mut servers: Vec<MetadataAddress> = here.metadata.into_iter().filter(|s| s.id != id).collect();
     servers.push(MetadataAddress { id, address: address.to_owned() });
     layout::rewrite(path, &servers)?;
@@ -211,7 +212,7 @@ async fn volume(cluster: &Cluster, command: VolumeCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What becomes of each inline volume that a node has left.
+/// Deletes the inline volumes that a node left behind, and prints the result for each.
 async fn prune(cluster: &Cluster, node: &str) -> Result<ExitCode> {
     let pruned = holdfast_csi_driver::prune(cluster.clone(), node).await?;
     if pruned.is_empty() {
@@ -230,7 +231,7 @@ async fn prune(cluster: &Cluster, node: &str) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// All volumes.
+/// Lists all volumes.
 pub async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
     match cluster.request(ShardId::CLUSTER, Request::ListVolumes, PATIENCE).await? {
         Response::Volumes(volumes) => Ok(volumes),
@@ -238,7 +239,7 @@ pub async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
     }
 }
 
-/// Prints rows, the first of which is the head, in columns.
+/// Prints rows in aligned columns. The first row is the header.
 pub fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) {
     let widths: [usize; COLUMNS] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
@@ -248,12 +249,12 @@ pub fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) {
     }
 }
 
-/// An answer to another question.
+/// Returns the error for a response of an unexpected type.
 pub fn odd<T>(answer: &Response) -> Result<T> {
     bail!("the leader answered something else: {answer:?}")
 }
 
-/// What is given replaces what was.
+/// Returns `before` with the given limits replaced.
 fn limits_after(before: Limits, given: LimitArguments) -> Limits {
     Limits {
         bytes: given.bytes.map_or(before.bytes, |Limit(bytes)| bytes.map(|Size(bytes)| bytes)),
@@ -261,26 +262,26 @@ fn limits_after(before: Limits, given: LimitArguments) -> Limits {
     }
 }
 
-/// A volume and its limits, for scripts: name, bytes, inodes.
+/// Formats a volume's name, limits and open policy as one line, for scripts.
 fn line(volume: &VolumeRecord) -> String {
     let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
     let (bytes, inodes, open) = (shown(volume.bytes_max), shown(volume.inodes_max), volume.open);
     format!("{} bytes={bytes} inodes={inodes} open={} open_wait={}", volume.name, open.rule, open.wait)
 }
 
-/// `status --json`; the shape is in docs/monitoring.md and only grows.
+/// The output of `status --json`, documented in docs/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 struct Report {
     healthy: bool,
     reasons: Vec<String>,
-    /// What goes on by itself, or may wait.
+    /// Conditions that resolve themselves or are not urgent.
     notes: Vec<String>,
     metadata: Vec<MetadataReport>,
     storage: Vec<storage::StorageReport>,
     groups: GroupsReport,
-    /// What moves between storage nodes.
+    /// Data that is moving between storage nodes.
     rebuild: storage::RebuildReport,
-    /// How many.
+    /// The number of sessions.
     sessions: usize,
     session_list: Vec<SessionReport>,
     /// Builds and the feature level; `None` without a leader.
@@ -291,7 +292,7 @@ struct Report {
 struct MetadataReport {
     id: u64,
     address: String,
-    /// voter, joining or leaving
+    /// `voter`, `joining` or `leaving`.
     place: &'static str,
     pid: Option<u32>,
     state: &'static str,
@@ -323,7 +324,7 @@ async fn status(file: &ClusterFile, cluster: &Cluster, json: bool) -> Result<Exi
         Err(error) => return Err(error.into()),
     };
     let asked = whole.is_ok();
-    // The record counts; the file may be older, or the cluster out of reach.
+    // Prefer the leader's list, since the cluster file may be outdated. Use the file if the leader is unreachable.
     let mut known: Vec<ServerRecord> =
         whole.as_ref().map_or_else(|_| Vec::new(), |whole| whole.status.metadata.clone());
     if known.is_empty() {
@@ -387,7 +388,7 @@ fn report(known: &[ServerRecord], servers: &[Option<ServerStatus>], whole: Resul
             .filter(|s| s.state != "up")
             .map(|s| format!("metadata server {} ({}) is {}", s.id, s.address, s.state)),
     );
-    // One that has just started answers before it takes part: whoever restarts one after the other must not go on yet.
+    // A server that has just started answers before it has rejoined. A rolling restart must not continue yet.
     let astray =
         servers.iter().flatten().filter(|s| s.halted.is_none() && s.shards.iter().any(|shard| shard.leader.is_none()));
     reasons.extend(astray.map(|server| format!("metadata server {} knows of no leader", server.id.0)));
@@ -433,7 +434,7 @@ fn metadata_report(at: &ServerRecord, status: Option<&ServerStatus>) -> Metadata
             Some(status) if status.halted.is_some() => "halted",
             Some(_) => "up",
         },
-        // Shard 0 decides views: its leader is what people mean by "the leader".
+        // Shard 0 decides views, so its leader is the one that operators call "the leader".
         role: if leads.contains(&0) { "leader" } else { "follower" },
         leads,
     }

@@ -1,4 +1,5 @@
-//! Metadata servers that wait for their peers before they vote: what `admin status` says of them, and `admin metadata proceed`.
+//! Metadata servers that wait for their peers before they vote: their lines in `admin status`, and `admin metadata
+//! proceed`.
 
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, Member};
@@ -10,11 +11,11 @@ use std::time::{Duration, Instant};
 
 /// How long one server may take to answer.
 const SERVER_PATIENCE: Duration = Duration::from_secs(2);
-/// How long the servers may take to elect a leader and catch up after `proceed`, and how often they are asked meanwhile.
+/// How long the servers may take to elect a leader and catch up after `proceed`.
 const PROCEED_PATIENCE: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
-/// What each of these servers waits for, if it does.
+/// Returns the reason for each of these servers that is waiting.
 pub async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> Vec<String> {
     let mut reasons = Vec::new();
     for server in servers {
@@ -31,7 +32,7 @@ pub async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>)
     reasons
 }
 
-/// Tells the servers that wait to go on without those that are lost.
+/// Tells the waiting servers to continue without the lost ones.
 pub async fn proceed(cluster: &Cluster, without: &[u64]) -> Result<ExitCode> {
     let lost: Vec<ServerId> = without.iter().copied().map(ServerId).collect();
     let (mut up, mut waiting) = (0, Vec::new());

@@ -1,9 +1,10 @@
 //! `holdfast admin metadata backup | restore | verify`.
 //!
 //! ```text
-//! backup:   leader of shard 1 says how far it is ──▶ a server that is as far holds its table
-//!           leader of shard 0 says how far it is ──▶ the same server holds that table, too ──▶ rows ──▶ FILE.….new ──synced──▶ FILE
-//! restore:  nobody of the metadata servers answers ──▶ the whole file is verified ──▶ storage nodes say what they know ──▶ data directory
+//! backup:   get the index of shard 1's leader ──▶ a server that has applied it holds a snapshot of that table
+//!           get the index of shard 0's leader ──▶ the same server holds a snapshot of that table too
+//!           copy the rows ──▶ FILE.….new ──sync, rename──▶ FILE
+//! restore:  check that no metadata server runs ──▶ verify FILE ──▶ query storage nodes ──▶ write the data directory
 //! ```
 
 use crate::admin::PATIENCE;
@@ -34,16 +35,16 @@ use tokio::time::Instant;
 
 /// How long one server may take for an answer.
 const SERVER_PATIENCE: Duration = Duration::from_secs(5);
-/// How long a server may take to be as far as the leader was. One that is further behind is being caught up, or is cut off.
+/// How long a server may take to reach the leader's index. A slower one is still catching up, or is partitioned.
 const BEHIND_MAX: Duration = Duration::from_secs(15);
-/// Pause between two questions whether it is.
+/// Polling interval while a server is behind.
 const BEHIND_PAUSE: Duration = Duration::from_millis(20);
-/// Within this time a metadata server that runs answers.
+/// A running metadata server answers within this time.
 const RUNS_WITHIN: Duration = Duration::from_secs(2);
-/// How often rows that did not come are asked for again.
+/// Attempts to fetch one page of rows.
 const TRIES: u32 = 5;
 
-/// Carries out a command that needs no leader to begin with; `None` if it is not one of these.
+/// Runs `backup` or `restore`, which can start without a leader. Returns `None` for any other command.
 pub async fn run(file: &ClusterFile, cluster: &Cluster, command: &MetadataCommand) -> Option<Result<ExitCode>> {
     Some(match command {
         MetadataCommand::Backup { file: to, unconfirmed } => backup(file, cluster, to, unconfirmed.map(ServerId)).await,
@@ -59,7 +60,7 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, command: &MetadataComman
     })
 }
 
-/// Takes a backup from the first server that can give one, followers first: they have less to do.
+/// Takes a backup from the first server that can provide one. Followers are tried first, as they have less load.
 async fn backup(file: &ClusterFile, cluster: &Cluster, to: &Path, unconfirmed: Option<ServerId>) -> Result<ExitCode> {
     ensure!(
         to.as_os_str() == "-" || !to.exists(),
@@ -96,7 +97,7 @@ async fn backup(file: &ClusterFile, cluster: &Cluster, to: &Path, unconfirmed: O
     bail!("no backup was taken: {}", refusals.join("; "))
 }
 
-/// The feature level that a server has applied. Asked while its tables are held, it is at least that of their rows.
+/// The feature level that a server has applied. If its tables are already held, this is at least their rows' level.
 async fn level_of(cluster: &Cluster, server: ServerId) -> Result<Level> {
     match cluster.ask_server(server, AdminRequest::UpgradeStatus, PATIENCE).await {
         Some(AdminAnswer::Upgrade(upgrade)) => Ok(upgrade.level),
@@ -106,9 +107,9 @@ async fn level_of(cluster: &Cluster, server: ServerId) -> Result<Level> {
     }
 }
 
-/// Servers that may be asked, those that lead last.
+/// The reachable voters, with the leaders last.
 async fn sources(cluster: &Cluster) -> Result<Vec<ServerId>> {
-    // Whoever is on record counts; the file may be older.
+    // Use the leader's list: the cluster file may be outdated.
     let status = crate::admin::ask_status(cluster).await.context("a backup needs a leader, or --unconfirmed ID")?;
     let known = status.metadata.iter().filter(|server| server.place == holdfast_wire::admin::ServerPlace::Voter);
     let known: BTreeMap<ServerId, String> = known.map(|server| (server.id, server.address.clone())).collect();
@@ -126,7 +127,7 @@ async fn sources(cluster: &Cluster) -> Result<Vec<ServerId>> {
     Ok(sources.into_iter().map(|(_, id)| id).collect())
 }
 
-/// Has a server hold both tables, each as far as its leader was when it was asked.
+/// Makes a server hold snapshots of both tables, each at least as new as its leader's state when queried.
 async fn take(cluster: &Cluster, server: ServerId, confirmed: bool) -> Result<[HeldTable; 2]> {
     let volumes = Request::InspectInodes { inodes: Vec::new() };
     let at_least = confirm(cluster, ShardId::VOLUMES, volumes, confirmed).await?;
@@ -141,19 +142,19 @@ async fn take(cluster: &Cluster, server: ServerId, confirmed: bool) -> Result<[H
     }
 }
 
-/// Has the server hold the other table, too.
+/// Adds the snapshot of shard 0 to a backup that holds shard 1.
 async fn joined(cluster: &Cluster, server: ServerId, backup: u64, confirmed: bool) -> Result<HeldTable> {
-    // What the volumes rest on was committed in shard 0 before they did: a leader confirmed from now on has it.
+    // The shard 0 state that the volumes depend on was committed before them, so a leader confirmed now has it.
     let at_least = confirm(cluster, ShardId::CLUSTER, Request::ListVolumes, confirmed).await?;
     hold(cluster, server, AdminRequest::BackupJoin { backup, at_least }).await
 }
 
-/// The server need not hold the tables any more. If it does not hear that, it lets them go after a while.
+/// Releases the snapshots. If the request is lost, the server releases them after a timeout.
 async fn let_go(cluster: &Cluster, server: ServerId, backup: u64) {
     let _ = cluster.ask_server(server, AdminRequest::BackupEnd { backup }, SERVER_PATIENCE).await;
 }
 
-/// How far a shard's confirmed leader is.
+/// The log index of a shard's confirmed leader, or 0 for an unconfirmed backup.
 async fn confirm(cluster: &Cluster, shard: ShardId, read: Request, confirmed: bool) -> Result<LogIndex> {
     if !confirmed {
         return Ok(LogIndex(0));
@@ -177,7 +178,7 @@ async fn hold(cluster: &Cluster, server: ServerId, request: AdminRequest) -> Res
     }
 }
 
-/// Copies what a server holds into a file that takes its name when it is whole and durable.
+/// Copies the held tables into a file, which gets its final name once it is complete and durable.
 async fn copy(cluster: &Cluster, head: &Head, held: [HeldTable; 2], to: &Path) -> Result<Totals> {
     if to.as_os_str() == "-" {
         let (_, totals) = rows(cluster, head, held, BufWriter::new(std::io::stdout())).await?;
@@ -200,22 +201,22 @@ async fn copy(cluster: &Cluster, head: &Head, held: [HeldTable; 2], to: &Path) -
     result.with_context(|| format!("cannot write {}", to.display()))
 }
 
-/// A file of this backup alone, to be given its name when it is whole: another that is written to the same name has its own.
+/// Creates a uniquely named temporary file, so that concurrent backups to the same name do not mix.
 fn create_partial(to: &Path) -> Result<(File, PathBuf)> {
     let moment = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos();
     let mut partial = to.as_os_str().to_owned();
     partial.push(format!(".{}-{moment:x}.new", std::process::id()));
     let partial = PathBuf::from(partial);
-    // Names and attributes of everything: its owner's alone.
+    // Only the owner may read it: it contains the names and attributes of all files.
     let created = File::options().write(true).create_new(true).mode(0o600).open(&partial);
     let file = created.with_context(|| format!("cannot write {}", partial.display()))?;
     Ok((file, partial))
 }
 
-/// Gives a file its name, unless another has it by now.
+/// Renames the temporary file. Fails if the target exists by now.
 fn publish(partial: &Path, to: &Path) -> std::io::Result<()> {
     match renameat_with(CWD, partial, CWD, to, RenameFlags::NOREPLACE) {
-        // Not every file system can; those that cannot have links.
+        // File systems without `RENAME_NOREPLACE` support hard links instead.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             std::fs::hard_link(partial, to)?;
             std::fs::remove_file(partial)
@@ -245,7 +246,7 @@ async fn rows<W: Write>(cluster: &Cluster, head: &Head, held: [HeldTable; 2], ou
     Ok(writer.finish()?)
 }
 
-/// Some rows, and whether they are the last. Asking again does no harm.
+/// Fetches a page of rows, and whether it is the last. The request is idempotent.
 async fn page(cluster: &Cluster, server: ServerId, request: AdminRequest) -> Result<(Vec<(Bytes, Bytes)>, bool)> {
     for _ in 0..TRIES {
         match cluster.ask_server(server, request.clone(), SERVER_PATIENCE).await {
@@ -258,7 +259,7 @@ async fn page(cluster: &Cluster, server: ServerId, request: AdminRequest) -> Res
     bail!("metadata server {} does not answer any more; take the backup again", server.0)
 }
 
-/// Restores a backup into the directory of a server that does not run.
+/// Restores a backup into the data directory of a stopped server.
 async fn restored(
     file: &ClusterFile,
     cluster: &Cluster,
@@ -291,7 +292,7 @@ async fn restored(
     eprintln!("{}", said(&head, totals, from));
     let before = survey.before()?;
     let held = ask_storage(cluster, &before, lost).await?;
-    // Of servers that joined since the cluster file, or the backup, was written, the others know.
+    // The backup and the storage nodes' maps may name servers that joined after the cluster file was written.
     let asked = cluster.servers();
     let maps = held.values().map(|held| &held.map.servers);
     std::iter::once(&before.servers).chain(maps).for_each(|servers| cluster.learn(servers));
@@ -333,7 +334,7 @@ async fn restored(
     Ok(ExitCode::SUCCESS)
 }
 
-/// A metadata server that runs knows more than any backup.
+/// Fails if one of the metadata servers is running, because its state is newer than any backup.
 async fn nobody_runs(cluster: &Cluster, servers: Vec<ServerId>) -> Result<()> {
     for id in servers {
         if cluster.ask_server(id, AdminRequest::ServerStatus, RUNS_WITHIN).await.is_some() {
@@ -349,7 +350,7 @@ async fn nobody_runs(cluster: &Cluster, servers: Vec<ServerId>) -> Result<()> {
     Ok(())
 }
 
-/// What the storage nodes know and hold; those as well that only they know of.
+/// Fetches each storage node's map and replicas, including those of nodes that only another node's map names.
 async fn ask_storage(
     cluster: &Cluster,
     before: &Before,
@@ -374,7 +375,7 @@ async fn ask_storage(
             None => silent.push((node, address)),
         }
     }
-    // One that was taken out for good since the backup is in nobody's map any more.
+    // A node that was removed after the backup is absent from the newest map, and need not answer.
     let maps = held.values().map(|held| &held.map);
     silent.retain(|(node, _)| !is_taken_out(*node, before.version, maps.clone()));
     if !silent.is_empty() {
@@ -388,13 +389,13 @@ async fn ask_storage(
     Ok(held)
 }
 
-/// Whether a storage node that does not answer was taken out since the backup. A map from before it may never have had the node.
+/// Whether an unreachable node was removed after the backup. An older map proves nothing: it may predate the node.
 fn is_taken_out<'a>(node: NodeId, backup: MapVersion, maps: impl Iterator<Item = &'a ClusterMap>) -> bool {
     let newest = maps.max_by_key(|map| map.version);
     newest.is_some_and(|map| map.version > backup && !map.nodes.contains_key(&node))
 }
 
-/// Reads a backup from its start to its end, and says what it is of.
+/// Reads and verifies a whole backup, and prints its summary.
 pub fn verify(from: &Path) -> Result<ExitCode> {
     let length = std::fs::metadata(from).map(|meta| meta.len() >> 10).unwrap_or(0);
     let progress = Progress::new("verifying, in KiB");
@@ -406,7 +407,7 @@ pub fn verify(from: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What a backup is of, in a line.
+/// A one-line summary of a backup.
 fn said(head: &Head, totals: Totals, at: &Path) -> String {
     let places = head.at.map(|(LogIndex(index), Term(term))| format!("{index} of term {term}"));
     format!(
@@ -427,7 +428,7 @@ fn now() -> Timestamp {
     Timestamp::from_nanos(since.as_nanos() as i128)
 }
 
-/// A moment in UTC, to the second, as RFC 3339 writes it.
+/// Formats a time in UTC as RFC 3339, to the second.
 fn date(at: Timestamp) -> String {
     let at = time::OffsetDateTime::from_unix_timestamp(at.seconds).unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
     let (year, month, day, (hour, minute, second)) = (at.year(), u8::from(at.month()), at.day(), at.to_hms());

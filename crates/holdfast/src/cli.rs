@@ -1,4 +1,4 @@
-//! The command line, exactly as the README and scripts rely on it.
+//! The command line, which the README and scripts rely on. The doc comments here are the `--help` texts.
 
 use clap::{Args, Parser, Subcommand};
 use holdfast_config::{Size, Span};
@@ -11,10 +11,10 @@ use std::str::FromStr;
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", version = crate::version::TEXT.as_str(), about, propagate_version = true)]
 pub struct Cli {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
-    /// Fail as FILE says, which is read again when it changes. For tests.
+    /// Inject the faults listed in FILE, which is reloaded when it changes. For tests.
     #[cfg(feature = "faults")]
     #[arg(long, value_name = "FILE", global = true)]
     pub fault_plan: Option<PathBuf>,
@@ -23,11 +23,11 @@ pub struct Cli {
 /// One subcommand per role.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a replicated cluster in this one process and mount its volume `main`: for a laptop, a demo or a test.
+    /// Run a replicated cluster in one process and mount its volume `main`, for a laptop, a demo or a test.
     Up(Up),
     /// Write the configuration and certificates of a new cluster into a directory.
     Init(Init),
-    /// Print what the pods of a cluster need to know, as Secrets of Kubernetes: for `kubectl apply -f -`.
+    /// Print a cluster's configuration and certificates as Kubernetes Secrets, for `kubectl apply -f -`.
     Secrets(Secrets),
     /// Run a metadata server in the foreground.
     Metadata(Server),
@@ -39,7 +39,7 @@ pub enum Command {
     DockerPlugin(DockerPlugin),
     /// Serve volumes to Kubernetes or another orchestrator over the Container Storage Interface.
     Csi(Csi),
-    /// Look at and change a running cluster.
+    /// Inspect and manage a running cluster.
     Admin(Admin),
     /// Print the completion script for a shell.
     ///
@@ -59,24 +59,24 @@ pub enum Command {
         /// A file or directory of each mount to sync. Default: all mounts.
         paths: Vec<PathBuf>,
     },
-    /// Have the kernel hand a mount what it keeps of written bytes: for the mount's own use.
+    /// Flush the kernel's write-back cache for a mount. Used internally by the mount.
     #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]
     Syncfs {
-        /// Where it is mounted.
+        /// The mount point.
         directory: PathBuf,
     },
 }
 
-/// Sizes of a cluster.
+/// The numbers of servers and replicas in a cluster.
 #[derive(Clone, Debug, Args)]
 pub struct Sizes {
-    /// Metadata servers (an odd number: 1, 3 or 5).
+    /// Number of metadata servers: 1, 3, 5 or 7.
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub metadata: u32,
-    /// Storage nodes.
+    /// Number of storage nodes.
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub storage: u32,
-    /// Copies of each chunk.
+    /// Number of replicas of each chunk.
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub replicas: u32,
 }
@@ -84,13 +84,13 @@ pub struct Sizes {
 /// `holdfast up`
 #[derive(Debug, Args)]
 pub struct Up {
-    /// Where everything is kept; started again on it, everything is there.
+    /// The directory that holds the cluster's configuration and data. Reuse it to restart the same cluster.
     #[arg(long, default_value = "./holdfast-data", value_name = "DIR")]
     pub data: PathBuf,
-    /// Where to mount; DATA/mnt if not given.
+    /// The mount point; by default `mnt` in the data directory.
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
-    /// Sizes, used when DIR is new.
+    /// Used only when the data directory is new.
     #[command(flatten)]
     pub sizes: Sizes,
 }
@@ -100,22 +100,22 @@ pub struct Up {
 pub struct Init {
     /// New or empty directory to write to.
     pub directory: PathBuf,
-    /// Sizes.
+    /// The numbers of servers and replicas.
     #[command(flatten)]
     pub sizes: Sizes,
-    /// Groups of the pool: a power of two, about 100 for each disk.
+    /// Number of groups that chunks are placed in: a power of two, about 100 per disk.
     #[arg(long, default_value_t = 256, value_name = "N")]
     pub groups: u32,
-    /// A storage disk that is away for longer is given up, and what it held is copied to others.
+    /// How long a storage disk may be unreachable before its data is rebuilt on other disks.
     #[arg(long, default_value = "10 min", value_name = "TIME")]
     pub out_after: Span,
-    /// Host of the servers; repeated: the servers of each kind are spread over the hosts in turn.
+    /// A host for the servers; by default 127.0.0.1. Repeat it to spread the servers over several hosts, round-robin.
     #[arg(long = "address", value_name = "HOST")]
     pub addresses: Vec<String>,
-    /// The servers are pods in this namespace of Kubernetes, as deploy/kubernetes has them; `holdfast secrets` gives them what this writes.
+    /// Configure the servers as the pods of deploy/kubernetes, in this namespace. Then run `holdfast secrets`.
     #[arg(long, value_name = "NAMESPACE", conflicts_with = "addresses")]
     pub kubernetes: Option<String>,
-    /// What the pods' names begin with.
+    /// The prefix of the pods' names.
     #[arg(long, default_value = "holdfast", value_name = "NAME", requires = "kubernetes")]
     pub release: String,
 }
@@ -130,7 +130,7 @@ pub struct Secrets {
 /// `holdfast metadata`, `holdfast storage`
 #[derive(Debug, Args)]
 pub struct Server {
-    /// Its config.toml, as `holdfast init` writes it.
+    /// The server's config.toml, as written by `holdfast init`.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
 }
@@ -149,19 +149,19 @@ pub struct Mount {
     #[arg(short = 'o', value_name = "OPTIONS")]
     #[arg(long_help = format!("Mount options, separated by commas:\n{}", holdfast_fuse_client::options::KNOWN.join("\n")))]
     pub options: Vec<String>,
-    /// Have the volume alone: refused while it is mounted elsewhere, and others are refused meanwhile. The same as `-o exclusive`.
+    /// Be the volume's only mount: fail if it is mounted elsewhere, and refuse other mounts. Same as `-o exclusive`.
     #[arg(long)]
     pub exclusive: bool,
-    /// Return when the mount is usable, and go on in the background.
+    /// Return once the mount is usable, and keep serving it in the background.
     #[arg(long)]
     pub background: bool,
-    /// Serve the mount for the process that has started this one.
+    /// Run as the worker of the supervisor that started this process.
     #[arg(long, hide = true)]
     pub worker: bool,
-    /// For plugins: go on in the cgroup of the host's mounts.
+    /// For plugins: move to the cgroup of the host's mounts.
     #[arg(long, hide = true, requires = "background")]
     pub leave_cgroup: bool,
-    /// For plugins, in a namespace of mounts made for it: go on in a root of its own, with the program that is in DIR.
+    /// For plugins, in a new mount namespace: switch to a private root directory, and run the program in DIR.
     #[arg(long, hide = true, requires = "leave_cgroup", value_name = "DIR")]
     pub leave_root: Option<PathBuf>,
 }
@@ -169,11 +169,12 @@ pub struct Mount {
 /// What a plugin's mounts outlive.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum MountsOutlive {
-    /// Its process.
+    /// Mounts outlive the plugin's process.
     Process,
-    /// Its cgroup as well: for a unit of systemd.
+    /// Mounts also outlive the plugin's cgroup. Use this in a systemd unit.
     Cgroup,
-    /// All of its container, which must share the host's processes; --state-dir must be the host's.
+    /// Mounts outlive the plugin's container. It must share the host's PID namespace, and --state-dir must be on the
+    /// host.
     Container,
 }
 
@@ -208,8 +209,8 @@ pub struct DockerPlugin {
     /// Mount volumes below this directory; by default `mounts` in the state directory.
     #[arg(long, value_name = "DIR")]
     pub mount_dir: Option<PathBuf>,
-    /// How long a container's start waits for an unavailable cluster, from 15s to 115s. After that the start fails, and a container with a
-    /// restart policy is started when the cluster is back.
+    /// How long a container's start waits for an unavailable cluster, from 15s to 115s. After that the start fails, and
+    /// a container with a restart policy is started when the cluster is back.
     #[arg(long, default_value = "110s", value_parser = mount_wait, value_name = "DURATION")]
     pub mount_wait: std::time::Duration,
     /// Which part of the plugin may end without ending its mounts.
@@ -247,7 +248,7 @@ pub struct Csi {
     /// The driver's name, which storage classes give as `provisioner`.
     #[arg(long, default_value = holdfast_csi_driver::DRIVER_NAME, value_name = "NAME")]
     pub driver_name: String,
-    /// Where to listen for /healthz, /readyz and /metrics; `off`: nowhere.
+    /// Where to serve /healthz, /readyz and /metrics over plain HTTP, or `off`.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     pub telemetry: String,
 }
@@ -259,7 +260,7 @@ pub enum CsiRole {
     Controller,
     /// Mounts volumes; each node has one.
     Node,
-    /// Both.
+    /// Offers both services.
     All,
 }
 
@@ -269,223 +270,232 @@ pub struct Admin {
     /// The cluster's cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE", global = true)]
     pub cluster: Option<PathBuf>,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: AdminCommand,
 }
 
-/// What administrators do.
+/// The subcommands of `holdfast admin`.
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
-    /// The cluster on one screen; exit status 0 if healthy, 1 if not, 2 if it cannot be asked.
+    /// Show the cluster's health. Exits with 0 if it is healthy, 1 if not, and 2 if it cannot be queried.
     Status {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Check names, links, totals, chunks and replicas while the cluster serves; exit status 0 if clean, 1 with findings, 2 if it cannot
-    /// be checked.
+    /// Check names, links, totals, chunks and replicas while the cluster is in use.
+    ///
+    /// Exits with 0 if all is clean, 1 if there are findings, and 2 if the check is incomplete.
     Fsck {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Do not read the data: lengths and digests are compared, blocks not verified.
+        /// Compare only lengths and digests; do not read the data to verify its checksums.
         #[arg(long)]
         quick: bool,
     },
-    /// When each group was last read whole and what was found; exit status 0 if all is well, 1 if something found is not repaired, 2 if
-    /// somebody cannot be asked.
+    /// Show when each group was last scrubbed (read in full and verified) and what was found.
+    ///
+    /// Exits with 0 if all is well, 1 if damage remains unrepaired, and 2 if a storage node is unreachable.
     Scrub {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Have everything scrubbed now, and wait for the end.
+        /// Scrub all groups now, and wait until that has finished.
         #[arg(long)]
         now: bool,
     },
-    /// Mounts of volumes: who has what mounted where, since when it is silent, and what becomes of it.
+    /// List the sessions (one per mount) with their volume, host, mount point and state.
     Sessions {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         which: Which,
     },
-    /// Who has a file or directory open, in memory or locked, and who waits to open or lock it.
+    /// Show which sessions have a file or directory open, cached or locked, and which are waiting for it.
     Leases {
-        /// Below a directory on which a volume is mounted here; or, from anywhere, VOLUME:PATH.
+        /// A path in a volume that is mounted on this host, or VOLUME:PATH for any volume.
         path: PathBuf,
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Advisory locks, of flock(2) and fcntl(2): whose they are, and who waits for them.
+    /// List the flock(2) and fcntl(2) locks with their holders and waiters.
     Locks {
-        /// Of this volume only.
+        /// Show only the locks in this volume.
         #[arg(long, value_name = "NAME")]
         volume: Option<String>,
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// End sessions at once, whatever they are doing: when this returns, no storage node takes a byte from them any more, and what they held
-    /// is free for others. Exit status 0 if it is so, 1 if there was nobody to fence, 2 if it may not be so.
+    /// End sessions immediately. On success, storage nodes refuse their writes and their leases and locks are free.
+    ///
+    /// Exits with 0 on success, 1 if no session matches, and 2 if a session may not be fenced yet.
     Fence {
-        /// Sessions by their ids, as `admin sessions` shows them.
+        /// Session ids, as shown by `admin sessions`.
         ids: Vec<u64>,
         #[command(flatten)]
         which: Which,
     },
-    /// Volumes.
+    /// Create, list, change and delete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Metadata servers.
+    /// Add, remove, replace, back up and restore metadata servers.
     #[command(subcommand)]
     Metadata(MetadataCommand),
-    /// Storage nodes.
+    /// List, add, drain, remove and replace storage nodes.
     #[command(subcommand)]
     Storage(StorageCommand),
-    /// Builds and the feature level.
+    /// Show the progress of an upgrade, or finalize it.
     #[command(subcommand)]
     Upgrade(crate::upgrade::UpgradeCommand),
 }
 
-/// Which sessions: those to which all that is given applies.
+/// Selects the sessions that match all the given filters.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Which {
-    /// Of this volume.
+    /// Only sessions of this volume.
     #[arg(long, value_name = "NAME")]
     pub volume: Option<String>,
-    /// Of mounts on this host, by the name that it calls itself.
+    /// Only sessions on this host, by the host name that `admin sessions` shows.
     #[arg(long, value_name = "NAME")]
     pub host: Option<String>,
-    /// Of this instance, as `-o instance=NAME` named it.
+    /// Only sessions mounted with `-o instance=NAME`.
     #[arg(long, value_name = "NAME")]
     pub instance: Option<String>,
 }
 
-/// What is done with storage nodes. All of it goes on in the cluster, whoever asked for it may leave; the data stays whole and in use.
+/// Manages storage nodes. The cluster moves the data, which stays available, and continues after the command exits.
 #[derive(Debug, Subcommand)]
 pub enum StorageCommand {
-    /// The storage nodes: what each holds, what is still to leave it, and how long all that moves takes.
+    /// List the storage nodes, their groups, the groups still to move off them, and the estimated time left.
     List,
-    /// Take in a new storage node: writes its directory beside cluster.toml and says how to start it. It gets its share of the groups.
+    /// Add a storage node, which then receives its share of the groups.
+    ///
+    /// Writes the node's directory beside cluster.toml and prints the command that starts it.
     Add {
-        /// Its id: a number that no storage node of this cluster ever had.
+        /// The new node's id: a number that no storage node of this cluster has ever had.
         id: u64,
-        /// HOST:PORT that it will listen on (TCP).
+        /// The HOST:PORT that the node will listen on (TCP).
         address: String,
     },
-    /// Move everything off a node, which stays in the cluster: it may be stopped then, without a copy missing.
+    /// Move all data off a node but keep it in the cluster. It can then be stopped without losing a replica.
     Drain {
-        /// Its id.
+        /// The node's id.
         id: u64,
-        /// Use it again.
+        /// Put the node back into use.
         #[arg(long)]
         undo: bool,
-        /// Return when nothing is left on it.
+        /// Wait until the node is empty.
         #[arg(long)]
         wait: bool,
     },
-    /// Move everything off a node and take it out, for good. One that is dead is given up at once.
+    /// Move all data off a node and remove it permanently. The data of a dead node is rebuilt at once.
     Remove {
-        /// Its id.
+        /// The node's id.
         id: u64,
-        /// Return when it is out.
+        /// Wait until the node has been removed.
         #[arg(long)]
         wait: bool,
     },
-    /// Put a new node in the place of one that is lost, or is to go: as `add` and then, when the new one has come, `remove`.
+    /// Replace a lost or retiring node: `add` the new node and, once it has joined, `remove` the old one.
     Replace {
-        /// Id of the node that goes.
+        /// The old node's id.
         old: u64,
-        /// Id of the new one: a number that no storage node of this cluster ever had.
+        /// The new node's id: a number that no storage node of this cluster has ever had.
         new: u64,
-        /// HOST:PORT that the new one will listen on (TCP).
+        /// The HOST:PORT that the new node will listen on (TCP).
         address: String,
     },
     /// Restart groups that wait for members which will not come back. `admin status` says when this is needed.
     ///
-    /// After all members of a group have crashed, it waits for two of them, so that a disk restored from an older copy cannot win.
-    /// This command trusts the one that is back. Members that return later are overwritten from it.
+    /// After all members of a group have crashed, it waits for two of them, so that a disk restored from an older copy
+    /// cannot win. This command trusts the one that is back. Members that return later are overwritten from it.
     Recover {
-        /// Also restart groups that have only an older copy or an empty disk left. Writes that the copy lacks are lost for good.
+        /// Also restart groups with only an outdated replica or an empty disk left. Newer writes are lost permanently.
         #[arg(long)]
         accept_data_loss: bool,
     },
 }
 
-/// What is done with metadata servers: one at a time, without a pause for anybody.
+/// Manages metadata servers. Membership changes one server at a time, without interrupting clients.
 #[derive(Debug, Subcommand)]
 pub enum MetadataCommand {
-    /// Take in a new server: writes its directory beside cluster.toml and says how to start it. It votes when it is caught up.
+    /// Add a metadata server, which votes once it has caught up.
+    ///
+    /// Writes the server's directory beside cluster.toml and prints the command that starts it.
     Add {
-        /// Its id: a number that no server of this cluster ever had.
+        /// The new server's id: a number that no metadata server of this cluster has ever had.
         id: u64,
-        /// HOST:PORT that it will listen on (UDP).
+        /// The HOST:PORT that the server will listen on (UDP).
         address: String,
     },
-    /// Take out a server, for good.
+    /// Remove a metadata server permanently.
     Remove {
-        /// Its id.
+        /// The server's id.
         id: u64,
     },
-    /// Put a new server in the place of one that is lost, damaged, or is to go. The old one counts until the new one is caught up.
+    /// Replace a lost, damaged or retiring server. The old one remains a voter until the new one has caught up.
     Replace {
-        /// Id of the server that goes.
+        /// The old server's id.
         old: u64,
-        /// Id of the new one: a number that no server of this cluster ever had.
+        /// The new server's id: a number that no metadata server of this cluster has ever had.
         new: u64,
-        /// HOST:PORT that the new one will listen on (UDP). That of the old one, if it does not run any more.
+        /// The HOST:PORT that the new server will listen on (UDP). It may be the old server's, if that has stopped.
         address: String,
     },
-    /// Go on without servers that are lost, when `admin status` says that the others wait for them. If a directory of the others was
-    /// rolled back, changes that only the lost servers hold are lost too.
+    /// Continue without lost servers, when `admin status` says that the others are waiting for them.
+    ///
+    /// If a remaining server's directory was rolled back, changes that only the lost servers hold are lost too.
     Proceed {
-        /// This metadata server is lost: do not wait for it. Repeated for several.
+        /// A lost metadata server to stop waiting for. Can be repeated.
         #[arg(long, value_name = "ID", required = true)]
         without: Vec<u64>,
     },
-    /// Write all that the metadata servers hold to a file, as it is at one moment, while clients work. Data is not in it: that is on the
-    /// storage nodes.
+    /// Write a point-in-time backup of the metadata while the cluster is in use. File data is not included.
     Backup {
-        /// New file; `-` for standard output.
+        /// The file to create, or `-` for standard output.
         file: PathBuf,
-        /// Take what this server has, without a leader's word that it is the newest: when a majority of the servers is lost. What was
-        /// acknowledged last may be missing.
+        /// Back up this server's state without confirming with a leader that it is current. Use this when the quorum is
+        /// lost. The most recently acknowledged changes may be missing.
         #[arg(long, value_name = "ID")]
         unconfirmed: Option<u64>,
     },
-    /// Begin anew from a backup, when the metadata servers are lost: writes the directory of one server, which goes on alone until others
-    /// are added. The storage nodes' data goes on with it, and they are asked what they know.
+    /// Restore a backup after the metadata servers are lost.
+    ///
+    /// Writes the data directory of one server, which runs alone until you add others. The storage nodes keep their
+    /// data, and are queried for their cluster maps and replicas.
     Restore {
-        /// The file.
+        /// The backup file.
         file: PathBuf,
-        /// config.toml of the server that is to begin. Its data directory must be empty.
+        /// The config.toml of the server to restore. Its data directory must be empty.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// This storage node is lost: do not ask it. Repeated for several.
+        /// A lost storage node that is not to be queried. Can be repeated.
         #[arg(long, value_name = "ID")]
         without_storage: Vec<u64>,
-        /// Where nobody knows which copies of a group are whole, take the one that was written last; and take the server of --config even if
-        /// no storage node has heard of it.
+        /// If it is unknown which replicas of a group are complete, use the most recently written one. Also accept the
+        /// server in --config even if no storage node knows it.
         #[arg(long)]
         accept_unknown: bool,
     },
-    /// Read a backup from its start to its end, verify it, and say what it is of.
+    /// Read and verify a whole backup, and print its cluster, date and totals.
     Verify {
-        /// The file.
+        /// The backup file.
         file: PathBuf,
     },
 }
 
-/// What a volume may hold at the most.
+/// A volume's limits.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct LimitArguments {
-    /// Bytes, such as `20 GiB`; `none`: as the pool allows.
+    /// Maximum size, such as `20 GiB`, or `none` for no limit other than the cluster's capacity.
     #[arg(long, value_name = "SIZE", value_parser = limit::<Size>)]
     pub bytes: Option<Limit<Size>>,
-    /// Inodes (files, directories, links); `none`: any number.
+    /// Maximum number of inodes (files, directories and symbolic links), or `none` for no limit.
     #[arg(long, value_name = "N", value_parser = limit::<u64>)]
     pub inodes: Option<Limit<u64>>,
 }
@@ -498,67 +508,70 @@ fn limit<T: FromStr>(text: &str) -> Result<Limit<T>, T::Err> {
     if text == "none" { Ok(Limit(None)) } else { text.parse().map(|limit| Limit(Some(limit))) }
 }
 
-/// How a volume's files are opened; what is not given stays as it is.
+/// A volume's open policy. Omitted settings are unchanged.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct OpenArguments {
-    /// Who may have a file open at the same time: `shared` (anybody), `single-writer` (one host for writing, any for reading), `exclusive`
-    /// (one host). Programs of one mount share in any case.
+    /// Which hosts may have a file open at once: `shared` (any), `single-writer` (one writer, any readers) or
+    /// `exclusive` (one host). Programs on the same mount never exclude each other.
     #[arg(long = "open", value_name = "RULE")]
     pub rule: Option<OpenRule>,
-    /// Seconds that an open(2) waits for a host that lives, before it fails with EBUSY (0 to 3600).
+    /// How many seconds open(2) waits for a live host to close the file before it fails with EBUSY (0 to 3600).
     #[arg(long = "open-wait", value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(0..=3600))]
     pub wait: Option<u16>,
 }
 
 impl OpenArguments {
-    /// What is given replaces what was.
+    /// Returns `before` with the given settings replaced.
     pub fn after(self, before: OpenPolicy) -> OpenPolicy {
         OpenPolicy { rule: self.rule.unwrap_or(before.rule), wait: self.wait.unwrap_or(before.wait) }
     }
 }
 
-/// What is done with volumes.
+/// The subcommands of `holdfast admin volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
     /// Create a volume.
     Create {
-        /// Its name.
+        /// Name of the volume.
         name: String,
         #[command(flatten)]
         limits: LimitArguments,
         #[command(flatten)]
         open: OpenArguments,
     },
-    /// Change who may have a file open at the same time as others, where files and directories do not say so themselves (by their
-    /// attributes holdfast.open and holdfast.open_wait). Counts for whoever opens a file from then on; takes effect within a second.
+    /// Change a volume's open policy: which hosts may have a file open at once.
+    ///
+    /// Takes effect within a second, for later opens. The extended attributes holdfast.open and holdfast.open_wait
+    /// override it for a file or directory.
     Open {
         /// Name of the volume.
         name: String,
         #[command(flatten)]
         open: OpenArguments,
     },
-    /// Change what a volume may hold at the most; what it holds already stays. Takes effect within a second.
+    /// Change a volume's limits. Takes effect within a second; data already stored is kept.
     Limit {
-        /// Its name.
+        /// Name of the volume.
         name: String,
         #[command(flatten)]
         limits: LimitArguments,
     },
-    /// List volumes, one a line.
+    /// List the volumes, one per line.
     List {
-        /// Show their limits, too: name, bytes, inodes; `none` for no limit.
+        /// Also show each volume's limits (`none` for no limit) and open policy.
         #[arg(long)]
         long: bool,
     },
     /// Delete a volume and everything in it.
     Delete {
-        /// Its name.
+        /// Name of the volume.
         name: String,
     },
-    /// Delete the inline volumes that a node of Kubernetes has left which is gone for good, and everything in them. One of which a mount is heard
-    /// from stays; exit status 1 if any does.
+    /// Delete the inline volumes, with their data, of a Kubernetes node that is permanently gone.
+    ///
+    /// A volume that still has a live mount is kept. Exits with 1 if any volume is kept.
     Prune {
-        /// The node, as the CSI driver's `--node-id` called it.
+        /// The node's name, as given to the CSI driver's `--node-id`.
         #[arg(long, value_name = "ID")]
         node: String,
     },

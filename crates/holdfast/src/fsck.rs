@@ -1,14 +1,14 @@
-//! `holdfast admin fsck`: is what the cluster holds what it should be? While clients go on.
+//! `holdfast admin fsck`: checks the cluster's consistency while clients keep working.
 //!
 //! ```text
-//! each metadata server: its own tables, from a snapshot           (begun, then asked how far it is)
-//! each group: chunks of all members in sync, side by side  ──┐
-//!             the inodes they belong to, from the leader   ──┴▶ suspects ──looked at again, several times──▶ findings
+//! each metadata server: checks a snapshot of its own tables (started, then polled)
+//! each group: the chunks of all in-sync members, compared ──┐
+//!             their inodes, from the leader               ──┴▶ suspects ──rechecked several times──▶ findings
 //! ```
 //!
-//! Members are looked at one after the other while they change, so a difference is only a suspicion. A finding is what stays exactly the
-//! same over [`LOOKS`] looks, [`PAUSE`] apart: longer than a member may stay behind without leaving its view. What is overwritten all
-//! the time is counted as unsettled.
+//! Members are read one after another while they change, so a difference only makes a chunk a suspect. It becomes a
+//! finding if it stays exactly the same over [`LOOKS`] rechecks, [`PAUSE`] apart. That is longer than a member can lag
+//! without leaving its view. A chunk that keeps being overwritten is counted as unsettled.
 
 mod chunks;
 mod ends;
@@ -33,33 +33,33 @@ use tokio::task::JoinSet;
 pub(super) const PATIENCE: Duration = Duration::from_secs(15);
 /// How long one server may take for an answer.
 pub(super) const SERVER_PATIENCE: Duration = Duration::from_secs(5);
-/// How often a server is asked how far it is.
+/// Polling interval for a server's progress.
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// A server that was silent for so long is given up.
+/// The check gives up on a server that is silent for this long.
 const SILENT_MAX: Duration = Duration::from_secs(20);
-/// Groups looked at side by side: enough to keep every node busy.
+/// Groups checked concurrently: enough to keep every node busy.
 const GROUPS_AT_A_TIME: usize = 4;
-/// Looks at a suspect that must all see the same.
+/// Consecutive identical rechecks that turn a suspect into a finding.
 const LOOKS: u32 = 4;
-/// Pause between two looks.
+/// Pause between rechecks.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Looks after which a suspect that never stands still is left alone.
+/// Rechecks after which a suspect that keeps changing is counted as unsettled.
 const LOOKS_MAX: u32 = 20;
-/// Suspects looked at again; more are as many findings.
+/// Maximum number of suspects to recheck. The rest are reported as not checked.
 const SUSPECTS_MAX: usize = 1000;
 
-/// What is asked for.
+/// The command's flags.
 pub(super) struct Options {
-    /// The report as JSON.
+    /// Print the report as JSON.
     pub json: bool,
     /// Do not read the data.
     pub quick: bool,
 }
 
-/// Checks everything, prints the report. Exit status 0: clean; 1: findings; 2: something could not be checked, and no findings.
+/// Runs all checks and prints the report. Exits with 0 if clean, 1 with findings, else 2 if a check was incomplete.
 pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options) -> Result<ExitCode> {
     let mut report = Report::default();
-    // Whoever answers nothing at all, or must not ask, is told so at once.
+    // Fail early if the cluster is unreachable or the caller is not authorized.
     let map = match map(cluster).await {
         Ok(map) => map,
         Err(error) => {
@@ -67,7 +67,7 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
             return report.end(options.json);
         }
     };
-    // The map counts; the file may be older.
+    // Prefer the map: the cluster file may be outdated.
     let servers: Vec<ServerId> = if map.servers.is_empty() {
         file.metadata.iter().map(MetadataAddress::server).collect()
     } else {
@@ -79,7 +79,7 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
     report.end(options.json)
 }
 
-/// The cluster map as it is now.
+/// Fetches the current cluster map.
 pub(super) async fn map(cluster: &Cluster) -> Result<ClusterMap> {
     match cluster.request(ShardId::CLUSTER, Request::GetMap { have: MapVersion(0), wait: false }, PATIENCE).await {
         Ok(Response::Map(MapUpdate::Full(map))) => Ok(*map),
@@ -92,7 +92,7 @@ pub(super) async fn map(cluster: &Cluster) -> Result<ClusterMap> {
     }
 }
 
-/// Every metadata server's tables, side by side.
+/// Checks the tables of all metadata servers concurrently.
 async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
     let progress = Progress::new("names and attributes");
     let mut servers = JoinSet::new();
@@ -124,7 +124,7 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
     progress.end();
 }
 
-/// One metadata server's check, from its begin to its end.
+/// Starts one metadata server's check and polls it until it ends.
 async fn table(cluster: &Cluster, id: ServerId, progress: &Progress) -> Result<TableCheck, String> {
     let ask = |request| cluster.ask_server(id, request, SERVER_PATIENCE);
     let begun = match ask(AdminRequest::CheckBegin).await {
@@ -150,7 +150,7 @@ async fn table(cluster: &Cluster, id: ServerId, progress: &Progress) -> Result<T
     }
 }
 
-/// Every group's chunks.
+/// Checks the chunks of every group.
 async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, options: &Options, report: &mut Report) {
     if map.views.is_empty() {
         return report.not_checked("data: the pool is not formed yet, not all storage nodes have come".into());
@@ -184,7 +184,7 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
         }
     }
     progress.end();
-    // Where a group was not looked at, the ends of files there were not seen either.
+    // If a group was skipped, the file ends in it were not seen and would appear to be missing.
     if report.groups as usize == map.views.len() {
         match ends::missing(cluster, &servers, map.views.len() as u32, ends).await {
             Ok((missing, more)) => {
@@ -202,7 +202,7 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
     settle(suspects, report).await;
 }
 
-/// Looks again until each suspect is cleared, or has stood still for long enough.
+/// Rechecks each suspect until it is cleared or has been unchanged for long enough to be a finding.
 async fn settle(mut suspects: Vec<Suspect>, report: &mut Report) {
     let more = suspects.len().saturating_sub(SUSPECTS_MAX);
     suspects.truncate(SUSPECTS_MAX);

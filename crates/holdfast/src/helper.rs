@@ -1,11 +1,12 @@
-//! `mount.holdfast`: what mount(8) calls for `mount -t holdfast`, for lines of `/etc/fstab` and for `mount -o remount`.
+//! `mount.holdfast`: the helper that mount(8) calls for `mount -t holdfast`, `/etc/fstab` and `mount -o remount`.
 //!
-//! It is this program under another name: a link `/sbin/mount.holdfast` (and `/sbin/mount.fuse.holdfast` and
-//! `/sbin/mount.fuseblk.holdfast`, which mount(8) looks for when it remounts the kernel's types of those names). Without the second link `mount.fuse3` of Debian's fuse3 is called, which in
-//! turn calls `holdfast holdfast:VOLUME DIRECTORY -o OPTIONS`; that is understood, too.
+//! It is this program, called through the link `/sbin/mount.holdfast`. For a remount, mount(8) goes by the kernel's
+//! file system type and looks for `/sbin/mount.fuse.holdfast` or `/sbin/mount.fuseblk.holdfast`. Without the former it
+//! calls `mount.fuse3` from Debian's fuse3, which runs `holdfast holdfast:VOLUME DIRECTORY -o OPTIONS`. That form is
+//! accepted too.
 //!
-//! A volume's source is written `holdfast:VOLUME`, as the table of mounts shows it, so that `mount -a` knows what is mounted
-//! already; `VOLUME` alone will do for `mount`.
+//! A volume's source is `holdfast:VOLUME`, as in the mount table, so that `mount -a` recognizes what is already
+//! mounted. A plain `mount` also accepts `VOLUME`.
 
 use crate::{cli, mount};
 use anyhow::{Context, Result, bail};
@@ -15,11 +16,11 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Where the cluster's description is looked for when neither `-o cluster=` nor `$HOLDFAST_CLUSTER` names it.
+/// The cluster file to use when neither `-o cluster=` nor `$HOLDFAST_CLUSTER` names one.
 const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
 /// Names under which mount(8) calls this program.
 const NAMES: [&str; 3] = ["mount.holdfast", "mount.fuse.holdfast", "mount.fuseblk.holdfast"];
-/// What a source begins with.
+/// The prefix of a mount's source.
 pub const PREFIX: &str = "holdfast:";
 
 /// The command line that mount(8) uses for helpers.
@@ -30,35 +31,35 @@ pub struct Helper {
     source: String,
     /// Directory to mount on.
     directory: PathBuf,
-    /// Options, separated by commas; `cluster=FILE` names the cluster.
+    /// Mount options, separated by commas (see `holdfast mount --help`). `cluster=FILE` names the cluster.toml.
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
-    /// Unknown options are ignored.
+    /// Ignore unknown or invalid options.
     #[arg(short = 's')]
     sloppy: bool,
-    /// Check everything, mount nothing.
+    /// Check the options, but do not mount.
     #[arg(short = 'f')]
     fake: bool,
-    /// Nothing is written to /etc/mtab; nothing ever is.
+    /// Accepted and ignored: /etc/mtab is never written.
     #[arg(short = 'n')]
     no_table: bool,
-    /// Say more.
+    /// Print a line when the mount is ready.
     #[arg(short = 'v')]
     verbose: bool,
-    /// The type that mount(8) was given.
+    /// The file system type that mount(8) was given. Ignored.
     #[arg(short = 't', value_name = "TYPE")]
     kind: Option<String>,
-    /// Another namespace of mounts.
+    /// The mount namespace. Not supported: use `nsenter --mount` instead.
     #[arg(short = 'N', value_name = "NAMESPACE")]
     namespace: Option<String>,
 }
 
-/// What the options say, sorted by whom they are for.
+/// The mount options, split into the helper's and the file system's.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Sorted {
     remount: bool,
     cluster: Option<PathBuf>,
-    /// Those of the file system.
+    /// The file system's options.
     options: Vec<String>,
 }
 
@@ -69,14 +70,14 @@ pub fn is_called(arguments: &[OsString]) -> bool {
     as_helper || arguments.get(1).is_some_and(|source| source.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
 }
 
-/// Does what mount(8) asks for.
+/// Mounts or remounts, as mount(8) requests.
 pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
     let helper = Helper::parse_from(arguments);
     if let Some(namespace) = &helper.namespace {
         bail!("-N {namespace} is not supported; run mount within that namespace (nsenter --mount)");
     }
     let sorted = sort_out(&helper.options, helper.sloppy);
-    // Before anything is done: an option at fault is named at once.
+    // Report a bad option before doing anything.
     Options::parse(&sorted.options)?;
     let volume = helper.source.strip_prefix(PREFIX).unwrap_or(&helper.source);
     if helper.fake {
@@ -111,7 +112,7 @@ fn sort_out(texts: &[String], sloppy: bool) -> Sorted {
         match given.split_once('=').map_or((given, None), |(name, value)| (name, Some(value))) {
             ("remount", None) => sorted.remount = true,
             ("cluster", Some(file)) => sorted.cluster = Some(file.into()),
-            // The kernel's own, which a remount repeats from the table of mounts.
+            // The kernel's own options, which a remount copies from the mount table.
             ("fd" | "rootmode" | "user_id" | "group_id" | "max_read" | "blksize" | "fsname" | "subtype", Some(_)) => {}
             _ if sloppy && Options::parse(&[given.to_owned()]).is_err() => {}
             _ => sorted.options.push(given.to_owned()),

@@ -1,4 +1,4 @@
-//! `holdfast admin leases` and `holdfast admin locks`: who holds what, and who waits for it.
+//! `holdfast admin leases` and `holdfast admin locks`: the holders of opens, leases and locks, and their waiters.
 
 use crate::admin::{PATIENCE, ask_status, odd, print_table, volumes};
 use crate::helper::PREFIX;
@@ -16,34 +16,34 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
-/// The last byte of a lock that reaches to the end of the file, wherever that will be.
+/// The last byte of a lock that extends to the end of the file, however the file grows.
 const TO_THE_END: u64 = i64::MAX as u64;
-/// Inodes with locks asked for at once.
+/// Locked inodes per request.
 const INODES: u32 = 100;
 
-/// A line of `leases --json` and `locks --json`; the shape is in docs/monitoring.md and only grows.
+/// One entry of `leases --json` and `locks --json`, documented in docs/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 struct Report<'a> {
     volume: &'a str,
-    /// 0: of the volume as a whole.
+    /// 0 means the whole volume.
     inode: u64,
-    /// It does not have it yet.
+    /// Whether the session is a waiter rather than a holder.
     waits: bool,
-    /// open, memory, delegated, flock, fcntl, or volume: it has the whole volume alone, and only its host knows what is open. Of one that waits
-    /// also change: of the inode, or of its name
+    /// `open`, `memory`, `delegated`, `flock`, `fcntl` or `volume`. With `volume` the session has the volume lease, and
+    /// only its host knows what is open. A waiter can also have `change`: it wants to change the inode or its name.
     what: &'static str,
-    /// read or write; attributes or bytes; shared or exclusive
+    /// `read` or `write`; `attributes` or `bytes`; `shared` or `exclusive`.
     mode: &'static str,
     /// First and last byte of a lock.
     range: Option<(u64, u64)>,
-    /// Who has locked, on the session's host.
+    /// The pid of the locking process, on the session's host.
     process: Option<u32>,
-    /// For how long it has it. `None`: not known, or it waits.
+    /// How long it has been held. `None` if unknown, and for a waiter.
     held_seconds: Option<u64>,
-    /// Others can have it after so long at the latest if the host says nothing more. `None`: it waits.
+    /// The longest time until it is released if the host goes silent now. `None` for a waiter.
     seconds_left: Option<f64>,
     session_id: u64,
-    /// `None`: it has just ended.
+    /// `None` if the session has just ended.
     session: Option<SessionReport<'a>>,
 }
 
@@ -80,7 +80,7 @@ fn bytes(range: Option<(u64, u64)>) -> String {
     }
 }
 
-/// What sessions are, and what volumes are called.
+/// Session details and volume names, by id.
 struct Known {
     sessions: BTreeMap<SessionId, SessionStatus>,
     names: BTreeMap<VolumeId, String>,
@@ -92,7 +92,7 @@ impl Known {
         Ok(Self { sessions: BTreeMap::new(), names })
     }
 
-    /// Asked after who holds what, or somebody who came meanwhile would be nobody.
+    /// Call this after listing the holders, so that a session that opened in between is known too.
     async fn ask_sessions(&mut self, cluster: &Cluster) -> Result<()> {
         self.sessions = ask_status(cluster).await?.sessions.into_iter().map(|status| (status.id, status)).collect();
         Ok(())
@@ -196,8 +196,8 @@ fn show(reports: &[Report<'_>], json: bool) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The volume that a path leads into, and the names from its root on: `VOLUME:PATH`, or a path below a mount of this host. The mount is
-/// not asked: it may hang, which is why somebody wants to know.
+/// Resolves `VOLUME:PATH`, or a path below a local mount, to a volume and the names from its root. Does not access the
+/// mount, because the operator may be investigating why it hangs.
 fn locate(path: &Path) -> Result<(String, Vec<FileName>)> {
     let text = path.as_os_str().as_bytes();
     let colon = text.iter().position(|byte| *byte == b':').filter(|colon| !text[..*colon].contains(&b'/'));
@@ -231,7 +231,7 @@ fn locate(path: &Path) -> Result<(String, Vec<FileName>)> {
     Ok((volume, names))
 }
 
-/// Shows who has what a path leads to.
+/// Prints the holders and waiters of the inode at a path.
 pub async fn of_path(cluster: &Cluster, path: &Path, json: bool) -> Result<ExitCode> {
     let (name, names) = locate(path)?;
     let mut known = Known::ask(cluster).await?;

@@ -1,16 +1,17 @@
-//! `holdfast init`: the directory of a new cluster.
+//! `holdfast init`: writes the directory of a new cluster.
 //!
 //! ```text
-//! DIR/cluster.toml            what mounts and administrators need to know; its certificate is in DIR/client
-//! DIR/ca/{ca.pem,ca.key}      the cluster's authority; the key (0600) signs new members and never leaves this directory
-//! DIR/client/                 cert.pem, key.pem, ca.pem of mounts
-//! DIR/admin/                  the same of administrators
-//! DIR/metadata-1/ ...         config.toml, certificate, key and data of a server: copy the directory to its host
+//! DIR/cluster.toml            the cluster file for mounts and admin commands; its certificate is in DIR/client
+//! DIR/ca/{ca.pem,ca.key}      the certificate authority; the key (0600) signs new members and never leaves DIR
+//! DIR/client/                 cert.pem, key.pem and ca.pem for mounts
+//! DIR/admin/                  the same for administrators
+//! DIR/metadata-1/ ...         a server's config.toml, certificate, key and data: copy the directory to its host
 //! DIR/storage-1/ ...
 //! ```
 //!
-//! Ports are free ones of this machine, chosen once and kept (in pods each has its own network, and they are always the same). The last thing written is `cluster.toml`, under another name first: a directory
-//! without it is not a cluster, and `init` that was cut short can be repeated.
+//! Ports are chosen once from those free on this machine. Pods have their own network and use fixed ports.
+//! `cluster.toml` is written last and renamed into place. A directory without it is not a cluster, so an interrupted
+//! `init` can be repeated.
 
 use crate::cli::Sizes;
 use crate::pods::{self, Pods};
@@ -32,27 +33,27 @@ use std::time::Duration;
 /// Name of the file that makes a directory a cluster.
 pub const CLUSTER_FILE: &str = "cluster.toml";
 
-/// From when on a request is logged as slow.
+/// Requests that take this long are logged as slow.
 const SLOW_OPERATION: Span = Span(Duration::from_secs(1));
 
-/// What a new cluster is to look like.
+/// The parameters of a new cluster.
 pub struct Plan<'a> {
-    /// Servers and copies.
+    /// The numbers of servers and replicas.
     pub sizes: &'a Sizes,
-    /// Groups of the pool.
+    /// The number of groups in the pool.
     pub groups: u32,
-    /// A disk away for longer is given up.
+    /// How long a disk may be unreachable before its data is rebuilt elsewhere.
     pub out_after: Span,
-    /// Where.
+    /// Where the servers run.
     pub places: Places<'a>,
 }
 
 /// Where the servers of a new cluster are.
 #[derive(Clone, Copy)]
 pub enum Places<'a> {
-    /// On these hosts, used in turn, at ports that are free here. None: on this machine's loopback.
+    /// On these hosts, round-robin, at ports that are free on this machine. If the list is empty, on loopback.
     Hosts(&'a [String]),
-    /// Wherever Kubernetes runs them, each found by its name.
+    /// In Kubernetes pods, addressed by DNS name.
     Pods(&'a Pods),
 }
 
@@ -73,7 +74,7 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Where others reach a server. `port` is free here.
+    /// The address at which peers reach a server. `port` is free on this machine.
     fn address(&self, kind: &str, number: u32, port: u16) -> String {
         match self.places {
             Places::Hosts([]) => format!("127.0.0.1:{port}"),
@@ -82,7 +83,7 @@ impl Plan<'_> {
         }
     }
 
-    /// What a user should know about the redundancy asked for.
+    /// A warning for the user if the plan has little or no redundancy.
     pub fn warning(&self) -> Option<String> {
         let Sizes { metadata, replicas, .. } = *self.sizes;
         match (metadata, replicas) {
@@ -99,7 +100,7 @@ pub fn exists(directory: &Path) -> bool {
     directory.join(CLUSTER_FILE).is_file()
 }
 
-/// Writes a new cluster into a directory that is new, empty, or left half-way by an earlier attempt.
+/// Writes a new cluster into a directory that is new, empty, or left over from an interrupted attempt.
 pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
     plan.check()?;
     if exists(directory) {
@@ -219,7 +220,7 @@ fn storage_config(
     }
 }
 
-/// Readable on the server's own host only: whoever wants more says so in its configuration.
+/// Telemetry listens on loopback only, unless the operator changes the server's configuration.
 fn telemetry(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
@@ -247,7 +248,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// A directory with anything that `init` does not write is somebody else's.
+/// Refuses a directory that contains a server's data, or anything that `init` and `up` do not write.
 fn refuse_foreign_content(directory: &Path) -> Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
@@ -283,7 +284,7 @@ pub fn draw() -> std::io::Result<u128> {
     Ok(u128::from_le_bytes(bytes))
 }
 
-/// Free ports of this machine, held until the configuration is written so that none is given twice.
+/// Free local ports. They stay bound until the configuration is written, so that none is assigned twice.
 struct Ports {
     metadata: Vec<(UdpSocket, u16)>,
     storage: Vec<(TcpListener, u16)>,
@@ -301,8 +302,8 @@ impl Ports {
     }
 }
 
-/// Writes the directory of a metadata server that joins a cluster made earlier; returns its configuration. One that was prepared
-/// before and has not started yet is written again.
+/// Writes the directory of a metadata server that joins an existing cluster, and returns its configuration's path.
+/// Overwrites a directory that was prepared earlier if its server has never started.
 pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<PathBuf> {
     let at = directory.join(format!("metadata-{id}"));
     let path = at.join("config.toml");
@@ -313,13 +314,13 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str
     );
     let like = servers(directory, "metadata")?;
     let like = like.iter().find(|other| **other != path).context("no other metadata server's config.toml is here")?;
-    // As it stands in the file: its paths are relative to its directory.
+    // Parse the file directly, so that its paths stay relative to its directory.
     let text = std::fs::read_to_string(like).with_context(|| format!("cannot read {}", like.display()))?;
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(&text)?;
     (config.id, config.address, config.data) = (id, address.to_owned(), "data".into());
     (config.authority, config.certificate, config.key) = ("ca.pem".into(), "cert.pem".into(), "key.pem".into());
     if config.telemetry_address != "off" {
-        // The other one's may be in use, here or where the new server goes.
+        // The template's port may be in use, here or on the new server's host.
         let (_held, port) = ports::free_tcp().context("no free port for telemetry")?;
         config.telemetry_address = telemetry(port);
     }
@@ -344,8 +345,8 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str
     Ok(path)
 }
 
-/// Writes the directory of a storage node that joins a cluster made earlier; returns its configuration. One that was prepared before
-/// and has not started yet is written again.
+/// Writes the directory of a storage node that joins an existing cluster, and returns its configuration's path.
+/// Overwrites a directory that was prepared earlier if its node has never started.
 pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<PathBuf> {
     let at = directory.join(format!("storage-{id}"));
     let path = at.join("config.toml");
@@ -356,7 +357,7 @@ pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str)
     let mut config: storage::Config = toml::from_str(&text)?;
     (config.id, config.address) = (id, address.to_owned());
     (config.authority, config.certificate, config.key) = ("ca.pem".into(), "cert.pem".into(), "key.pem".into());
-    // Where it stands, and what disks it has, nobody knows from another one's: whoever starts it says so in this file.
+    // The template's labels and disks do not apply to the new node. The operator sets them in this file.
     config.labels = Vec::new();
     config.disks = vec![storage::DiskConfig { id: 1, path: "data".into(), io: storage::IoChoice::Auto }];
     if config.telemetry_address != "off" {
@@ -378,7 +379,7 @@ pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str)
     Ok(path)
 }
 
-/// A server has left: what is here of it is kept, but not started any more.
+/// Renames a removed server's config.toml, so that its directory is kept but the server is no longer started.
 pub fn retire(directory: &Path, kind: &str, id: u64) -> Result<()> {
     let config = directory.join(format!("{kind}-{id}")).join("config.toml");
     if config.is_file() {
@@ -387,7 +388,7 @@ pub fn retire(directory: &Path, kind: &str, id: u64) -> Result<()> {
     Ok(())
 }
 
-/// Writes cluster.toml anew, with these metadata servers.
+/// Rewrites cluster.toml with these metadata servers.
 pub fn rewrite(path: &Path, metadata: &[MetadataAddress]) -> Result<()> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut table: toml::Table = text.parse().with_context(|| format!("{} is no TOML", path.display()))?;
@@ -412,7 +413,7 @@ fn read_authority(directory: &Path, cluster: ClusterId) -> Result<Authority> {
     Ok(Authority::open(cluster, read("ca.pem")?, &read("ca.key")?)?)
 }
 
-/// Directories of the servers of one kind, by number.
+/// The config.toml paths of the servers of one kind, ordered by id.
 pub fn servers(directory: &Path, kind: &str) -> Result<Vec<PathBuf>> {
     let mut found = std::collections::BTreeMap::new();
     for entry in std::fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {

@@ -1,6 +1,6 @@
-//! The `holdfast` binary: a subcommand per role, the same code in each case.
+//! The `holdfast` binary, with one subcommand per role.
 //!
-//! A library, so that it can be built a second time for tests that need faults on demand (`holdfast-faults`, feature `faults`).
+//! It is a library so that tests can build a second binary with fault injection (`holdfast-faults`, feature `faults`).
 
 mod admin;
 mod admission;
@@ -32,7 +32,7 @@ use cli::{Cli, Command};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-/// What the program does, from its arguments to its exit status.
+/// Runs the program and returns its exit status.
 pub fn main() -> ExitCode {
     version::announce();
     let arguments: Vec<_> = std::env::args_os().collect();
@@ -46,7 +46,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The whole chain of causes; a cause that its effect names already is not said twice.
+/// Joins an error's chain of causes, skipping a cause that the preceding message already ends with.
 fn in_one_line(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {

@@ -1,5 +1,7 @@
-//! `holdfast mount`: in the foreground, or in the background once it is usable. Either way it is two processes: one that serves the mount,
-//! and one that starts another in its place if that one ends without having been told to.
+//! `holdfast mount`: runs in the foreground, or moves to the background once the mount is usable.
+//!
+//! A mount is two processes: a worker that serves it, and a supervisor that replaces the worker if it exits
+//! unexpectedly.
 
 use crate::cli::Mount;
 use crate::{role, runtime, signals};
@@ -19,7 +21,7 @@ pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
     let mut arguments = arguments[1..].to_vec();
     let at = arguments.iter().position(|word| word == "mount").context("called without its subcommand")?;
     arguments.insert(at + 1, "--worker".into());
-    // One thread: the worker dies with the one that started it.
+    // Use a single thread: the worker dies with the thread that spawned it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let status =
         runtime.block_on(holdfast_fuse_client::supervise(arguments)).context("cannot start the mount's process")?;
@@ -28,7 +30,7 @@ pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
 
 /// Serves a mount under a supervisor.
 pub fn worker(mount: Mount) -> Result<ExitCode> {
-    // It was started by another name (`/proc/self/exe`), and is to be found by that of the program.
+    // The worker was started as `/proc/self/exe`. Restore the program's name so that process listings show it.
     if let Some(name) = std::env::args_os().next().as_deref().and_then(|path| Path::new(path).file_name()) {
         let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
     }
@@ -57,7 +59,7 @@ async fn serve(mount: Mount, keeper: Arc<Keeper>) -> Result<ExitCode> {
     let volume = mount.volume.clone();
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {
         let mut output = std::io::stdout();
-        // Nobody reading it any more is no reason to stop.
+        // A closed stdout is no reason to stop.
         let _ = writeln!(output, "ready mount={} volume={volume}{}", at.display(), role::telemetry_field(telemetry))
             .and_then(|()| output.flush());
     };
@@ -65,14 +67,14 @@ async fn serve(mount: Mount, keeper: Arc<Keeper>) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Starts this program again without a terminal, waits until the mount is usable, says so if `verbose`, and returns.
+/// Starts this program again without a terminal and waits until the mount is usable. Prints `ready` if `verbose`.
 pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     if mount.leave_cgroup {
         holdfast_volume::leave_cgroup()?;
     }
     let log = log_file(&mount.directory)?;
     let errors = std::fs::File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
-    // Now: in another root it has no name.
+    // Open the log now: its path is unreachable after the root changes.
     let logged = std::fs::File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
     let (cluster, point) = (std::path::absolute(&mount.cluster)?, std::path::absolute(&mount.directory)?);
     let (mut command, cluster) = match &mount.leave_root {
@@ -88,7 +90,7 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     command.args(mount.exclusive.then_some("--exclusive"));
     command.arg(&mount.volume).arg(point);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
-    // A group of its own: Ctrl-C at the terminal that started it is not meant for it.
+    // Use a new process group, so that Ctrl-C at the terminal does not reach the mount.
     command.process_group(0);
     let mut child = command.spawn().context("cannot start the mount's process")?;
     let mut line = String::new();

@@ -1,13 +1,13 @@
-//! A cluster in pods of Kubernetes: where its servers are, and how they get what `holdfast init` wrote.
+//! A cluster in Kubernetes pods: the servers' addresses, and how the files from `holdfast init` reach them.
 //!
 //! ```text
-//! init --kubernetes ──▶ DIR ──secrets──▶ Secret RELEASE-metadata, -storage, -csi ──mounted──▶ /etc/holdfast of each pod
+//! init --kubernetes ──▶ DIR ──secrets──▶ Secret RELEASE-metadata, -storage, -csi ──▶ /etc/holdfast in each pod
 //! ```
 //!
-//! * A server's name stays, and leads to its pod wherever that is: `RELEASE-metadata-1.RELEASE-metadata.NAMESPACE.svc`, from a StatefulSet with
-//!   a headless service. Its number is that of the pod.
-//! * The authority's key is in no Secret: it stays with whoever ran `init`.
-//! * `deploy/kubernetes` says the same names, ports and paths; `tests/deploy` compares them.
+//! * A StatefulSet with a headless service gives each server a stable name that follows its pod:
+//!   `RELEASE-metadata-1.RELEASE-metadata.NAMESPACE.svc`. The server's id is the pod's ordinal.
+//! * The certificate authority's key is in no Secret. It stays in the directory that `init` wrote.
+//! * `deploy/kubernetes` uses the same names, ports and paths; `tests/deploy` compares them.
 
 use crate::layout;
 use anyhow::{Context, Result, ensure};
@@ -18,17 +18,17 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Ports within a pod, where nobody else is.
+/// Ports are fixed, because each pod has its own network.
 const METADATA_PORT: u16 = 4100;
 const STORAGE_PORT: u16 = 4200;
 const TELEMETRY_PORT: u16 = 9100;
-/// Where a pod has its disk; the disk's own `lost+found` is beside it.
+/// The data directory in a pod. It is a subdirectory of the disk, beside `lost+found`.
 const DATA: &str = "/var/lib/holdfast/data";
-/// How long after `init` metadata servers may begin without data. Long enough for who deploys by a pipeline with reviews.
+/// How long after `init` a metadata server may start without data. Allows for a deployment pipeline with reviews.
 const FIRST_START: Duration = Duration::from_secs(24 * 3600);
-/// Files of a server in its directory, but for its data.
+/// The files in a server's directory, apart from its data.
 const FILES: [&str; 4] = ["config.toml", "ca.pem", "cert.pem", "key.pem"];
-/// Bytes of a Secret at the most, as Kubernetes has it.
+/// Kubernetes' size limit for a Secret.
 const SECRET_BYTES_MAX: usize = 1 << 20;
 
 /// Pods of a cluster.
@@ -39,10 +39,10 @@ pub struct Pods {
 }
 
 impl Pods {
-    /// Those of a release in a namespace.
+    /// The pods of a release in a namespace.
     ///
     /// # Errors
-    /// When one of the names cannot be part of a host's.
+    /// If either name cannot be part of a host name.
     pub fn new(release: &str, namespace: &str) -> Result<Self> {
         for name in [release, namespace] {
             let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -57,14 +57,14 @@ impl Pods {
         Ok(Self { release: release.into(), namespace: namespace.into() })
     }
 
-    /// Where others reach a server of a kind.
+    /// The address at which peers reach a server.
     pub fn address(&self, kind: &str, number: u64) -> String {
         let Self { release, namespace } = self;
         let port = if kind == "metadata" { METADATA_PORT } else { STORAGE_PORT };
         format!("{release}-{kind}-{number}.{release}-{kind}.{namespace}.svc:{port}")
     }
 
-    /// The pods that an address is one of; `None`: it is another host.
+    /// The release and namespace in a pod's address. `None` for any other address.
     pub fn of_address(address: &str) -> Option<Self> {
         let (host, _) = address.rsplit_once(':')?;
         let mut labels = host.split('.');
@@ -74,7 +74,7 @@ impl Pods {
     }
 }
 
-/// In a pod a server listens wherever that is, and its disk is made when it starts for the first time.
+/// Adapts a metadata server to a pod: it listens on all addresses, and initializes its disk at its first start.
 pub fn settle_metadata(config: &mut metadata::Config, how: metadata::Start) -> Result<()> {
     let until = SystemTime::now().duration_since(UNIX_EPOCH)? + FIRST_START;
     config.listen_address = Some(format!("[::]:{METADATA_PORT}"));
@@ -84,17 +84,17 @@ pub fn settle_metadata(config: &mut metadata::Config, how: metadata::Start) -> R
     Ok(())
 }
 
-/// The same of a storage node.
+/// Adapts a storage node's addresses and disk to a pod.
 pub fn settle_storage(config: &mut storage::Config) {
     config.listen_address = Some(format!("[::]:{STORAGE_PORT}"));
     config.telemetry_address = format!("[::]:{TELEMETRY_PORT}");
     config.disks = vec![storage::DiskConfig { id: 1, path: DATA.into(), io: storage::IoChoice::Auto }];
 }
 
-/// What the pods of a cluster need, of its directory, as a list of Secrets. A file `A/B` has the key `A.B`: keys have no slash.
+/// Packs the files that a cluster's pods need into Secrets. File `A/B` gets the key `A.B`, as keys allow no slash.
 ///
 /// # Errors
-/// When a file cannot be read, or the cluster is not one of pods.
+/// If a file cannot be read, or the cluster was not created for Kubernetes.
 pub fn secrets(directory: &Path) -> Result<Value> {
     let file = ClusterFile::load(&directory.join(layout::CLUSTER_FILE))?;
     let pods = file.metadata.iter().find_map(|server| Pods::of_address(&server.address));

@@ -1,19 +1,19 @@
-//! Ports for servers of this machine.
+//! Chooses ports for servers on this machine.
 //!
-//! Not those that the kernel gives to outgoing connections (`ip_local_port_range`, ip(7)): a server starts again on its port for years, and
-//! any program's connection may be there just then.
+//! It avoids the ephemeral range (`ip_local_port_range`, ip(7)). A server restarts on the same port for years, and an
+//! outgoing connection of any program could occupy that port at the time.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::{TcpListener, UdpSocket};
 
-/// Below are ports that well-known services have.
+/// Lower ports belong to well-known services.
 const FIRST: u16 = 10_000;
-/// Where outgoing connections begin unless the kernel says otherwise.
+/// The kernel's default start of the ephemeral range.
 const OUTGOING: u16 = 32_768;
-/// Ports tried until one is free. By eye: a machine on which each of these is taken has other troubles.
+/// Attempts to find a free port. An arbitrary bound that only a broken machine reaches.
 const TRIES: u32 = 1000;
 
-/// The first port that the kernel gives to outgoing connections.
+/// The start of this machine's ephemeral range.
 fn outgoing() -> u16 {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     range.split_whitespace().next().and_then(|first| first.parse().ok()).unwrap_or(OUTGOING)
@@ -21,7 +21,7 @@ fn outgoing() -> u16 {
 
 fn free<S>(bind: impl Fn(u16) -> Result<S>) -> Result<(S, u16)> {
     let outgoing = outgoing();
-    // Where they begin that low, there is no better place above.
+    // If the ephemeral range starts this low, it cannot be avoided.
     let end = if outgoing > FIRST { outgoing } else { OUTGOING };
     for _ in 0..TRIES {
         let port = FIRST + (crate::layout::draw()? % u128::from(end - FIRST)) as u16;
@@ -33,7 +33,7 @@ fn free<S>(bind: impl Fn(u16) -> Result<S>) -> Result<(S, u16)> {
     Err(Error::new(ErrorKind::AddrInUse, format!("no free port between {FIRST} and {end}")))
 }
 
-/// A TCP port that nobody else takes as long as the socket is kept.
+/// Binds a free TCP port, which stays reserved while the socket is open.
 pub fn free_tcp() -> Result<(TcpListener, u16)> {
     free(|port| TcpListener::bind(("0.0.0.0", port)))
 }

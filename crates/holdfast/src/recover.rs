@@ -1,4 +1,5 @@
-//! Groups that wait for an operator after all their members have stopped: what `admin status` says, and `admin storage recover`.
+//! Groups that wait for an operator after all their members have stopped: their lines in `admin status`, and `admin
+//! storage recover`.
 
 use crate::admin::PATIENCE;
 use crate::upgrade::ask_status;

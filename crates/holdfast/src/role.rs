@@ -10,15 +10,15 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// How the line `ready` ends: where telemetry is read, if anywhere.
+/// The `telemetry=` field that ends the `ready` line. Empty if telemetry is off.
 pub fn telemetry_field(telemetry: Option<SocketAddr>) -> String {
     telemetry.map_or(String::new(), |address| format!(" telemetry={address}"))
 }
 
-/// Says on stdout that a server serves. Scripts wait for this line.
+/// Prints the `ready` line, which scripts wait for.
 fn say_ready(role: &str, id: u64, address: &str, telemetry: Option<SocketAddr>) {
     println!("ready role={role} id={id} address={address}{}", telemetry_field(telemetry));
-    // Nobody reading it any more is no reason to stop.
+    // A closed stdout is no reason to stop.
     let _ = std::io::stdout().flush();
 }
 
@@ -64,11 +64,11 @@ pub async fn docker_plugin(plugin: cli::DockerPlugin) -> Result<ExitCode> {
         node_id,
         telemetry,
     } = plugin;
-    // A managed plugin has the variable whether or not anybody has set it.
+    // A managed plugin always has the variable, even if the user has not set it.
     let node_id = node_id.filter(|id| !id.is_empty());
     let mut cluster = ClusterFile::load(&path)?;
     admin::prefer_admin_certificate(&mut cluster);
-    // Mounts are processes that may have another working directory.
+    // Mount processes may have a different working directory.
     let cluster_file = std::path::absolute(&path)?;
     let program = std::env::current_exe().context("cannot tell where this program is, which mounts")?;
     let config = holdfast_docker_plugin::Config {
@@ -86,7 +86,7 @@ pub async fn docker_plugin(plugin: cli::DockerPlugin) -> Result<ExitCode> {
     let (_stop, stopped) = signals::shutdown()?;
     let ready = |socket: &Path, telemetry: Option<SocketAddr>| {
         println!("ready role=docker-plugin socket={}{}", socket.display(), telemetry_field(telemetry));
-        // Nobody reading it any more is no reason to stop.
+        // A closed stdout is no reason to stop.
         let _ = std::io::stdout().flush();
     };
     holdfast_docker_plugin::run(config, stopped, Box::new(ready)).await?;
@@ -102,7 +102,7 @@ pub async fn csi(csi: &Csi) -> Result<ExitCode> {
         CsiRole::All => Role::All,
     };
     let mut config = Config::new(role, &csi.endpoint, &csi.cluster, csi.node_id.clone())?;
-    // It decides who may mount; mounts have a certificate of their own.
+    // The driver decides which nodes may mount, so it needs the admin certificate. Mounts use their own.
     admin::prefer_admin_certificate(&mut config.cluster);
     config.name.clone_from(&csi.driver_name);
     config.state_dir = std::path::absolute(&csi.state_dir)?;
@@ -111,7 +111,7 @@ pub async fn csi(csi: &Csi) -> Result<ExitCode> {
     let (_stop, stopped) = signals::shutdown()?;
     let ready = |at: &Ready| {
         println!("ready role=csi endpoint=unix://{}{}", at.socket.display(), telemetry_field(at.telemetry));
-        // Nobody reading it any more is no reason to stop.
+        // A closed stdout is no reason to stop.
         let _ = std::io::stdout().flush();
     };
     holdfast_csi_driver::run(config, stopped, Box::new(ready)).await?;

@@ -1,4 +1,4 @@
-//! `holdfast admin scrub`: when each group was last read whole, what was found, and how far it is now.
+//! `holdfast admin scrub`: reports each group's last scrub, its findings, and the progress of a running scrub.
 
 use crate::fsck;
 use anyhow::Result;
@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 
 /// How long one node may take for an answer.
 const NODE_PATIENCE: Duration = Duration::from_secs(5);
-/// How often nodes are asked how far they are, and how often that is said.
+/// Polling interval for the nodes' progress.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 const SAY_EVERY: Duration = Duration::from_secs(2);
-/// Questions in a row that a node may leave unanswered while it is waited for.
+/// Consecutive polls with a primary missing after which `--now` stops waiting.
 const SILENT_MAX: u32 = 60;
 
-/// The report; the JSON shape is in docs/monitoring.md and only grows.
+/// The report. Its JSON form is documented in docs/monitoring.md; fields may only be added.
 #[derive(Default, Serialize)]
 struct Report {
-    /// Every group was scrubbed at least once, and whatever was found is repaired.
+    /// Every group was scrubbed at least once, and all damage found is repaired.
     clean: bool,
     groups: Vec<Group>,
-    /// Storage nodes that did not answer, and groups that have no primary that does.
+    /// Storage nodes that did not answer, and groups whose primary did not answer.
     not_asked: Vec<String>,
     total: ScrubResult,
 }
@@ -33,19 +33,19 @@ struct Report {
 #[derive(Serialize)]
 struct Group {
     group: u32,
-    /// The node that is its primary.
+    /// The group's primary.
     node: u64,
     /// Seconds since the last scrub ended; null: never.
     ended_ago_seconds: Option<u64>,
     #[serde(flatten)]
     result: ScrubResult,
     running: bool,
-    /// Seconds until the next one; 0: it waits for its turn.
+    /// Seconds until the next scrub; 0 if it is queued.
     due_in_seconds: u64,
 }
 
-/// Shows how it stands; with `now` has everything scrubbed first, and waits for that. Exit status 0: all is well; 1: something found is
-/// not repaired; 2: somebody could not be asked.
+/// Prints the scrub status. With `now`, first scrubs all groups and waits for that. Exits with 0 if all is well, 1 if
+/// damage remains unrepaired, and 2 if a node is unreachable.
 pub(super) async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<ExitCode> {
     let begun = Instant::now();
     if now {
@@ -65,14 +65,14 @@ pub(super) async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<Exit
 
 type Scrubs = BTreeMap<GroupId, (NodeId, GroupScrub)>;
 
-/// What every node says of the groups that it leads; who did not answer; how many groups there are.
+/// Returns each primary's scrub status, the nodes that did not answer, and the number of groups.
 async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<String>, usize)> {
     let map = fsck::map(cluster).await?;
     let (mut scrubs, mut silent) = (Scrubs::new(), Vec::new());
     for (node, record) in &map.nodes {
         match cluster.ask_storage(*node, &record.address, request.clone(), NODE_PATIENCE).await {
             Some(AdminAnswer::Scrubs(found)) => {
-                // Two nodes may believe to lead a group for a moment; the map knows better.
+                // Two nodes may briefly both act as a group's primary. The map decides.
                 let leads = |scrub: &GroupScrub| map.view(scrub.group).is_some_and(|view| view.primary.node == *node);
                 scrubs.extend(found.into_iter().filter(leads).map(|scrub| (scrub.group, (*node, scrub))));
             }
@@ -84,7 +84,7 @@ async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<S
     Ok((scrubs, silent, map.views.len()))
 }
 
-/// Until every group was scrubbed from its beginning to its end; says how far it is.
+/// Waits until every group has completed a scrub, and prints the progress.
 async fn wait(cluster: &Cluster, begun: Instant) -> Result<()> {
     let (mut said, mut silent_for) = (Instant::now(), 0);
     loop {
@@ -173,7 +173,7 @@ impl Report {
     }
 }
 
-/// Seconds in the unit that a person would use.
+/// Formats seconds in a readable unit.
 fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

@@ -1,4 +1,4 @@
-//! `holdfast admin sessions` and `holdfast admin fence`: who has what mounted, and how somebody is made to stop.
+//! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use crate::admin::{ask_status, odd, print_table, volumes};
 use crate::cli::Which;
@@ -14,10 +14,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::task::JoinSet;
 
-/// How long storage nodes may take to acknowledge a fence. Longer than it takes to take one out that does not answer.
+/// How long storage nodes may take to acknowledge a fence. Longer than it takes to evict an unresponsive node.
 const FENCE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// `sessions --json`; the shape is in docs/monitoring.md and only grows.
+/// One entry of `sessions --json`, documented in docs/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct SessionReport<'a> {
     id: u64,
@@ -27,12 +27,12 @@ pub struct SessionReport<'a> {
     pub mount_point: &'a str,
     instance: &'a str,
     generation: u64,
-    /// attaching, alone, shared, silent or ending
+    /// `attaching`, `alone` (has the volume lease), `shared`, `silent` (parked) or `ending`.
     state: &'static str,
     silent_seconds: Option<u64>,
-    /// For how long it has been there.
+    /// The session's age.
     open_seconds: u64,
-    /// Why it ends.
+    /// Why the session is ending.
     reason: Option<&'a str>,
     /// The build that serves the mount, if a metadata server has noted it.
     build: Option<String>,
@@ -88,7 +88,7 @@ impl<'a> SessionReport<'a> {
     }
 }
 
-/// A stretch of time, as people say it.
+/// Formats seconds in a readable unit.
 pub fn age(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -98,13 +98,13 @@ pub fn age(seconds: u64) -> String {
     }
 }
 
-/// By this host's clock, which may differ from the leader's.
+/// Seconds since `then` by this host's clock, which may differ from the leader's.
 pub fn seconds_since(then: Timestamp) -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from((now.as_nanos() as i128 - then.as_nanos()) / 1_000_000_000).unwrap_or(0)
 }
 
-/// The status with only the sessions that are meant, and the names of volumes.
+/// Fetches the status with only the matching sessions, and the volume names.
 async fn find(cluster: &Cluster, which: &Which) -> Result<(ClusterStatus, BTreeMap<VolumeId, String>)> {
     let names: BTreeMap<_, _> =
         volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name.to_string())).collect();
@@ -144,14 +144,14 @@ pub async fn list(cluster: &Cluster, which: &Which, json: bool) -> Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fences sessions, all at once.
+/// Fences sessions concurrently.
 pub async fn fence(cluster: &Cluster, ids: &[u64], which: &Which) -> Result<ExitCode> {
     let chosen = which.volume.is_some() || which.host.is_some() || which.instance.is_some();
     if ids.is_empty() && !chosen {
         bail!("say whom: ids of sessions (`admin sessions` shows them), or --volume, --host, --instance");
     }
     let (ClusterStatus { sessions: found, .. }, names) = find(cluster, which).await?;
-    // One that is over has left the list before all storage nodes have heard of it: whoever names it wants to know that they have.
+    // An ended session leaves the list before all storage nodes have its fence. If it is named by id, wait for them.
     let of = |id: u64| found.iter().find(|status| status.id.0 == id).cloned();
     let meant: Vec<(SessionId, Option<SessionStatus>)> = if ids.is_empty() {
         found.iter().map(|status| (status.id, Some(status.clone()))).collect()
@@ -193,7 +193,7 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &Which) -> Result<Exit
     Ok(code)
 }
 
-/// Bytes first, which need every storage node, then names.
+/// Fences data writes first, which involves every storage node, and then namespace changes.
 async fn fence_one(cluster: &Cluster, session: SessionId) -> Result<()> {
     match cluster.request(ShardId::CLUSTER, Request::FenceSession { session }, FENCE_PATIENCE).await? {
         Response::Fenced { .. } => {}

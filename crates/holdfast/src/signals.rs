@@ -1,12 +1,13 @@
-//! SIGINT and SIGTERM become a flag that everything watches.
+//! Turns SIGINT and SIGTERM into a shutdown flag that tasks watch.
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// A flag that becomes true at the first SIGINT or SIGTERM. Must be called within a runtime, before anything that should stop cleanly starts.
+/// Returns a flag that becomes true at the first SIGINT or SIGTERM. Call it within a runtime, before starting anything
+/// that must stop cleanly.
 ///
 /// # Errors
-/// When the system refuses to install a handler.
+/// If a signal handler cannot be installed.
 pub fn shutdown() -> std::io::Result<(watch::Sender<bool>, watch::Receiver<bool>)> {
     let (sender, receiver) = watch::channel(false);
     let mut interrupt = signal(SignalKind::interrupt())?;

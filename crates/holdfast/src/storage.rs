@@ -1,4 +1,4 @@
-//! `holdfast admin storage`: storage nodes come, are emptied, and go; and what `admin status` says of them.
+//! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `admin status`.
 
 use crate::admin::{PATIENCE, ask_status};
 use crate::cli::StorageCommand;
@@ -14,11 +14,11 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How often progress is looked at, and told.
+/// Polling interval for progress, which is printed at every `TELL`th poll.
 const LOOK: Duration = Duration::from_millis(500);
 const TELL: u32 = 10;
 
-/// Carries out a command.
+/// Runs a storage subcommand.
 pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, command: StorageCommand) -> Result<ExitCode> {
     let directory = std::path::absolute(path)?.parent().context("cluster.toml has a directory")?.to_path_buf();
     match command {
@@ -81,7 +81,7 @@ async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
     Ok(())
 }
 
-/// Writes a new node's directory, and says how to start it.
+/// Writes a new node's directory and prints the command that starts it.
 async fn prepare(directory: &Path, (file, cluster): (&ClusterFile, &Cluster), id: u64, address: &str) -> Result<()> {
     let known = ask_status(cluster).await?;
     if known.storage.iter().any(|node| node.id.0 == id) || known.storage_gone.contains(&NodeId(id)) || id == 0 {
@@ -98,7 +98,7 @@ async fn prepare(directory: &Path, (file, cluster): (&ClusterFile, &Cluster), id
     Ok(())
 }
 
-/// Waits until nothing is left on a node; tells how far it is.
+/// Waits until a node is empty, and prints the progress.
 async fn follow(cluster: &Cluster, id: u64) -> Result<()> {
     for look in 0u32.. {
         let status = ask_status(cluster).await?;
@@ -125,16 +125,16 @@ pub struct StorageReport {
     id: u64,
     address: String,
     pid: u32,
-    /// up, silent, or away: silent for so long that others have what it held
+    /// `up`, `silent`, or `away`: silent for so long that its data is rebuilt on other nodes.
     state: &'static str,
-    /// in, draining or leaving
+    /// `in`, `draining` or `leaving`.
     place: &'static str,
     labels: Vec<(String, String)>,
     disks: Vec<DiskReport>,
     primary_of: u32,
     in_sync_of: u32,
     syncing_of: u32,
-    /// Groups placed on it, and groups still to leave it.
+    /// The number of groups placed on the node. `leaving_of` counts those still to move off it.
     home_of: u32,
     leaving_of: u32,
 }
@@ -142,7 +142,7 @@ pub struct StorageReport {
 #[derive(Serialize)]
 struct DiskReport {
     id: u32,
-    /// up, slow: slower than its peers, or failed
+    /// `up`, `slow` (compared with its peers) or `failed`.
     state: &'static str,
     capacity: u64,
     free: u64,
@@ -151,13 +151,13 @@ struct DiskReport {
 
 #[derive(Serialize)]
 struct SlowReport {
-    /// reads, writes, or answers: those of its node
+    /// What is slow: `reads`, `writes`, or the node's `answers`.
     what: &'static str,
     takes_ms: u32,
     peers_ms: u32,
-    /// Groups that can spare it do without it.
+    /// The disk is left out of the groups that can spare it.
     out: bool,
-    /// It is fast again, and used as before when it stays so.
+    /// The disk is fast again, and returns to normal use if it stays fast.
     on_probation: bool,
 }
 
@@ -172,7 +172,7 @@ impl SlowReport {
         Self { what, takes_ms: takes_us / 1000, peers_ms: peers_us.div_ceil(1000), out, on_probation }
     }
 
-    /// For people.
+    /// A readable description.
     fn words(&self) -> String {
         let Self { takes_ms, peers_ms, .. } = self;
         let what = match self.what {
@@ -191,7 +191,7 @@ impl SlowReport {
 }
 
 impl StorageReport {
-    /// Of what the leader says.
+    /// Converts the leader's status of a node.
     pub fn of(node: &StorageStatus) -> Self {
         let disk = |disk: &holdfast_wire::admin::DiskStatus| DiskReport {
             id: disk.id.0,
@@ -228,13 +228,13 @@ impl StorageReport {
         }
     }
 
-    /// Why somebody should look at it. Not for one whose groups are all whole on others.
+    /// Why the node makes the cluster unhealthy. `None` if it is up, or all its groups are rebuilt elsewhere.
     pub fn complaint(&self) -> Option<String> {
         let harmless = self.state == "up" || (self.state == "away" && self.home_of == 0 && self.leaving_of == 0);
         (!harmless).then(|| format!("storage node {} ({}) is {}", self.id, self.address, self.state))
     }
 
-    /// What is to be said of its disks.
+    /// One health complaint per slow disk.
     pub fn disk_complaints(&self) -> Vec<String> {
         let Self { id, address, .. } = self;
         let slow = |disk: &DiskReport| {
@@ -244,7 +244,7 @@ impl StorageReport {
         self.disks.iter().filter_map(slow).collect()
     }
 
-    /// Disks that somebody is to replace; what they held is made again on others without anybody.
+    /// One note per failed disk. The operator should replace it; its data is rebuilt automatically.
     pub fn disk_notes(&self) -> Vec<String> {
         let failed = self.disks.iter().filter(|disk| disk.state == "failed");
         failed
@@ -252,7 +252,7 @@ impl StorageReport {
             .collect()
     }
 
-    /// What else there is to know.
+    /// A note on a node that is away, draining or leaving.
     pub fn note(&self) -> Option<String> {
         let Self { id, address, leaving_of, .. } = self;
         match (self.state, self.place) {
@@ -267,7 +267,7 @@ impl StorageReport {
         }
     }
 
-    /// For people.
+    /// The node's line in `admin status`.
     pub fn line(&self) -> String {
         let (free, capacity) = self.disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.free, sum.1 + disk.capacity));
         let state = if self.place == "in" { self.state.to_owned() } else { format!("{}, {}", self.state, self.place) };
@@ -286,7 +286,7 @@ impl StorageReport {
     }
 }
 
-/// What moves, in `status --json`.
+/// Rebuild and rebalancing progress in `status --json`.
 #[derive(Default, Serialize)]
 pub struct RebuildReport {
     lost: u32,
@@ -298,7 +298,7 @@ pub struct RebuildReport {
 }
 
 impl RebuildReport {
-    /// Of what the leader says.
+    /// Converts the leader's rebuild status.
     pub fn of(status: &RebuildStatus) -> Self {
         let RebuildStatus { lost, draining, moving, under_way, bytes_left, seconds_left } = *status;
         Self { lost, draining, moving, under_way, bytes_left, seconds_left }
@@ -314,7 +314,7 @@ impl RebuildReport {
         format!("about {} MiB left to copy, {time}", self.bytes_left >> 20)
     }
 
-    /// In one line; `None` if nothing moves.
+    /// A one-line summary, or `None` if no data is moving.
     pub fn note(&self) -> Option<String> {
         let Self { lost, draining, moving, under_way, .. } = self;
         let all = lost + draining + moving + under_way;

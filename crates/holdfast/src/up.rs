@@ -1,7 +1,7 @@
-//! `holdfast up`: a replicated cluster in this one process, and its volume `main` mounted.
+//! `holdfast up`: runs a replicated cluster in one process and mounts its volume `main`.
 //!
-//! The servers are the same as in processes of their own: they have their own directories, logs and sockets, and talk over loopback. So what
-//! `up` shows is what a cluster does, and its directory can be started as separate processes too.
+//! The servers run the same code as standalone ones, with their own directories, logs and sockets, and talk over
+//! loopback. `up` therefore behaves like a real cluster, and its directory can also be started as separate processes.
 
 use crate::cli::Up;
 use crate::{layout, role, signals};
@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-/// A disk away for longer is given up; all of them are here, so that it takes somebody's doing.
+/// How long a disk may be unreachable before it is rebuilt. All disks are local, so only the user can cause that.
 const OUT_AFTER: holdfast_config::Span = holdfast_config::Span(holdfast_types::limits::OUT_AFTER);
 /// Groups of a cluster made by `up`: about 100 for each of its few disks.
 const GROUPS: u32 = 256;
@@ -42,7 +42,7 @@ pub async fn run(up: Up) -> Result<ExitCode> {
     result
 }
 
-/// Mounts, serves until told to stop, unmounts, and only then stops the servers: the mount's last bytes need them.
+/// Mounts and serves until told to stop. Unmounts before stopping the servers, which the final flush needs.
 async fn serve(
     data: &Path,
     mount: &Path,
@@ -54,7 +54,7 @@ async fn serve(
         _ = stopped.wait_for(|stop| *stop) => return servers.stop().await,
     }
     let cluster = data.join(layout::CLUSTER_FILE);
-    // The mount of an earlier run that was killed is over by a greater generation: no TTL has to pass first.
+    // A higher generation fences the mount of an earlier, killed run without waiting for its TTL.
     let options = holdfast_fuse_client::Options {
         instance: Some("up".into()),
         generation: next_generation(data)?,
@@ -65,7 +65,7 @@ async fn serve(
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {
         let telemetry = role::telemetry_field(telemetry);
         println!("ready mount={} cluster={}{telemetry}", at.display(), cluster.display());
-        // Nobody reading it any more is no reason to stop.
+        // A closed stdout is no reason to stop.
         let _ = std::io::stdout().flush();
     };
     let mounted = holdfast_fuse_client::run(config, stopped.clone(), Box::new(ready));
@@ -81,7 +81,7 @@ async fn serve(
     Ok(code)
 }
 
-/// Counts the runs on a directory, durably.
+/// Durably increments and returns the directory's run counter.
 fn next_generation(data: &Path) -> Result<InstanceGeneration> {
     let path = data.join("generation");
     let last: u64 = match std::fs::read_to_string(&path) {
@@ -98,7 +98,7 @@ fn next_generation(data: &Path) -> Result<InstanceGeneration> {
     Ok(InstanceGeneration(last + 1))
 }
 
-/// One process at a time: the lock goes with the process, however it ends.
+/// Locks the directory against a second `up`. The lock is released however the process ends.
 fn lock(data: &Path) -> Result<File> {
     let path = data.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path)?;
@@ -134,7 +134,7 @@ impl Servers {
         let mut storage = 0;
         for path in layout::servers(data, "metadata")? {
             let config = holdfast_metadata_server::config::Config::read(&path)?;
-            // Nobody listening any more means that `up` is stopping.
+            // If the receiver is gone, `up` is stopping.
             let (stopped, said) = (metadata_stopped.clone(), said.clone());
             let ready = Box::new(move |_| said.send(()).unwrap_or_default());
             tasks.spawn(async move { Ok(holdfast_metadata_server::run(config, stopped, ready).await?) });
@@ -142,7 +142,7 @@ impl Servers {
         }
         for path in layout::servers(data, "storage")? {
             let mut config = holdfast_storage_server::config::Config::read(&path)?;
-            // All stop together: a node that left its views would have to be caught up at the next start.
+            // All nodes stop together. A node that left its views would need a resync at the next start.
             config.leave_on_stop = false;
             let (stopped, said) = (storage_stopped.clone(), said.clone());
             let ready = Box::new(move |_| said.send(()).unwrap_or_default());
@@ -164,12 +164,12 @@ impl Servers {
         Ok(())
     }
 
-    /// Returns when a server ends although nobody stopped it.
+    /// Returns when a server exits unexpectedly.
     async fn failed(&mut self) -> anyhow::Error {
         ended_early(self.tasks.join_next().await)
     }
 
-    /// Storage nodes first, while the metadata service can still be told.
+    /// Stops the storage nodes first, while they can still notify the metadata service.
     async fn stop(mut self) -> Result<ExitCode> {
         self.stop_storage.send_replace(true);
         let mut first = Ok(());

@@ -16,17 +16,19 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use survey::Probe;
 
-/// The steps of an upgrade that the cluster takes part in.
+/// The subcommands of `holdfast admin upgrade`.
 #[derive(Debug, Subcommand)]
 pub enum UpgradeCommand {
     /// Show the feature level, the build of each server and mount, and the next step.
     Status {
-        /// As JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Raise the feature level once every server is upgraded. Afterwards no server can go back to the previous release; its mounts keep
-    /// working. Exits with 1 while a server is older or unreachable.
+    /// Raise the feature level once every server is upgraded.
+    ///
+    /// Afterwards no server can go back to the previous release, but mounts of that release keep working. Exits with 1
+    /// while a server is older or unreachable.
     Finalize {
         /// Do not ask for confirmation.
         #[arg(long)]
@@ -49,7 +51,7 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand) -> Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// The cluster as its leader sees it, whichever release the leader runs.
+/// Fetches the cluster status from the leader, whichever release the leader runs.
 pub async fn ask_status(cluster: &Cluster) -> Result<ClusterStatusV2, RequestError> {
     match cluster.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
         Ok(Response::StatusV2(status)) => Ok(*status),

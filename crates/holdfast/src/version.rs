@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 /// What `--version` prints after the program's name.
 pub static TEXT: LazyLock<String> = LazyLock::new(|| holdfast_rpc::this_build().to_string());
 
-/// Tells the crates below, which are compiled without it, which commit this is. Comes before anything else in the process.
+/// Passes the commit to the library crates, which are compiled without it. Call this first in the process.
 pub fn announce() {
     holdfast_rpc::set_commit(Commit::new(env!("HOLDFAST_BUILD_COMMIT")));
     holdfast_telemetry::build::set_commit(env!("HOLDFAST_BUILD_COMMIT"));

@@ -1,4 +1,4 @@
-//! `holdfast` with faults on demand: `--fault-plan FILE`. For tests; built only with the feature `faults`.
+//! `holdfast` with fault injection (`--fault-plan FILE`), for tests. Built only with the feature `faults`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The chunks of one group: what its members in sync hold, side by side, and what the inodes they belong to say.
+//! Checks the chunks of one group: compares its in-sync members with each other and with the chunks' inodes.
 
 use super::ends::Ends;
 use super::{SERVER_PATIENCE, address, map};
@@ -11,17 +11,17 @@ use holdfast_wire::metadata::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Chunks asked for at once; verified, a question makes a node read 64 MiB at the most.
+/// Chunks per request. With verification, one request makes a node read at most 64 MiB.
 const LIST: u32 = 256;
 const LIST_VERIFIED: u32 = 16;
-/// How long a node may take for it.
+/// How long a node may take to list them.
 const LIST_PATIENCE: Duration = Duration::from_secs(60);
-/// A group that changes its view meanwhile is begun anew this often.
+/// Attempts to check a group, whose view may change during the check.
 const TRIES: u32 = 10;
-/// And after such a pause.
+/// Pause between attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A group to look at.
+/// A group to check.
 #[derive(Clone)]
 pub(super) struct Chunks {
     pub cluster: Cluster,
@@ -29,37 +29,37 @@ pub(super) struct Chunks {
     pub groups: u32,
 }
 
-/// What a first look at a group has found.
+/// The result of the first pass over a group.
 #[derive(Default)]
 pub(super) struct Looked {
     pub chunks: u64,
     pub bytes: u64,
     pub suspects: Vec<Suspect>,
-    /// Files whose last chunk is here, and long enough.
+    /// Files whose last chunk is in this group and is long enough.
     pub ends: Ends,
 }
 
-/// All that is seen of a chunk at one look. Two looks that see the same compare equal.
+/// One observation of a chunk. Two observations are equal if nothing changed between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sight {
     epoch: Epoch,
-    /// By member in sync; `None`: it does not hold the chunk.
+    /// One entry per in-sync member; `None` if the member does not have the chunk.
     members: BTreeMap<MemberId, Option<ChunkFacts>>,
     inode: InodeFacts,
 }
 
-/// A chunk that looks wrong.
+/// A chunk that appears inconsistent.
 pub(super) struct Suspect {
     chunks: Chunks,
     chunk: ChunkKey,
     sight: Sight,
     verify: bool,
-    /// Looks in a row that saw the same.
+    /// Consecutive rechecks with an unchanged observation.
     pub stood_still: u32,
 }
 
 impl Chunks {
-    /// Looks at all chunks of the group once.
+    /// Makes the first pass over all chunks of the group.
     pub async fn suspects(&self, verify: bool) -> Result<Looked, String> {
         let mut reason = String::new();
         for try_number in 0..TRIES {
@@ -102,7 +102,7 @@ impl Chunks {
         Ok(looked)
     }
 
-    /// The group's epoch, and the members that must hold the same.
+    /// The group's epoch, and its in-sync members with their addresses.
     async fn members(&self) -> Result<(Epoch, BTreeMap<MemberId, String>), String> {
         let map = map(&self.cluster).await.map_err(|error| error.to_string())?;
         let view = map.view(self.group).ok_or("the group has no view")?;
@@ -113,7 +113,8 @@ impl Chunks {
         Ok((view.epoch, view.in_sync.iter().map(at).collect::<Result<_, String>>()?))
     }
 
-    /// What each member holds of a range, and up to where all have told; `None`: up to its end.
+    /// Lists each member's chunks in a range. Also returns the last key that all lists cover, or `None` if they cover
+    /// the whole range.
     async fn lists(
         &self,
         members: &BTreeMap<MemberId, String>,
@@ -161,7 +162,7 @@ impl Chunks {
 }
 
 impl Suspect {
-    /// The last chunk of a file that was not seen: of that it must be found out whether it is there.
+    /// A suspect for a file whose last chunk the first pass did not see.
     pub fn of_end(cluster: &Cluster, groups: u32, file: &WholeFile) -> Self {
         let WholeFile { volume, inode, generation, size } = *file;
         let index = ChunkIndex((size - 1) / CHUNK_BYTES);
@@ -173,14 +174,14 @@ impl Suspect {
         Self { chunks, chunk, sight, verify: false, stood_still: 0 }
     }
 
-    /// Looks again. Returns whether something is still wrong.
+    /// Rechecks the chunk. Returns whether it is still a suspect.
     pub async fn look_again(&mut self) -> Result<bool, String> {
         let (epoch, members) = self.chunks.members().await?;
         let at = (self.chunk.volume, self.chunk.inode);
         let before = self.chunks.inodes(vec![at]).await?;
         let (lists, _) = self.chunks.lists(&members, KeyRange::chunk(self.chunk), 1, self.verify).await?;
         let after = self.chunks.inodes(vec![at]).await?;
-        // Of an inode that changed meanwhile nothing is known: the next look will tell.
+        // If the inode changed meanwhile, this observation is inconclusive.
         let Some(inode) = after.get(&at).filter(|_| before == after).cloned() else {
             self.stood_still = 0;
             return Ok(true);
@@ -192,18 +193,18 @@ impl Suspect {
         Ok(!self.findings().is_empty())
     }
 
-    /// Kind and text of what is wrong.
+    /// The kind and description of each inconsistency.
     pub fn findings(&self) -> Vec<(&'static str, String)> {
         findings((self.chunks.group, self.chunks.groups), self.chunk, &self.sight)
     }
 
-    /// Where it is, for the report.
+    /// The chunk's location, for the report.
     pub fn place(&self) -> String {
         format!("group {} chunk {}", self.chunks.group.0, self.chunk)
     }
 }
 
-/// Bytes of a chunk that must be there, if it is the last one of a file without holes.
+/// The length that the chunk must have, if it is the last one of a file without holes.
 fn needed(chunk: ChunkKey, sight: &Sight) -> Option<u64> {
     let InodeFacts { content, whole, .. } = &sight.inode;
     let is_present = content.is_some_and(|(generation, _)| generation == chunk.generation);
@@ -215,17 +216,17 @@ fn longest(sight: &Sight) -> u64 {
     sight.members.values().flatten().map(|facts| u64::from(facts.length)).max().unwrap_or(0)
 }
 
-/// Whether it is the end of a file without holes, and there. What a file is longer by within a block was never written.
+/// Whether the chunk ends a file without holes and is long enough. The rest of its last block may be unwritten.
 fn is_end(chunk: ChunkKey, sight: &Sight) -> bool {
     needed(chunk, sight).is_some_and(|needed| longest(sight).next_multiple_of(BLOCK_BYTES) >= needed)
 }
 
-/// Whether it is the end of a file without holes, and not there.
+/// Whether the chunk ends a file without holes and is missing or too short.
 fn is_missing(chunk: ChunkKey, sight: &Sight) -> bool {
     needed(chunk, sight).is_some() && !is_end(chunk, sight)
 }
 
-/// What is wrong with a chunk, if it stays so.
+/// The inconsistencies in one observation of a chunk. They are reported only if they persist.
 fn findings((group, groups): (GroupId, u32), chunk: ChunkKey, sight: &Sight) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
     let held: Vec<(&MemberId, &ChunkFacts)> =
@@ -257,7 +258,7 @@ fn findings((group, groups): (GroupId, u32), chunk: ChunkKey, sight: &Sight) -> 
     match sight.inode.content {
         _ if gone => {}
         Some((generation, end)) if generation == chunk.generation => {
-            // What is written is written in whole blocks at the most.
+            // A write may be padded to a whole block, but no further.
             let reaches = chunk.index.0.saturating_mul(CHUNK_BYTES).saturating_add(longest(sight));
             if reaches > end.next_multiple_of(BLOCK_BYTES) {
                 found.push(("length", format!("reaches byte {reaches}, the file may have {end} at the most")));
@@ -314,13 +315,13 @@ mod tests {
         assert_eq!(kinds(|sight| sight.inode.content = None), ["orphan-chunk"]);
         assert_eq!(kinds(|sight| sight.inode.content = Some((Generation(3), u64::MAX >> 1))), ["orphan-chunk"]);
         assert_eq!(kinds(|sight| sight.inode.content = Some((Generation(2), CHUNK_BYTES))), ["length"]);
-        // Being removed, or gone everywhere from a file that may have holes: nothing is wrong.
+        // No finding for a chunk that is being purged, or that no member has if the file may have holes.
         let purged = |sight: &mut Sight| (sight.inode.content, sight.inode.purging) = (None, vec![Generation(2)]);
         assert_eq!(kinds(purged), Vec::<&str>::new());
         let gone = |sight: &mut Sight| sight.members.values_mut().for_each(|facts| *facts = None);
         let holes = |sight: &mut Sight| sight.inode.whole = 0;
         assert_eq!(kinds(|sight| (gone(sight), holes(sight)).1), Vec::<&str>::new());
-        // Of one without holes the end must be there, to the block.
+        // A file without holes must have its last block.
         assert_eq!(kinds(gone), ["lost"]);
         let shorten = |sight: &mut Sight, length| {
             sight.members.values_mut().flatten().for_each(|facts| facts.length = length);

@@ -1,12 +1,12 @@
-//! Whether what files say they hold is there: the last chunk of every file without holes. In memory that does not grow with the files.
+//! Checks, in bounded memory, that the last chunk of every file without holes exists.
 //!
 //! ```text
-//! chunks of all groups ── files whose end is there ──┐
-//! files of a metadata server's table ── all of them ─┴▶ 65,536 sums, which must all be 0 ── else its files are looked at one by one
+//! chunks of all groups ── files whose end exists ──┐
+//! a metadata server's table ── all its files ──────┴▶ 65,536 XOR sums ── if not 0 ──▶ check its files one by one
 //! ```
 //!
-//! A file is turned into its sum once by each side, so a sum is 0 when both know the same files. While clients write they do not: then some
-//! more are looked at, and found in order.
+//! Each side XORs a file's hash into one sum, so the sum is 0 when both sides list the same files. Concurrent writes
+//! make the sides differ; that only causes a few more files to be checked individually.
 
 use super::chunks::Suspect;
 use super::{Progress, SERVER_PATIENCE};
@@ -15,14 +15,14 @@ use holdfast_types::{Generation, InodeId, ServerId, VolumeId, prng};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, WholeFile};
 use std::collections::BTreeMap;
 
-/// Files asked for at once.
+/// Files per request.
 const FILES: u32 = 10_000;
-/// Files that are looked at one by one. So many odd sums say that much is missing, or that much is written just now.
+/// Maximum number of files to check individually. More means that much data is missing or is being written.
 const UNSEEN_MAX: usize = 10_000;
-/// Tries of a page.
+/// Attempts to fetch one page.
 const TRIES: u32 = 4;
 
-/// Sums of files, by a part of their hash; those that are 0 are left out.
+/// XOR sums of file hashes, keyed by the hash's low 16 bits. Zero sums are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ends(BTreeMap<u16, u64>);
 
@@ -31,7 +31,7 @@ fn hash(volume: VolumeId, inode: InodeId, generation: Generation) -> u64 {
 }
 
 impl Ends {
-    /// Adds a file, or takes it out.
+    /// Toggles a file: adds it if absent, removes it if present.
     pub fn turn(&mut self, volume: VolumeId, inode: InodeId, generation: Generation) {
         let hash = hash(volume, inode, generation);
         self.add(hash as u16, hash);
@@ -45,7 +45,7 @@ impl Ends {
         }
     }
 
-    /// Adds what others have seen.
+    /// XORs another set of sums into this one.
     pub fn merge(&mut self, other: &Self) {
         other.0.iter().for_each(|(part, sum)| self.add(*part, *sum));
     }
@@ -55,7 +55,7 @@ impl Ends {
     }
 }
 
-/// Files to be looked at one by one, and how many more there would be.
+/// Files to check individually, and the number of files beyond the limit.
 #[derive(Default)]
 struct Unseen {
     files: Vec<WholeFile>,
@@ -72,7 +72,7 @@ impl Unseen {
     }
 }
 
-/// Ends of files that were not seen, after a first look of their own, and how many files were too many to look at.
+/// Returns the file ends that are still missing after an individual check, and the number of files beyond the limit.
 pub(super) async fn missing(
     cluster: &Cluster,
     servers: &[ServerId],
@@ -117,7 +117,7 @@ pub(super) async fn missing(
     let mut missing = Vec::new();
     for (number, file) in unseen.iter().enumerate() {
         let mut suspect = Suspect::of_end(cluster, groups, file);
-        // Whoever cannot be asked just now is asked again later.
+        // On an error, keep the suspect for a later recheck.
         if suspect.look_again().await.unwrap_or(true) {
             missing.push(suspect);
         }

@@ -1,4 +1,4 @@
-//! What a check says: findings, what could not be checked, and how far it is.
+//! The output of `fsck`: findings, skipped checks and progress.
 
 use anyhow::Result;
 use serde::Serialize;
@@ -7,17 +7,17 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often progress is said.
+/// Interval between progress lines.
 const SAY_EVERY: Duration = Duration::from_secs(2);
 
-/// The report; the JSON shape is in docs/monitoring.md and only grows.
+/// The report. Its JSON form is documented in docs/monitoring.md; fields may only be added.
 #[derive(Default, Serialize)]
 pub(super) struct Report {
     clean: bool,
     findings: Vec<Finding>,
-    /// What could not be looked at, and why.
+    /// What could not be checked, and why.
     not_checked: Vec<String>,
-    /// Chunks that looked odd and were overwritten at every look.
+    /// Suspect chunks that kept changing between rechecks.
     pub unsettled: usize,
     /// Metadata servers whose tables were read.
     pub metadata_servers: u32,
@@ -25,7 +25,7 @@ pub(super) struct Report {
     pub entries: u64,
     pub groups: u32,
     pub chunks: u64,
-    /// Of all copies.
+    /// Summed over all replicas.
     pub bytes: u64,
 }
 
@@ -46,7 +46,7 @@ impl Report {
         self.not_checked.push(what);
     }
 
-    /// Prints it.
+    /// Prints the report and returns the exit status.
     pub fn end(mut self, json: bool) -> Result<ExitCode> {
         self.clean = self.findings.is_empty() && self.not_checked.is_empty();
         if json {
@@ -87,7 +87,7 @@ impl Report {
     }
 }
 
-/// Says on standard error how far a part of the check is, and when it will end.
+/// Prints the progress of one phase and its estimated time left to standard error.
 #[derive(Clone)]
 pub(crate) struct Progress(Arc<Mutex<State>>);
 
@@ -95,7 +95,7 @@ struct State {
     what: &'static str,
     begun: Instant,
     said: Instant,
-    /// Done and to be done, by whoever does it.
+    /// Units done and total units, per worker.
     parts: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -105,7 +105,7 @@ impl Progress {
         Self(Arc::new(Mutex::new(State { what, begun: now, said: now, parts: BTreeMap::new() })))
     }
 
-    /// One of those who work has come so far.
+    /// Records one worker's progress.
     pub fn at(&self, who: u64, done: u64, of: u64) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.parts.insert(who, (done.min(of), of));

@@ -1,4 +1,4 @@
-//! Asking a leader of release 0.1.0.
+//! Queries a leader of release 0.1.0.
 
 use crate::admin::PATIENCE;
 use holdfast_client::{Cluster, RequestError};
@@ -6,7 +6,7 @@ use holdfast_types::ShardId;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::upgrade::ClusterStatusV2;
 
-/// The status in the form of protocol level 1.
+/// Fetches the status with the request of protocol level 1, and converts it.
 pub(super) async fn ask_status(cluster: &Cluster) -> Result<ClusterStatusV2, RequestError> {
     match cluster.request(ShardId::CLUSTER, Request::Status, PATIENCE).await? {
         Response::Status(status) => Ok(holdfast_wire::compat::current_status(*status)),

@@ -23,7 +23,8 @@ pub enum Probe {
     Unknown,
 }
 
-/// `upgrade status --json`, and `upgrade` in `status --json`. The shape is in docs/upgrading.md and only grows.
+/// The output of `upgrade status --json`, and `upgrade` in `status --json`. Documented in docs/upgrading.md; fields may
+/// only be added.
 #[derive(Serialize)]
 pub struct Survey {
     pub feature_level: Level,
@@ -138,7 +139,7 @@ impl Survey {
         }
     }
 
-    /// A head, then a row for each server and mount.
+    /// A header, then a row for each server and mount.
     pub fn table(&self) -> Vec<[String; 6]> {
         let level = |level: Option<Level>| level.map_or_else(|| "-".into(), |level| level.to_string());
         let head = ["ROLE", "ID", "WHERE", "BUILD", "LEVEL", "NOTE"].map(str::to_owned);
@@ -211,7 +212,7 @@ async fn servers(cluster: &Cluster, whole: &ClusterStatusV2, probe: Probe) -> Ve
     servers
 }
 
-/// The build of each session, from the metadata server at which it has renewed last. A server of release 0.1.0 does not note it.
+/// Each session's build, from the metadata server that last renewed it. A server of release 0.1.0 does not record it.
 pub async fn mount_builds(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap<SessionId, MountBuild> {
     let mut asked = JoinSet::new();
     for id in metadata_servers(cluster, status).into_keys().filter(|_| !status.sessions.is_empty()) {
