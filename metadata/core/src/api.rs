@@ -39,6 +39,8 @@ pub struct Config {
     pub voters: Vec<ServerId>,
     /// The same with their addresses (`HOST:PORT`), for the record of shard 0. Empty: nothing is put on record.
     pub servers: Vec<(ServerId, String)>,
+    /// The servers that the configuration file lists today, which may have joined after the data directory was copied.
+    pub listed: Vec<ServerId>,
     /// Life of this server's log: a number drawn when it was made. 0: not told, and nobody's is checked.
     pub life: u64,
     /// Seed of election jitter. Different on each server.
@@ -69,6 +71,7 @@ impl Config {
             cluster,
             voters,
             servers: Vec::new(),
+            listed: Vec::new(),
             life: 0,
             seed,
             replicas: 3,

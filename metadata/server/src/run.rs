@@ -323,6 +323,7 @@ fn core_config(config: &Config, birth: &Birth) -> CoreConfig {
         storage_expected: config.storage_expected,
         out_after: config.out_after.0,
         servers,
+        listed: config.servers.iter().map(|server| ServerId(server.id)).collect(),
         life: birth.life,
         build: holdfast_rpc::this_build(),
         ..CoreConfig::new(config.server_id(), config.cluster_id(), voters, seed)

@@ -12,6 +12,7 @@
 //! * Only reports that were made after this process started count.
 //! * An admitted server casts no new vote in a term that a peer had reached, and helps to elect no log that is older than a peer's was.
 //! * A suspect directory stays suspect, across restarts, until it has caught up.
+//! * A directory from the time when its server was the only voter rejoins only if the server has not led alone from it since.
 
 mod history;
 mod notice;
@@ -41,6 +42,8 @@ const REPORT_TICKS: u64 = ticks(Duration::from_millis(250));
 /// A sole voter listens for so long before it begins: its directory may predate the other servers. Raft's shortest election timeout,
 /// which runs meanwhile.
 const SOLE_VOTER_TICKS: u64 = ticks(Duration::from_millis(500));
+/// The same for a directory that is known to be a copy: long enough for servers that are started together.
+const SOLE_COPY_TICKS: u64 = ticks(Duration::from_secs(5));
 /// After a pause this long, the peers may have gone on without this server.
 const PAUSE: Duration = Duration::from_secs(2);
 /// A leader or a peer that was last heard so long ago is not taken for present. Above the longest election timeout.
@@ -98,6 +101,8 @@ pub(crate) struct Admission {
     standing: Standing,
     recorder: Recorder,
     roster: Roster,
+    /// The other servers of the configuration file of which the directory has no record.
+    unrecorded: Vec<ServerId>,
     peers: BTreeMap<ServerId, Peer>,
     ticks: u64,
     /// When the server last took a tick or a report.
@@ -136,6 +141,7 @@ impl Admission {
             standing: if behind.is_some() { Standing::RolledBack } else { history.standing },
             recorder: Recorder::new(history),
             roster,
+            unrecorded: config.listed.iter().copied().filter(|id| *id != config.id).collect(),
             peers: BTreeMap::new(),
             ticks: 0,
             active_at: now,
@@ -150,7 +156,7 @@ impl Admission {
             return;
         }
         self.ticks += 1;
-        if self.ticks == 1 && matches!(self.standing, Standing::Copied | Standing::RolledBack) {
+        if self.ticks == 1 && self.is_copy() {
             self.warn(out);
         }
         self.watch_for_pause(now, &shards);
@@ -197,6 +203,15 @@ impl Admission {
         out: &mut Vec<Effect>,
     ) {
         if self.trusting || from == self.me.0 {
+            return;
+        }
+        if self.is_forked(from, report, &shards) {
+            // No answer: this log must not become a peer's floor. Before the first tick, the log may not have been replayed yet.
+            if self.ticks > 0 {
+                shards.0.exclude();
+                shards.1.exclude();
+                out.push(Effect::Stop { reason: notice::forked(from) });
+            }
             return;
         }
         self.watch_for_pause(now, &shards);
@@ -255,6 +270,26 @@ impl Admission {
         seen.run.nonce != self.nonce && (other_run || (0..2).any(|shard| seen.applied[shard] > last[shard]))
     }
 
+    /// Whether the directory predates the voters of a report, and this server may have led alone from it. Its terms and indexes then name
+    /// other entries than its peers' do, which Raft cannot repair.
+    fn is_forked(&self, from: ServerId, report: &HistoryReport, shards: &Shards<'_>) -> bool {
+        let has_grown = |at: &usize| report.shards[*at].voters.iter().flatten().any(|id| *id != self.me.0);
+        if !self.is_sole_voter() || report.to_life != self.me.1 || !(0..2).any(|at| has_grown(&at)) {
+            return false;
+        }
+        let (servers, logs) = (&shards.0.machine.servers, shards.histories());
+        let is_unrecorded = !servers.is_empty() && !servers.contains_key(&from);
+        let predates = is_unrecorded || !self.peers.contains_key(&from) && self.is_exposed_by(&report.seen);
+        // Leading begins a new run, and clears the standing of a copy.
+        let is_behind = (0..2).filter(has_grown).all(|at| logs[at].last < report.shards[at].last);
+        let is_unused = report.seen.run == self.found.0 || self.is_copy() && is_behind;
+        predates && (self.phase == Phase::Admitted || !is_unused)
+    }
+
+    fn is_copy(&self) -> bool {
+        matches!(self.standing, Standing::Copied | Standing::RolledBack)
+    }
+
     /// Whether a peer has seen this very process beyond its log: the host was reverted to a snapshot that includes its memory.
     fn is_reverted(&self, seen: &Mark, shards: &Shards<'_>) -> bool {
         seen.run.nonce == self.nonce
@@ -272,7 +307,7 @@ impl Admission {
 
     fn warn(&self, out: &mut Vec<Effect>) {
         let then = if self.is_sole_voter() {
-            "It has no peer to compare it with. If the copy is old, stop it and use `holdfast admin metadata restore`"
+            "It knows no peer to compare it with. If the copy is old, stop it and use `holdfast admin metadata restore`"
         } else {
             "It compares its history with the other metadata servers and catches up before it votes"
         };
@@ -300,7 +335,9 @@ impl Admission {
         if self.is_caught_up() {
             return;
         }
-        for id in self.roster.voters().into_iter().filter(|id| lost.contains(id) && *id != self.me.0) {
+        for id in
+            self.roster.voters().into_iter().chain(self.awaited()).filter(|id| lost.contains(id) && *id != self.me.0)
+        {
             self.peers.entry(id).or_default().waived = true;
             let text = format!("the operator has declared metadata server {} lost: it is not waited for", id.0);
             out.push(Effect::Report(Report::Admission(text)));
@@ -313,6 +350,7 @@ impl Admission {
         let logs = shards.histories();
         let servers: Vec<_> = shards.0.machine.addresses().into_iter().collect();
         self.roster.learn(&logs, &servers);
+        self.unrecorded.retain(|id| !shards.0.machine.servers.contains_key(id));
         if self.phase == Phase::Comparing && self.has_compared() {
             let seen = self.peers.values().map(|peer| peer.seen_run).max().unwrap_or(0);
             self.recorder.begin_run(seen, self.nonce);
@@ -347,7 +385,10 @@ impl Admission {
         if self.roster.sets().next().is_none() {
             return self.peers.values().any(|peer| peer.released);
         }
-        if self.is_sole_voter() && self.found.0.number > 0 && self.ticks < SOLE_VOTER_TICKS {
+        let listens = self.found.0.number > 0 && self.ticks < SOLE_VOTER_TICKS
+            || self.is_copy() && self.ticks < SOLE_COPY_TICKS
+            || !self.awaited().is_empty();
+        if self.is_sole_voter() && listens {
             return false;
         }
         self.roster.sets().all(|set| rule::is_met(set, (self.me.0, self.standing), |id| self.witness(id)))
@@ -355,6 +396,12 @@ impl Admission {
 
     fn is_sole_voter(&self) -> bool {
         self.roster.voters() == [self.me.0].into()
+    }
+
+    /// The silent servers that may have joined after the only voter's directory was copied.
+    fn awaited(&self) -> Vec<ServerId> {
+        let is_awaited = |id: &ServerId| self.is_copy() && self.is_sole_voter() && self.witness(*id) == Witness::Silent;
+        self.unrecorded.iter().copied().filter(is_awaited).collect()
     }
 
     fn witness(&self, id: ServerId) -> Witness {
@@ -399,8 +446,9 @@ impl Admission {
 
     /// What the server waits for and what the operator can do, unless it takes part in full.
     pub(crate) fn waiting(&self) -> Option<String> {
-        let me = self.me.0;
+        let (me, awaited) = (self.me.0, self.awaited());
         match self.phase {
+            Phase::Comparing if !awaited.is_empty() => Some(notice::predates(me, self.standing, &awaited)),
             Phase::Comparing | Phase::Recording if self.is_sole_voter() => Some(notice::starting(me)),
             Phase::Comparing => {
                 let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(*id), Witness::Reported(_));

@@ -38,6 +38,26 @@ pub(super) fn comparing(me: ServerId, standing: Standing, silent: &[ServerId], h
     )
 }
 
+/// The only voter of a copied directory waits for the `unknown` servers of its configuration file.
+pub(super) fn predates(me: ServerId, standing: Standing, unknown: &[ServerId]) -> String {
+    format!(
+        "metadata server {} does not vote yet: {}, and it has no record of {}, which its configuration lists. Start them. {}",
+        me.0,
+        cause(standing),
+        list(unknown),
+        proceed(unknown)
+    )
+}
+
+/// Why a server ends that may have continued alone from an old copy.
+pub(super) fn forked(peer: ServerId) -> String {
+    format!(
+        "the data directory was rolled back to a time before metadata server {} joined, and this server may have led alone since. The \
+         other servers lack any changes that it accepted meanwhile",
+        peer.0
+    )
+}
+
 /// A server waits for entries that the servers `ahead` hold.
 pub(super) fn catching_up(me: ServerId, standing: Standing, ahead: &[ServerId]) -> String {
     format!(

@@ -59,6 +59,20 @@ impl Gate {
         self.floor = floor;
     }
 
+    /// Lets a tick pass. A node that is its own quorum needs no vote response that could be dropped, so below the floor it must not campaign.
+    pub(super) fn tick(&self, raft: &mut Raft<LogStore>) {
+        if !self.open {
+            return;
+        }
+        let is_own_quorum = || raft.prs().has_quorum(&[raft.id].into_iter().collect());
+        if raft.state == StateRole::Follower && log_end(raft) < self.floor && is_own_quorum() {
+            // The lease of a lost leader still has to expire, or the node would ignore requests for its vote.
+            raft.election_elapsed += 1;
+        } else {
+            raft.tick();
+        }
+    }
+
     /// Checks a message before Raft gets it, and removes a commit index that does not hold for this log.
     pub(super) fn screen(&self, raft: &mut Raft<LogStore>, message: &mut Message) -> Verdict {
         if !self.open {
@@ -72,10 +86,7 @@ impl Gate {
             // The node still asks for votes: the requests tell its peers what is committed.
             MessageType::MsgRequestVoteResponse
             | MessageType::MsgRequestPreVoteResponse
-            | MessageType::MsgTimeoutNow => {
-                let end = (Term(raft.raft_log.last_term()), LogIndex(raft.raft_log.last_index()));
-                deliver_if(message.reject || end >= self.floor)
-            }
+            | MessageType::MsgTimeoutNow => deliver_if(message.reject || log_end(raft) >= self.floor),
             MessageType::MsgHeartbeat if message.term >= raft.term => {
                 screen_heartbeat(raft, message);
                 Verdict::Deliver
@@ -94,6 +105,10 @@ impl Gate {
             _ => Verdict::Deliver,
         }
     }
+}
+
+fn log_end(raft: &Raft<LogStore>) -> LogEnd {
+    (Term(raft.raft_log.last_term()), LogIndex(raft.raft_log.last_index()))
 }
 
 /// A heartbeat's commit index rests on what this server once acknowledged, and Raft takes it unchecked.

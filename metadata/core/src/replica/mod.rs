@@ -251,9 +251,7 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.ticks += 1;
-        if self.gate.is_open() {
-            self.node.tick();
-        }
+        self.gate.tick(&mut self.node.raft);
         self.draw_election();
         self.reads.ask_again(self.ticks);
         self.tick_snapshots(effects);

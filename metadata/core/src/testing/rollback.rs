@@ -310,22 +310,114 @@ fn a_peer_that_was_cut_off_or_frozen_does_not_vouch_for_a_copy() {
 }
 
 #[test]
-fn a_copy_from_before_its_peers_joined_learns_the_members_from_them() {
-    let mut world = World::formed(1, 3);
+fn a_peer_that_was_cut_off_exposes_a_snapshot_that_is_older_than_what_it_saw() {
+    for rolled_back in [false, true] {
+        let mut world = World::formed(3, 3);
+        let (s, _) = world.attach();
+        let [a, b, c] = world.roles();
+        let snapshot = world.snapshot(b);
+        world.create(s, ROOT, "seen", NewNode::File);
+        world.run(10);
+        if rolled_back {
+            world.isolated.insert(c);
+            world.create(s, ROOT, "unseen", NewNode::File);
+            world.roll_back(b, snapshot);
+        }
+        [a, b].into_iter().for_each(|id| world.crash(id, id));
+        world.run(100);
+        world.isolated.clear();
+        world.start(b);
+        if rolled_back {
+            assert!(world.waits(b).contains("rolled back"));
+            world.start(a);
+        }
+        // Without a rollback, two servers were killed together, and one that returns is enough.
+        assert!(world.has(s, if rolled_back { "unseen" } else { "seen" }));
+        world.check();
+    }
+}
+
+/// A cluster grows to `after` servers, which all crash. Server 1 is rolled back to the time of the first `before`.
+fn grown(before: u64, after: u64, standing: Standing) -> (World, SessionId) {
+    let mut world = World::formed(before, 3);
     let (s, _) = world.attach();
+    world.run(20);
     let mut snapshot = world.snapshot(1);
-    snapshot.history.standing = Standing::Copied;
-    for id in [2, 3] {
+    snapshot.history.standing = standing;
+    for id in before + 1..=after {
         world.join(id, None).unwrap();
         world.make_server(id, true);
         world.until("it votes", |world| world.place(id) == Some(ServerPlace::Voter));
     }
     world.create(s, ROOT, "acknowledged", NewNode::File);
+    world.run(60);
+    (2..=after).for_each(|id| world.crash(id, id));
     world.roll_back(1, snapshot);
-    world.start(1);
-    world.until_caught_up(1);
-    assert!(world.has(s, "acknowledged"));
-    world.check();
+    (world, s)
+}
+
+#[test]
+fn a_copy_from_before_its_peers_joined_learns_the_members_from_them() {
+    use Standing::{Copied, Unclean};
+    for (before, after, standing, head_start) in
+        [(1, 3, Copied, 0), (1, 3, Unclean, 0), (1, 3, Copied, 40), (3, 5, Copied, 40)]
+    {
+        let (mut world, s) = grown(before, after, standing);
+        world.start(1);
+        world.run(head_start);
+        (2..=after).for_each(|id| world.start(id));
+        world.run(2);
+        // Its election timeout passes first.
+        for _ in 0..30 {
+            world.step(1, Input::Tick { wall: world.core(1).stamp() });
+        }
+        assert!(!world.core(1).leads(VOLUMES) && !world.core(1).leads(ShardId::CLUSTER), "{before}, {standing:?}");
+        world.until_caught_up(1);
+        assert!(world.has(s, "acknowledged"));
+        world.check();
+    }
+}
+
+#[test]
+fn a_copy_that_has_led_alone_ends_when_it_meets_the_servers_that_joined_later() {
+    for (standing, restarts) in [(Standing::Copied, false), (Standing::Unclean, false), (Standing::Copied, true)] {
+        let (mut world, s) = grown(1, 3, standing);
+        world.start(1);
+        world.create(s, ROOT, "alone", NewNode::File);
+        if restarts {
+            world.crash(1, 1);
+            world.start(1);
+        }
+        [2, 3].into_iter().for_each(|id| world.start(id));
+        for _ in 0..2 {
+            world.until("it ends", |world| world.servers[&1].stopped.is_some());
+            assert!(world.server(1).stopped.take().unwrap().contains("led alone"));
+            world.start(1);
+        }
+        assert!(world.waits(2).contains("proceed --without 1"));
+        [2, 3].into_iter().for_each(|id| world.step(id, Input::Proceed { without: vec![ServerId(1)] }));
+        assert!(world.has(s, "acknowledged") && !world.has(s, "alone"));
+        world.check();
+    }
+}
+
+#[test]
+fn a_copy_of_the_only_voter_waits_for_the_other_servers_of_its_configuration() {
+    for lost in [false, true] {
+        let (mut world, s) = grown(1, 3, Standing::Copied);
+        world.config.listed = [1, 2, 3].map(ServerId).into();
+        world.start(1);
+        world.run(100);
+        assert!(world.waits(1).contains("proceed --without 2 --without 3"));
+        if lost {
+            world.step(1, Input::Proceed { without: vec![ServerId(2), ServerId(3)] });
+        } else {
+            [2, 3].into_iter().for_each(|id| world.start(id));
+        }
+        world.until_caught_up(1);
+        assert_eq!(world.has(s, "acknowledged"), !lost);
+        world.check();
+    }
 }
 
 #[test]
