@@ -1,4 +1,5 @@
-//! Mounts a volume that lives in memory, to try and measure the adapter alone: `memory DIR [uncached]`, until `umount DIR`.
+//! Mounts an in-memory volume, to try out and measure the adapter alone. Run `memory DIR [uncached]`, and stop it with
+//! `umount DIR`.
 
 #[path = "../tests/memory/mod.rs"]
 mod memory;

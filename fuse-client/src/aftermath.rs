@@ -1,4 +1,4 @@
-//! What is done when a session was ended by others, or when nobody can go on with a mount.
+//! Cleanup after the cluster has ended a mount's session, or when no worker can resume the mount.
 
 use crate::device::{Channel, is_cut_off};
 use crate::fs::{FileSystem, Volume};
@@ -13,30 +13,31 @@ use holdfast_client::memory::Kind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What is done when others end the session.
+/// The state needed to clean up after the cluster ends the session.
 pub(crate) struct Aftermath {
     pub volume: String,
     pub session: u64,
     pub point: PathBuf,
-    /// Number of the mount's device.
+    /// The mount's device number.
     pub device: Option<String>,
     pub on_lost: OnLost,
     pub quarantine: Option<PathBuf>,
-    /// Where it is on record what was lost, until that is kept elsewhere: this process may end before.
+    /// The recovery journal. It holds the lost writes until they are quarantined, in case this process exits first.
     pub store: Option<Arc<Store>>,
-    /// A way to the kernel: it tells whether the mount is there still.
+    /// Used to check whether the kernel connection is still up.
     pub channel: Arc<Channel>,
     pub health: Arc<MountHealth>,
 }
 
 impl Aftermath {
-    /// Stops those who would go on first; then keeps what was lost, in the client and in the kernel. Blocks for as long as the disk takes.
+    /// Applies the `on_lost` policy, then quarantines the unsent writes of the client and the kernel. Blocks on disk
+    /// I/O.
     pub fn of<V: Volume>(&self, fs: &FileSystem<V>, reason: &str, lost_bytes: u64, mut files: Vec<LostFile>) {
         let calls = match self.on_lost {
             OnLost::Error => "every call fails until it is mounted again".to_owned(),
             OnLost::Block => "every call waits until it is unmounted or its caller killed".to_owned(),
             OnLost::Kill => {
-                // Once it is gone its number is another one's.
+                // After an unmount the device number may belong to another mount.
                 let device = self.device.as_deref().filter(|_| !is_cut_off(self.channel.descriptor()));
                 let killed = device.map_or(0, lost::kill_users);
                 format!("every call fails until it is mounted again; {killed} processes with open files were killed")
@@ -53,20 +54,20 @@ impl Aftermath {
         tracing::error!(lost_bytes, "bytes had not reached the cluster when the session ended; {where_to}");
     }
 
-    /// As [`Self::keep`], with so many changes of names and attributes that were not made either.
+    /// Like [`Self::keep`], and also reports the number of uncommitted namespace changes.
     pub fn keep_all(&self, reason: &str, files: &[LostFile], changes: usize) -> String {
         let kept = if files.is_empty() { String::new() } else { self.keep(reason, files) };
         what_became(kept, changes)
     }
 
-    /// Keeps what cannot be flushed, and says where. Blocks for as long as the disk takes.
+    /// Quarantines writes that cannot be flushed, and returns a message that says where. Blocks on disk I/O.
     pub fn keep(&self, reason: &str, files: &[LostFile]) -> String {
         let ended = Ended { volume: &self.volume, session: self.session, mount_point: &self.point, reason };
         keep(self.quarantine.as_deref(), &ended, files, self.store.as_deref())
     }
 }
 
-/// What became of bytes, and of changes of names and attributes, which are kept nowhere.
+/// Joins the quarantine message with the count of lost namespace changes, which are not saved anywhere.
 fn what_became(kept: String, changes: usize) -> String {
     let changes =
         (changes > 0).then(|| format!("{changes} changes of names and attributes, not synced, were not made"));
@@ -74,7 +75,7 @@ fn what_became(kept: String, changes: usize) -> String {
     changes.into_iter().chain(kept).collect::<Vec<_>>().join("; ")
 }
 
-/// Keeps what was lost, and says where.
+/// Quarantines lost writes, and returns a message that says where.
 fn keep(quarantine: Option<&Path>, ended: &Ended<'_>, files: &[LostFile], store: Option<&Store>) -> String {
     let kept = quarantine.map(|folder| (folder, lost::keep(folder, ended, files)));
     if let (None | Some((_, Ok(_))), Some(store)) = (&kept, store) {
@@ -87,10 +88,11 @@ fn keep(quarantine: Option<&Path>, ended: &Ended<'_>, files: &[LostFile], store:
     }
 }
 
-/// Ends a mount that is to end and that no process can end as it should: takes it away, and keeps what had not reached the cluster.
+/// Ends a mount that no worker can shut down cleanly: quarantines its unsent writes and unmounts it.
 ///
 /// # Errors
-/// [`Error::GivenUp`] when that was anything; others when the record cannot be read, or the mount not be taken away.
+/// [`Error::GivenUp`] if any write or change had not reached the cluster. Other errors if the recovery journal cannot
+/// be read or the unmount fails.
 pub fn give_up(volume: &str, options: &Options, keeper: &Keeper) -> Result<(), Error> {
     let Some(found) = Found::by(keeper)? else { return Ok(()) };
     let memory = found.store.memory();
@@ -112,7 +114,7 @@ pub fn give_up(volume: &str, options: &Options, keeper: &Keeper) -> Result<(), E
     let unmounted = if found.is_mounted() {
         found.mount.unmount_by_force()
     } else {
-        // Cut off, or gone: what is there now may be another one, which lives.
+        // Disconnected or unmounted: the mount point may now hold a different, live mount.
         match mount::repair(found.mount.point()) {
             Ok(_) | Err(MountError::Busy { .. }) => Ok(()),
             Err(error) => Err(error),

@@ -1,19 +1,21 @@
 //! Attributes as `stat(2)` shows them.
 //!
-//! The kernel checks permissions with what is said here (`default_permissions`), so kind, mode, owner and group must be right.
+//! The kernel checks permissions against these values (`default_permissions`), so the kind, mode, owner and group must
+//! be correct.
 
 use holdfast_wire::namespace::{Attributes, FileKind};
 
-/// `st_blksize`: what programs take as the best size of a read or write. Each costs a FUSE request of 30-45 us, because the
-/// kernel's write-back cache is off, and C's and Python's buffered files use exactly this size; 64 KiB make that cost small
-/// beside the copy and still waste little on a file read at random. (`statfs` counts in 4 KiB blocks all the same.)
+/// `st_blksize`, the preferred I/O size. Buffered files in C and Python use exactly this size, and without the kernel's
+/// write-back cache each call costs a FUSE request of 30-45 us. 64 KiB makes that cost small next to the copy, and
+/// wastes little on random reads. (`statfs` still counts in 4 KiB blocks.)
 pub const BLOCK_SIZE_SHOWN: u32 = 64 * 1024;
 
 /// Block size that `statfs(2)` counts in.
 pub const BLOCK_SIZE_COUNTED: u64 = 4096;
 
-/// `st_blocks`: 512-byte units. How much of a file is holes only the storage nodes know. One block less than its size takes says that
-/// it may have some: cp(1) and tar(1) look for holes only then. Never none: that would say that there is nothing to read.
+/// `st_blocks`, in 512-byte units. Only the storage nodes know how much of a file is holes. A file that may be sparse
+/// reports one block less than its size needs, because cp(1) and tar(1) look for holes only then. It never reports zero
+/// blocks, which would mean that it has no data.
 pub fn blocks(attributes: &Attributes) -> u64 {
     match attributes.kind {
         FileKind::File | FileKind::Symlink => {
@@ -25,7 +27,7 @@ pub fn blocks(attributes: &Attributes) -> u64 {
     }
 }
 
-/// The kind's bits of `st_mode`.
+/// The file type bits of `st_mode`.
 pub const fn kind_bits(kind: FileKind) -> u32 {
     match kind {
         FileKind::File => libc::S_IFREG,

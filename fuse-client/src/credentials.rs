@@ -1,8 +1,8 @@
 //! The groups and capabilities of the thread behind a request, which FUSE does not send.
 //!
-//! They are read from `/proc` while the thread waits for its answer, and only where an answer depends on them. A thread that is not visible
-//! there (it runs in another PID namespace, or acts with credentials that are not its own) has no supplementary groups, and is privileged
-//! only as root.
+//! They are read from `/proc` while the thread waits for its reply, and only if the reply depends on them. A thread
+//! that is not visible there (it runs in another PID namespace, or with overridden credentials) counts as having no
+//! supplementary groups, and as privileged only if it is root.
 
 use crate::device::Caller;
 
@@ -15,7 +15,7 @@ pub enum Capability {
     Administer = 21,
 }
 
-/// What a caller may do.
+/// A caller's groups and effective capabilities.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Credentials {
     groups: Vec<u32>,
@@ -23,7 +23,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Those of a caller that is waiting for an answer.
+    /// Reads the credentials of a caller that is waiting for a reply.
     pub fn of(caller: Caller) -> Self {
         let read = |process: &str, file: &str| std::fs::read_to_string(format!("/proc/{process}/{file}")).ok();
         let thread = caller.pid.to_string();

@@ -1,11 +1,11 @@
-//! The one table from errors to errno.
+//! The only mapping from errors to errno values.
 
 use holdfast_client::ClientError;
 use holdfast_types::name::NameError;
 use holdfast_wire::namespace::NamespaceError;
 use rustix::io::Errno;
 
-/// Of a failed call.
+/// The errno for a failed client call.
 pub fn of_client(error: &ClientError) -> Errno {
     match error {
         ClientError::Namespace(error) => of_namespace(*error),
@@ -22,7 +22,7 @@ pub fn of_client(error: &ClientError) -> Errno {
     }
 }
 
-/// Of a refusal by the namespace.
+/// The errno for a namespace error.
 pub fn of_namespace(error: NamespaceError) -> Errno {
     match error {
         NamespaceError::NotFound => Errno::NOENT,
@@ -46,7 +46,7 @@ pub fn of_namespace(error: NamespaceError) -> Errno {
     }
 }
 
-/// Of bytes that are not a name.
+/// The errno for an invalid file name.
 pub fn of_name(error: NameError) -> Errno {
     match error {
         NameError::TooLong(_) => Errno::NAMETOOLONG,

@@ -1,12 +1,14 @@
-//! The gate of a mount with the option `gate`: until the plugin that started the mount opens it, the plugin decides on each request
-//! (see [`holdfast_mounts::gate`]).
+//! The gate of a mount with the option `gate`: until the plugin that started the mount opens it, the plugin decides on
+//! each request (see [`holdfast_mounts::gate`]).
 //!
 //! Invariants:
-//! * While the gate is closed, a request that names a file is served only with the plugin's consent. Requests on open handles need none,
-//!   because the open had it. Without a verdict the request fails.
-//! * While the gate is closed the kernel may not cache attributes, so even a new caller's `stat` of the root arrives here.
-//! * This is the one place where a serving thread waits. The waiting request stays in that thread's buffer, where a restarted worker
-//!   finds it, and further requests stay in the kernel's queue. Neither the verdict nor the fence behind it needs this mount to answer.
+//! * While the gate is closed, a request that names a file is served only with the plugin's consent. Requests on open
+//!   handles need none, because the open had it. Without a verdict the request fails.
+//! * While the gate is closed the kernel may not cache attributes, so even a new caller's `stat` of the root arrives
+//!   here.
+//! * This is the one place where a serving thread waits. The waiting request stays in that thread's buffer, where a
+//!   restarted worker finds it, and further requests stay in the kernel's queue. Neither the verdict nor the fence
+//!   behind it needs this mount to answer.
 
 use crate::device::{Answer, Entry, Operation, Reply, Request, Service, Sink};
 use crate::fs::is_being_killed;
@@ -23,7 +25,7 @@ use std::time::{Duration, Instant};
 
 /// How long a request waits for its verdict: as long as the Docker engine waits for a mount.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a waiting thread looks whether its caller was killed, or asks a restarted plugin again.
+/// How often a waiting thread checks whether its caller was killed, or retries a restarted plugin.
 const POLL: Duration = Duration::from_millis(100);
 
 /// Puts `service` behind a gate, which is open from the start unless the options ask for one.

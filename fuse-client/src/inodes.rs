@@ -1,10 +1,10 @@
-//! What the kernel knows of ours: inodes with their lookup counts, names with their timeouts.
+//! What the kernel caches: inodes with their lookup counts, and names with their timeouts.
 //!
 //! Invariants:
-//! * An inode is known from the answer that named it first until the kernel has forgotten as many lookups as it was answered.
-//! * Every name, and every inode's attributes, that the kernel may still believe without asking is in these tables: an
-//!   answer is recorded before it is sent. So [`Known::take_cached`] misses nothing.
-//! * Names are bounded: when the table is full, a name is answered with timeout 0 and need not be recorded.
+//! * An inode is tracked from the first reply that names it until the kernel has forgotten all its lookups.
+//! * A reply is recorded before it is sent. So these tables hold every name and attribute that the kernel may still
+//!   cache, and [`Known::take_cached`] misses nothing.
+//! * The name table is bounded. When it is full, names get timeout 0 and need no record.
 
 use crate::sync::lock;
 use holdfast_types::InodeId;
@@ -13,27 +13,27 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Names recorded at the most; each costs about 150 bytes. Names run out with their timeout (10 s), so it takes 100,000 new names
-/// a second to get there.
+/// Limit on recorded names, at about 150 bytes each. Names expire after 10 s, so reaching it takes 100,000 new names a
+/// second.
 const NAMES_MAX: usize = 1 << 20;
-/// The table of names is swept of those that have run out when it has doubled, but not below this size.
+/// Expired names are swept out when the table has doubled, but not below this size.
 const NAMES_SWEPT_MIN: usize = 4096;
 
 #[derive(Clone, Debug)]
 struct Inode {
     lookups: u64,
     kind: FileKind,
-    /// The kernel may believe its attributes until then.
+    /// The kernel may cache the attributes until then.
     attributes_until: Option<Instant>,
-    /// The kernel may believe that it has set-id bits.
+    /// The kernel's cached mode may have set-id bits.
     set_ids: bool,
     /// It was seen under the name of a WAL index.
     wal_index: bool,
-    /// Of a directory that other hosts may remove: how it was told last. Whoever has just opened it looks at it (opendir(3)).
+    /// The last attributes sent for a directory that other hosts may remove. opendir(3) reads them after the open.
     directory: Option<Box<Attributes>>,
 }
 
-/// One of which the kernel knows what an earlier process has told it.
+/// The initial state, also of an inode that the kernel learned of from a previous worker.
 const UNKNOWN: Inode = Inode {
     lookups: 0,
     kind: FileKind::File,
@@ -52,12 +52,12 @@ struct Names {
     sweep_at: usize,
 }
 
-/// The tables.
+/// The inodes and names that the kernel knows.
 #[derive(Debug)]
 pub struct Known {
     inodes: Mutex<HashMap<InodeId, Inode>>,
     names: Mutex<Names>,
-    /// The last attributes of what is gone and not forgotten yet, because something on this host still holds it.
+    /// The last attributes of removed inodes that the kernel has not forgotten, because they are in use on this host.
     gone: Mutex<HashMap<InodeId, Box<Attributes>>>,
 }
 
@@ -74,9 +74,9 @@ impl Default for Known {
 }
 
 impl Known {
-    /// An answer is about to name this inode: one more lookup that the kernel will forget some day.
+    /// Counts a lookup for a reply that is about to name this inode.
     ///
-    /// `shared`: other hosts may change it.
+    /// `shared` means that other hosts may change the inode.
     pub fn looked_up(&self, attributes: &Attributes, valid: Duration, shared: bool) {
         let kind = attributes.kind;
         let mut inodes = lock(&self.inodes);
@@ -86,14 +86,15 @@ impl Known {
         known.told(attributes, valid, shared);
     }
 
-    /// An answer is about to tell attributes.
+    /// Records attributes that are about to be sent.
     pub fn told_attributes(&self, attributes: &Attributes, valid: Duration, shared: bool) {
-        // The kernel may know it from an earlier process.
+        // The kernel may know the inode from a previous worker.
         let unknown = Inode { kind: attributes.kind, ..UNKNOWN };
         lock(&self.inodes).entry(attributes.inode).or_insert(unknown).told(attributes, valid, shared);
     }
 
-    /// Set-id bits were cleared by a write, whose answer does not tell the mode. True if the kernel may believe otherwise.
+    /// Records that a write cleared the set-id bits. Returns true if the kernel may still cache them, since a WRITE
+    /// reply carries no mode.
     pub fn set_ids_cleared(&self, inode: InodeId) -> bool {
         lock(&self.inodes).get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.set_ids))
     }
@@ -103,19 +104,19 @@ impl Known {
         lock(&self.inodes).entry(inode).and_modify(|known| known.wal_index = true);
     }
 
-    /// Whether that was noted.
+    /// Whether the inode was seen under the name of a WAL index.
     pub fn is_wal_index(&self, inode: InodeId) -> bool {
         lock(&self.inodes).get(&inode).is_some_and(|known| known.wal_index)
     }
 
-    /// The kernel forgot lookups. Returns whether they were the last.
+    /// Subtracts forgotten lookups. Returns whether none remain.
     pub fn forgotten(&self, inode: InodeId, count: u64) -> bool {
         if inode == InodeId::ROOT {
             return false;
         }
         let mut inodes = lock(&self.inodes);
         if let Some(known) = inodes.get_mut(&inode) {
-            // More than were answered, if an earlier process has answered some.
+            // The count may exceed ours if a previous worker answered some lookups.
             known.lookups = known.lookups.saturating_sub(count);
             if known.lookups == 0 {
                 inodes.remove(&inode);
@@ -125,7 +126,7 @@ impl Known {
         !inodes.contains_key(&inode)
     }
 
-    /// An inode lost its last name and nobody keeps it: it is as it was last until the kernel forgets it.
+    /// Keeps the last attributes of a deleted inode until the kernel forgets it.
     pub fn gone(&self, last: Box<Attributes>) {
         let inodes = lock(&self.inodes);
         if inodes.contains_key(&last.inode) {
@@ -133,24 +134,25 @@ impl Known {
         }
     }
 
-    /// An inode is gone, by another host's doing: how it was last, if it is a directory.
+    /// Records that another host deleted an inode. Returns its last attributes if it is a directory.
     pub fn gone_elsewhere(&self, inode: InodeId) -> Option<Attributes> {
         let last = lock(&self.inodes).get_mut(&inode).and_then(|known| known.directory.take());
         last.into_iter().for_each(|last| self.gone(Box::new(Attributes { links: 0, ..*last })));
         self.last_of(inode)
     }
 
-    /// How an inode that is gone was last.
+    /// The last attributes of a deleted inode.
     pub fn last_of(&self, inode: InodeId) -> Option<Attributes> {
         lock(&self.gone).get(&inode).map(|last| (**last).clone())
     }
 
-    /// What an inode is; `None` if the kernel should not know it.
+    /// The file type, or `None` if the inode is not tracked.
     pub fn kind(&self, inode: InodeId) -> Option<FileKind> {
         lock(&self.inodes).get(&inode).map(|known| known.kind)
     }
 
-    /// A name, present or absent, is about to be answered with this timeout. False: the table is full, answer with timeout 0.
+    /// Records a name, present or absent, that is about to be sent with this timeout. Returns false if the table is
+    /// full; the reply must then use timeout 0.
     pub fn told_name(&self, parent: InodeId, name: &[u8], valid: Duration) -> bool {
         if valid.is_zero() {
             return true;
@@ -168,7 +170,7 @@ impl Known {
         true
     }
 
-    /// What the kernel may believe without asking, and from now on, by our invalidating it, does not: inodes and names.
+    /// Takes the inodes and names that the kernel may have cached. The caller must invalidate them.
     pub fn take_cached(&self) -> (Vec<InodeId>, Vec<Name>) {
         let now = Instant::now();
         let names = std::mem::take(&mut lock(&self.names).until);
@@ -183,8 +185,8 @@ impl Known {
         lock(&self.inodes).get(&inode).is_some_and(|known| known.lookups > 0)
     }
 
-    /// An inode's attributes are about to be taken back. Returns whether the kernel may believe them: also if it knows the inode from an
-    /// earlier process, and that is not known here.
+    /// Marks an inode's attributes as invalidated. Returns whether the kernel may have cached them. That includes an
+    /// untracked inode, which the kernel may know from a previous worker.
     pub fn expire_attributes(&self, inode: InodeId) -> bool {
         match lock(&self.inodes).get_mut(&inode) {
             Some(known) => known.attributes_until.take().is_some_and(|until| until > Instant::now()),
@@ -192,7 +194,7 @@ impl Known {
         }
     }
 
-    /// As above, of all inodes: those that the kernel may believe something of.
+    /// Marks all attributes as invalidated. Returns the inodes whose attributes the kernel may have cached.
     pub fn expire_all(&self) -> Vec<InodeId> {
         let now = Instant::now();
         let mut inodes = lock(&self.inodes);
@@ -203,7 +205,7 @@ impl Known {
         told.collect()
     }
 
-    /// Inodes known, for metrics.
+    /// The number of tracked inodes, for metrics.
     pub fn inode_count(&self) -> usize {
         lock(&self.inodes).len()
     }

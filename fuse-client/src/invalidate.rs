@@ -1,12 +1,14 @@
-//! Telling the kernel to forget what it caches, when another host wants the volume, or a file.
+//! Invalidates the kernel's caches when another host needs the volume or a file.
 //!
 //! Invariants:
-//! * It is done by threads that serve no request: forgetting an inode may wait for its pages (a read that we have yet to answer),
-//!   forgetting a name for its directory's lock (a mutation that we have yet to answer).
-//! * [`Invalidator::run`] returns when the kernel has nothing cached of what it was given. It waits for a directory's lock: the service
-//!   never queues the mutation that holds it behind a recall. No name outlives [`TIMEOUT_MAX`], so neither does that wait.
-//! * Names are expired, never dropped: dropping one (`FUSE_NOTIFY_INC_EPOCH`, or a plain invalidation) unmounts whatever is mounted on or
-//!   below it, in every namespace. A kernel that cannot expire names gets short timeouts, and they are waited out.
+//! * Invalidation runs on threads that serve no requests. Invalidating an inode may wait for a read that we have yet to
+//!   answer, and invalidating a name for a mutation that holds the directory's lock.
+//! * [`Invalidator::run`] returns once the kernel caches none of its arguments. It may wait for a directory's lock,
+//!   because the metadata service never queues the mutation that holds it behind a recall. No name outlives
+//!   [`TIMEOUT_MAX`], which bounds that wait.
+//! * Names are expired, never dropped. Dropping one (`FUSE_NOTIFY_INC_EPOCH`, or a plain invalidation) unmounts
+//!   everything on or below it, in every namespace. A kernel that cannot expire names gets short timeouts, which are
+//!   waited out.
 
 use crate::device::KernelCache;
 use crate::fs::TIMEOUT_MAX;
@@ -17,11 +19,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
-/// Timeout of names on a kernel that cannot expire them: a second host's mount waits so long.
+/// The name timeout on a kernel that cannot expire names. A second host's mount waits this long.
 pub(crate) const UNEXPIRABLE_NAME_TIMEOUT: Duration = Duration::from_secs(1);
-/// The kernel starts a timeout when the caller takes up the answer, and counts in ticks. By eye.
+/// The kernel starts a timeout only when the caller wakes up with the reply, and counts in ticks. An estimate.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
-/// Threads. More than one, so that one that waits does not hold up the rest.
+/// More than one, so that a blocked job does not hold up the rest.
 const THREADS: usize = 4;
 
 type Job = Box<dyn FnOnce(&dyn KernelCache) + Send>;
@@ -32,7 +34,7 @@ struct Queue {
     closed: bool,
 }
 
-/// Jobs that belong together.
+/// Counts the unfinished jobs of one invalidation.
 struct Batch {
     left: Mutex<usize>,
     changed: Condvar,
@@ -44,7 +46,7 @@ struct Work {
     kernel: Box<dyn KernelCache>,
 }
 
-/// The threads. They end when this is dropped, each after the job at hand.
+/// The invalidation threads. Dropping this stops them once the queued jobs are done.
 pub struct Invalidator(Arc<Work>);
 
 impl Invalidator {
@@ -62,7 +64,7 @@ impl Invalidator {
         Ok(invalidator)
     }
 
-    /// Makes the kernel forget these inodes' attributes and pages (dirty mapped ones are written first) and these names. Blocks.
+    /// Invalidates these inodes' attributes and pages, and these names. Dirty mapped pages are written first. Blocks.
     pub fn run(&self, inodes: Vec<InodeId>, names: Vec<Name>) {
         let batch = Arc::new(Batch { left: Mutex::new(inodes.len()), changed: Condvar::new() });
         for inode in inodes {
@@ -85,7 +87,8 @@ impl Invalidator {
         }
         let limit = TIMEOUT_MAX + TIMEOUT_MARGIN;
         let (work, run_out, (done, finished)) = (self.0.clone(), Instant::now() + limit, mpsc::channel::<()>());
-        // Not on the shared threads: a rename holds its directory while it waits for a write to the file, which may need one of them.
+        // Not on the shared threads: a rename holds its directory while it waits for a write, which may need one of
+        // them.
         let thread = std::thread::Builder::new().name("inval-names".into()).spawn(move || {
             for (parent, name) in names.iter().take_while(|_| Instant::now() < run_out) {
                 work.kernel.forget_name(*parent, name);
@@ -98,12 +101,12 @@ impl Invalidator {
         }
     }
 
-    /// The kernel, for what does not wait.
+    /// The kernel's cache, for invalidations that do not block.
     pub(crate) fn kernel(&self) -> &dyn KernelCache {
         &*self.0.kernel
     }
 
-    /// Has one of the threads do something that may wait for the kernel.
+    /// Queues a job that may block in the kernel.
     pub(crate) fn start(&self, job: impl FnOnce(&dyn KernelCache) + Send + 'static) {
         lock(&self.0.queue).jobs.push_back(Box::new(job));
         self.0.arrived.notify_one();
@@ -152,7 +155,7 @@ mod tests {
 
     struct Kernel {
         forgotten: mpsc::Sender<String>,
-        /// Names in this directory wait until something arrives here.
+        /// Invalidating a name in this directory blocks until the channel receives a message or closes.
         locked: (InodeId, Mutex<mpsc::Receiver<()>>),
         expires: bool,
     }

@@ -1,14 +1,16 @@
-//! The FUSE adapter: a volume of the cluster as a mounted file system.
+//! The FUSE adapter, which mounts a volume as a file system.
 //!
-//! Layers, each knowing only the one below: `device` the kernel protocol, no decisions → `fs` operations in plain Rust, testable
-//! without FUSE → `holdfast_client` the cluster as one object. A callback answers from memory on the spot or enqueues; it never
+//! There are three layers: `device` speaks the kernel protocol, `fs` implements the operations and can be tested
+//! without FUSE, and `holdfast_client` talks to the cluster. A handler replies from memory or starts a call; it never
 //! blocks.
 //!
-//! `run` a mount from beginning to end · `config` · `options` the text after `-o` · `mount`, `mounted` · `device/` · `fs/` · `inodes`, `pages` what the
-//! kernel knows · `handles` open files · `listings` open directories · `credentials` of callers ·
-//! `attrs` · `invalidate` making the kernel forget · `syncfs` making it write · `memfd` the
-//! write buffer's memory · `errno` the one table · `sync` locks · `barrier` syncs and unmounts that wait ·
-//! `supervisor`, `survival/` what outlives this process · `aftermath`, `lost` what becomes of bytes that cannot be sent any more.
+//! * Life cycle: `run`, `config`, `options` (the text after `-o`), `mount`, `mounted`.
+//! * Kernel caches: `inodes` and `pages` track them, `invalidate` clears them, `syncfs` flushes them.
+//! * Open files and directories: `handles`, `listings`.
+//! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
+//! * Worker restarts: `supervisor`, `survival`.
+//! * Writes that can no longer be sent: `aftermath`, `lost`.
+//! * Utilities: `attrs`, `credentials`, `errno`, `sync`.
 
 mod aftermath;
 pub mod attrs;

@@ -1,8 +1,9 @@
 //! Bounds each pass over an open directory, so that it ends although its reader keeps adding names.
 //!
-//! A new name gets a position after all others, so the entries that exist when a pass begins come first. A pass therefore ends after as many
-//! entries as the directory had then. It returns every entry that exists throughout, and a newer one only in place of one that was removed
-//! before it was reached. POSIX leaves open whether newer entries are returned.
+//! A new name gets a position after all others, so the entries that exist when a pass begins come first. A pass
+//! therefore ends after as many entries as the directory had then. It returns every entry that exists throughout, and a
+//! newer one only in place of one that was removed before it was reached. POSIX leaves open whether newer entries are
+//! returned.
 
 use crate::sync::lock;
 use std::collections::HashMap;
@@ -18,7 +19,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// A pass that begins at `position` in a directory with so many entries.
+    /// A pass that begins at `position` in a directory with `entries` entries.
     pub fn new(position: u64, entries: u64) -> Self {
         Self { reached: position, left: entries }
     }
@@ -47,7 +48,7 @@ impl Listings {
         lock(&self.0).get(&handle).copied()
     }
 
-    /// Records how far it has come.
+    /// Records the progress of a pass.
     pub fn put(&self, handle: u64, listing: Listing) {
         // An older worker gave every directory handle 0: such a pass is not bounded.
         if handle != 0 {
@@ -55,7 +56,7 @@ impl Listings {
         }
     }
 
-    /// The directory is closed.
+    /// Forgets the pass of a closed directory.
     pub fn remove(&self, handle: u64) {
         lock(&self.0).remove(&handle);
     }

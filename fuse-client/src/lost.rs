@@ -1,9 +1,9 @@
-//! What is done when the session was ended by others: where the bytes go that nobody takes any more, and what becomes of those who still
-//! have files open here.
+//! Handles a session that the cluster has ended: quarantines unsent writes, and kills processes that still use the
+//! mount.
 //!
-//! * The bytes go to a folder of their own in the quarantine: a file for each file, sparse, with the bytes at their offsets, and a text that
-//!   says what they are of. Whoever wants them compares and copies by hand; nothing of it reaches the cluster by itself.
-//! * What is in the folder is on the disk before it has its name: a folder whose name ends in `.partial` was not finished.
+//! * Each incident gets its own folder in the quarantine, with one sparse file per affected file and a description. The
+//!   operator compares and copies the data by hand; nothing is sent to the cluster automatically.
+//! * The folder's contents are durable before it gets its final name. A name that ends in `.partial` is incomplete.
 
 use holdfast_client::LostFile;
 use std::collections::BTreeSet;
@@ -14,42 +14,42 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// What callers see of a mount whose session others have ended.
+/// What callers see after the cluster has ended the mount's session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnLost {
     /// Every call fails with `EIO`.
     #[default]
     Error,
-    /// Every call waits until the mount is taken away or the caller is killed.
+    /// Every call blocks until the unmount, or until the caller is killed.
     Block,
     /// As `Error`, and processes that have files open in the mount are killed.
     Kill,
 }
 
-/// Space that is left on the disk of the quarantine, in bytes.
+/// Bytes to leave free on the quarantine's disk.
 const KEPT_FREE: u64 = 64 << 20;
-/// Bytes of a file's own path in the name of its copy.
+/// The most bytes of a file's path used in the name of its copy.
 const NAME_BYTES_MAX: usize = 120;
-/// Ranges of a file that the text names.
+/// The most ranges listed per file in the description.
 const RANGES_NAMED: usize = 1_000;
-/// Processes are looked for again until none is found, so often, so far apart: one may just pass a file on.
+/// The scan repeats until it finds no process, up to this many times, because a process may pass a descriptor on.
 const KILL_ROUNDS: u32 = 20;
 const KILL_PAUSE: Duration = Duration::from_millis(50);
 
-/// Whose bytes they are, and why.
+/// The session that lost the writes, and why.
 #[derive(Debug)]
 pub struct Ended<'a> {
     /// Volume.
     pub volume: &'a str,
-    /// The session that is over.
+    /// The session that ended.
     pub session: u64,
     /// Where it was mounted.
     pub mount_point: &'a Path,
-    /// Why it is over.
+    /// Why the session ended.
     pub reason: &'a str,
 }
 
-/// The usual place: root's is the system's, others have one of their own.
+/// The default quarantine directory: system-wide for root, per user otherwise.
 pub fn quarantine() -> PathBuf {
     let own = || {
         let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
@@ -59,10 +59,10 @@ pub fn quarantine() -> PathBuf {
     base.unwrap_or_else(|| "/var/lib".into()).join("holdfast/quarantine")
 }
 
-/// Keeps what was lost; returns the folder. On return it is durable.
+/// Saves lost writes durably, and returns the folder.
 ///
 /// # Errors
-/// Of the disk; [`io::ErrorKind::StorageFull`] when there is too little room, before anything is written.
+/// Disk errors. [`io::ErrorKind::StorageFull`] if there is too little space, before anything is written.
 pub fn keep(quarantine: &Path, ended: &Ended<'_>, lost: &[LostFile]) -> io::Result<PathBuf> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(quarantine)?;
     let bytes: u64 = lost.iter().map(LostFile::bytes).sum();
@@ -71,7 +71,7 @@ pub fn keep(quarantine: &Path, ended: &Ended<'_>, lost: &[LostFile]) -> io::Resu
         return Err(io::Error::new(io::ErrorKind::StorageFull, format!("{bytes} bytes do not fit")));
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    // Another process may have been killed at the same within this second.
+    // The pid avoids a collision with a worker that was killed during this step in the same second.
     let (volume, pid) = (harmless(ended.volume.as_bytes()), std::process::id());
     let name = format!("{volume}-{}-{now}-{pid}", ended.session);
     let (made, folder) = (quarantine.join(format!("{name}.partial")), quarantine.join(name));
@@ -96,7 +96,7 @@ pub fn keep(quarantine: &Path, ended: &Ended<'_>, lost: &[LostFile]) -> io::Resu
     Ok(folder)
 }
 
-/// Writes what a file has lost; returns the copy's name.
+/// Writes a file's lost data, and returns the name of the copy.
 fn copy(folder: &Path, file: &LostFile) -> io::Result<String> {
     let known = file.path.as_deref().map(harmless).unwrap_or_default();
     let name = if known.is_empty() { file.inode.to_string() } else { format!("{}-{known}", file.inode) };
@@ -139,15 +139,15 @@ fn describe(text: &mut String, file: &LostFile, name: &str) {
     }
 }
 
-/// A name that is a name in any directory, and can be read: its end, since that tells most.
+/// Turns a path into a safe, readable file name. Keeps the end of a long path, which is the most informative part.
 fn harmless(path: &[u8]) -> String {
     let path = &path[path.len().saturating_sub(NAME_BYTES_MAX)..];
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
     path.iter().map(|byte| if plain(byte) { char::from(*byte) } else { '_' }).collect()
 }
 
-/// Kills the processes that have files of a mount open or mapped; `device` is its number as `/proc` writes it (`MAJOR:MINOR`). Returns how
-/// many. Processes of other containers are seen if this one sees them in `/proc`.
+/// Kills the processes that have a file of the mount open or mapped, and returns their number. `device` is
+/// `MAJOR:MINOR`. Processes in other containers are found only if they are visible in our `/proc`.
 pub fn kill_users(device: &str) -> usize {
     let mut killed = BTreeSet::new();
     for _ in 0..KILL_ROUNDS {
@@ -157,7 +157,7 @@ pub fn kill_users(device: &str) -> usize {
         }
         for user in users {
             if let Some(pid) = rustix::process::Pid::from_raw(user) {
-                // It may have ended by itself.
+                // The process may already have exited.
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
                 killed.insert(user);
             }
@@ -167,7 +167,7 @@ pub fn kill_users(device: &str) -> usize {
     killed.len()
 }
 
-/// Processes, but for this one, that have something of a device open or mapped. Nothing of the device itself is asked: it may not answer.
+/// The other processes that have a file on `device` open or mapped. Never accesses the mount, which may hang.
 fn users(device: &str) -> Vec<i32> {
     let mine = std::process::id();
     let pids = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -176,7 +176,7 @@ fn users(device: &str) -> Vec<i32> {
 }
 
 fn uses(process: &Path, device: &str) -> bool {
-    // A bind mount has the number of its file system and a mount's number of its own, in each namespace another.
+    // Bind mounts share the device number, but each has its own mount id in each namespace.
     let mounts = std::fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
     let mounts: BTreeSet<&str> = mounts
         .lines()
@@ -197,7 +197,7 @@ fn uses(process: &Path, device: &str) -> bool {
     opened || is_mapped(&std::fs::read(process.join("maps")).unwrap_or_default(), device)
 }
 
-/// Lines are `from-to access offset MAJOR:MINOR inode path`, the numbers of the device in two hexadecimal digits at the least.
+/// Lines are `from-to access offset MAJOR:MINOR inode path`, with device numbers of at least two hex digits.
 fn is_mapped(maps: &[u8], device: &str) -> bool {
     let Some((major, minor)) = device.split_once(':') else { return false };
     let (Ok(major), Ok(minor)) = (major.parse::<u32>(), minor.parse::<u32>()) else { return false };
@@ -252,7 +252,7 @@ mod tests {
             .collect();
         assert_eq!(names, BTreeSet::from(["ABOUT.txt", "ino7-db_.._wal_1", "ino8"].map(String::from)));
         let first = std::fs::read(folder.join("ino7-db_.._wal_1")).expect("read");
-        // The later of two pieces at one place counts.
+        // Where two pieces overlap, the later one wins.
         let wanted = [b"new".to_vec(), vec![0; 4093], vec![b'a'; 4096], vec![b'b'; 10], vec![b'a'; 4086]].concat();
         assert!(first == wanted, "{} bytes", first.len());
         let about = std::fs::read_to_string(folder.join("ABOUT.txt")).expect("read");

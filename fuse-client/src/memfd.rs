@@ -1,16 +1,15 @@
-//! The write buffer's memory: one anonymous file, mapped, from which the data of writes are handed out.
+//! The write buffer's memory: a mapped memfd from which write data is allocated.
 //!
-//! It is a file so that a supervisor can hold it over a restart of this process: what is on record of a write names its [`Place`] here. It has a
-//! size, so the memory of un-flushed writes is bounded by the kernel and not by hope. Blocks are powers of two from 4 KiB to
-//! 1 MiB, halved and joined again (a buddy allocator): data stay in one run, and low addresses are used first, so that pages
-//! touched once are touched again rather than new ones.
+//! It is a file so that the supervisor can hold it across a worker restart; the recovery journal refers to a write by
+//! its [`Place`]. Its fixed size lets the kernel bound the memory. A buddy allocator hands out contiguous blocks of 4
+//! KiB to 1 MiB. It prefers low addresses, so that pages that were already touched are reused.
 //!
 //! Invariants:
-//! * A block belongs to the one [`Block`] that was made of it, until that is dropped.
-//! * The bytes of a block are written before the first reference to them is given out, and never again while one exists.
-//! * The file never shrinks (sealed), so no access to the mapping can fault.
-//! * After a restart blocks are as free as nothing on record is in them.
-//! * When there is no room, or the data are too small to be worth a block, the heap serves: the client bounds the sum.
+//! * A block belongs to exactly one [`Block`] until that is dropped.
+//! * A block is written before the first reference to it is handed out, and never while one exists.
+//! * The file is sealed against shrinking, so no access to the mapping can fault.
+//! * After a restart, a block is free unless the recovery journal refers to it.
+//! * Data goes to the heap if the arena is full or the data is too small for a block. The client bounds the total.
 
 #![allow(unsafe_code)]
 
@@ -28,25 +27,25 @@ use std::sync::{Arc, Mutex};
 
 /// Smallest block, in bytes: a page.
 const BLOCK_BYTES_MIN: usize = 4096;
-/// Largest block, as a power of two of the smallest: 1 MiB, the largest write.
+/// The order of the largest block: 1 MiB, the size of the largest write.
 const ORDER_MAX: usize = 8;
 /// Data shorter than this go to the heap: a block would be mostly empty.
 const DATA_BYTES_MIN: usize = BLOCK_BYTES_MIN / 2;
 
-/// The memory.
+/// The mapped file and its allocator.
 #[derive(Debug)]
 pub struct Arena {
     map: MmapRaw,
-    /// For the supervisor; the mapping alone would do.
+    /// Kept only to pass to the supervisor.
     file: File,
     free: Mutex<Free>,
 }
 
-/// Free blocks by order, each named by its first page; and the order of those in use.
+/// The free blocks by order, and the order of each allocated block. Blocks are identified by their first page.
 #[derive(Debug)]
 struct Free([BTreeSet<usize>; ORDER_MAX + 1], BTreeMap<usize, usize>);
 
-/// Where bytes lie: in a block, from an offset on.
+/// The location of data in the arena: a block and a range within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     page: u32,
@@ -55,7 +54,7 @@ pub struct Place {
     length: u32,
 }
 
-/// Some pages of the arena, in use.
+/// An allocated block.
 struct Block {
     arena: Arc<Arena>,
     page: usize,
@@ -64,10 +63,10 @@ struct Block {
 }
 
 impl Arena {
-    /// Memory of at most `bytes` (rounded down to whole MiB, at least one). It is taken from the system as it is touched.
+    /// An arena of `bytes`, rounded down to whole MiB and at least 1 MiB. Memory is committed on first touch.
     ///
     /// # Errors
-    /// When the system has no anonymous files, or no address space.
+    /// If the memfd cannot be created or mapped.
     pub fn new(bytes: u64) -> std::io::Result<Arc<Self>> {
         let largest = BLOCK_BYTES_MIN << ORDER_MAX;
         let blocks = usize::try_from(bytes).unwrap_or(usize::MAX).checked_div(largest).unwrap_or(0).max(1);
@@ -75,10 +74,10 @@ impl Arena {
         Self::adopt(region::sealed("holdfast-write-buffer", length)?)
     }
 
-    /// The memory of an earlier process, all of it free but for what [`Arena::find_again`] is asked for before anything else.
+    /// Adopts the previous worker's arena. All of it counts as free, so call [`Arena::find_again`] before allocating.
     ///
     /// # Errors
-    /// When it cannot be mapped.
+    /// If the file cannot be mapped.
     pub fn adopt(file: File) -> std::io::Result<Arc<Self>> {
         let map = region::map(&file)?;
         let mut free = Free(Default::default(), BTreeMap::new());
@@ -86,12 +85,12 @@ impl Arena {
         Ok(Arc::new(Self { map, file, free: Mutex::new(free) }))
     }
 
-    /// The file, to be held by somebody else.
+    /// The file, for the supervisor to hold.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// Where bytes lie, if they lie here.
+    /// The location of `bytes`, if they are in this arena.
     pub fn place_of(&self, bytes: &Bytes) -> Option<Place> {
         let start = (bytes.as_ptr() as usize).checked_sub(self.map.as_ptr() as usize)?;
         if bytes.is_empty() || start + bytes.len() > self.map.len() {
@@ -103,7 +102,8 @@ impl Arena {
         Some(Place { page: *page as u32, order: *order as u8, offset: offset as u32, length: bytes.len() as u32 })
     }
 
-    /// The bytes of an earlier process that lie at these places; their blocks are in use from now on. `None` for places that are none.
+    /// Recovers the previous worker's data at these places, and marks the blocks as allocated. Returns `None` if a
+    /// place is invalid.
     pub fn find_again(self: &Arc<Self>, places: &[Place]) -> Option<Vec<Bytes>> {
         let mut blocks: BTreeMap<u32, (u8, Bytes)> = BTreeMap::new();
         let find = |place: &Place| {
@@ -121,13 +121,13 @@ impl Arena {
         places.iter().map(find).collect()
     }
 
-    /// A copy of `data` that lives as long as it is referred to.
+    /// Copies `data` into a reference-counted block, or to the heap.
     pub fn keep(self: &Arc<Self>, data: &[u8]) -> Bytes {
         let Some(order) = order_of(data.len()) else { return Bytes::copy_from_slice(data) };
         let Some(page) = lock(&self.free).take(order) else { return Bytes::copy_from_slice(data) };
         let block = Block { arena: self.clone(), page, order, length: data.len() };
-        // SAFETY: the block's pages lie within the mapping (`take` gives out only what `new` put in or what was given back), it is
-        // at least `data.len()` long (`order_of`), and no reference to it exists: it was free, and `block` has not been shared yet.
+        // SAFETY: the block lies within the mapping, because `take` returns only initial or freed blocks. It is at
+        // least `data.len()` long (`order_of`). No reference to it exists: it was free, and `block` is not shared yet.
         unsafe { std::ptr::copy_nonoverlapping(data.as_ptr(), block.start(), data.len()) };
         Bytes::from_owner(block)
     }
@@ -141,9 +141,9 @@ impl Block {
 
 impl AsRef<[u8]> for Block {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the first `length` bytes were written in `keep` (of an earlier process, perhaps, which has ended), or are zeros of the
-        // file; nobody writes them while `self` exists, and the mapping lives as
-        // long as `self.arena`. Nobody else maps the file.
+        // SAFETY: the first `length` bytes were written by `keep`, possibly in a worker that has exited, or are the
+        // file's initial zeros. They are not written while `self` exists, and the mapping lives as long as
+        // `self.arena`. No other process maps the file.
         unsafe { std::slice::from_raw_parts(self.start(), self.length) }
     }
 }
@@ -154,7 +154,7 @@ impl Drop for Block {
     }
 }
 
-/// Order of the smallest block that holds `length` bytes; `None` if the heap is to serve.
+/// The order of the smallest block that holds `length` bytes, or `None` if the data belongs on the heap.
 fn order_of(length: usize) -> Option<usize> {
     let pages = length.div_ceil(BLOCK_BYTES_MIN).next_power_of_two();
     let order = pages.trailing_zeros() as usize;
@@ -162,7 +162,7 @@ fn order_of(length: usize) -> Option<usize> {
 }
 
 impl Free {
-    /// A block of this order, cut from a larger one if need be.
+    /// Allocates a block of this order, splitting a larger one if needed.
     fn take(&mut self, order: usize) -> Option<usize> {
         let (found, page) = (order..=ORDER_MAX).find_map(|at| self.0[at].pop_first().map(|page| (at, page)))?;
         for half in order..found {
@@ -172,7 +172,7 @@ impl Free {
         Some(page)
     }
 
-    /// That block, if it is free: cut from the larger one that it is in.
+    /// Allocates one specific block if it is free, splitting the block that contains it.
     fn take_there(&mut self, page: usize, order: usize) -> Option<()> {
         let (found, mut first) = (order..=ORDER_MAX).find_map(|at| {
             let first = page & !((1 << at) - 1);
@@ -187,7 +187,7 @@ impl Free {
         Some(())
     }
 
-    /// Takes a block back and joins it with its other half as often as that is free.
+    /// Frees a block, and merges it with its buddy for as long as the buddy is free.
     fn give_back(&mut self, mut page: usize, mut order: usize) {
         self.1.remove(&page);
         while order < ORDER_MAX && self.0[order].remove(&(page ^ (1 << order))) {

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Memory for un-flushed writes, in bytes, unless the mount's options say otherwise; the client's own default.
+/// The default size of the write buffer, equal to the client's default.
 const WRITE_BUFFER_BYTES: u64 = 256 << 20;
 
 /// A file system mounted and served: the part of a mount that needs no cluster.
@@ -23,21 +23,21 @@ pub struct Mounted {
     pub(crate) session: Session,
     pub(crate) ended: Arc<Notify>,
     pub(crate) barriers: Arc<Barriers>,
-    /// What another process needs to go on.
+    /// The recovery journal.
     pub(crate) store: Option<Arc<Store>>,
 }
 
 impl Mounted {
-    /// Mounts and serves. Blocks for a moment.
+    /// Mounts and starts serving. Blocks briefly.
     ///
     /// # Errors
-    /// [`Error::Mount`], [`Error::Session`]; nothing stays mounted then.
+    /// [`Error::Mount`] or [`Error::Session`]. Nothing stays mounted after an error.
     pub fn start<V: Volume>(point: &Path, volume: &str, options: &Options, fs: Shared<V>) -> Result<Self, Error> {
         // The caller flushes its volume itself.
         Self::start_surviving(point, volume, options, fs, None).inspect(|mounted| mounted.barriers.release())
     }
 
-    /// As [`Self::start`]; another process can go on with it.
+    /// Like [`Self::start`], but with `surviving` another worker can resume the mount.
     pub(crate) fn start_surviving<V: Volume>(
         point: &Path,
         volume: &str,
@@ -79,7 +79,7 @@ impl Mounted {
         }
     }
 
-    /// Serves on what an earlier process had mounted: first what that one has left, then, after `called`, what comes.
+    /// Resumes the previous worker's mount: serves its unanswered requests, runs `called`, then serves new requests.
     pub(crate) fn resume<V: Volume>(
         earlier: Earlier,
         options: &Options,
@@ -102,7 +102,7 @@ impl Mounted {
         &self.mount
     }
 
-    /// For telling the kernel to forget.
+    /// A handle for invalidating the kernel's caches.
     pub fn notifier(&self) -> Notifier {
         Notifier::new(self.session.channel(), self.session.negotiated())
     }
@@ -122,7 +122,7 @@ fn keep_in(arena: &Arc<Arena>) -> Keep {
     Arc::new(move |data| arena.keep(data))
 }
 
-/// Where the data of writes are kept until they are flushed.
+/// Chooses the memory that holds write data until it is flushed.
 fn keep(options: &Options) -> Keep {
     match Arena::new(write_buffer(options)) {
         Ok(arena) => keep_in(&arena),

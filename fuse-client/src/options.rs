@@ -1,8 +1,8 @@
 //! Mount options: the text after `-o`.
 //!
-//! Unknown options are errors that name the nearest known one: a misspelt `soft` must not become a hard mount. Generic options that
-//! other file systems take and that change nothing here (`defaults`, `nofail`, `_netdev`, ...) are accepted, so that `fstab` lines
-//! and container runtimes need no special case.
+//! An unknown option is an error that suggests the nearest known one, so a misspelt `soft` cannot give a hard mount.
+//! Generic options without effect here (`defaults`, `nofail`, `_netdev`, ...) are accepted, so that `fstab` lines and
+//! container runtimes need no special case.
 
 use crate::lost::{self, OnLost};
 use holdfast_types::InstanceGeneration;
@@ -15,21 +15,21 @@ const INSTANCE_BYTES_MAX: usize = 253;
 /// How a volume is to be mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Nothing can be changed.
+    /// The mount is read-only.
     pub read_only: bool,
-    /// Other users than the one who mounts may use it. `None`: as root yes, else no.
+    /// Whether other users may access the mount. `None`: only if root mounts it.
     pub allow_other: Option<bool>,
-    /// Calls fail with `EIO` when the cluster has not answered for so long. `None`: they wait (`hard`).
+    /// Calls fail with `EIO` after the cluster has not responded for this long. `None`: they wait (`hard`).
     pub soft: Option<Duration>,
-    /// Bytes of file data kept for reading. `None`: the client's default.
+    /// Size of the read cache. `None`: the client's default.
     pub cache_bytes: Option<u64>,
-    /// Bytes of un-flushed writes at the most. `None`: the client's default.
+    /// Limit on unflushed writes. `None`: the client's default.
     pub write_buffer_bytes: Option<u64>,
     /// How long a written byte may wait before it is sent. `None`: the client's default, 1 s.
     pub writeback_delay: Option<Duration>,
     /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics`, or `off`. `None`: a free port of loopback.
     pub telemetry: Option<String>,
-    /// Calls that take so long are logged. `None`: 1 s.
+    /// Calls that take this long are logged. `None`: 1 s.
     pub slow_operation: Option<Duration>,
     /// Set-id bits of programs are honoured.
     pub set_id: bool,
@@ -37,39 +37,40 @@ pub struct Options {
     pub devices: bool,
     /// Programs can be run.
     pub execute: bool,
-    /// Reading a file sets its access time as `relatime` has it; else it never does.
+    /// Reads update the access time by the `relatime` rule. Otherwise they never do.
     pub relatime: bool,
-    /// Changes of names and attributes are durable when they are answered.
+    /// Namespace and attribute changes are durable when the call returns.
     pub dirsync: bool,
     /// `close` waits as `fsync` does. Implies `dirsync`.
     pub flush_on_close: bool,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
-    /// The volume is mounted nowhere else for as long as this mount lives.
+    /// No other mount of the volume is allowed while this one exists.
     pub exclusive: bool,
-    /// The kernel keeps what is written, too. On exclusive mounts only.
+    /// Enables the kernel's write-back cache. Only for exclusive mounts.
     pub writeback_cache: bool,
-    /// Name that an orchestrator gives to what uses the mount. A mount of the same volume and instance with a greater generation ends this one.
+    /// The orchestrator's name for the container that uses the mount. A mount with the same volume and instance and a
+    /// higher generation fences this one.
     pub instance: Option<String>,
-    /// Generation of that instance; counts for nothing without one.
+    /// The generation of that instance. Requires `instance`.
     pub generation: InstanceGeneration,
     /// For plugins: requests wait for the consent of the plugin that started the mount (`gate.rs`).
     pub gate: bool,
-    /// What callers see once others have ended the mount's session.
+    /// What callers see after the cluster has ended the mount's session.
     pub on_lost: OnLost,
-    /// Where bytes are kept that can no longer be sent.
+    /// Where to save writes that can no longer be sent.
     pub quarantine: Quarantine,
 }
 
-/// Where bytes are kept that can no longer be sent.
+/// Where to save writes that can no longer be sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Quarantine {
-    /// `/var/lib/holdfast/quarantine`; for others than root a folder of their own.
+    /// `/var/lib/holdfast/quarantine` for root, and a per-user folder otherwise.
     #[default]
     Usual,
     /// A folder.
     At(PathBuf),
-    /// Nowhere: they are lost.
+    /// The writes are discarded.
     Off,
 }
 
@@ -119,32 +120,32 @@ pub enum OptionError {
     /// There is no such option.
     #[error("unknown mount option {given:?}; did you mean {nearest:?}?")]
     Unknown {
-        /// What was given.
+        /// The option as given.
         given: String,
-        /// The known option most like it.
+        /// The most similar known option.
         nearest: &'static str,
     },
-    /// `writeback_cache` does not go with another option.
+    /// `writeback_cache` conflicts with another option.
     #[error("mount option writeback_cache does not go with {other}: {reason}. Leave one of them out")]
     NoWriteBack {
-        /// Which.
+        /// The other option.
         other: &'static str,
-        /// Why.
+        /// Why they conflict.
         reason: &'static str,
     },
     /// The value is missing or wrong.
     #[error("mount option {name}: {value:?} is not {wanted}")]
     Value {
-        /// Which option.
+        /// The option.
         name: String,
-        /// What was given.
+        /// The value as given.
         value: String,
-        /// What it takes.
+        /// A description of the valid values.
         wanted: &'static str,
     },
 }
 
-/// Options that change something, as they are written.
+/// The options that have an effect, with their syntax.
 pub const KNOWN: &[&str] = &[
     "ro",
     "rw",
@@ -177,7 +178,7 @@ pub const KNOWN: &[&str] = &[
     "quarantine=DIRECTORY|off",
 ];
 
-/// Options that are accepted and change nothing: either they are always so, or they are for others to read.
+/// Options that are accepted and ignored, because they describe the default or are meant for other programs.
 const IGNORED: &[&str] = &[
     "defaults",
     "lazytime",
@@ -197,10 +198,10 @@ const IGNORED: &[&str] = &[
 ];
 
 impl Options {
-    /// Reads the texts of all `-o`, each of options separated by commas; later ones win.
+    /// Parses the comma-separated values of all `-o` flags. Later options win.
     ///
     /// # Errors
-    /// [`OptionError`] naming the option at fault.
+    /// [`OptionError`], which names the invalid option.
     pub fn parse(texts: &[String]) -> Result<Self, OptionError> {
         let mut options = Self::default();
         for given in texts.iter().flat_map(|text| text.split(',')).map(str::trim).filter(|given| !given.is_empty()) {
@@ -226,7 +227,8 @@ impl Options {
         }
     }
 
-    /// How long a written byte may wait in the client, and in the kernel if that keeps it first: together `writeback_delay`.
+    /// How long a write may stay in each cache. With the kernel's write-back cache, the kernel and the client each get
+    /// half of `writeback_delay`.
     pub(crate) fn delay_of_each_cache(&self) -> Duration {
         self.writeback_delay.unwrap_or(WRITEBACK_DELAY) / if self.writeback_cache { 2 } else { 1 }
     }
@@ -253,7 +255,7 @@ impl Options {
             ("exclusive", None) => self.exclusive = true,
             ("noexclusive", None) => self.exclusive = false,
             ("writeback_cache", None) => (self.writeback_cache, self.exclusive) = (true, true),
-            // To set it with every read would be a change that is replicated for each: nobody asks for that and means it.
+            // `strictatime` acts as `relatime`, because it would cost a replicated change for every read.
             ("relatime" | "atime" | "strictatime", None) => self.relatime = true,
             ("soft", value) => self.soft = Some(duration(name, value.unwrap_or(""))?),
             ("writeback_delay", value) => self.writeback_delay = Some(duration(name, value.unwrap_or(""))?),
@@ -273,7 +275,7 @@ impl Options {
     }
 }
 
-/// Seconds, or a number with `ms`, `s`, `min`; more than zero.
+/// Parses a positive duration: seconds, or a number with `ms`, `s` or `min`.
 fn duration(name: &str, value: &str) -> Result<Duration, OptionError> {
     let digits = value.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = match &value[digits.len()..] {
@@ -290,7 +292,7 @@ fn duration(name: &str, value: &str) -> Result<Duration, OptionError> {
     })
 }
 
-/// A name of up to 253 bytes, as long as those of hosts and pods may be.
+/// Parses a name of up to 253 bytes, the limit for host and pod names.
 fn instance(value: &str) -> Result<String, OptionError> {
     let is_name = !value.is_empty() && value.len() <= INSTANCE_BYTES_MAX && !value.contains(char::is_control);
     is_name.then(|| value.to_owned()).ok_or_else(|| OptionError::Value {
@@ -312,7 +314,7 @@ fn on_lost(value: &str) -> Result<OnLost, OptionError> {
     }
 }
 
-/// `off`, or an absolute path: the mount's process may run in another directory than whoever starts it.
+/// Parses `off` or an absolute path. The worker may have a different working directory than its caller.
 fn quarantine(value: &str) -> Result<Quarantine, OptionError> {
     match value {
         "off" => Ok(Quarantine::Off),
@@ -324,7 +326,6 @@ fn quarantine(value: &str) -> Result<Quarantine, OptionError> {
     }
 }
 
-/// A number.
 fn generation(value: &str) -> Result<InstanceGeneration, OptionError> {
     value.parse().map(InstanceGeneration).map_err(|_| OptionError::Value {
         name: "generation".into(),
@@ -342,7 +343,7 @@ fn telemetry(value: &str) -> Result<String, OptionError> {
     Err(OptionError::Value { name: "telemetry".into(), value: value.into(), wanted })
 }
 
-/// Bytes, or a number with `K`, `M`, `G` (1024); more than zero.
+/// Parses a positive size: bytes, or a number with `K`, `M` or `G` (powers of 1024).
 fn size(name: &str, value: &str) -> Result<u64, OptionError> {
     let digits = value.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit: u64 = match &value[digits.len()..] {
@@ -360,7 +361,7 @@ fn size(name: &str, value: &str) -> Result<u64, OptionError> {
     })
 }
 
-/// The known option that begins like this, else the one that takes the fewest changes of a letter to reach.
+/// The known option with this prefix, or else the one at the smallest edit distance.
 fn nearest(given: &str) -> &'static str {
     let name = |option: &'static str| option.split('=').next().unwrap_or(option);
     let meant = holdfast_client::nearest(given, KNOWN.iter().copied().map(name));

@@ -1,14 +1,15 @@
-//! Which files the kernel may have pages of, whether they are right, and when they are dropped.
+//! Tracks which files may have pages in the kernel's cache, whether those are valid, and when to drop them.
 //!
 //! ```text
-//! none ──filled under a lease──▶ leased ──called back──▶ stale ──due, and no request under way──▶ being dropped ──▶ none
-//!   └────filled without one───────────────────────────────▲
+//! none ──filled under a lease──▶ leased ──recalled──▶ stale ──due, no request in flight──▶ being dropped ──▶ none
+//!   └────filled without one────────────────────────────▲
 //! ```
 //! Invariants:
-//! * A file is on record before its lease is looked at, and before its pages are filled: no recall misses it.
-//! * No drop begins while pages are being filled: it would wait for the cluster inside the kernel, where no signal ends it.
-//! * Nor while attributes are being told, which the kernel would then ignore, the size too. It compares them and drops pages itself.
-//! * Both give way to a change that leaves size and time of modification as they were: `read(2)` would not see it.
+//! * A file is recorded before its lease is checked and before its pages are filled, so no recall misses it.
+//! * No drop begins while pages are being filled. It would wait uninterruptibly in the kernel for the cluster.
+//! * No drop begins while attributes are being sent. The kernel would then ignore them, including the size. It compares
+//!   them and drops pages itself.
+//! * The exception to both is a change that leaves size and mtime the same, which `read(2)` would otherwise miss.
 
 use crate::sync::lock;
 use holdfast_types::{InodeId, Timestamp};
@@ -17,12 +18,13 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Pages without a lease are kept so long: a mapping cannot do without them. As long as the service grants none after a recall.
+/// How long pages without a lease are kept, since a mapping needs them. Equal to the time for which the metadata
+/// service grants no lease after a recall.
 const UNLEASED: Duration = Duration::from_secs(1);
-/// The kernel has taken up an answer by then. By eye: whoever has asked must have had a processor.
+/// An estimate of how long the caller needs to be scheduled, so that the kernel has applied a reply.
 const TAKEN_UP: Duration = Duration::from_millis(100);
 
-/// Size and time of modification as they were told last, which the kernel compares; and when they were told first, with which time of change.
+/// The size and mtime last sent, which the kernel compares, with when they were first sent and the ctime then.
 #[derive(Clone, Copy)]
 struct Told {
     compared: (u64, Timestamp),
@@ -32,23 +34,23 @@ struct Told {
 
 #[derive(Default)]
 struct File {
-    /// It may have pages, beside those that are being dropped.
+    /// The file may have pages, apart from those being dropped.
     filled: bool,
     /// No page was filled at or above this offset, apart from those that are being dropped.
     filled_to: u64,
-    /// Drops under way.
+    /// Drops in progress.
     dropping: u32,
-    /// Requests under way that fill pages, or ask for attributes.
+    /// In-flight requests that fill pages or fetch attributes.
     requests: u32,
     told: Option<Told>,
-    /// None of its pages is from before this time of change.
+    /// No cached page is older than this ctime.
     since: Option<Timestamp>,
 }
 
 #[derive(Default)]
 struct Table {
     files: HashMap<InodeId, File>,
-    /// Those that are stale, and when they are to be dropped.
+    /// The files with stale pages, and when to drop them.
     stale: HashMap<InodeId, Instant>,
 }
 
@@ -63,7 +65,7 @@ impl Table {
         }
     }
 
-    /// Begins a drop of pages that are in doubt, if `may` says so.
+    /// Begins a drop of possibly stale pages, if `may` allows it.
     fn begin_drop(&mut self, inode: InodeId, may: impl FnOnce(&File) -> bool) -> bool {
         let Some(file) = self.files.get_mut(&inode) else { return false };
         let begins = may(file) && (self.stale.remove(&inode).is_some() || file.dropping > 0);
@@ -80,25 +82,25 @@ impl Table {
     }
 }
 
-/// The record. Whoever is told to drop pages says [`Pages::dropped`] afterwards.
+/// The page state of all files. A caller that is told to drop pages must call [`Pages::dropped`] afterwards.
 #[derive(Default)]
 pub struct Pages(Mutex<Table>);
 
 impl Pages {
-    /// A file is opened whose pages may be kept. Returns whether those that it has are on record, and right.
+    /// Records an open that may cache pages. Returns whether the file's existing pages are tracked and valid.
     pub fn opened(&self, inode: InodeId) -> bool {
         let mut table = lock(&self.0);
         std::mem::replace(&mut table.files.entry(inode).or_default().filled, true) && !table.in_doubt(inode)
     }
 
-    /// An earlier process may have filled any page of a file.
+    /// Records that the previous worker may have filled any page of a file.
     pub fn inherited(&self, inode: InodeId) {
         let mut table = lock(&self.0);
         let file = table.files.entry(inode).or_default();
         (file.filled, file.filled_to) = (true, u64::MAX);
     }
 
-    /// A direct write has changed the bytes from `start` up to `end`. Returns whether pages may show the old ones; the caller drops them.
+    /// Records a direct write from `start` to `end`. Returns whether the caller must drop pages with the old data.
     pub fn bypassed(&self, inode: InodeId, start: u64, end: u64) -> bool {
         let mut table = lock(&self.0);
         let Some(file) = table.files.get_mut(&inode).filter(|file| start < file.filled_to) else { return false };
@@ -108,7 +110,7 @@ impl Pages {
         true
     }
 
-    /// A request fills pages up to an offset, or asks for the attributes of a file that may have some.
+    /// Registers a request that fills pages up to `fills_to`, or fetches the attributes of a file that may have pages.
     pub fn request_begins(&self, inode: InodeId, fills_to: Option<u64>) {
         let mut table = lock(&self.0);
         let file = table.files.entry(inode).or_default();
@@ -117,9 +119,9 @@ impl Pages {
         file.requests += 1;
     }
 
-    /// It is answered.
+    /// Registers that the request was answered.
     pub fn request_ended(&self, inode: InodeId) {
-        // It may have been forgotten meanwhile, and be known anew.
+        // The inode may have been forgotten and recorded again meanwhile.
         lock(&self.0).files.entry(inode).and_modify(|file| file.requests = file.requests.saturating_sub(1));
     }
 
@@ -128,13 +130,13 @@ impl Pages {
         lock(&self.0).files.contains_key(&inode)
     }
 
-    /// All that have.
+    /// All files that have ever had pages.
     pub fn all(&self) -> Vec<InodeId> {
         lock(&self.0).files.keys().copied().collect()
     }
 
-    /// Whether pages are to be dropped before a request is told these attributes: the kernel would keep them, and they may be older,
-    /// or new ones would be `leased`.
+    /// Whether the caller must drop pages before it sends these attributes. That is the case if the kernel would keep
+    /// the pages, and either they may be older or new ones would be `leased`.
     pub fn drop_before(&self, attributes: &Attributes, leased: bool) -> bool {
         lock(&self.0).begin_drop(attributes.inode, |file| {
             let same = file.told.filter(|told| told.compared == (attributes.size, attributes.mtime));
@@ -145,7 +147,7 @@ impl Pages {
         })
     }
 
-    /// Attributes are about to be told. Returns whether their file may have pages that are not right.
+    /// Records attributes that are about to be sent. Returns whether the file may have stale pages.
     pub fn told(&self, attributes: &Attributes, now: Instant) -> bool {
         let (mut table, compared) = (lock(&self.0), (attributes.size, attributes.mtime));
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
@@ -157,12 +159,12 @@ impl Pages {
         table.in_doubt(attributes.inode)
     }
 
-    /// Nobody will call back the pages that a file has: they are due in a while.
+    /// Schedules a drop of pages that no lease covers, since no recall will come for them.
     pub fn unleased(&self, inode: InodeId, now: Instant) {
         lock(&self.0).make_stale(inode, now + UNLEASED);
     }
 
-    /// They are called back. Returns whether they are to be dropped now; else they are due.
+    /// Records a recall. Returns whether the caller must drop the pages now; otherwise they become due.
     pub fn recalled(&self, inode: InodeId, now: Instant) -> bool {
         let mut table = lock(&self.0);
         table.make_stale(inode, now);
@@ -178,7 +180,7 @@ impl Pages {
         due
     }
 
-    /// They are gone. `since`: a time of change that the file had before.
+    /// Records a finished drop. `since` is a ctime that the file had before the drop.
     pub fn dropped(&self, inode: InodeId, since: Option<Timestamp>) {
         lock(&self.0)
             .files
@@ -186,13 +188,13 @@ impl Pages {
             .and_modify(|file| (file.dropping, file.since) = (file.dropping.saturating_sub(1), since.or(file.since)));
     }
 
-    /// Files that may have pages, which the caller drops before anybody else may write.
+    /// Takes the files that may have pages. The caller drops those before another host may write.
     pub fn take_all(&self) -> Vec<InodeId> {
         let mut table = lock(&self.0);
         table.files.iter_mut().filter_map(|(inode, file)| std::mem::take(&mut file.filled).then_some(*inode)).collect()
     }
 
-    /// The kernel has forgotten an inode.
+    /// Removes an inode that the kernel has forgotten.
     pub fn forgotten(&self, inode: InodeId) {
         let mut table = lock(&self.0);
         table.stale.remove(&inode);

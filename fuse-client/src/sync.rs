@@ -1,7 +1,7 @@
-//! Locks that outlive a panic.
+//! Lock helpers that ignore poisoning.
 //!
-//! A panic while serving costs its request `EIO` and nothing else. What these locks guard are counters and tables that are valid
-//! at every step, so a poisoned lock is entered as if nothing had happened.
+//! A panic while serving fails only that request, with `EIO`. These locks guard counters and tables that are valid at
+//! every step, so a poisoned lock is safe to use.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

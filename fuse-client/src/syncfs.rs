@@ -1,7 +1,7 @@
-//! Syncing a whole mount from outside, and bounding how long the kernel keeps what is written: left alone it would for half a minute.
+//! Syncs a whole mount from outside, and bounds how long the kernel keeps dirty pages (by default half a minute).
 //!
-//! `syncfs(2)` is called by a process of its own. It waits for the mount's answers where no signal reaches it, so a worker that called it could be
-//! killed and never end.
+//! A separate process calls `syncfs(2)`. The call waits uninterruptibly for the mount's replies, so a worker that was
+//! killed during it could never exit.
 
 use crate::barrier::{Barriers, SYNC_ATTRIBUTE};
 use crate::device::kernel;
@@ -18,31 +18,33 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::MissedTickBehavior;
 
-/// With this and a mount point the program calls [`syncfs`].
+/// The subcommand that calls [`syncfs`] on a mount point.
 pub const SYNCFS_SUBCOMMAND: &str = "syncfs";
 
-/// Makes everything that was written to the mount around `path` durable, whatever the mount's type and the kernel. Blocks until it is.
+/// Makes all writes to the mount that contains `path` durable, for any mount type and kernel. Blocks until they are.
 ///
 /// # Errors
-/// When the cluster refuses the data, the session is over, or the mount's worker is too old (`EOPNOTSUPP`).
+/// If the cluster refuses the data, the session has ended, or the mount's worker is too old (`EOPNOTSUPP`).
 pub fn sync_mount(path: &Path) -> std::io::Result<()> {
     let file = std::fs::File::open(path)?;
     rustix::fs::syncfs(&file)?;
     Ok(rustix::fs::fsetxattr(&file, SYNC_ATTRIBUTE, &[], XattrFlags::empty())?)
 }
 
-/// Has the kernel hand the dirty pages of a mount to its process. They are not durable on return. Standard input may be the mount's loop device.
+/// Makes the kernel write a mount's dirty pages back to its worker. They are not durable on return. Standard input may
+/// be the mount's loop device.
 ///
 /// # Errors
-/// When the mount point cannot be opened. That pages were refused is no error here: their files' `fsync` and `close` say so.
+/// If the mount point cannot be opened. Refused pages are reported by their files' `fsync` and `close` instead.
 pub fn syncfs(point: &Path) -> std::io::Result<()> {
     let input = std::io::stdin();
     if FileType::from_raw_mode(rustix::fs::fstat(&input)?.st_mode) == FileType::BlockDevice {
-        // A copy of the mount would keep the file system alive, and `umount` would return without waiting for the flush.
+        // A copy of the mount would keep the file system alive, and `umount` would return without waiting for the
+        // flush.
         return kernel::sync_block_device(input.as_fd());
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-    // Through a copy of the mount, if we may make one: then nobody's `umount` finds it busy.
+    // Use a clone of the mount if permitted, so that a concurrent `umount` does not find it busy.
     let root = match open_tree(CWD, point, OpenTreeFlags::OPEN_TREE_CLONE) {
         Ok(copy) => rustix::fs::openat(copy, ".", flags, Mode::empty())?,
         Err(_) => rustix::fs::open(point, flags, Mode::empty())?,
@@ -51,7 +53,7 @@ pub fn syncfs(point: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Has the kernel hand over what it keeps, so often, until the session is over.
+/// Makes the kernel write back its dirty pages once per `period`, until the session ends.
 pub(crate) async fn every<V: Volume>(period: Duration, fs: Shared<V>, mount: Mount, barriers: Arc<Barriers>) {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -79,7 +81,7 @@ pub(crate) async fn every<V: Volume>(period: Duration, fs: Shared<V>, mount: Mou
 async fn run_helper(mount: &Mount, barriers: &Barriers) -> bool {
     let input = match mount.open_block_device() {
         Some(device) => Stdio::from(device),
-        // Files may be open in a mount that was taken out of sight.
+        // A detached mount may still have open files.
         None if mount.is_gone() => return false,
         None => Stdio::null(),
     };

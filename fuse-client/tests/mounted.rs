@@ -1,6 +1,6 @@
-//! A volume in memory, really mounted: what the kernel and real programs make of the adapter.
+//! Tests the adapter with the kernel and real programs, on a mounted in-memory volume.
 //!
-//! Needs root and /dev/fuse; where they are missing the tests are skipped.
+//! Needs root and /dev/fuse. Without them the tests are skipped.
 
 mod memory;
 
@@ -20,7 +20,7 @@ use std::time::Duration;
 /// Long enough that no timeout passes during a test.
 const LONG: Duration = Duration::from_secs(10);
 
-/// A mounted volume, unmounted at the end, also of a test that fails.
+/// A mounted volume. It is unmounted on drop, even if the test fails.
 struct Here {
     directory: tempfile::TempDir,
     volume: Memory,
@@ -55,7 +55,7 @@ impl Here {
         text
     }
 
-    /// Stops caching as the client asks for it.
+    /// Stops caching, as on a request from the client.
     fn stop_caching(&self) {
         self.volume.set_ttl(Duration::ZERO);
         let invalidator = Invalidator::new(self.mounted.as_ref().expect("mounted").notifier()).expect("threads");
@@ -145,7 +145,8 @@ fn appends_go_to_the_end_and_mapped_pages_to_their_place() {
     everywhere("mounted::appends_go_to_the_end_and_mapped_pages_to_their_place", |here| {
         let path = here.path("f");
         fs::write(&path, vec![b'.'; 8192]).unwrap();
-        // The only writable handle of the file appends; the mapping's pages are written through it, at their own positions.
+        // The only writable handle of the file appends; the mapping's pages are written through it, at their own
+        // positions.
         let script = format!(
             "import mmap,os\nf=os.open({path:?},os.O_RDWR|os.O_APPEND)\nm=mmap.mmap(f,8192)\nm[0:3]=b'map'\nm.flush()\n\
              os.write(f,b'end')\nm[4096:4099]=b'two'\nm.flush()\n"
@@ -480,7 +481,7 @@ fn a_process_that_waits_for_the_cluster_can_be_killed() {
         return;
     };
     here.volume.set_pace(Pace::Held);
-    // A shell that starts the tests in the background has them, and so their children, ignore this signal.
+    // Tests started in the background by a shell ignore this signal, and children inherit that.
     let mut child = Command::new("env").args(["--default-signal=INT", "mkdir"]).arg(here.path("d")).spawn().unwrap();
     wait_for("mkdir to wait", || here.volume.held() > 0);
     rustix::process::kill_process(
@@ -520,19 +521,19 @@ fn a_dead_mount_is_found_and_taken_away_and_a_live_one_is_left_alone() {
 
 #[test]
 fn an_ordinary_user_mounts_through_fusermount() {
-    // The test runs as root; the helper is exercised by a child that is not: this test again, told so by a mount point.
+    // The test runs as root. It reruns itself as an unprivileged child, which gets the mount point in this variable.
     if let Some(point) = std::env::var_os("HOLDFAST_TEST_POINT") {
         return mount_as_user(Path::new(&point));
     }
     let Some(here) = Here::new("mounted::an_ordinary_user_mounts_through_fusermount", Pace::AtOnce, LONG) else {
         return;
     };
-    // That user can open nothing of ours, so the child's program is a copy.
+    // That user cannot read our files, so the child runs a copy of the program.
     let directory = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(directory.path(), Some(65534), Some(65534)).unwrap();
     let program = here.directory.path().with_extension("program");
     fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
-    // In a mount namespace of its own, with a /dev/fuse that everybody may open, as distributions have it.
+    // Use a private mount namespace with a world-accessible /dev/fuse, as distributions ship it.
     let script = "mknod -m 666 $2.fuse c 10 229; mount --bind $2.fuse /dev/fuse; rm $2.fuse
         exec setpriv --reuid 65534 --regid 65534 --clear-groups $1 an_ordinary_user_mounts_through_fusermount --exact --nocapture";
     let output = Command::new("unshare")
@@ -546,7 +547,7 @@ fn an_ordinary_user_mounts_through_fusermount() {
     assert!(output.status.success() && text.contains("mounted as a user"), "{text}");
 }
 
-/// The part of the test above that an ordinary user does.
+/// The unprivileged half of the test above.
 fn mount_as_user(point: &Path) {
     let volume = Memory::new(Pace::AtOnce, LONG);
     let set = SetAttributes { uid: Some(65534), ..SetAttributes::default() };

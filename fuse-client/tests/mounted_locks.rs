@@ -1,6 +1,6 @@
-//! Locks and signals as the kernel passes them on, on a volume in memory that is really mounted.
+//! Tests locks and signals through the kernel, on a mounted in-memory volume.
 //!
-//! Needs root and /dev/fuse; where they are missing the tests are skipped.
+//! Needs root and /dev/fuse. Without them the tests are skipped.
 
 mod memory;
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// A mounted volume, swept as a real one is.
+/// A mounted volume whose interrupted calls are swept, as on a real mount.
 struct Here {
     directory: tempfile::TempDir,
     volume: Memory,
@@ -65,7 +65,7 @@ def child(f):
     assert os.waitpid(pid, 0)[1] == 0, 'the child says no'
 X, S, U, NB = fcntl.LOCK_EX, fcntl.LOCK_SH, fcntl.LOCK_UN, fcntl.LOCK_NB
 ";
-        // A shell that starts the tests in the background has them, and so their children, ignore Ctrl-C.
+        // Tests started in the background by a shell ignore Ctrl-C, and children inherit that.
         let mut command = Command::new("env");
         // Isolated, or it would look for modules in the mounted directory.
         command
@@ -212,7 +212,7 @@ for take in (fcntl.lockf, fcntl.flock):
     );
 }
 
-/// Starts a program that says when it is about to wait.
+/// Starts a program, and returns once it prints that it is about to block.
 fn started(here: &Here, script: &str) -> Child {
     let mut child = here.python(script).stdout(Stdio::piped()).spawn().expect("python runs");
     let mut said = [0; 6];
@@ -221,7 +221,7 @@ fn started(here: &Here, script: &str) -> Child {
     child
 }
 
-/// Starts a program that says when it is about to wait for the volume, and waits until it does.
+/// Starts a program, and returns once it is blocked on the volume.
 fn blocked(here: &Here, script: &str) -> Child {
     let child = started(here, script);
     wait_for("the call to wait", || here.volume.held() > 0);
@@ -240,11 +240,11 @@ fn end(mut child: Child, signal: rustix::process::Signal) -> Duration {
     begun.elapsed()
 }
 
-/// What waits for the cluster ends so soon after Ctrl-C and `kill -9`, beyond what the same program takes that waits for something else:
-/// that is this machine's affair, busy as it is.
+/// How much longer a process that waits for the cluster may take to exit after Ctrl-C or `kill -9` than one that waits
+/// on a pipe. The comparison cancels out the machine's load.
 const ENDS_WITHIN: Duration = Duration::from_secs(1);
 
-/// A program that waits for something else than the volume.
+/// A program that is blocked on a pipe instead of the volume.
 fn idle(here: &Here, before: &str) -> Child {
     let child = started(here, &format!("{before}\nr, w = os.pipe(); print('ready', flush=True); os.read(r, 1)"));
     wait_for("it to wait", || {
@@ -254,7 +254,8 @@ fn idle(here: &Here, before: &str) -> Child {
     child
 }
 
-/// The volume answers nothing; each program is blocked in another call. Those that handle Ctrl-C end as those that do not.
+/// The volume holds all calls, and each program blocks in a different one. Each must exit, with or without a Ctrl-C
+/// handler.
 #[test]
 fn a_blocked_process_ends_soon_after_ctrl_c_and_kill() {
     use rustix::process::Signal;

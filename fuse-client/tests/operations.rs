@@ -1,4 +1,4 @@
-//! The file system's operations without FUSE: requests in, answers out, a volume in memory below.
+//! Tests the file system's operations without FUSE, on an in-memory volume.
 
 mod memory;
 
@@ -18,7 +18,7 @@ use std::time::Duration;
 const LONG: Duration = Duration::from_secs(10);
 const ROOT: InodeId = InodeId::ROOT;
 
-/// Answers, by request.
+/// Collects replies with their request ids.
 struct Answers(Mutex<mpsc::Sender<(u64, Result<Answer, Errno>)>>);
 
 impl Sink for Answers {
@@ -27,7 +27,7 @@ impl Sink for Answers {
     }
 }
 
-/// A file system, and who asks it.
+/// A file system, and the state for sending it requests.
 struct Asker {
     volume: Memory,
     fs: Shared<Memory>,
@@ -47,7 +47,7 @@ impl Asker {
         Self { volume, fs, server, sink: Arc::new(Answers(Mutex::new(sender))), answers, next: 2, uid: 10 }
     }
 
-    /// Asks without waiting for the answer.
+    /// Sends a request without waiting for the reply.
     fn begin(&mut self, inode: InodeId, pid: u32, operation: Operation<'_>) -> u64 {
         self.next += 2;
         let caller = Caller { uid: self.uid, gid: 20, pid };
@@ -83,7 +83,7 @@ impl Asker {
     }
 }
 
-/// A kernel that says whose attributes it was told to forget.
+/// A fake kernel that reports attribute invalidations.
 struct Kernel(mpsc::Sender<InodeId>);
 
 impl KernelCache for Kernel {
@@ -94,7 +94,7 @@ impl KernelCache for Kernel {
     fn forget_name(&self, _: InodeId, _: &[u8]) {}
 }
 
-/// On a volume that answers at once and may be cached, and on one that answers later and may not.
+/// Runs a test on a cacheable volume that replies at once, and on an uncacheable one that replies later.
 fn everywhere(test: impl Fn(Asker, Duration)) {
     for (pace, ttl) in [(Pace::AtOnce, LONG), (Pace::Later, Duration::ZERO)] {
         test(Asker::new(pace, ttl), ttl);
@@ -158,7 +158,7 @@ fn nothing_is_answered_with_a_timeout_after_caching_stopped() {
     // The kernel's entry moves with its timeout.
     let moved = asker.ask(ROOT, Operation::Rename { name: b"f", to_parent: ROOT, to_name: b"moved", flags: 0 });
     assert!(matches!(moved, Ok(Answer::Done)), "{moved:?}");
-    // Asked before, answered after: the answer was taken from the volume while caching was allowed.
+    // This request starts while caching is allowed, and is answered after caching has stopped.
     asker.volume.set_pace(Pace::Held);
     asker.begin(ROOT, 0, Operation::Lookup { name: b"d" });
     let (inodes, mut names) = asker.fs.stop_caching();
@@ -372,7 +372,7 @@ fn a_sync_of_the_whole_file_system_reaches_the_write_buffer() {
 
 #[test]
 fn a_request_whose_end_panics_is_answered_and_forgotten() {
-    // A sink that panics as a faulty answer would, once.
+    // A sink that panics once, as a faulty reply would.
     struct Faulty(Arc<Answers>, AtomicBool);
     impl Sink for Faulty {
         fn send(&self, unique: u64, result: Result<Answer, Errno>) {
@@ -407,7 +407,7 @@ fn beside_other_hosts_the_kernel_believes_leased_attributes_until_they_are_calle
     assert_eq!(valid(&mut asker), LONG);
     let unknown = asker.entry(ROOT, Operation::MakeDirectory { name: b"d", mode: 0o40755, umask: 0 });
     assert_eq!(unknown.attributes_valid, Duration::ZERO, "it could not be taken back before the kernel has the inode");
-    // Only what it was told it is told to forget, and that once.
+    // Only cached attributes are invalidated, and only once.
     let expired = Expired::Inodes(vec![f, unknown.attributes.inode]);
     for times in [1, 0] {
         asker.fs.expire(&expired);

@@ -1,19 +1,19 @@
-//! Numbers of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`), version 7.
+//! Constants of the kernel's FUSE protocol (`include/uapi/linux/fuse.h`), version 7.
 //!
-//! The protocol is in the host's byte order: both ends are on one machine.
+//! The protocol uses the host's byte order.
 
-/// Major version we speak.
+/// The major version that we implement.
 pub const MAJOR: u32 = 7;
-/// Minor version we say we speak.
+/// The minor version that we announce.
 pub const MINOR: u32 = 40;
 /// Oldest minor version we accept (Linux 5.4).
 pub const MINOR_LEAST: u32 = 31;
 /// From this minor version on the kernel sends `SYNCFS` to `fuseblk` mounts (Linux 6.18).
 pub const MINOR_BLOCK_SYNCFS: u32 = 45;
 
-/// Bytes before every request.
+/// Size of a request header.
 pub const IN_HEADER_BYTES: usize = 40;
-/// Bytes before every answer.
+/// Size of a reply header.
 pub const OUT_HEADER_BYTES: usize = 16;
 /// Bytes of a write request before its data, headers included.
 pub const WRITE_HEADER_BYTES: usize = IN_HEADER_BYTES + 40;
@@ -22,7 +22,7 @@ macro_rules! numbers {
     ($type:ty: $($name:ident = $value:expr),+ $(,)?) => { $(#[allow(missing_docs)] pub const $name: $type = $value;)+ };
 }
 
-/// What is asked.
+/// Opcodes.
 pub mod op {
     numbers!(u32:
         LOOKUP = 1, FORGET = 2, GETATTR = 3, SETATTR = 4, READLINK = 5, SYMLINK = 6, MKNOD = 8, MKDIR = 9, UNLINK = 10,
@@ -34,15 +34,15 @@ pub mod op {
         STATX = 52, COPY_FILE_RANGE_64 = 53, CUSE_INIT = 4096,
     );
 
-    /// The greatest number of Linux 6.18 (FUSE 7.45), but for `CUSE_INIT`.
+    /// The highest opcode of Linux 6.18 (FUSE 7.45), apart from `CUSE_INIT`.
     pub const GREATEST: u32 = COPY_FILE_RANGE_64;
 
-    /// What the kernel may ask, or could, and we do not do: answered `ENOSYS`. The reasons are in the module's parent.
+    /// Opcodes that are answered with `ENOSYS`. The parent module gives the reasons.
     pub const UNSERVED: [u32; 9] =
         [BMAP, IOCTL, POLL, NOTIFY_REPLY, COPY_FILE_RANGE, SETUPMAPPING, REMOVEMAPPING, COPY_FILE_RANGE_64, CUSE_INIT];
 }
 
-/// What may be negotiated.
+/// Feature flags negotiated by INIT.
 pub mod init {
     numbers!(u64:
         ASYNC_READ = 1, POSIX_LOCKS = 1 << 1, BIG_WRITES = 1 << 5, DONT_MASK = 1 << 6, FLOCK_LOCKS = 1 << 10, AUTO_INVAL_DATA = 1 << 12,
@@ -65,27 +65,27 @@ pub mod set {
 pub const GETATTR_HANDLE: u32 = 1;
 /// WRITE: from the page cache (a mapping), not from `write(2)`.
 pub const WRITE_FROM_CACHE: u32 = 1;
-/// READ, WRITE: the request names who owns locks, which only direct I/O does.
+/// READ, WRITE: the request carries a lock owner, which only direct I/O does.
 pub const IO_LOCK_OWNER: u32 = 1 << 1;
 /// WRITE: set-id bits are to be cleared.
 pub const WRITE_KILL_SET_IDS: u32 = 1 << 2;
-/// SETXATTR of an access list: the caller may not keep the set-group-id bit.
+/// SETXATTR of an ACL: the caller may not keep the set-group-id bit.
 pub const SETXATTR_KILL_SET_GROUP_ID: u32 = 1;
 /// GETLK, SETLK, SETLKW: a lock of `flock(2)`, not of `fcntl(2)`.
 pub const LOCK_IS_FLOCK: u32 = 1;
 /// FSYNC, FSYNCDIR: data only.
 pub const FSYNC_DATA_ONLY: u32 = 1;
 
-/// Answer to OPEN: bypass the page cache.
+/// OPEN reply: bypass the page cache.
 pub const FOPEN_DIRECT_IO: u32 = 1;
-/// Answer to OPEN: cached pages are still right.
+/// OPEN reply: cached pages are still valid.
 pub const FOPEN_KEEP_CACHE: u32 = 1 << 1;
-/// Answer to OPEN: direct writes that do not extend the file may run in parallel.
+/// OPEN reply: direct writes that do not extend the file may run in parallel.
 pub const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 
-/// Notification: an inode's attributes and pages.
+/// Notification: invalidate an inode's attributes and pages.
 pub const NOTIFY_INVAL_INODE: i32 = 2;
-/// Notification: a name.
+/// Notification: invalidate a name.
 pub const NOTIFY_INVAL_ENTRY: i32 = 3;
-/// INVAL_ENTRY: only let the name's timeout pass.
+/// INVAL_ENTRY: expire the name instead of dropping it.
 pub const EXPIRE_ONLY: u32 = 1;

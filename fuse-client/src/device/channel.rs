@@ -1,4 +1,4 @@
-//! One descriptor of `/dev/fuse`: requests in, answers out.
+//! One `/dev/fuse` descriptor, which receives requests and sends replies.
 
 use super::transport::Transport;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -12,15 +12,15 @@ use std::io::IoSlice;
 pub struct Channel(OwnedFd);
 
 impl Channel {
-    /// Takes a descriptor that is mounted already.
+    /// Wraps a descriptor that is already mounted.
     pub fn new(descriptor: OwnedFd) -> Self {
         Self(descriptor)
     }
 
-    /// Opens the device, not yet connected to anything.
+    /// Opens the device without connecting it to a mount.
     ///
     /// # Errors
-    /// As `open(2)`: the module is not loaded, or we may not.
+    /// Those of `open(2)`: the module is not loaded, or permission is denied.
     pub fn open() -> Result<Self, Errno> {
         rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map(Self)
     }
@@ -31,7 +31,7 @@ impl Channel {
     }
 }
 
-/// Whether a descriptor of the device has lost its mount: that was taken away, or cut off by force.
+/// Whether a `/dev/fuse` descriptor has lost its connection through an unmount or an abort.
 pub fn is_cut_off(descriptor: BorrowedFd<'_>) -> bool {
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     let mut asked = [PollFd::from_borrowed_fd(descriptor, PollFlags::IN)];
@@ -56,7 +56,7 @@ impl Transport for Channel {
         rustix::io::writev(&self.0, pieces).map(drop)
     }
 
-    /// A descriptor with a queue of its own for requests being served.
+    /// Clones the descriptor. The clone has its own queue of in-flight requests.
     fn duplicate(&self) -> Result<Self, Errno> {
         let new = Self::open()?;
         clone_ioctl::connect(new.0.as_fd(), self.0.as_fd())?;
@@ -75,8 +75,9 @@ mod clone_ioctl {
     pub fn connect(new: BorrowedFd<'_>, mounted: BorrowedFd<'_>) -> Result<(), Errno> {
         const CLONE: rustix::ioctl::Opcode = opcode::read::<u32>(229, 0);
         let descriptor = u32::try_from(mounted.as_raw_fd()).map_err(|_| Errno::BADF)?;
-        // SAFETY: this opcode reads a u32 from the pointer it is given and writes nothing, whatever its direction bits say;
-        // `Setter` passes a pointer to a u32 that lives through the call. On a descriptor that is not /dev/fuse it fails.
+        // SAFETY: this opcode reads a u32 from the pointer it is given and writes nothing, whatever its direction bits
+        // say; `Setter` passes a pointer to a u32 that lives through the call. On a descriptor that is not /dev/fuse it
+        // fails.
         unsafe { ioctl(new, Setter::<CLONE, u32>::new(descriptor)) }
     }
 }

@@ -1,10 +1,10 @@
-//! Bytes from the kernel → [`Request`].
+//! Decodes the kernel's bytes into a [`Request`].
 //!
-//! The kernel is trusted not to be hostile, yet nothing here panics or reads past the request: a short or odd request is
-//! [`Malformed`] and answered `EIO`, so that one surprise does not end the mount. Requests recorded from a kernel are the unit tests;
-//! `tests/fuzz` cuts, flips and replaces their bytes.
+//! The kernel is trusted, but the decoder never panics or reads past the request. A short or invalid request is
+//! [`Malformed`] and gets `EIO`, so it does not end the mount. The unit tests use requests recorded from a kernel, and
+//! `tests/fuzz` truncates, flips and replaces their bytes.
 //!
-//! Fields are read in the header's order with a cursor, not through overlaid structures; docs/design-mount.md says why.
+//! A cursor reads the fields in the order of `fuse.h`. docs/design-mount.md explains why there are no overlaid structs.
 
 use super::abi::{self, op, set};
 use super::protocol::{Caller, NewAttributes, Operation, Request, timestamp};
@@ -13,32 +13,32 @@ use holdfast_types::InodeId;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::SetTime;
 
-/// A request that is shorter than its kind wants.
+/// A request that is too short for its opcode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("request {unique} (opcode {opcode}) of {length} bytes is too short")]
 pub struct Malformed {
-    /// Number of the request, if it could be read; else 0.
+    /// The request id, or 0 if it could not be read.
     pub unique: u64,
-    /// What it asked.
+    /// The opcode.
     pub opcode: u32,
-    /// Its bytes.
+    /// The request's length in bytes.
     pub length: usize,
 }
 
-/// The fixed part before every request.
+/// The fixed header of every request.
 #[derive(Clone, Copy, Debug)]
 pub struct Header {
-    /// What is asked.
+    /// The opcode.
     pub opcode: u32,
-    /// Number of the request.
+    /// The request id.
     pub unique: u64,
-    /// Which inode.
+    /// The target inode.
     pub inode: InodeId,
-    /// Who asks.
+    /// The calling thread.
     pub caller: Caller,
 }
 
-/// A place in the request's bytes; every read moves it.
+/// The unread rest of a request.
 struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
@@ -56,7 +56,7 @@ impl<'a> Cursor<'a> {
         Some(u64::from_ne_bytes(self.take(8)?.try_into().ok()?))
     }
 
-    /// Bytes up to a zero, which is skipped.
+    /// Reads a NUL-terminated name, and skips the NUL.
     fn name(&mut self) -> Option<&'a [u8]> {
         let end = self.0.iter().position(|byte| *byte == 0)?;
         let name = self.take(end)?;
@@ -77,16 +77,16 @@ pub fn header(bytes: &[u8]) -> Option<Header> {
     Some(Header { opcode, unique, inode, caller })
 }
 
-/// What an INIT request says.
+/// The body of an INIT request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Init {
-    /// Protocol of the kernel.
+    /// The kernel's major protocol version.
     pub major: u32,
-    /// See `major`.
+    /// The kernel's minor protocol version.
     pub minor: u32,
     /// Read-ahead that the kernel suggests, in bytes.
     pub readahead: u32,
-    /// What the kernel offers.
+    /// The feature flags that the kernel offers.
     pub offered: u64,
 }
 
@@ -99,11 +99,11 @@ pub fn init(bytes: &[u8]) -> Option<Init> {
     Some(Init { major, minor, readahead, offered: u64::from(high) << 32 | u64::from(low) })
 }
 
-/// Reads a whole request. `payload` turns a write's data into bytes that outlive the buffer; `long_xattrs`: `SETXATTR_EXT` is
-/// negotiated.
+/// Decodes a whole request. `payload` copies a write's data so that it outlives the buffer. `long_xattrs` says whether
+/// `SETXATTR_EXT` was negotiated.
 ///
 /// # Errors
-/// [`Malformed`] when it is too short for what it asks.
+/// [`Malformed`] if the request is too short for its opcode.
 pub fn request<'a>(
     bytes: &'a [u8],
     long_xattrs: bool,

@@ -1,6 +1,6 @@
-//! [`Answer`] → bytes for the kernel.
+//! Encodes an [`Answer`] for the kernel.
 //!
-//! Structures are written field by field in the header's order, in the host's byte order.
+//! Structs are written field by field in the order of `fuse.h`, in the host's byte order.
 
 use super::abi::{self, OUT_HEADER_BYTES};
 use super::protocol::{Answer, Entry, Listed, OpenHints};
@@ -10,7 +10,7 @@ use holdfast_wire::lock::LockKind;
 use holdfast_wire::namespace::{Attributes, VolumeUsage};
 use std::time::Duration;
 
-/// Bytes being put together.
+/// The buffer of a message being encoded.
 #[derive(Debug, Default)]
 pub struct Writer(Vec<u8>);
 
@@ -63,7 +63,7 @@ impl Writer {
         self.attributes(&entry.attributes);
     }
 
-    /// An entry without a node: "does not exist" as an answer, "not looked up" in a listing.
+    /// An entry with node id 0. It means "does not exist" in a lookup reply, and "not looked up" in a listing.
     fn no_entry(&mut self, valid: Duration) {
         self.u64(0).u64(0).u64(valid.as_secs()).u64(0).u32(valid.subsec_nanos()).u32(0);
         self.0.resize(self.0.len() + ATTRIBUTES_BYTES, 0);
@@ -92,14 +92,14 @@ impl Writer {
     }
 }
 
-/// Bytes of an inode's attributes.
+/// Size of `struct fuse_attr`.
 const ATTRIBUTES_BYTES: usize = 88;
-/// Bytes of an entry: six times and numbers, then attributes.
+/// Size of `struct fuse_entry_out`: six ids and timeouts, then the attributes.
 const ENTRY_BYTES: usize = 40 + ATTRIBUTES_BYTES;
 /// Bytes of a directory entry before its name.
 const DIRENT_BYTES: usize = 24;
 
-/// An encoded answer: the fixed part, and data that is sent from where it lies.
+/// An encoded reply: the fixed part, and data that is sent without a copy.
 #[derive(Debug, Default)]
 pub struct Encoded {
     /// Body without the header.
@@ -108,7 +108,7 @@ pub struct Encoded {
     pub data: Vec<Bytes>,
 }
 
-/// Encodes an answer's body.
+/// Encodes the body of a reply.
 pub fn answer(answer: Answer) -> Encoded {
     let mut w = Writer::default();
     let mut data = Vec::new();
@@ -150,7 +150,7 @@ pub fn answer(answer: Answer) -> Encoded {
     Encoded { body: w.0, data }
 }
 
-/// The header of an answer or, with `unique` 0, of a notification.
+/// The header of a reply, or of a notification if `unique` is 0.
 pub fn header(unique: u64, error: i32, body_bytes: usize) -> [u8; OUT_HEADER_BYTES] {
     let mut bytes = [0; OUT_HEADER_BYTES];
     let length = u32::try_from(OUT_HEADER_BYTES + body_bytes).expect("an answer is bounded by the request's size");
@@ -160,20 +160,20 @@ pub fn header(unique: u64, error: i32, body_bytes: usize) -> [u8; OUT_HEADER_BYT
     bytes
 }
 
-/// What an answer to INIT says.
+/// The reply to INIT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InitAnswer {
-    /// What both sides do, from what the kernel offered.
+    /// The accepted subset of the kernel's feature flags.
     pub flags: u64,
     /// Largest read-ahead, in bytes.
     pub readahead: u32,
     /// Largest write, in bytes.
     pub write: u32,
-    /// Requests that the kernel may have in the background (read-ahead, asynchronous direct I/O).
+    /// Limit on the kernel's background requests (read-ahead, asynchronous direct I/O).
     pub background: u16,
 }
 
-/// Encodes the answer to INIT.
+/// Encodes the reply to INIT.
 pub fn init(answer: &InitAnswer) -> Vec<u8> {
     let mut w = Writer::default();
     w.u32(abi::MAJOR).u32(abi::MINOR).u32(answer.readahead).u32(answer.flags as u32);
@@ -190,7 +190,7 @@ pub fn init(answer: &InitAnswer) -> Vec<u8> {
     w.0
 }
 
-/// Entries of a directory, as many as fit the room that the kernel gave.
+/// Encoded directory entries, up to the size that the kernel requested.
 #[derive(Debug)]
 pub struct DirectoryBuffer {
     bytes: Writer,
@@ -199,18 +199,18 @@ pub struct DirectoryBuffer {
 }
 
 impl DirectoryBuffer {
-    /// An empty one for at most `size_max` bytes; `plus`: with attributes.
+    /// An empty buffer of at most `size_max` bytes. With `plus`, entries carry attributes.
     pub fn new(size_max: u32, plus: bool) -> Self {
         let size_max = size_max as usize;
         Self { bytes: Writer(Vec::with_capacity(size_max.min(1 << 16))), size_max, plus }
     }
 
-    /// With attributes?
+    /// Whether entries carry attributes.
     pub fn is_plus(&self) -> bool {
         self.plus
     }
 
-    /// Entries that fit at the most, if their names are short: what is worth asking for.
+    /// The most entries that fit, assuming short names. Fetching more would be wasted.
     pub fn capacity(&self) -> u32 {
         let each = DIRENT_BYTES + 8 + if self.plus { ENTRY_BYTES } else { 0 };
         u32::try_from(self.size_max.saturating_sub(self.bytes.0.len()) / each).unwrap_or(u32::MAX).max(1)
@@ -221,7 +221,7 @@ impl DirectoryBuffer {
         self.bytes.0.is_empty()
     }
 
-    /// Adds an entry; false, and nothing added, if it does not fit.
+    /// Adds an entry. Returns false and adds nothing if it does not fit.
     pub fn add(&mut self, listed: &Listed<'_>) -> bool {
         let start = if self.plus { ENTRY_BYTES } else { 0 };
         let length = (start + DIRENT_BYTES + listed.name.len()).next_multiple_of(8);
@@ -244,14 +244,15 @@ impl DirectoryBuffer {
     }
 }
 
-/// A notification's body: forget an inode's attributes and `length` bytes of its pages (0: all) from `offset` on (-1: only attributes).
+/// The body of a notification that invalidates an inode's attributes and `length` bytes of its pages from `offset`. A
+/// `length` of 0 means all pages; an `offset` of -1 means attributes only.
 pub fn inval_inode(inode: u64, offset: i64, length: u64) -> Vec<u8> {
     let mut w = Writer::default();
     w.u64(inode).u64(offset.cast_unsigned()).u64(length);
     w.0
 }
 
-/// A notification's body: let a name's timeout pass.
+/// The body of a notification that expires a name.
 pub fn expire_entry(parent: u64, name: &[u8]) -> Vec<u8> {
     let mut w = Writer::default();
     w.u64(parent).u32(name.len() as u32).u32(abi::EXPIRE_ONLY);

@@ -1,4 +1,5 @@
-//! System calls that a `fuseblk` mount needs and that `rustix` has no safe form of: loop devices, and threads with private state.
+//! System calls that a `fuseblk` mount needs and that `rustix` has no safe form of: loop devices, and threads with
+//! private state.
 
 #![allow(unsafe_code)]
 
@@ -33,7 +34,8 @@ pub fn free_loop_device(control: BorrowedFd<'_>) -> io::Result<u32> {
     checked(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })
 }
 
-/// Binds a loop device and sets autoclear in one step (Linux 5.8), so the kernel frees the device with its last user however we exit.
+/// Binds a loop device and sets autoclear in one step (Linux 5.8), so the kernel frees the device with its last user
+/// however we exit.
 pub fn bind_loop_device(device: BorrowedFd<'_>, backing: BorrowedFd<'_>) -> io::Result<()> {
     let config = LoopConfig {
         backing: backing.as_raw_fd().cast_unsigned(),
@@ -56,7 +58,8 @@ pub fn sync_block_device(device: BorrowedFd<'_>) -> io::Result<()> {
 /// Runs `work` in a thread whose working directory is `directory`. Other threads keep theirs.
 pub fn in_directory<T: Send>(directory: BorrowedFd<'_>, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     in_thread(|| {
-        // SAFETY: `CLONE_FS` copies this thread's root, working directory and umask; no Rust value depends on those being shared.
+        // SAFETY: `CLONE_FS` copies this thread's root, working directory and umask; no Rust value depends on those
+        // being shared.
         checked(unsafe { libc::unshare(libc::CLONE_FS) })?;
         rustix::process::fchdir(directory)?;
         Ok(work())
@@ -65,12 +68,12 @@ pub fn in_directory<T: Send>(directory: BorrowedFd<'_>, work: impl FnOnce() -> T
 
 /// `umount2(2)` from a thread that holds no descriptors (Linux 5.9).
 ///
-/// The call waits uninterruptibly for this process's reply to `DESTROY`. If the process is killed meanwhile, a thread that shared its
-/// descriptors would keep `/dev/fuse` open and wait for ever.
+/// The call waits uninterruptibly for this process's reply to `DESTROY`. If the process is killed meanwhile, a thread
+/// that shared its descriptors would keep `/dev/fuse` open and wait for ever.
 pub fn unmount(point: &std::path::Path, flags: rustix::mount::UnmountFlags) -> rustix::io::Result<()> {
     let unmounted = in_thread(|| {
-        // SAFETY: `CLOSE_RANGE_UNSHARE` gives this thread an empty table of its own, so the other threads' descriptors stay open. This
-        // thread is new, owns no descriptor, and uses none afterwards.
+        // SAFETY: `CLOSE_RANGE_UNSHARE` gives this thread an empty table of its own, so the other threads' descriptors
+        // stay open. This thread is new, owns no descriptor, and uses none afterwards.
         unsafe { libc::syscall(libc::SYS_close_range, 0, libc::c_uint::MAX, libc::CLOSE_RANGE_UNSHARE) };
         rustix::mount::unmount(point, flags)
     });

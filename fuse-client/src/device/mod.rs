@@ -1,37 +1,40 @@
-//! The kernel protocol, and no decisions.
+//! The FUSE kernel protocol. This layer makes no file system decisions.
 //!
-//! `abi` numbers · `protocol` requests and answers as values · `decode`, `encode` bytes · `transport` how they travel · `channel` one
-//! descriptor of `/dev/fuse` · `session` negotiation and the serving threads · `notify` what we tell the kernel unasked · `reply` the duty to answer ·
-//! `kernel` loop devices, for `fuseblk`.
+//! * `abi`: constants. `protocol`: requests and replies as values. `decode`, `encode`: their wire form.
+//! * `transport`: the trait that carries messages. `channel`: its implementation on `/dev/fuse`.
+//! * `session`: negotiation and the serving threads. `reply`: the obligation to reply. `notify`: notifications.
+//! * `kernel`: loop devices, for `fuseblk`.
 //!
-//! This is our own reader of the descriptor, not fuser's loop, because with `fuser` 0.18
-//! * a time of `i64::MIN` seconds panics in its decoder, outside of any guard of ours: two `utimensat` calls of any user end both
-//!   serving threads, and the mount hangs;
-//! * `HANDLE_KILLPRIV_V2` cannot be used, and without it the kernel asks for `security.capability` before *every* `write(2)`,
-//!   which doubles the requests of a stream of small writes;
-//! * `FUSE_INTERRUPT` is answered `ENOSYS`, so that nothing waiting for the cluster can be killed;
-//! * the size of a directory request and the open flags are not passed on, expire-only notifications do not exist.
+//! We read the descriptor ourselves because `fuser` 0.18 has these problems:
+//! * Its decoder panics on a time of `i64::MIN` seconds, where we cannot catch it. Two `utimensat` calls by any user
+//!   would kill both serving threads and hang the mount.
+//! * It cannot use `HANDLE_KILLPRIV_V2`. The kernel then asks for `security.capability` before *every* `write(2)`,
+//!   which doubles the requests for a stream of small writes.
+//! * It answers `FUSE_INTERRUPT` with `ENOSYS`, so a process that waits for the cluster cannot be killed.
+//! * It does not pass on the size of a directory request or the open flags, and has no expire-only notifications.
 //!
-//! Of the operations of Linux 6.18 (FUSE 7.45) all are decoded and served but these (`abi::op::UNSERVED`), which are answered `ENOSYS`:
+//! All operations of Linux 6.18 (FUSE 7.45) are served, except these (`abi::op::UNSERVED`), which get `ENOSYS`:
 //!
-//! | opcode | why not, and what a program sees |
-//! | --- | --- |
-//! | `COPY_FILE_RANGE`, `COPY_FILE_RANGE_64` | A copy goes through the client in any case, since chunks of two files lie in different groups. After the first refusal the kernel copies by itself (`splice`), through its page cache; `copy_file_range(2)` works |
-//! | `IOCTL` | `chattr`, `lsattr`, `FIEMAP`, `FICLONE` and other calls of one file system each: `ENOTTY` or `EOPNOTSUPP`, as on any that lacks them |
-//! | `POLL` | Files are always ready, which the kernel says by itself |
-//! | `BMAP` | Sent for block devices (`fuseblk`) only: `FIBMAP` says 0, and swap files are refused |
-//! | `NOTIFY_REPLY` | Answers a request of ours (`NOTIFY_RETRIEVE`) that we do not make |
-//! | `SETUPMAPPING`, `REMOVEMAPPING` | Shared memory with a virtual machine (virtiofs) only |
-//! | `CUSE_INIT` | Character devices only |
+//! * `COPY_FILE_RANGE`, `COPY_FILE_RANGE_64`: the data must pass through the client anyway, because two files' chunks
+//!   are in different groups. After the first refusal the kernel copies through its page cache (`splice`), so
+//!   `copy_file_range(2)` works.
+//! * `IOCTL`: `chattr`, `lsattr`, `FIEMAP`, `FICLONE` and the like fail with `ENOTTY` or `EOPNOTSUPP`, as on any file
+//!   system that lacks them.
+//! * `POLL`: the kernel reports files as always ready.
+//! * `BMAP`: sent only to `fuseblk` mounts. `FIBMAP` returns 0, and swap files are refused.
+//! * `NOTIFY_REPLY`: the reply to `NOTIFY_RETRIEVE`, which we never send.
+//! * `SETUPMAPPING`, `REMOVEMAPPING`: only for memory shared with a virtual machine (virtiofs).
+//! * `CUSE_INIT`: only for character devices.
 //!
-//! `ACCESS` is decoded and answered `ENOSYS` by the file system: with `default_permissions` the kernel decides, and never sends it. `DESTROY`
-//! comes to `fuseblk` mounts only. `SYNCFS` comes to those since Linux 6.18, and to plain mounts where the kernel offers `HAS_SYNCFS`.
+//! `ACCESS` is decoded and the file system answers `ENOSYS`; with `default_permissions` the kernel never sends it. Only
+//! `fuseblk` mounts get `DESTROY`. They get `SYNCFS` since Linux 6.18; plain mounts get it if the kernel offers
+//! `HAS_SYNCFS`.
 //!
-//! What carries the bytes is behind [`Transport`]; the file system sees only [`Service`], [`protocol`] and [`Reply`].
+//! [`Transport`] hides how bytes are carried. The file system sees only [`Service`], [`protocol`] and [`Reply`].
 //!
 //! Invariants:
-//! * An answer goes out through the transport that its request came in by: the kernel looks for it only there.
-//! * A serving thread never waits for anything but the next request. A panic while serving is caught and costs that request `EIO`.
+//! * A reply uses the transport that its request arrived on, because the kernel looks for the request only there.
+//! * A serving thread waits only for the next request. A panic is caught, and fails that request with `EIO`.
 
 pub mod abi;
 mod channel;
@@ -57,8 +60,8 @@ pub use session::{
 };
 pub use transport::Transport;
 
-/// What serves the kernel's requests.
+/// The handler of the kernel's requests.
 pub trait Service: Send + Sync + 'static {
-    /// Serves one request: answers at once from memory, or later from another thread. Never blocks.
+    /// Serves one request. Replies at once from memory, or later from another thread. Never blocks.
     fn serve(&self, request: Request<'_>, reply: Reply);
 }

@@ -1,9 +1,10 @@
-//! What the kernel asks and what it may be answered, as plain values: no bytes, no descriptors.
+//! FUSE requests and replies as plain values.
 //!
-//! The file system (`fs`) speaks only these types, so it can be tested without FUSE and served by another transport later.
+//! The file system (`fs`) uses only these types, so it can be tested without FUSE and is independent of the transport.
+//!
 //! Invariants:
-//! * Names are raw bytes without the final zero; whether they are acceptable names is for the file system to say.
-//! * Every operation but `Forget`, `BatchForget`, `Interrupt` gets exactly one answer.
+//! * Names are raw bytes without the trailing NUL. The file system validates them.
+//! * Every operation except `Forget`, `BatchForget` and `Interrupt` gets exactly one reply.
 
 use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp};
@@ -11,7 +12,7 @@ use holdfast_wire::lock::{HeldLock, Lock};
 use holdfast_wire::namespace::{Attributes, FileKind, SetTime, VolumeUsage};
 use std::time::Duration;
 
-/// On whose behalf the kernel asks. Zero for what the kernel does by itself (write-back of mapped pages).
+/// The thread behind a request. All zero for the kernel's own requests, such as write-back of mapped pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// User.
@@ -22,16 +23,16 @@ pub struct Caller {
     pub pid: u32,
 }
 
-/// A request of the kernel.
+/// A request from the kernel.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// Number of the request; the answer names it.
+    /// The request id, which the reply repeats.
     pub unique: u64,
-    /// What it is about (the directory, for operations on a name).
+    /// The target inode; for an operation on a name, the directory.
     pub inode: InodeId,
-    /// Who asks.
+    /// The calling thread.
     pub caller: Caller,
-    /// What is asked.
+    /// The operation and its arguments.
     pub operation: Operation<'a>,
 }
 
@@ -50,13 +51,13 @@ pub struct NewAttributes {
     pub atime: Option<SetTime>,
     /// Modification time.
     pub mtime: Option<SetTime>,
-    /// Handle, when asked through an open file (`ftruncate`).
+    /// The handle, if the call used an open file (`ftruncate`).
     pub handle: Option<u64>,
-    /// The caller has no privilege to keep set-id bits over a change of size.
+    /// The caller lacks the privilege to keep set-id bits when the size changes.
     pub kill_set_ids: bool,
 }
 
-/// What is asked. Flags are those of the system calls (`O_*`, `RENAME_*`, `XATTR_*`, `FALLOC_FL_*`).
+/// An operation and its arguments. Flags are those of the system calls (`O_*`, `RENAME_*`, `XATTR_*`, `FALLOC_FL_*`).
 #[derive(Debug)]
 #[allow(missing_docs)] // fields repeat the system call's own words
 pub enum Operation<'a> {
@@ -119,14 +120,14 @@ pub enum Operation<'a> {
         umask: u32,
         flags: u32,
     },
-    /// `statx(2)`, when it wants more than `stat(2)`.
+    /// `statx(2)`, when it asks for more than `stat(2)` returns.
     GetAllAttributes,
     Read {
         handle: u64,
         offset: u64,
         size: u32,
         flags: u32,
-        /// The bytes go to the page cache.
+        /// The read fills the page cache.
         fills: bool,
     },
     Write {
@@ -136,7 +137,7 @@ pub enum Operation<'a> {
         flags: u32,
         from_cache: bool,
         kill_set_ids: bool,
-        /// The bytes have just gone to the page cache, too.
+        /// The kernel has also copied the data into the page cache.
         fills: bool,
     },
     StatFs,
@@ -145,7 +146,7 @@ pub enum Operation<'a> {
     Release {
         handle: u64,
     },
-    /// `close(2)` of one descriptor; the owner's byte-range locks on the file end with it.
+    /// `close(2)` of one descriptor, which releases the owner's byte-range locks on the file.
     Flush {
         handle: u64,
         owner: u64,
@@ -166,7 +167,7 @@ pub enum Operation<'a> {
         name: &'a [u8],
         value: &'a [u8],
         flags: u32,
-        /// Of an access list: the caller may not keep the set-group-id bit.
+        /// For an ACL: the caller may not keep the set-group-id bit.
         clear_set_group_id: bool,
     },
     GetXattr {
@@ -209,81 +210,81 @@ pub enum Operation<'a> {
         offset: u64,
         whence: u32,
     },
-    /// The request with this number was interrupted by a signal. Handled by the device.
+    /// A signal interrupted the request with this id.
     Interrupt {
         unique: u64,
     },
-    /// The file system is gone. Handled by the device.
+    /// The file system is being unmounted.
     Destroy,
-    /// Something we do not do: answered `ENOSYS`, after which the kernel does without.
+    /// An unsupported operation. It gets `ENOSYS`, and the kernel stops sending it.
     Unknown(u32),
 }
 
-/// A name's answer: what it names and for how long the kernel may believe it.
+/// The result of a lookup, with the kernel's cache timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Attributes of what is named.
+    /// The inode's attributes.
     pub attributes: Attributes,
-    /// How long the name may be taken to mean this inode.
+    /// How long the kernel may cache the name.
     pub name_valid: Duration,
-    /// How long the attributes may be used.
+    /// How long the kernel may cache the attributes.
     pub attributes_valid: Duration,
 }
 
-/// How an opened file is to be treated by the kernel.
+/// How the kernel should cache an opened file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenHints {
     /// Reads and writes bypass the page cache (mappings are still allowed).
     pub direct: bool,
-    /// Pages cached before this open are still right.
+    /// Pages cached before this open are still valid.
     pub keep_pages: bool,
 }
 
-/// An answer to an operation; errors are errno values beside it.
+/// The reply to a successful operation. A failure is an errno instead.
 #[derive(Debug)]
 pub enum Answer {
-    /// Nothing to say.
+    /// Success without a value.
     Done,
-    /// A name was found or made.
+    /// A name was found or created.
     Entry(Entry),
-    /// The name does not exist, and the kernel may believe so for this long.
+    /// The name does not exist, and the kernel may cache that for this long.
     Absent(Duration),
-    /// Attributes and how long they may be used.
+    /// Attributes and their cache timeout.
     Attributes(Attributes, Duration),
-    /// The same with the time of birth.
+    /// Like `Attributes`, with the birth time.
     AllAttributes(Attributes, Duration),
     /// File content in pieces, a symlink's target, an xattr's value, a list of names.
     Data(Vec<Bytes>),
-    /// Opened.
+    /// The handle of an opened file or directory.
     Opened(u64, OpenHints),
-    /// Created and opened.
+    /// The entry and handle of a created file.
     Created(Entry, u64, OpenHints),
     /// Bytes written.
     Written(u32),
-    /// Totals.
+    /// The volume's capacity and usage.
     Usage(VolumeUsage),
     /// Size of an extended attribute or of the list of names.
     XattrSize(u32),
     /// Entries of a directory.
     Directory(super::DirectoryBuffer),
-    /// Position found.
+    /// The offset that a seek found.
     Offset(u64),
-    /// A lock that is in the way, if one is; its process, if that is one of this host's.
+    /// The conflicting lock, if any. Its pid is set only if the holder is on this host.
     Lock(Option<HeldLock>),
 }
 
 /// One entry to be added to a [`super::DirectoryBuffer`].
 #[derive(Debug)]
 pub struct Listed<'a> {
-    /// Its name; `.` and `..` too.
+    /// The name, which may be `.` or `..`.
     pub name: &'a [u8],
-    /// What it names.
+    /// The inode.
     pub inode: InodeId,
-    /// What that is.
+    /// The file type.
     pub kind: FileKind,
-    /// Position after it.
+    /// The directory position after this entry.
     pub cookie: u64,
-    /// In a listing with attributes: what a lookup of the name would have answered; `None` leaves the kernel to look it up.
+    /// For READDIRPLUS, the result of looking up the name. With `None` the kernel looks it up itself.
     pub entry: Option<&'a Entry>,
 }
 

@@ -1,19 +1,19 @@
-//! The answer to one request, owed by whoever holds it.
+//! The obligation to reply to one request.
 //!
-//! Invariant: every request that wants an answer gets exactly one. A [`Reply`] that is dropped unanswered answers `EIO`, so that a
-//! bug costs one system call and not a hung process.
+//! Invariant: every request that expects a reply gets exactly one. Dropping an unused [`Reply`] sends `EIO`, so a bug
+//! fails one system call instead of hanging a process.
 
 use super::protocol::Answer;
 use rustix::io::Errno;
 use std::sync::Arc;
 
-/// Where answers go.
+/// The destination of replies.
 pub trait Sink: Send + Sync {
-    /// Sends the answer to request `unique`. Never blocks.
+    /// Sends the reply to request `unique`. Never blocks.
     fn send(&self, unique: u64, result: Result<Answer, Errno>);
 }
 
-/// The duty to answer a request.
+/// The obligation to reply to a request.
 pub struct Reply {
     unique: u64,
     pid: u32,
@@ -21,39 +21,39 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Owed to request `unique`, for which thread `pid` waits, over `sink`.
+    /// A reply through `sink` to request `unique`, on which thread `pid` waits.
     pub fn new(unique: u64, pid: u32, sink: Arc<dyn Sink>) -> Self {
         Self { unique, pid, sink: Some(sink) }
     }
 
-    /// Number of the request.
+    /// The request id.
     pub fn unique(&self) -> u64 {
         self.unique
     }
 
-    /// The thread that waits; 0 if none of ours.
+    /// The waiting thread, or 0 if it is not visible in our PID namespace.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Answers.
+    /// Sends the reply.
     pub fn finish(mut self, result: Result<Answer, Errno>) {
         if let Some(sink) = self.sink.take() {
             sink.send(self.unique, result);
         }
     }
 
-    /// Answers without a value.
+    /// Replies with success and no value.
     pub fn done(self) {
         self.finish(Ok(Answer::Done));
     }
 
-    /// Answers with an error.
+    /// Replies with an error.
     pub fn error(self, errno: Errno) {
         self.finish(Err(errno));
     }
 
-    /// No answer is wanted (`FORGET`, `INTERRUPT`).
+    /// Discards the reply of a request that expects none (`FORGET`, `INTERRUPT`).
     pub fn unneeded(mut self) {
         self.sink = None;
     }

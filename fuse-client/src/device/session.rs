@@ -15,27 +15,29 @@ use std::thread::JoinHandle;
 
 /// Largest write and read of one request, in bytes; larger ones cost more memory and gain nothing measurable.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
-/// Requests that the kernel may have in the background: enough for a stream's read-ahead and some asynchronous direct I/O.
+/// Limit on the kernel's background requests: enough for one stream's read-ahead and some asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 64;
-/// Serving threads: two keep two busy applications apart, and an inline answer never waits for another.
+/// Serving threads. With two, the inline replies of two busy applications do not wait for each other.
 pub const THREADS: usize = 2;
-/// Room for one request, in bytes: the kernel wants some for the headers beside the largest write.
+/// Size of a request buffer. The kernel requires space for the headers as well as the largest write.
 pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
 
-/// What we want of the kernel, each for a reason:
-/// * several reads and directory operations at once, large requests, attributes with listings;
-/// * `AUTO_INVAL_DATA`: a `read` of cached pages re-checks the file once its attributes have expired;
-/// * `CACHE_SYMLINKS` is safe: a symlink's target never changes, and inode numbers are never reused;
-/// * `HANDLE_KILLPRIV_V2`: we clear set-id bits as Linux does, so the kernel need not ask before each write;
-/// * `HAS_SYNCFS`: `sync(2)` waits for us, also on a mount that is not `fuseblk`;
-/// * `POSIX_LOCKS`, `FLOCK_LOCKS`: locks exclude other hosts, too;
-/// * `POSIX_ACL`: the kernel checks by access control lists; `DONT_MASK` with it, for the mask does not count where a directory has a
-///   default list, and `SETXATTR_EXT`, which tells that a change of a list takes the set-group-id bit;
-/// * `DIRECT_IO_ALLOW_MMAP`: files opened while another host has the volume bypass the page cache and can be mapped all the same.
+/// The features that we request:
+/// * Parallel reads and directory operations, large requests, and attributes in listings.
+/// * `AUTO_INVAL_DATA`: a `read` of cached pages revalidates the file once its attributes have expired.
+/// * `CACHE_SYMLINKS`: safe because a symlink's target never changes and inode numbers are never reused.
+/// * `HANDLE_KILLPRIV_V2`: we clear set-id bits as Linux does, so the kernel need not ask before each write.
+/// * `HAS_SYNCFS`: `sync(2)` waits for us, even on a mount that is not `fuseblk`.
+/// * `POSIX_LOCKS`, `FLOCK_LOCKS`: locks apply across hosts.
+/// * `POSIX_ACL`: the kernel enforces ACLs. It needs `DONT_MASK`, because a directory's default ACL overrides the
+///   umask, and `SETXATTR_EXT`, which reports that an ACL change clears the set-group-id bit.
+/// * `DIRECT_IO_ALLOW_MMAP`: files opened on a shared volume bypass the page cache but can still be mapped.
 ///
-/// Not wanted: `ATOMIC_O_TRUNC` (with it, `O_RDONLY|O_TRUNC` of a running program truncates it and only then fails with `ETXTBSY`; without
-/// it, a truncating open is one more request, and its truncation tells the new mode); the write-back cache, unless asked for (with it, the kernel ignores size changes made elsewhere), `EXPORT_SUPPORT`, `CREATE_SUPP_GROUP` (the
-/// kernel clears the set-group-id bit of what is created by itself).
+/// Deliberately left out:
+/// * `ATOMIC_O_TRUNC`: `O_RDONLY|O_TRUNC` on a running program would truncate it before failing with `ETXTBSY`. Without
+///   it, a truncating open costs one more request, whose reply carries the new mode.
+/// * The write-back cache, unless the mount asks for it: the kernel would ignore size changes by other hosts.
+/// * `EXPORT_SUPPORT`, and `CREATE_SUPP_GROUP` (the kernel itself clears the set-group-id bit of a new file).
 const WANTED: u64 = init::ASYNC_READ
     | init::POSIX_LOCKS
     | init::POSIX_ACL
@@ -56,52 +58,53 @@ const WANTED: u64 = init::ASYNC_READ
     | init::HAS_EXPIRE_ONLY
     | init::DIRECT_IO_ALLOW_MMAP;
 
-/// What both sides agreed upon.
+/// The result of the INIT negotiation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Negotiated {
-    /// Protocol of the kernel.
+    /// The kernel's minor protocol version.
     pub minor: u32,
-    /// What both do.
+    /// The enabled feature flags.
     pub flags: u64,
 }
 
 impl Negotiated {
-    /// Whether both do this.
+    /// Whether a feature is enabled.
     pub fn has(&self, flag: u64) -> bool {
         self.flags & flag != 0
     }
 }
 
-/// Copies data to where they live as long as they are referred to.
+/// Copies a write's data out of the request buffer into reference-counted memory.
 pub type Keep = Arc<dyn Fn(&[u8]) -> Bytes + Send + Sync>;
 
-/// Sees requests come and go, so that another process can serve those that this one leaves without an answer.
+/// Tracks in-flight requests, so that the next worker can serve those that this one leaves unanswered.
 pub trait Witness: Send + Sync + 'static {
-    /// Room for the requests of a serving thread, of [`BUFFER_BYTES`]. What lies there when this process ends was perhaps not served.
+    /// A serving thread's request buffer, of [`BUFFER_BYTES`]. A request left in it at exit may not have been served.
     fn room(&self, thread: usize) -> Box<dyn DerefMut<Target = [u8]> + Send>;
-    /// A request was served, and may have been answered; its bytes, but for those of a file that it writes, which are `data`.
+    /// A request was dispatched, and may already have been answered. For a write, `request` excludes the payload, which
+    /// is in `data`.
     fn served(&self, thread: usize, request: &[u8], data: Option<Bytes>);
     /// A request was answered.
     fn answered(&self, unique: u64);
 }
 
-/// A request that an earlier process left without an answer.
+/// A request that the previous worker left unanswered.
 #[derive(Clone, Debug)]
 pub struct Left {
-    /// The thread that had read it.
+    /// The serving thread that read it.
     pub thread: usize,
-    /// Its bytes.
+    /// The raw request.
     pub bytes: Vec<u8>,
 }
 
 impl Left {
-    /// Its number.
+    /// The request id.
     pub fn unique(&self) -> u64 {
         decode::header(&self.bytes).map_or(0, |header| header.unique)
     }
 }
 
-/// Answers through the transport that the request came by, and says so.
+/// Replies on the request's transport, then informs the witness.
 struct Witnessed<T> {
     channel: Arc<T>,
     witness: Arc<dyn Witness>,
@@ -114,7 +117,7 @@ impl<T: Transport> Sink for Witnessed<T> {
     }
 }
 
-/// What a serving thread works with.
+/// The state of one serving thread.
 struct Serving<T> {
     channel: Arc<T>,
     sink: Arc<dyn Sink>,
@@ -125,15 +128,15 @@ struct Serving<T> {
     long_xattrs: bool,
 }
 
-/// Why serving cannot begin or go on.
+/// Why a FUSE session cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// The kernel speaks another protocol.
+    /// The kernel's protocol version is not supported.
     #[error("kernel speaks FUSE {major}.{minor}; {}.{} or newer is needed (Linux 5.4)", abi::MAJOR, abi::MINOR_LEAST)]
     Protocol {
-        /// Its version.
+        /// The kernel's major version.
         major: u32,
-        /// Its version.
+        /// The kernel's minor version.
         minor: u32,
     },
     /// The kernel's first request is not INIT, or the mount vanished before it.
@@ -151,17 +154,17 @@ pub enum SessionError {
 #[derive(Debug)]
 pub struct Session<T = Channel> {
     threads: Vec<JoinHandle<()>>,
-    /// One for each thread, once it serves.
+    /// One per serving thread, once serving has started.
     channels: Vec<Arc<T>>,
     negotiated: Negotiated,
 }
 
 impl<T: Transport> Session<T> {
-    /// Negotiates with the kernel over a freshly mounted transport. Requests wait until [`Session::serve`]. `write_back`: it may keep what
-    /// is written.
+    /// Negotiates with the kernel over a newly mounted transport. Requests wait until [`Session::serve`]. `write_back`
+    /// requests the kernel's write-back cache.
     ///
     /// # Errors
-    /// [`SessionError`] when there is no agreement.
+    /// [`SessionError`] if the negotiation fails.
     pub fn negotiate(channel: T, write_back: bool) -> Result<Self, SessionError> {
         let mut buffer = vec![0; BUFFER_BYTES];
         let length = channel.receive(&mut buffer)?.ok_or(SessionError::NoInit)?;
@@ -190,16 +193,16 @@ impl<T: Transport> Session<T> {
         Ok(Self { threads: Vec::new(), channels: vec![Arc::new(channel)], negotiated })
     }
 
-    /// Goes on with what an earlier process had negotiated, over its channels, of which there is at least one.
+    /// Resumes the session that a previous worker negotiated. `channels` must not be empty.
     pub fn resume(channels: Vec<T>, negotiated: Negotiated) -> Self {
         assert!(!channels.is_empty(), "a mount has a channel");
         Self { threads: Vec::new(), channels: channels.into_iter().map(Arc::new).collect(), negotiated }
     }
 
-    /// Makes the channels of all threads, in their order.
+    /// Returns one channel per thread, in thread order, and creates those that are missing.
     ///
     /// # Errors
-    /// When the device does not allow it.
+    /// If the descriptor cannot be cloned.
     pub fn channels(&mut self) -> Result<&[Arc<T>], SessionError> {
         while self.channels.len() < THREADS {
             self.channels.push(Arc::new(self.channels[0].duplicate()?));
@@ -207,21 +210,21 @@ impl<T: Transport> Session<T> {
         Ok(&self.channels)
     }
 
-    /// What was agreed.
+    /// The result of the negotiation.
     pub fn negotiated(&self) -> Negotiated {
         self.negotiated
     }
 
-    /// The first way to the kernel, for notifications.
+    /// The first channel, for notifications.
     pub fn channel(&self) -> Arc<T> {
         self.channels[0].clone()
     }
 
-    /// Starts the threads that serve requests until the mount is gone. `keep` copies a write's data to where they outlive the request.
-    /// `ended` is called once by each thread when it ends.
+    /// Starts the threads that serve requests until the unmount. `keep` copies a write's data so that it outlives the
+    /// request. Each thread calls `ended` once when it exits.
     ///
     /// # Errors
-    /// [`SessionError`] when a thread cannot be started.
+    /// [`SessionError`] if a thread cannot be started.
     pub fn serve(
         &mut self,
         service: Arc<dyn Service>,
@@ -231,10 +234,11 @@ impl<T: Transport> Session<T> {
         self.serve_all(service, keep, None, (Vec::new(), || {}), ended)
     }
 
-    /// As [`Self::serve`], before a witness; first of all what an earlier process has left, after which `begun` is called.
+    /// Like [`Self::serve`], with a witness. First serves the requests `left` by the previous worker, then calls
+    /// `begun`.
     ///
     /// # Errors
-    /// [`SessionError`] when a thread cannot be started.
+    /// [`SessionError`] if a thread cannot be started.
     pub fn serve_all(
         &mut self,
         service: Arc<dyn Service>,
@@ -285,31 +289,32 @@ impl<T: Transport> Session<T> {
     }
 }
 
-/// Whether the kernel still waits for the answer to a request that came by this transport. If it was interrupted the kernel says so again.
+/// Whether the kernel still waits for the reply to a request that arrived on this transport.
 ///
-/// An answer to the *interruption* of a request tells without touching the request itself; `EAGAIN` asks for the interruption once more.
+/// The probe replies to the request's *interrupt*, which leaves the request itself untouched. If the request was
+/// interrupted, `EAGAIN` makes the kernel send the interrupt again.
 pub fn is_left<T: Transport>(channel: &T, unique: u64) -> bool {
     const INTERRUPTION: u64 = 1;
     let asked = channel.send_message(unique | INTERRUPTION, -Errno::AGAIN.raw_os_error(), &[], &[]);
-    // EINVAL: it is there, and was not interrupted.
+    // EINVAL: the request is pending and was not interrupted.
     matches!(asked, Ok(()) | Err(Errno::INVAL))
 }
 
-/// Whether a request is one that the kernel waits for an answer to.
+/// Whether the kernel expects a reply to this request.
 pub fn is_answered(bytes: &[u8]) -> bool {
     let silent = [abi::op::FORGET, abi::op::BATCH_FORGET, abi::op::INTERRUPT];
     decode::header(bytes).is_some_and(|header| header.unique != 0 && !silent.contains(&header.opcode))
 }
 
 impl<T: Transport> Serving<T> {
-    /// One serving thread.
+    /// The loop of a serving thread.
     fn serve(&self) {
         let mut buffer = match &self.witness {
             Some(witness) => witness.room(self.thread),
             None => Box::new(vec![0; BUFFER_BYTES]),
         };
         loop {
-            // What was there is served: nobody is to take it for a request that was not.
+            // Erase the last header, so that the next worker does not take that request for an unserved one.
             buffer[..abi::IN_HEADER_BYTES].fill(0);
             match self.channel.receive(&mut buffer[..]) {
                 Ok(Some(length)) => self.serve_one(&buffer[..length]),
@@ -346,8 +351,8 @@ impl<T: Transport> Serving<T> {
                 Ok(request) => self.service.serve(request, reply),
             }
         };
-        // A panic drops the reply, which answers EIO. The service is shared by threads and guards its state with locks; one that was
-        // poisoned by the panic is entered all the same (see `sync`), for its data are counters and tables, valid at every step.
+        // A panic drops the reply, which sends EIO. It may also poison a lock of the shared service. That is ignored
+        // (see `sync`), because the locks guard counters and tables that are valid at every step.
         if catch_unwind(AssertUnwindSafe(serve)).is_err() {
             tracing::error!(unique = header.unique, opcode = header.opcode, "a request panicked and was answered EIO");
         }

@@ -1,4 +1,4 @@
-//! Requests recorded from a kernel, and the sizes of answers as the kernel's header has them.
+//! Tests decoding against requests recorded from a kernel, and reply layouts against `fuse.h`.
 
 use super::encode::{self, InitAnswer};
 use super::*;
@@ -13,7 +13,7 @@ fn bytes_of(hex: &str) -> Vec<u8> {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hexadecimal")).collect()
 }
 
-/// Bytes, what they say, and whether the longer form of SETXATTR was negotiated.
+/// Each request's bytes, its expected decoding, and whether `SETXATTR_EXT` was negotiated.
 fn all_recorded() -> Vec<(Vec<u8>, &'static str, bool)> {
     let lines: Vec<&str> = RECORDED.lines().filter(|line| !line.starts_with('#')).collect();
     let pairs = lines.chunks_exact(2);
@@ -25,7 +25,7 @@ fn all_recorded() -> Vec<(Vec<u8>, &'static str, bool)> {
         .collect()
 }
 
-/// Those that are read in one way whatever was negotiated.
+/// The requests whose decoding does not depend on the negotiation.
 fn recorded() -> Vec<(Vec<u8>, &'static str)> {
     all_recorded().into_iter().filter(|(.., long)| !long).map(|(bytes, text, _)| (bytes, text)).collect()
 }
@@ -53,10 +53,9 @@ fn recorded_requests_say_what_they_said() {
 
 #[test]
 fn every_operation_is_served_or_listed_as_not_and_recorded_where_it_is_sent() {
-    // Never used.
+    // Unassigned opcodes.
     const GAPS: [u32; 2] = [7, 19];
-    // With `default_permissions`, and on a mount that is neither virtiofs nor a block device's, the kernel sends none of these; DESTROY too
-    // only for the latter.
+    // Not in the recording, which is of a plain `fuse` mount with `default_permissions`.
     const NEVER_SENT: [u32; 3] = [abi::op::ACCESS, abi::op::SYNCFS, abi::op::DESTROY];
     let recorded: Vec<u32> =
         all_recorded().iter().map(|(bytes, ..)| decode::header(bytes).expect("whole").opcode).collect();
@@ -75,7 +74,7 @@ fn every_operation_is_served_or_listed_as_not_and_recorded_where_it_is_sent() {
 fn a_request_that_is_cut_off_is_never_read_as_another() {
     for (bytes, expected, long) in all_recorded() {
         for length in 0..bytes.len() {
-            // Some fields are of no interest to us, so a request may be complete without its last bytes.
+            // The decoder ignores some trailing fields, so a truncated request may still decode.
             if let Ok(read) = decode_as(&bytes[..length], long) {
                 assert_eq!(read, expected);
             }

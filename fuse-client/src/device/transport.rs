@@ -1,7 +1,7 @@
-//! How messages travel between the kernel and us: `/dev/fuse` ([`super::Channel`]), a socket in tests, FUSE-over-io_uring one day.
+//! The trait that carries FUSE messages: `/dev/fuse` ([`super::Channel`]) in production, a socket in tests.
 //!
-//! The last one fits: a queue of ring entries is a [`Transport`], `receive` waits for the next entry that carries a request, and `send` gives back
-//! the entry whose request it answers, which it knows by the number in the header.
+//! FUSE-over-io_uring would also fit. A queue of ring entries would be a [`Transport`]: `receive` waits for an entry
+//! with a request, and `send` returns the entry that matches the request id in the header.
 
 use super::encode::{self, Encoded};
 use super::protocol::Answer;
@@ -10,27 +10,27 @@ use rustix::io::Errno;
 use std::fmt::Debug;
 use std::io::IoSlice;
 
-/// One way to the kernel and back. An answer goes back by the transport that its request came by.
+/// A two-way connection to the kernel. A reply must use the transport that its request arrived on.
 pub trait Transport: Debug + Send + Sync + Sized + 'static {
-    /// Waits for the next request and returns its length; `None` when the mount is gone.
+    /// Waits for the next request and returns its length, or `None` after the unmount.
     ///
     /// # Errors
-    /// What is not an interruption nor the end.
+    /// Any failure other than an interruption or the end of the mount.
     fn receive(&self, buffer: &mut [u8]) -> Result<Option<usize>, Errno>;
 
-    /// Sends one message, which lies in pieces, the header first. Never blocks.
+    /// Sends one message, given in pieces with the header first. Never blocks.
     ///
     /// # Errors
-    /// `ENOENT` when the request was aborted meanwhile, and what else the transport may say.
+    /// `ENOENT` if the request was aborted meanwhile, or another error of the transport.
     fn send(&self, pieces: &[IoSlice<'_>]) -> Result<(), Errno>;
 
-    /// A second way to the same mount, so that two threads do not contend.
+    /// Opens another transport to the same mount, so that two threads do not contend.
     ///
     /// # Errors
-    /// What the transport says.
+    /// Any error of the transport.
     fn duplicate(&self) -> Result<Self, Errno>;
 
-    /// Sends one message: header, body, and data from where it lies.
+    /// Sends one message: the header, the body, and the data, normally without copying it.
     ///
     /// # Errors
     /// As [`Transport::send`].
@@ -53,7 +53,7 @@ pub trait Transport: Debug + Send + Sync + Sized + 'static {
     }
 }
 
-/// Pieces of data sent without being joined; the kernel takes 1024 (`IOV_MAX`) with header and body.
+/// The most data pieces sent without concatenation. The kernel's limit is 1024 (`IOV_MAX`), including header and body.
 const PIECES_MAX: usize = 512;
 
 impl<T: Transport> Sink for T {
@@ -64,11 +64,11 @@ impl<T: Transport> Sink for T {
         };
         match self.send_message(unique, error, &body, &data) {
             Ok(()) => {}
-            // The caller was killed, or the mount is gone: nobody waits.
+            // The caller was killed or the mount is gone, so the reply is not needed.
             Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED) => {}
             Err(errno) => {
                 tracing::error!(unique, %errno, bytes = body.len(), "kernel refused an answer");
-                // An answer that the kernel finds malformed leaves its request waiting: end that at least.
+                // The kernel keeps a request waiting if it rejects the reply as malformed. Fail it instead.
                 let _ = self.send_message(unique, -Errno::IO.raw_os_error(), &[], &[]);
             }
         }

@@ -1,21 +1,24 @@
-//! Access times of reads that the kernel answers from its page cache.
+//! Access times for reads that the kernel serves from its page cache.
 //!
-//! FUSE does not report such reads. But `read(2)` first refreshes expired attributes, and names its handle in that request, which `stat(2)` does
-//! not. So while a file is open for cached reads and its access time is due, its attributes get timeout 0, and a request for them through such a
-//! handle counts as a read. That costs one request for each change of the file.
+//! FUSE does not report such reads. However, `read(2)` first refreshes expired attributes, and unlike `stat(2)` it
+//! names its handle in that request. So while a file is open for cached reads and its access time is due, its
+//! attributes get timeout 0, and a GETATTR through such a handle counts as a read. This costs one request per change of
+//! the file.
 //!
-//! Mappings and `sendfile` send no such request. A small file that is opened read-only loses its pages instead, so every way to read it is seen.
+//! Mappings and `sendfile` send no such request. A small file that is opened read-only has its pages dropped instead,
+//! so every kind of read is seen.
 
 use super::files::{O_NOATIME, access_mode};
 use super::{FileSystem, Volume};
 use crate::device::OpenHints;
 use holdfast_wire::namespace::Attributes;
 
-/// A file up to this size is read again in one request.
+/// A file up to this size can be read again in one request.
 const REREAD_BYTES_MAX: u64 = 128 << 10;
 
 impl<V: Volume> FileSystem<V> {
-    /// Makes sure that the first read through a new handle reaches us if it is to set the access time. Returns the hints to open with.
+    /// Ensures that the first read through a new handle reaches us if it must set the access time. Returns the hints
+    /// for the open.
     pub(super) fn watch_reads(&self, number: u64, file: &Attributes, flags: u32, hints: OpenHints) -> OpenHints {
         let access = access_mode(flags);
         // With the write-back cache `write(2)` sends the same request as `read(2)`.

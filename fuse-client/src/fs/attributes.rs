@@ -18,11 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const TRUSTED: &[u8] = b"trusted.";
-/// The namespaces of extended attributes: ext4's, and our own.
+/// The supported xattr namespaces: those of ext4, and our own.
 const NAMESPACES: [&[u8]; 6] = [b"user.", b"security.", b"system.", TRUSTED, b"gnu.", XATTR_PREFIX];
 
 impl<V: Volume> FileSystem<V> {
-    /// `handle`: the open file for which the kernel asks, before it reads from its cache (see `access_time`).
+    /// `handle` is set when the kernel revalidates an open file before a cached read (see `access_time`).
     pub(super) fn get_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>) {
         if let Some(last) = self.known.last_of(inode) {
             return self.answer_attributes(reply, last);
@@ -47,7 +47,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// With the time of birth, which `stat(2)` does not show.
+    /// Also returns the birth time, which `stat(2)` does not show.
     pub(super) fn get_all_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId) {
         if let Some(last) = self.known.last_of(inode) {
             return reply.finish(Ok(Answer::AllAttributes(last, Duration::ZERO)));
@@ -67,7 +67,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// Whoever has opened a directory has it, though another host has removed it since: how it was last.
+    /// The last known attributes of a directory that another host removed. A process may still have it open.
     fn last_of_removed(&self, inode: InodeId, error: &ClientError) -> Option<Attributes> {
         (errno::of_client(error) == Errno::STALE).then(|| self.known.gone_elsewhere(inode)).flatten()
     }
@@ -80,12 +80,12 @@ impl<V: Volume> FileSystem<V> {
         if new.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return reply.error(Errno::FBIG);
         }
-        // As Linux does it: a change of owner takes set-id bits from everything but directories, whoever makes it; a change of
-        // size takes them when the caller lacks the privilege, which the kernel tells. (It does not touch the mode itself,
-        // because HANDLE_KILLPRIV_V2 is negotiated.)
+        // As in Linux, a change of owner clears the set-id bits of anything but a directory, for every caller. A change
+        // of size clears them if the kernel reports that the caller is unprivileged. (With HANDLE_KILLPRIV_V2 the
+        // kernel does not change the mode itself.)
         let owner_changes = new.uid.is_some() || new.gid.is_some();
         if owner_changes && self.known.kind(inode).is_none() {
-            // The kernel knows it from an earlier process.
+            // The kernel learned of this inode from a previous worker.
             let new = *new;
             return self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
                 Answered::Attributes(attributes) => {
@@ -112,15 +112,16 @@ impl<V: Volume> FileSystem<V> {
         // With a change of owner the kernel sets `kill_set_ids` for every caller.
         let changer = Changer { caller, keeps_set_ids: (!clear_owner).then_some(!new.kill_set_ids) };
         self.with_privileges(reply, inode, move |fs, reply, file| {
-            // One call for both: a worker that takes over tells the calls of a request apart only by their kind.
+            // One call for both, because the next worker can tell a request's calls apart only by their kind.
             let set = SetAttributes { mode: set.mode.or_else(|| changer.mode_for_outsider(file)), ..set };
             fs.drop_capability(reply, inode, resizes && file.capability, move |fs, reply| fs.set(reply, inode, set));
         });
     }
 
-    /// `chown(2)` to nobody else, or a `fallocate(2)` that takes set-id bits (the kernel asks for both alike, and the second takes them
-    /// itself). Linux moves the time of change and takes set-id bits, which is a change of mode: not for everybody to make. Linux refuses
-    /// it with `EPERM`; here that would refuse the second as well.
+    /// Handles an empty SETATTR, which the kernel sends both for a `chown(2)` that names no owner and before a
+    /// `fallocate(2)` that clears set-id bits. Linux updates the ctime and clears the bits. That is a mode change,
+    /// which Linux refuses to other users with `EPERM`. We skip it instead, because an error would also fail the
+    /// `fallocate`, which clears the bits itself.
     fn change_no_owner(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId) {
         self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
             Answered::Attributes(attributes) => {
@@ -170,7 +171,7 @@ impl<V: Volume> FileSystem<V> {
         self.ask_done(reply, Call::SetXattr { inode, name, value, mode });
     }
 
-    /// Access lists; the kernel has checked that the caller may, and what it gives is well-formed.
+    /// Sets or removes an ACL. The kernel has checked the caller's permission and the value's format.
     pub(super) fn set_acl(
         self: &Arc<Self>,
         reply: Reply,
@@ -184,7 +185,7 @@ impl<V: Volume> FileSystem<V> {
         let call = Call::SetAcl { inode, default, value, clear_set_group_id };
         self.ask_all(reply, call, move |_, reply, result| match result {
             Ok(_) => reply.done(),
-            // One that was not there is gone.
+            // Removing an absent ACL succeeds.
             Err(ClientError::Namespace(NamespaceError::NoAttribute)) if removes => reply.done(),
             Err(error) => reply.error(errno::of_client(&error)),
         });
@@ -230,7 +231,7 @@ impl<V: Volume> FileSystem<V> {
     }
 }
 
-/// A value as `getxattr(2)` wants it: asked with size 0, its size; else the value if it fits.
+/// The `getxattr(2)` reply: the value's length if `size` is 0, otherwise the value if it fits.
 fn sized(value: Bytes, size: u32) -> Result<Answer, Errno> {
     let length = u32::try_from(value.len()).map_err(|_| Errno::TOOBIG)?;
     if size == 0 {
@@ -251,13 +252,14 @@ fn namespace_refusal(name: &[u8]) -> Option<Errno> {
     }
 }
 
-/// Older mounts store attributes of any name. Those can be read and removed, so `refusal` applies only to one that does not exist.
+/// Older mounts store attributes of any name. Those can be read and removed, so `refusal` applies only to one that does
+/// not exist.
 fn errno_of_xattr(error: &ClientError, refusal: Option<Errno>) -> Errno {
     let errno = errno::of_client(error);
     refusal.filter(|_| errno == Errno::NODATA).unwrap_or(errno)
 }
 
-/// Answers `EOPNOTSUPP` for `system.*` but access lists: what is stored but not obeyed would be a lie.
+/// Replies `EOPNOTSUPP` for `system.*` names other than ACLs, because storing them would suggest they are enforced.
 fn xattr_name_allowed(name: &[u8], reply: Reply) -> Option<Reply> {
     if name.starts_with(b"system.") && super::acl_of(name).is_none() {
         reply.error(Errno::OPNOTSUPP);

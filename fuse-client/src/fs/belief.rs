@@ -1,9 +1,12 @@
-//! What the kernel believes without asking while other hosts have the volume, too: attributes, as long as the client has them under a lease.
+//! The kernel's attribute cache on a shared volume. The kernel may cache attributes while the client has a lease on
+//! them.
 //!
-//! They are taken back before anybody hears that the lease is given up, or that something here changes them
-//! ([`holdfast_client::Believes`]); that waits for nothing. Names are asked for each time. The kernel could forget one only under its
-//! directory's lock, which a change of ours may hold that waits for the other host; or all at once (`FUSE_NOTIFY_INC_EPOCH`), which drops
-//! them, and with them whatever is mounted below.
+//! They are invalidated before the client returns the lease or sends a change to them ([`holdfast_client::Believes`]).
+//! That invalidation does not block.
+//!
+//! Names are not cached. Invalidating one takes its directory's lock, which a local mutation may hold while it waits
+//! for the other host. Invalidating all at once (`FUSE_NOTIFY_INC_EPOCH`) drops them, which unmounts everything below
+//! them.
 
 use super::{FileSystem, Pass, TIMEOUT_MAX, Volume};
 use crate::sync::write;
@@ -13,12 +16,13 @@ use holdfast_wire::namespace::Attributes;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-/// The kernel behind a mount, for the client that serves it: known only once there is a client.
+/// The client's handle for invalidating the kernel's cache. It is set late, because the file system needs the client
+/// first.
 #[derive(Default)]
 pub struct Belief(OnceLock<Weak<FileSystem<Client>>>);
 
 impl Belief {
-    /// Whose kernel it is.
+    /// Sets the file system whose kernel cache is invalidated.
     pub fn set(&self, fs: &super::Shared<Client>) {
         if self.0.set(Arc::downgrade(fs)).is_err() {
             tracing::error!("a client serves one file system");
@@ -41,21 +45,21 @@ impl Believes for Belief {
 }
 
 impl<V: Volume> FileSystem<V> {
-    /// For how long attributes may be believed that are about to be told.
+    /// The cache timeout for attributes that are about to be sent.
     pub(super) fn attributes_valid(&self, pass: &Pass<'_>, attributes: &Attributes) -> Duration {
-        // Whoever reads is to ask for as long as its pages are in doubt.
+        // Force each read to revalidate while the pages may be stale or the access time is due.
         if self.pages.told(attributes, Instant::now()) || self.awaits_cached_read(attributes) {
             return Duration::ZERO;
         }
         if !pass.valid.is_zero() {
             return pass.valid;
         }
-        // An inode that is new to the kernel cannot be taken back before the kernel has it; without a kernel, in tests, nothing can.
+        // An inode that is new to the kernel cannot be invalidated until the kernel has it. Tests have no kernel.
         let known = self.kernel().is_some() && self.known.is_known(attributes.inode);
         if known { self.volume.leased_for(attributes).min(TIMEOUT_MAX) } else { Duration::ZERO }
     }
 
-    /// The kernel believes nothing of this any longer when it returns, whatever is being told at the same time.
+    /// Invalidates these attributes in the kernel, including any in replies that are being sent concurrently.
     pub fn expire(self: &Arc<Self>, expired: &Expired) {
         let Some(kernel) = self.kernel() else { return };
         let lost = |inode: &InodeId| self.pages.knows(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive;
@@ -64,7 +68,7 @@ impl<V: Volume> FileSystem<V> {
             Expired::All => self.pages.all(),
         };
         paged.iter().for_each(|inode| self.recall_pages(*inode));
-        // What is being told is told first.
+        // Wait for replies that are being sent.
         drop(write(&self.gate));
         match expired {
             Expired::Inodes(inodes) => {
@@ -72,8 +76,8 @@ impl<V: Volume> FileSystem<V> {
                     kernel.forget_attributes(*inode);
                 }
             }
-            // What an earlier process has told comes anew with its name, and with those files that are open. Whoever has a directory open may
-            // see its attributes as they were for as long as that one's lease lasts.
+            // Attributes from a previous worker are refreshed by the next lookup, and here for open files. An open
+            // directory may show its old attributes until that worker's lease expires.
             Expired::All => {
                 self.known.expire_all().into_iter().chain(paged).for_each(|inode| kernel.forget_attributes(inode))
             }

@@ -1,8 +1,8 @@
-//! Listing directories.
+//! Directory listings.
 //!
-//! A position is the cookie of the entry before it: 1 is after `.`, 2 after `..`, above that what the service gave. Positions stay
-//! valid while entries come and go, and nothing listed is older than its request. Between requests only the bound of the pass is kept
-//! (`listings`).
+//! A position is the cookie of the preceding entry: 1 follows `.`, 2 follows `..`, and higher ones come from the
+//! metadata service. Positions stay valid as entries are added and removed, and no listed entry is older than its
+//! request. The only state between requests is the bound on the pass (`listings`).
 
 use super::{FileSystem, Volume, unexpected};
 use crate::device::{Answer, DirectoryBuffer, Listed, OpenHints, Reply};
@@ -18,10 +18,10 @@ use std::sync::Arc;
 const AFTER_SELF: u64 = 1;
 /// Position after `..`.
 const AFTER_PARENT: u64 = 2;
-/// Entries asked for at once, at the most.
+/// The most entries fetched by one call.
 const ENTRIES_MAX: u32 = 10_000;
 
-/// What a request for entries says.
+/// The arguments of READDIR and READDIRPLUS.
 #[derive(Clone, Copy)]
 pub(super) struct DirectoryRead {
     pub inode: InodeId,
@@ -33,7 +33,7 @@ pub(super) struct DirectoryRead {
 
 impl<V: Volume> FileSystem<V> {
     pub(super) fn open_directory(&self, reply: Reply) {
-        // The number of a request is not used twice, also not after another worker has taken over.
+        // Request ids are never reused, even across a worker restart.
         let handle = reply.unique();
         reply.finish(Ok(Answer::Opened(handle, OpenHints::default())));
     }
@@ -110,7 +110,8 @@ impl<V: Volume> FileSystem<V> {
     }
 }
 
-/// A directory that another host has removed since it was opened gives `ENOENT`, as one removed here does; readdir(3) takes that for the end.
+/// A directory that another host removed after it was opened gives `ENOENT`, as after a local removal. readdir(3)
+/// treats that as the end.
 fn errno_of_listing(error: &ClientError) -> Errno {
     match errno::of_client(error) {
         Errno::STALE => Errno::NOENT,

@@ -1,14 +1,16 @@
-//! Advisory locks: `fcntl(2)`, open file descriptions, `flock(2)`; cluster-wide, kept by the service.
+//! Cluster-wide advisory locks: `fcntl(2)`, open file description locks and `flock(2)`. The metadata service holds
+//! them.
 //!
-//! The kernel names an owner by a number (a process's table of files, or an open file) and tells when locks end only in part: closing any
-//! descriptor ends a process's byte ranges (FLUSH names the owner), but what an open file itself owns ends silently with its last
-//! descriptor (RELEASE). So it is remembered through which handle an owner has locked.
+//! The kernel identifies an owner by a number (a process's file table, or an open file), and reports only some unlocks.
+//! Closing any descriptor releases the process's byte-range locks, and FLUSH names that owner. An open file's own locks
+//! end silently with its last descriptor (RELEASE). So this module records the handle through which each owner locked.
 //!
 //! Invariants:
-//! * A close is answered when its locks are given back, but does not wait for long for a cluster that is out of reach: the caller may be
-//!   a process that was killed. They are given back as soon as the cluster can be reached.
-//! * A wait for a lock ends with any signal, as on a local file system.
-//! * Who may hold locks is on record until the client knows that they are given back: who goes on after us would not give them back.
+//! * A close returns once its locks are released, but waits only briefly for an unreachable cluster, because the caller
+//!   may have been killed. The locks are then released as soon as the cluster is reachable.
+//! * Any signal ends a wait for a lock, as on a local file system.
+//! * A possible lock holder stays in the recovery journal until the release is confirmed. Otherwise the next worker
+//!   would never release its locks.
 
 use super::waiting::Patience;
 use super::{FileSystem, Volume, unexpected};
@@ -24,24 +26,24 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// The whole of a file.
+/// The range that covers a whole file.
 const ALL: (u64, u64) = (0, i64::MAX as u64);
 
-/// File, space, owner, and the handle that it was asked for through.
+/// The file, lock space, owner, and the handle that the lock was requested through.
 type Locker = (InodeId, LockSpace, u64, u64);
 
-/// Who may hold locks.
+/// The owners that may hold locks.
 #[derive(Debug, Default)]
 pub(super) struct Lockers(Mutex<BTreeSet<Locker>>, OnceLock<Arc<Store>>);
 
 impl Lockers {
-    /// From now on they are on record.
+    /// Starts recording owners in the recovery journal.
     pub(super) fn remember(&self, store: Arc<Store>) {
-        // It is told once.
+        // Called only once.
         let _ = self.1.set(store);
     }
 
-    /// Those of an earlier process.
+    /// Restores the owners that the previous worker recorded.
     pub(super) fn restore(&self, memory: &Memory) {
         let mut lockers = locked(&self.0);
         for (Key(_, inode, handle), value) in memory.of(Kind::Locker) {
@@ -50,12 +52,12 @@ impl Lockers {
         }
     }
 
-    /// Files and handles through which somebody has locked them.
+    /// The files and handles through which locks were requested.
     pub(super) fn handles(&self) -> BTreeSet<(InodeId, u64)> {
         locked(&self.0).iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
     }
 
-    /// Puts on record who has locked a file through any of these handles, as it is now.
+    /// Writes the current owners for these handles of a file to the recovery journal.
     pub(super) fn note(&self, inode: InodeId, handles: impl IntoIterator<Item = u64>) {
         let lockers = locked(&self.0);
         handles.into_iter().for_each(|handle| self.note_one(&lockers, inode, handle));
@@ -76,31 +78,32 @@ impl Lockers {
         }
     }
 
-    /// A process closes a descriptor of a file: what gives its byte ranges back, if it may have any, and through which handles it had locked;
-    /// they are to be [noted](Self::note) when it is given back.
+    /// Handles a process closing a descriptor. If it may hold byte-range locks, returns the unlock request and the
+    /// handles that it locked through. The caller must [note](Self::note) them after the unlock.
     pub(super) fn closed(&self, inode: InodeId, owner: u64) -> Option<(Lock, Vec<u64>)> {
         let found = take(&mut locked(&self.0), of_owner(inode, LockSpace::Range, owner), |_| true);
         let handles: Vec<u64> = found.into_iter().map(|(.., handle)| handle).collect();
         (!handles.is_empty()).then(|| (unlock(LockSpace::Range, owner), handles))
     }
 
-    /// The last descriptor of an open file is closed: what gives back all that was locked through it. It is to be noted afterwards.
+    /// Handles the release of an open file. Returns the unlock requests for all locks taken through the handle, which
+    /// the caller must note afterwards.
     fn released(&self, inode: InodeId, handle: u64) -> Vec<Lock> {
         let mut lockers = locked(&self.0);
         let found = take(&mut lockers, of_file(inode), |(.., through)| *through == handle);
-        // The kernel may have given the number of an open file that is gone to the next one, and tells of the end of the first late.
+        // RELEASE arrives late, so the kernel may already have reused the owner number for another open file.
         let goes = |space, owner| lockers.range(of_owner(inode, space, owner)).next().is_none();
         let gone = found.into_iter().filter(|(_, space, owner, _)| goes(*space, *owner));
         gone.map(|(_, space, owner, _)| unlock(space, owner)).collect()
     }
 }
 
-/// All of a file.
+/// The key range of a file's lockers.
 fn of_file(inode: InodeId) -> RangeInclusive<Locker> {
     (inode, LockSpace::Range, 0, 0)..=(inode, LockSpace::Whole, u64::MAX, u64::MAX)
 }
 
-/// An owner's, through whichever handle.
+/// The key range of one owner, over all handles.
 fn of_owner(inode: InodeId, space: LockSpace, owner: u64) -> RangeInclusive<Locker> {
     (inode, space, owner, 0)..=(inode, space, owner, u64::MAX)
 }
@@ -124,12 +127,12 @@ fn unlock(space: LockSpace, owner: u64) -> Lock {
 impl<V: Volume> FileSystem<V> {
     pub(super) fn set_lock(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, lock: Lock, wait: bool) {
         let lock = match lock.space {
-            // What an open file owns as a whole is known by its handle, whose number is never given twice.
+            // Use the handle as the owner of a `flock`, because handle numbers are never reused.
             LockSpace::Whole => Lock { start: ALL.0, end: ALL.1, owner: handle, ..lock },
             LockSpace::Range => lock,
         };
         if lock.kind.is_some() {
-            // Before it is granted: a caller that is killed while it waits closes its files at once.
+            // Record it before the grant: a caller that is killed while it waits closes its files at once.
             self.lockers.asked(inode, &lock, handle);
         }
         let call = Call::SetLock { inode, lock, wait: wait && lock.kind.is_some() };
@@ -137,7 +140,7 @@ impl<V: Volume> FileSystem<V> {
         self.ask_within(reply, call, patience, move |fs, reply, answered| match answered {
             Answered::Locked { granted: true } => {
                 if lock.kind.is_some() {
-                    // And again: another thread may have closed another descriptor of the file while this one waited.
+                    // Record it again: another thread may have closed a descriptor of the file meanwhile.
                     fs.lockers.asked(inode, &lock, handle);
                 }
                 reply.done();
@@ -150,7 +153,7 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn test_lock(self: &Arc<Self>, reply: Reply, inode: InodeId, lock: Lock) {
         self.ask(reply, Call::TestLock { inode, lock }, |fs, reply, answered| match answered {
             Answered::Conflict(conflict) => {
-                // A process of another host has no number here.
+                // A pid from another host is meaningless here.
                 let here = |held: &HeldLock| Some(held.session) == fs.volume.session();
                 let shown = conflict.map(|held| if here(&held) { held } else { HeldLock { pid: 0, ..held } });
                 reply.finish(Ok(Answer::Lock(shown)));
@@ -159,7 +162,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// Gives locks back, then goes on.
+    /// Releases locks, then calls `then`.
     pub(super) fn unlock_then(
         self: &Arc<Self>,
         reply: Reply,
@@ -177,7 +180,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// Gives back what was locked through a handle; nobody waits for it.
+    /// Releases the locks taken through a handle, in the background.
     pub(super) fn unlock_released(self: &Arc<Self>, inode: InodeId, handle: u64) {
         let locks = self.lockers.released(inode, handle);
         if locks.is_empty() {

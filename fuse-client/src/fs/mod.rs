@@ -1,17 +1,19 @@
-//! The file system's operations in plain Rust: what a request means in calls to the volume, and what its answer may promise.
+//! The file system's operations: translates each request into calls to the volume, and decides what the kernel may
+//! cache.
 //!
-//! Testable without FUSE: requests and answers are values (`device::protocol`), the volume is a trait ([`Volume`]).
+//! It can be tested without FUSE: requests and replies are values (`device::protocol`), and [`Volume`] is a trait.
 //!
 //! Invariants:
-//! * No operation waits. It is answered from memory before `serve` returns, or by the completion of a call.
-//! * An answer with a timeout is recorded (`inodes`), read against the *gate* and sent in one go: [`FileSystem::stop_caching`] closes
-//!   the gate for all, so no answer with a timeout is sent after the invalidation began.
-//! * While other hosts have the volume, too, names have timeout 0; attributes and pages last as long as they are leased (`belief`,
-//!   `page_cache`), and a file that somebody may write to is opened for direct I/O.
-//! * A call that waits can be given up by a signal: at once if the caller is being killed or waits for a lock, soon if it is asked to
-//!   end, else after [`INTERRUPT_PATIENCE`], for a program that only has a timer running does not expect `EINTR` from `mkdir`.
+//! * No operation blocks. It is answered from memory before `serve` returns, or when a call completes.
+//! * A reply with a cache timeout is recorded (`inodes`) and sent while holding the *gate*.
+//!   [`FileSystem::stop_caching`] closes the gate, so no such reply is sent after the invalidation has begun.
+//! * On a shared volume, names have timeout 0, attributes and pages are cached as long as they are leased (`belief`,
+//!   `page_cache`), and a file that may be written is opened for direct I/O.
+//! * A signal cancels a waiting call: at once if the caller is being killed or waits for a lock, soon if the signal
+//!   asks it to terminate, and otherwise after [`INTERRUPT_PATIENCE`]. A program that merely runs a timer does not
+//!   expect `EINTR` from `mkdir`.
 //!
-//! A known limit: mapped pages follow another host's writes within a second, and not at once.
+//! Known limit: mapped pages show another host's writes within a second, not immediately.
 
 mod access_time;
 mod attributes;
@@ -53,7 +55,7 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 use waiting::{Patience, Waiting};
 
-/// Longest timeout given to the kernel, however long the lease: bounds what a stopped daemon can leave behind.
+/// The longest cache timeout given to the kernel, regardless of the lease. It bounds staleness if the worker stops.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Whether the kernel may cache.
@@ -72,20 +74,20 @@ pub struct FileSystem<V> {
     lockers: Lockers,
     gate: RwLock<Gate>,
     pages: Pages,
-    /// The kernel, and threads that may wait for its pages.
+    /// The kernel's cache, and the threads that may block while invalidating it.
     invalidator: OnceLock<Invalidator>,
-    /// Pages with their offsets that the kernel has handed over after the session's end, until they are taken for the quarantine.
+    /// Pages, with offsets, that the kernel wrote back after the session ended. `None` once taken for the quarantine.
     late: Mutex<Option<Vec<(InodeId, u64, Bytes)>>>,
-    /// The mount is about to be taken away from under its open files.
+    /// A forced unmount is imminent.
     cut_off: AtomicBool,
-    /// Until then the kernel may believe what an earlier process has told it, and nobody here knows what that was.
+    /// Until then the kernel may cache replies of the previous worker, of which this worker has no record.
     told_before: OnceLock<Instant>,
 }
 
-/// A file system behind the reference count that its completions need.
+/// A reference-counted file system, as call completions need it.
 pub type Shared<V> = Arc<FileSystem<V>>;
 
-/// The gate held open while an answer is built and sent, and how long that answer may be believed.
+/// Holds the gate while a reply is built and sent, and carries that reply's cache timeout.
 struct Pass<'a> {
     _gate: RwLockReadGuard<'a, Gate>,
     valid: Duration,
@@ -115,10 +117,10 @@ impl<V: Volume> FileSystem<V> {
         &self.volume
     }
 
-    /// Says which kernel is served, once it is known; without one (in tests) nothing has to be forgotten.
+    /// Sets the kernel cache to invalidate. Tests may run without one.
     ///
     /// # Errors
-    /// When a thread cannot be started.
+    /// If a thread cannot be started.
     pub fn set_kernel(&self, kernel: impl KernelCache) -> std::io::Result<()> {
         if self.invalidator.set(Invalidator::new(kernel)?).is_err() {
             tracing::error!("a file system serves one mount");
@@ -131,13 +133,13 @@ impl<V: Volume> FileSystem<V> {
     }
 
     fn forgotten(&self, inode: InodeId, count: u64) {
-        // Counts are too low for what an earlier process has told, and a file that is open has pages whatever they say.
+        // Lookup counts miss the previous worker's replies, so an open file may have pages even at zero.
         if self.known.forgotten(inode, count) && !self.handles.is_open(inode) {
             self.pages.forgotten(inode);
         }
     }
 
-    /// Closes the gate: answers carry timeout 0 from now on. Returns what the kernel may still believe, to be invalidated.
+    /// Closes the gate, so that replies carry timeout 0. Returns the inodes and names that the caller must invalidate.
     pub fn stop_caching(&self) -> (Vec<InodeId>, Vec<Name>) {
         let mut gate = write(&self.gate);
         gate.open = false;
@@ -153,8 +155,8 @@ impl<V: Volume> FileSystem<V> {
         write(&self.gate).open = true;
     }
 
-    /// Gives up waiting calls whose callers are being killed or asked to end, or were interrupted long ago, and calls that must not
-    /// take long. To be called a few times a second.
+    /// Cancels waiting calls that are overdue: the caller is being killed, was asked to terminate or was interrupted
+    /// long ago, or the call has a short deadline. Call this a few times a second.
     pub fn sweep_interrupted(&self) {
         for call in self.waiting.overdue() {
             self.volume.cancel(call);
@@ -166,12 +168,12 @@ impl<V: Volume> FileSystem<V> {
         (self.known.inode_count(), self.handles.count())
     }
 
-    /// Requests that wait for a call.
+    /// The number of requests that are waiting for a call.
     pub fn waiting_count(&self) -> usize {
         self.waiting.count()
     }
 
-    /// Starts a call for a request. An error answers the request; success is handed to `then`, which may ask further.
+    /// Starts a call for a request. An error becomes the reply; a success goes to `then`, which may make more calls.
     fn ask(
         self: &Arc<Self>,
         reply: Reply,
@@ -181,7 +183,7 @@ impl<V: Volume> FileSystem<V> {
         self.ask_within(reply, call, Patience::Long, then);
     }
 
-    /// As `ask`, for a call that is given up sooner than others.
+    /// Like `ask`, with a different cancellation policy.
     fn ask_within(
         self: &Arc<Self>,
         reply: Reply,
@@ -195,7 +197,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// As `ask`, errors included.
+    /// Like `ask`, but errors also go to `then`.
     fn ask_all(
         self: &Arc<Self>,
         reply: Reply,
@@ -205,7 +207,7 @@ impl<V: Volume> FileSystem<V> {
         self.ask_patiently(reply, call, Patience::Long, then);
     }
 
-    /// As `ask_all`, for a call that is given up sooner than others.
+    /// Like `ask_all`, with a different cancellation policy.
     fn ask_patiently(
         self: &Arc<Self>,
         reply: Reply,
@@ -215,7 +217,7 @@ impl<V: Volume> FileSystem<V> {
     ) {
         let unique = reply.unique();
         let killed = self.waiting.begin(unique, reply.pid(), patience);
-        // A call that follows belongs to the same request: a signal that came is not forgotten in between. A panic ends it, too.
+        // The guard drops after `then`, or on a panic, so a follow-up call still sees an earlier signal.
         let ended = Ended { fs: self.clone(), unique };
         let id = self.volume.call_for(unique, call, Box::new(move |result| then(&ended.fs, reply, result)));
         self.waiting.started(unique, id);
@@ -224,7 +226,7 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// A call whose answer has no value.
+    /// Makes a call whose reply has no value.
     fn ask_done(self: &Arc<Self>, reply: Reply, call: Call) {
         self.ask(reply, call, |_, reply, _| reply.done());
     }
@@ -235,7 +237,7 @@ impl<V: Volume> FileSystem<V> {
         Pass { _gate: gate, valid }
     }
 
-    /// An answer that names an inode; recorded, not yet sent.
+    /// Builds and records a lookup reply. The caller sends it.
     fn entry(&self, pass: &Pass<'_>, parent: InodeId, name: &[u8], attributes: Attributes) -> Entry {
         let attributes_valid = self.attributes_valid(pass, &attributes);
         self.known.looked_up(&attributes, attributes_valid, pass.valid.is_zero());
@@ -246,7 +248,7 @@ impl<V: Volume> FileSystem<V> {
         Entry { attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
     }
 
-    /// A name, present or absent, is about to be told; recorded. Returns its timeout.
+    /// Records a name, present or absent, that is about to be sent. Returns its cache timeout.
     fn tell_name(&self, pass: &Pass<'_>, parent: InodeId, name: &[u8]) -> Duration {
         let expires = self.kernel().is_none_or(|kernel| kernel.expires_names());
         let valid = if expires { pass.valid } else { pass.valid.min(UNEXPIRABLE_NAME_TIMEOUT) };
@@ -259,7 +261,7 @@ impl<V: Volume> FileSystem<V> {
         reply.finish(Ok(Answer::Entry(entry)));
     }
 
-    /// Attributes are about to be told; recorded. Returns for how long they may be believed.
+    /// Records attributes that are about to be sent. Returns their cache timeout.
     fn tell_attributes(&self, pass: &Pass<'_>, attributes: &Attributes) -> Duration {
         let valid = self.attributes_valid(pass, attributes);
         self.known.told_attributes(attributes, valid, pass.valid.is_zero());
@@ -272,7 +274,7 @@ impl<V: Volume> FileSystem<V> {
         reply.finish(Ok(Answer::Attributes(attributes, valid)));
     }
 
-    /// A write took the set-id bits, which its answer does not tell: the kernel is to ask again.
+    /// Invalidates the attributes after a write cleared the set-id bits, because a WRITE reply carries no mode.
     fn set_ids_cleared(&self, inode: InodeId) {
         if self.known.set_ids_cleared(inode)
             && let Some(kernel) = self.kernel()
@@ -288,7 +290,7 @@ impl<V: Volume> FileSystem<V> {
     }
 }
 
-/// Says that a request does not wait for a call any more, when it is dropped.
+/// Marks the end of a request's call when dropped.
 struct Ended<V: Volume> {
     fs: Shared<V>,
     unique: u64,
@@ -300,13 +302,13 @@ impl<V: Volume> Drop for Ended<V> {
     }
 }
 
-/// What the kernel asked cannot be put into a call.
+/// Fails a request for which the client returned the wrong kind of reply.
 fn unexpected(reply: Reply) {
     tracing::error!(unique = reply.unique(), "the client answered with something else than was asked");
     reply.error(Errno::IO);
 }
 
-/// A name from the kernel; answers the request if it is none.
+/// Validates a name from the kernel, and fails the request if it is invalid.
 fn name_of(bytes: &[u8], reply: Reply) -> Option<(FileName, Reply)> {
     match FileName::new(bytes) {
         Ok(name) => Some((name, reply)),
@@ -317,7 +319,7 @@ fn name_of(bytes: &[u8], reply: Reply) -> Option<(FileName, Reply)> {
     }
 }
 
-/// Serves a file system behind its reference count.
+/// Adapts a shared file system to [`Service`].
 pub struct Server<V>(pub Shared<V>);
 
 impl<V: Volume> Service for Server<V> {
@@ -410,7 +412,7 @@ impl<V: Volume> Service for Server<V> {
     }
 }
 
-/// Whether an attribute is an access control list, and if so, whether it is a default one.
+/// `Some` if the name is that of an ACL: true for the default ACL, false for the access ACL.
 fn acl_of(name: &[u8]) -> Option<bool> {
     if name == ACCESS { Some(false) } else { (name == DEFAULT).then_some(true) }
 }

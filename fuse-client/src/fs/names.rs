@@ -117,7 +117,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// What is gone with its last name can still be asked for by whoever has it open, or is in it.
+    /// Keeps the attributes of a removed inode, which may still be open or be a working directory.
     fn removed(&self, answered: Answered) {
         if let Answered::Removed(Some(gone)) = answered {
             self.known.gone(gone);
@@ -131,10 +131,10 @@ impl<V: Volume> FileSystem<V> {
             0 => RenameMode::Replace,
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
-            // Whiteouts are for the upper layer of an overlay; no file system has to have them.
+            // Whiteouts are optional: only the upper layer of an overlay needs them.
             _ => return reply.error(Errno::INVAL),
         };
-        // The kernel's entries move with their timeouts: what it believed of the old name it now believes of the new one.
+        // The kernel moves a cached entry with its timeout, so the new name is now cached.
         let mut believed = vec![(to.0, to_name.clone())];
         if mode == RenameMode::Exchange {
             believed.push((from.0, from_name.clone()));

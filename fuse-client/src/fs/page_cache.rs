@@ -1,10 +1,11 @@
-//! The kernel's pages while other hosts have the volume, too (docs/design-mount.md).
+//! The kernel's page cache on a shared volume (docs/design-mount.md).
 //!
-//! They last as long as the lease on their file. A recall takes the attributes back at once and has a thread drop the pages; nobody elsewhere waits
-//! for that thread. `read(2)` goes past them, unless nobody may write to the file.
+//! Pages are valid as long as the lease on their file. A recall invalidates the attributes at once and drops the pages
+//! on a background thread, for which other hosts do not wait. `read(2)` bypasses the cache unless the file is
+//! unwritable.
 //!
-//! Appends go past them on every mount that another host can join. The kernel splits a cached write at a page boundary, another host's append
-//! could land between the parts, and an open file cannot switch to direct I/O later.
+//! Appends bypass it on every mount that another host can join. The kernel splits a cached write at a page boundary,
+//! another host's append could land between the parts, and an open file cannot switch to direct I/O later.
 
 use super::files::{O_APPEND, access_mode};
 use super::{FileSystem, Pass, Shared, Volume};
@@ -15,10 +16,10 @@ use holdfast_wire::namespace::Attributes;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Bits of a mode that let somebody write.
+/// The write permission bits of a mode.
 const WRITABLE: u16 = 0o222;
 
-/// A request during which no drop of a file's pages begins.
+/// Guard for an in-flight request, which defers background drops of the file's pages.
 pub(super) struct Busy<V: Volume>(Shared<V>, InodeId);
 
 impl<V: Volume> Drop for Busy<V> {
@@ -28,7 +29,7 @@ impl<V: Volume> Drop for Busy<V> {
 }
 
 impl<V: Volume> FileSystem<V> {
-    /// How the kernel is to treat the pages of a file that is opened. `keep`: as [`holdfast_client::Reply::Opened`] says.
+    /// Decides how the kernel caches a file being opened. `keep` comes from [`holdfast_client::Reply::Opened`].
     pub(super) fn hints(&self, pass: &Pass<'_>, file: &Attributes, flags: u32, keep: bool) -> OpenHints {
         let access = access_mode(flags);
         let appends = access != libc::O_RDONLY && flags & O_APPEND != 0;
@@ -38,24 +39,26 @@ impl<V: Volume> FileSystem<V> {
             return OpenHints { direct, keep_pages: are_right || self.writes_back() };
         }
         let is_quiet = keep && self.volume.page_lease(file.inode) == PageLease::Shared;
-        // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in any case.
+        // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in any
+        // case.
         let may_bypass = access == libc::O_WRONLY || self.kernel().is_none_or(|kernel| kernel.maps_direct_files());
-        // How a file was opened cannot be changed when a writer comes.
+        // An open file cannot switch to direct I/O when a writer appears later.
         let direct = appends || (may_bypass && (!is_quiet || file.mode & WRITABLE != 0));
         OpenHints { direct, keep_pages: is_quiet && self.pages.knows(file.inode) && self.pages.opened(file.inode) }
     }
 
-    /// A request is about to fill pages with `length` bytes at `offset`.
+    /// Registers a request that will fill the page cache with `length` bytes at `offset`.
     pub(super) fn fill(self: &Arc<Self>, inode: InodeId, offset: u64, length: u64) -> Busy<V> {
         self.pages.request_begins(inode, Some(offset.saturating_add(length)));
         self.is_leased(inode);
         Busy(self.clone(), inode)
     }
 
-    /// Calls `answer` when no page shows what a direct write has replaced: `length` bytes at `offset`, or all from there on.
+    /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
+    /// everything from there on.
     ///
-    /// Mappings and `sendfile` use pages however the file was opened. A last page that was filled before an append ends in zeros, which they
-    /// would take for data as soon as the kernel raises the size.
+    /// Mappings and `sendfile` use the page cache however the file was opened. A last page that was filled before an
+    /// append ends in zeros, which they would read as data as soon as the kernel raises the size.
     pub(super) fn after_direct_write(
         &self,
         inode: InodeId,
@@ -72,7 +75,7 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// A request asks for attributes. `None`: of something that has no pages.
+    /// Registers a request for attributes. Returns `None` if the inode has no cached pages.
     pub(super) fn look(self: &Arc<Self>, inode: InodeId) -> Option<Busy<V>> {
         self.pages.knows(inode).then(|| {
             self.pages.request_begins(inode, None);
@@ -80,7 +83,7 @@ impl<V: Volume> FileSystem<V> {
         })
     }
 
-    /// Whether a file's pages would be called back. If not, they are stale from now on.
+    /// Whether a lease covers the file's pages. If not, marks them stale.
     fn is_leased(&self, inode: InodeId) -> bool {
         let leased = self.writes_back() || self.volume.page_lease(inode) != PageLease::None;
         if !leased {
@@ -89,7 +92,7 @@ impl<V: Volume> FileSystem<V> {
         leased
     }
 
-    /// Has `tell` answer that request, so that no page that is older than the attributes is left when its caller goes on.
+    /// Calls `tell` to answer the request from `look`, so that its caller sees no page older than the attributes.
     pub(super) fn after_pages(
         &self,
         look: Option<Busy<V>>,
@@ -109,20 +112,21 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// The lease on a file has ended.
+    /// Drops a file's pages, or schedules that, after its lease has ended.
     pub(super) fn recall_pages(self: &Arc<Self>, inode: InodeId) {
         if !self.writes_back() && self.pages.recalled(inode, Instant::now()) {
             self.drop_pages(inode);
         }
     }
 
-    /// Drops pages that are due. To be called a few times a second.
+    /// Drops the stale pages that are due. Call this a few times a second.
     pub fn sweep_pages(self: &Arc<Self>) {
         self.pages.due(Instant::now()).into_iter().for_each(|inode| self.drop_pages(inode));
     }
 
     fn drop_pages(self: &Arc<Self>, inode: InodeId) {
-        // None could be filled again: programs that run from the mount would die of SIGBUS, whatever `on_lost` says.
+        // Once the session is over, pages cannot be refilled. Dropping them would kill programs that run from the mount
+        // with SIGBUS, regardless of `on_lost`.
         if let Some(threads) = self.invalidator.get().filter(|_| !self.volume.is_over()) {
             let fs = self.clone();
             threads.start(move |kernel| {

@@ -1,10 +1,11 @@
-//! Takes set-id bits and file capabilities from a file whose bytes or owner change, as Linux does.
+//! Clears set-id bits and file capabilities when a file's data or owner changes, as Linux does.
 //!
 //! With `HANDLE_KILLPRIV_V2` the kernel leaves that to us. The rules:
-//! * Capabilities go with every change of the bytes, also by root. (For a change of owner the kernel removes them itself.)
-//! * Without `CAP_FSETID`, set-user-id goes, and set-group-id if the group may execute the file or the caller is not in the group.
+//! * Every data change removes the capabilities, even for root. (On a change of owner the kernel removes them itself.)
+//! * Without `CAP_FSETID`, set-user-id is cleared. So is set-group-id, if the file is group-executable or the caller is
+//!   not in the group.
 //!
-//! A write to a file without privileges costs no call: the client knows that from memory.
+//! A write to a file without privileges costs no extra call, because the client caches that fact.
 
 use super::{FileSystem, Volume, unexpected};
 use crate::credentials::{Capability, Credentials};
@@ -31,7 +32,8 @@ impl Changer {
         self.keeps_set_ids.unwrap_or_else(|| Credentials::of(self.caller).has(Capability::KeepSetIds))
     }
 
-    /// The mode to set if the file loses a set-group-id bit that `clear_set_ids` would leave: one without the group's right to execute.
+    /// The mode to set if the file must lose a set-group-id bit that `clear_set_ids` would leave, because the file is
+    /// not group-executable.
     pub(super) fn mode_for_outsider(self, file: Privileges) -> Option<u16> {
         let left = without_set_ids(file.mode);
         let loses = left & SET_GROUP_ID != 0
@@ -41,7 +43,7 @@ impl Changer {
         loses.then_some(left & !SET_GROUP_ID)
     }
 
-    /// The change that takes the set-id bits, if the file loses any.
+    /// The change that clears the set-id bits, if the file loses any.
     fn clearing(self, file: Privileges) -> Option<SetAttributes> {
         let mode = self.mode_for_outsider(file);
         let loses = mode.is_some() || (without_set_ids(file.mode) != file.mode && !self.is_privileged());
@@ -71,7 +73,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    /// Takes from a file all that a change of its bytes takes, then calls `then`.
+    /// Clears the privileges that a data change removes, then calls `then`.
     pub(super) fn drop_privileges(
         self: &Arc<Self>,
         reply: Reply,
@@ -84,7 +86,7 @@ impl<V: Volume> FileSystem<V> {
                 return fs.drop_capability(reply, inode, file.capability, then);
             };
             fs.ask(reply, Call::SetAttributes { inode, set }, move |fs, reply, _| {
-                // The answer to the request does not carry the mode.
+                // The reply to this request does not carry the mode.
                 if let Some(kernel) = fs.kernel() {
                     kernel.forget_attributes(inode);
                 }
@@ -109,14 +111,14 @@ impl<V: Volume> FileSystem<V> {
             Ok(_) | Err(ClientError::Namespace(NamespaceError::NoAttribute)) => then(fs, reply),
             Err(error) => reply.error(errno::of_client(&error)),
         };
-        // The client caches that there is none; a removal would always be a proposal.
+        // The client caches the attribute's absence, whereas a removal always costs a Raft proposal.
         self.ask_all(reply, Call::GetXattr { inode, name: name() }, move |fs, reply, found| match found {
             Ok(_) => fs.ask_all(reply, Call::RemoveXattr { inode, name: name() }, finish),
             Err(_) => finish(fs, reply, found),
         });
     }
 
-    /// Before a write: takes what the write's own `clear_set_ids` does not. `seen` is what the client remembers of the file.
+    /// Before a write, clears what the write's own `clear_set_ids` does not. `seen` is the client's cached state.
     pub(super) fn before_write(
         self: &Arc<Self>,
         reply: Reply,
@@ -132,7 +134,7 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// After a write: takes what another host had given the file since it was `seen`. The write has refreshed the client's memory.
+    /// After a write, clears privileges that another host added since `seen`. The write refreshed the client's cache.
     pub(super) fn after_write(
         self: &Arc<Self>,
         reply: Reply,

@@ -1,8 +1,8 @@
-//! Going on with a kernel that an earlier process has served.
+//! Resuming a mount that a previous worker served.
 //!
-//! What that one had told the kernel (names, attributes, for at most [`TIMEOUT_MAX`]) is not on record: it would cost more than it is worth.
-//! So until those have run out nobody is told that the kernel believes nothing ([`FileSystem::told_before`]). Pages are another matter: they
-//! belong to files that are open, and those are known.
+//! The names and attributes that it let the kernel cache, for at most [`TIMEOUT_MAX`], are not journalled, because that
+//! would cost too much. Until they expire, this worker must not report the kernel's cache as empty
+//! ([`FileSystem::told_before`]). Pages need no such wait: they belong to open files, which are journalled.
 
 use super::{FileSystem, TIMEOUT_MAX, Volume};
 use crate::survival::Store;
@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl<V: Volume> FileSystem<V> {
-    /// What another process needs to go on is on record from now on.
+    /// Starts recording open files and lock owners in the recovery journal.
     pub fn remember(&self, store: &Arc<Store>) {
         self.handles.remember(store.clone());
         self.lockers.remember(store.clone());
     }
 
-    /// Takes over from an earlier process.
+    /// Restores the state of the previous worker.
     pub fn take_over(self: &Arc<Self>, store: &Arc<Store>) {
         let memory = store.memory();
         let open = self.handles.restore(&memory);
@@ -27,7 +27,7 @@ impl<V: Volume> FileSystem<V> {
         self.lockers.restore(&memory);
         let _ = self.told_before.set(Instant::now() + TIMEOUT_MAX);
         self.remember(store);
-        // The kernel tells of the end of an open file once: what was locked through it may not have been given back yet.
+        // The kernel sends RELEASE only once, and the previous worker may have died before it released the locks.
         for (inode, handle) in self.lockers.handles() {
             if !open.iter().any(|open| open.handle == HandleId(handle)) {
                 self.unlock_released(inode, handle);
@@ -35,7 +35,7 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// Until when the kernel may believe what is not known here, if that is still so.
+    /// When the previous worker's replies expire from the kernel's cache, or `None` if they already have.
     pub fn told_before(&self) -> Option<Instant> {
         self.told_before.get().copied().filter(|until| *until > Instant::now())
     }

@@ -1,43 +1,43 @@
-//! What the file system needs of the cluster: calls with answers, and for how long answers hold.
+//! The file system's interface to the cluster: asynchronous calls, and how long their results may be cached.
 //!
-//! The one implementation that counts is [`holdfast_client::Client`]; tests bring a volume in memory.
+//! [`holdfast_client::Client`] is the production implementation. Tests use an in-memory volume.
 
 use holdfast_client::{Call, CallId, Client, ClientError, PageLease, Privileges, Reply};
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
 
-/// Takes the answer to a call.
+/// The completion callback of a call.
 pub type Done = Box<dyn FnOnce(Result<Reply, ClientError>) + Send>;
 
 /// A mounted volume.
 pub trait Volume: Send + Sync + 'static {
-    /// Starts a call. `done` is called exactly once: before this returns if the answer lay in memory, else later on another thread.
-    /// `done` may start further calls. Ids rise.
+    /// Starts a call. `done` runs exactly once: before this returns if the result is cached, otherwise later on another
+    /// thread. `done` may start further calls. Call ids increase.
     fn call(&self, call: Call, done: Done) -> CallId;
-    /// As [`Volume::call`], for a request of the kernel's: another process may go on with it, and makes its calls again under this number.
+    /// Like [`Volume::call`], for a kernel request. A worker that resumes the request repeats its calls under this id.
     fn call_for(&self, _request: u64, call: Call, done: Done) -> CallId {
         self.call(call, done)
     }
-    /// Gives a call up: it completes now, as interrupted, unless it has completed already.
+    /// Cancels a call. Unless it has already completed, it completes now as interrupted.
     fn cancel(&self, id: CallId);
-    /// Whose mount this is.
+    /// The mount's session.
     fn session(&self) -> Option<SessionId>;
-    /// For how long an answer given now may be cached by the kernel; zero: not at all.
+    /// How long the kernel may cache a reply sent now. Zero forbids caching.
     fn cache_ttl(&self) -> Duration;
-    /// While that is zero, since other hosts have the volume, too: for how long the kernel may believe these attributes.
+    /// How long the kernel may cache these attributes on a shared volume, where `cache_ttl` is zero.
     fn leased_for(&self, _attributes: &Attributes) -> Duration {
         Duration::ZERO
     }
-    /// Why the kernel may keep pages of a file that are filled now.
+    /// The lease that covers pages of a file that are filled now.
     fn page_lease(&self, _inode: InodeId) -> PageLease {
         if self.cache_ttl().is_zero() { PageLease::None } else { PageLease::Exclusive }
     }
-    /// The privileges of a file that is in use here, from memory.
+    /// The cached privileges of a file that is in use on this mount.
     fn privileges(&self, _inode: InodeId) -> Option<Privileges> {
         None
     }
-    /// Whether the next read of a file that shows these attributes moves its access time.
+    /// Whether the next read of a file with these attributes updates its access time.
     fn awaits_read(&self, _attributes: &Attributes) -> bool {
         false
     }
@@ -45,11 +45,11 @@ pub trait Volume: Send + Sync + 'static {
     fn is_exclusive(&self) -> bool {
         false
     }
-    /// Whether the session is over, for ever.
+    /// Whether the session has ended permanently.
     fn is_over(&self) -> bool {
         false
     }
-    /// The kernel caches nothing any more, as `Notice::StopCaching` with this event asked.
+    /// Reports that the kernel's cache is empty, as `Notice::StopCaching` with this event requested.
     fn invalidated(&self, event: u64);
 }
 

@@ -1,11 +1,13 @@
-//! Requests that wait for the cluster, so that a signal can end the wait.
+//! Tracks requests that wait for the cluster, so that a signal can end the wait.
 //!
-//! The kernel tells of a signal once, by `INTERRUPT`, whatever the signal; a process that is being killed stays until its request is
-//! answered. So the thread that waits is looked at (`/proc`): one with SIGKILL pending is let go at once (a signal that nobody
-//! handles and that ends the process, Ctrl-C too, is turned into SIGKILL for each of its threads); one that handles a signal by which it
-//! is asked to end, soon; any other after a while.
+//! The kernel sends one `INTERRUPT` per request, without naming the signal, and a killed process cannot exit until its
+//! request is answered. So this module inspects the waiting thread in `/proc`:
+//! * With SIGKILL pending, the call is cancelled at once. The kernel turns any unhandled fatal signal, including
+//!   Ctrl-C, into SIGKILL for each thread.
+//! * With a handled termination signal pending, it is cancelled soon.
+//! * After any other signal, it is cancelled after a longer delay.
 //!
-//! A request may take several calls, one after the other. It is one request: what is known of it is kept until the last has ended.
+//! A request may make several calls in sequence. Its state is kept until the last one ends.
 
 use crate::sync::lock;
 use holdfast_client::CallId;
@@ -13,50 +15,50 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// How long a call goes on after a signal that does not ask its caller to end; then it fails with `EINTR`.
+/// How long a call continues after a signal that does not ask for termination. It then fails with `EINTR`.
 pub const INTERRUPT_PATIENCE: Duration = Duration::from_secs(10);
-/// The same after SIGINT, SIGTERM or SIGQUIT that the caller handles: programs that are asked to end while the cluster works do not
-/// notice, and when it does not they end within a second.
+/// The same after a handled SIGINT, SIGTERM or SIGQUIT. With a healthy cluster the program sees no error, and otherwise
+/// it can exit within a second.
 const END_PATIENCE: Duration = Duration::from_millis(300);
-/// How long a call may take whose caller should not wait for a cluster that is out of reach.
+/// The deadline of a call whose caller should not wait for an unreachable cluster.
 const SHORT: Duration = Duration::from_millis(300);
-/// Interrupts remembered that came before their request was read (by another thread); more are forgotten.
+/// Limit on remembered interrupts that overtook their request on another thread.
 const EARLY_MAX: usize = 256;
 
-/// How soon a call is given up.
+/// When a waiting call is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// When its caller is being killed or asked to end, or some time after another signal.
+    /// When its caller is being killed or asked to terminate, or some time after another signal.
     Long,
-    /// With the first signal: it waits for something that may never come.
+    /// On the first signal, because the wait may never end.
     None,
-    /// Soon, signal or no signal.
+    /// After a short deadline, even without a signal.
     Short,
-    /// As `Long`, but a caller that unmounts does not wait: `umount(8)` asks about the mount point, and does without an answer.
+    /// Like `Long`, but `umount(8)` does not wait. It queries the mount point, and works without the result.
     LongUnlessUnmounting,
-    /// As `Long`, but a process that a signal has killed does not wait while it closes its files: no further signal reaches it.
+    /// Like `Long`, but a killed process does not wait while it closes its files, because no further signal reaches it.
     LongUnlessKilled,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Request {
     pid: u32,
-    /// Calls that have begun and not ended. More than one only while one begins the next.
+    /// Calls in flight. More than one only while a completion starts the next call.
     calls: u32,
     call: Option<CallId>,
     patience: Patience,
-    /// When its present call began.
+    /// When the current call began.
     begun: Instant,
     interrupted: Option<Instant>,
 }
 
 impl Request {
-    /// Whether it must be looked at from time to time.
+    /// Whether the periodic sweep must check this request.
     fn is_watched(&self) -> bool {
         self.interrupted.is_some() || !matches!(self.patience, Patience::Long | Patience::None)
     }
 
-    /// Whether to give it up now.
+    /// Whether to cancel it now.
     fn is_over(&self) -> bool {
         match self.patience {
             Patience::Short if self.begun.elapsed() >= SHORT => return true,
@@ -84,7 +86,7 @@ struct State {
 }
 
 impl State {
-    /// Changes a request, and keeps count of those that are watched.
+    /// Updates a request and the count of watched requests.
     fn change(&mut self, unique: u64, change: impl FnOnce(&mut Request)) -> Option<Request> {
         let request = self.requests.get_mut(&unique)?;
         let before = usize::from(request.is_watched());
@@ -94,12 +96,12 @@ impl State {
     }
 }
 
-/// The requests that wait.
+/// The waiting requests.
 #[derive(Debug, Default)]
 pub struct Waiting(Mutex<State>);
 
 impl Waiting {
-    /// A request is about to wait for a call, perhaps not its first. True: a signal has come that ends the wait at once.
+    /// Registers the start of a request's next call. Returns true if an earlier signal cancels it at once.
     pub fn begin(&self, unique: u64, pid: u32, patience: Patience) -> bool {
         let mut state = lock(&self.0);
         let early = !state.early.is_empty() && state.early.remove(&unique);
@@ -117,12 +119,12 @@ impl Waiting {
         request.is_some_and(|request| request.interrupted.is_some() && request.is_over())
     }
 
-    /// It waits for this call. Calls of one request follow each other, so the greatest id is the present one.
+    /// Records the call's id. A request's calls are sequential, so the highest id is the current call.
     pub fn started(&self, unique: u64, call: CallId) {
         lock(&self.0).change(unique, |request| request.call = request.call.max(Some(call)));
     }
 
-    /// A call of it has ended, and what came of it is done: it is answered, or waits for the next call.
+    /// Registers that a call's completion has run: the request is answered, or waits for its next call.
     pub fn end(&self, unique: u64) {
         let mut state = lock(&self.0);
         let request = state.change(unique, |request| request.calls -= 1);
@@ -133,12 +135,12 @@ impl Waiting {
         }
     }
 
-    /// How many wait.
+    /// The number of waiting requests.
     pub fn count(&self) -> usize {
         lock(&self.0).requests.len()
     }
 
-    /// A signal arrived. The call to give up at once, if there is one.
+    /// Records a signal. Returns the call to cancel at once, if any.
     pub fn interrupted(&self, unique: u64) -> Option<CallId> {
         let mut state = lock(&self.0);
         let request = state.change(unique, |request| {
@@ -169,14 +171,14 @@ impl Waiting {
     }
 }
 
-/// What signals wait for a thread until its request is answered.
+/// The signals pending for a waiting thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pending {
-    /// It is being killed, or gone.
+    /// The thread is being killed, or is gone.
     Kill,
-    /// It is asked to end, and handles that.
+    /// A termination signal that the thread handles.
     End,
-    /// Something else, or nothing.
+    /// Another signal, or none.
     Other,
 }
 

@@ -1,8 +1,9 @@
 //! Keeps SQLite's WAL index (`*-shm`) open on one host at a time.
 //!
-//! SQLite's connections coordinate through a shared mapping of that file. Mappings on two hosts are not coherent, so each host would commit by
-//! a stale index and overwrite the other's transactions. The mount gives such a file `holdfast.open=exclusive` when it creates it, and before it
-//! opens one for writing that has no rule of its own. The metadata service then refuses the second host with `EBUSY`, for reading too.
+//! SQLite's connections coordinate through a shared mapping of that file. Mappings on two hosts are not coherent, so
+//! each host would commit by a stale index and overwrite the other's transactions. The mount gives such a file
+//! `holdfast.open=exclusive` when it creates it, and before it opens one for writing that has no rule of its own. The
+//! metadata service then refuses the second host with `EBUSY`, for reading too.
 
 use super::{FileSystem, Volume};
 use crate::device::Reply;
@@ -26,7 +27,7 @@ fn make_exclusive(inode: InodeId, mode: XattrMode) -> Call {
 }
 
 impl<V: Volume> FileSystem<V> {
-    /// Makes an index exclusive that was just created and opened as `handle`; then calls `then`.
+    /// Makes an index that was just created and opened as `handle` exclusive, then calls `then`.
     pub(super) fn guard_new_wal_index(
         self: &Arc<Self>,
         reply: Reply,
@@ -36,7 +37,8 @@ impl<V: Volume> FileSystem<V> {
     ) {
         let call = make_exclusive(inode, XattrMode::Set);
         if !self.volume.cache_ttl().is_zero() {
-            // The only mount need not wait for a commit: a host that arrives sooner sets the rule itself before it opens the file.
+            // The only mount need not wait for the commit. A host that arrives sooner sets the rule itself before it
+            // opens the file.
             self.volume.call(call, Box::new(drop));
             return then(self, reply);
         }

@@ -1,7 +1,8 @@
-//! The kernel's write-back cache, on exclusive mounts that ask for it (docs/design-mount.md).
+//! The kernel's write-back cache, on exclusive mounts that enable it (docs/design-mount.md).
 //!
-//! The kernel keeps what is written, and owns the sizes and times of files. It hands pages over at `close` and `fsync`, so only files that are open
-//! for writing have any that are dirty. `write(2)` still asks for attributes that have expired: that is where a zombie gets its error.
+//! The kernel buffers writes, and owns file sizes and times. It writes pages back at `close` and `fsync`, so only files
+//! that are open for writing have dirty pages. `write(2)` still refreshes expired attributes, which is where a zombie
+//! gets its error.
 
 use super::{FileSystem, Volume};
 use crate::device::{NewAttributes, Reply};
@@ -15,24 +16,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl<V: Volume> FileSystem<V> {
-    /// Whether the kernel keeps what is written.
+    /// Whether the kernel's write-back cache is enabled.
     pub fn writes_back(&self) -> bool {
         self.kernel().is_some_and(|kernel| kernel.writes_back())
     }
 
-    /// Whether it may have something that it has not handed over.
+    /// Whether the kernel may have dirty pages.
     pub fn may_have_dirty_pages(&self) -> bool {
         !self.handles.mappable().is_empty()
     }
 
-    /// Has it hand that over page by page, and drop it: slow, but it needs no way into the mount. Blocks.
+    /// Makes the kernel write back and drop those pages one by one. Slow, but needs no path into the mount. Blocks.
     pub fn launder(&self) {
         if let Some(kernel) = self.kernel() {
             self.handles.mappable().into_iter().for_each(|inode| kernel.forget_inode(inode));
         }
     }
 
-    /// The mount is about to be taken away by force: the kernel takes no more writes, and hands over those that it has. Blocks.
+    /// Prepares a forced unmount: makes further writes fail, and has the kernel write back its dirty pages. Blocks.
     pub fn stop_writers(self: &Arc<Self>) {
         if self.writes_back() {
             self.cut_off.store(true, Ordering::SeqCst);
@@ -42,8 +43,8 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// Attributes with which the kernel may begin to know a file. It goes on by a clock that is up to a tick behind ours, and the time of change
-    /// must not go back.
+    /// Caps the ctime in a lookup reply at the kernel's coarse clock. That clock is up to a tick behind ours and stamps
+    /// later changes, and the ctime must not go backwards.
     pub(super) fn by_kernel_clock(&self, mut attributes: Attributes) -> Attributes {
         if self.writes_back() && attributes.kind == FileKind::File {
             let now = clock_gettime(ClockId::RealtimeCoarse);
@@ -52,15 +53,15 @@ impl<V: Volume> FileSystem<V> {
         attributes
     }
 
-    /// Serves a change of attributes by which the kernel only hands over the times that it keeps. Gives any other back.
+    /// Serves a SETATTR that only writes back the kernel's cached times. For any other, returns the reply unused.
     pub(super) fn take_times(self: &Arc<Self>, reply: Reply, inode: InodeId, new: &NewAttributes) -> Option<Reply> {
         let alone = self.writes_back() && super::is_empty(&NewAttributes { mtime: None, ..*new });
         let Some(SetTime::At(mtime)) = new.mtime.filter(|_| alone) else { return Some(reply) };
         if let Some(last) = self.known.last_of(inode) {
-            // It follows each `unlink`.
+            // The kernel sends this after each `unlink`.
             self.answer_attributes(reply, last);
         } else if new.handle.is_some() {
-            // It comes before each `fsync`, which would be two trips. futimens(3) names no handle.
+            // This precedes each `fsync`, which would otherwise take two round trips. futimens(3) names no handle.
             self.ask(reply, Call::SetWriteTime { inode, mtime }, move |fs, reply, _| {
                 fs.get_attributes(reply, inode, None)
             });
@@ -70,14 +71,14 @@ impl<V: Volume> FileSystem<V> {
         None
     }
 
-    /// Pages were handed over when the session was over.
+    /// Saves pages that the kernel wrote back after the session ended.
     pub(super) fn came_too_late(&self, inode: InodeId, offset: u64, data: Bytes) {
         if let Some(late) = &mut *lock(&self.late) {
             late.push((inode, offset, data));
         }
     }
 
-    /// The session is over: adds what the kernel had kept to what the client has lost. Returns how many bytes that is. Blocks.
+    /// After the session has ended, adds the kernel's dirty pages to `lost`. Returns the bytes added. Blocks.
     pub fn add_dirty_pages(&self, lost: &mut Vec<LostFile>) -> u64 {
         if self.writes_back() {
             self.launder();

@@ -1,8 +1,8 @@
-//! Shared memory of which another process reads what this one has written: the record of a mount, and the requests at hand.
+//! Shared memory that the next worker can read: the recovery journal and the request buffers.
 //!
 //! Invariants:
-//! * Bytes are copied in and out; the one reference into the mapping is a [`Window`], and windows do not overlap anything that is copied.
-//! * The file never shrinks (sealed), so no access to the mapping can fault.
+//! * Bytes are copied in and out. Only a [`Window`] refers into the mapping, and windows never overlap a copied range.
+//! * The file is sealed against shrinking, so no access to the mapping can fault.
 
 #![allow(unsafe_code)]
 
@@ -13,14 +13,14 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The memory.
+/// A mapped memfd.
 #[derive(Debug)]
 pub struct Region {
     map: MmapRaw,
     file: File,
 }
 
-/// An anonymous file of zeros whose length never changes.
+/// Creates a zero-filled memfd with a sealed length.
 pub(super) fn sealed(name: &str, length: usize) -> std::io::Result<File> {
     let file = File::from(rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.set_len(length as u64)?;
@@ -28,38 +28,38 @@ pub(super) fn sealed(name: &str, length: usize) -> std::io::Result<File> {
     Ok(file)
 }
 
-/// Maps all of such a file.
+/// Maps the whole file.
 pub(super) fn map(file: &File) -> std::io::Result<MmapRaw> {
     let length = usize::try_from(file.metadata()?.len()).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
     let map = MmapOptions::new().len(length).map_raw(file)?;
-    // What users write has no place in a core dump, which would read in all of it, holes too, while calls wait.
+    // Keep user data out of core dumps. A dump would also fault in the whole file, holes included, while calls wait.
     map.advise(Advice::DontDump)?;
     Ok(map)
 }
 
 impl Region {
-    /// Zeros, taken from the system as they are touched.
+    /// A zero-filled region. Memory is committed on first touch.
     ///
     /// # Errors
-    /// When the system has no anonymous files, or no address space.
+    /// If the memfd cannot be created or mapped.
     pub fn new(name: &str, length: usize) -> std::io::Result<Self> {
         Self::adopt(sealed(name, length)?)
     }
 
-    /// The memory of an earlier process.
+    /// Adopts the previous worker's region.
     ///
     /// # Errors
-    /// When it cannot be mapped.
+    /// If the file cannot be mapped.
     pub fn adopt(file: File) -> std::io::Result<Self> {
         Ok(Self { map: map(&file)?, file })
     }
 
-    /// The file, to be held by somebody else.
+    /// The file, for the supervisor to hold.
     pub fn file(&self) -> &File {
         &self.file
     }
 
-    /// Bytes in all.
+    /// The size in bytes.
     pub fn len(&self) -> usize {
         self.map.len()
     }
@@ -72,8 +72,8 @@ impl Region {
     pub fn read(&self, at: usize, length: usize) -> Vec<u8> {
         self.check(at, length);
         let mut bytes = vec![0; length];
-        // SAFETY: the range lies within the mapping, which lives as long as `self`; `bytes` is as long and apart from it. Nobody writes the
-        // range meanwhile: the record has one owner, who holds a lock.
+        // SAFETY: the range lies within the mapping, which lives as long as `self`. `bytes` has the same length and
+        // does not overlap it. There is no concurrent write: the journal has one owner, which holds a lock.
         unsafe { std::ptr::copy_nonoverlapping(self.map.as_ptr().add(at), bytes.as_mut_ptr(), length) };
         bytes
     }
@@ -81,41 +81,42 @@ impl Region {
     /// Copies bytes in.
     pub fn write(&self, at: usize, bytes: &[u8]) {
         self.check(at, bytes.len());
-        // SAFETY: as in `read`, the other way round.
+        // SAFETY: as in `read`, with source and destination swapped.
         unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.map.as_mut_ptr().add(at), bytes.len()) };
     }
 
     fn word(&self, at: usize) -> &AtomicU64 {
         assert!(at.is_multiple_of(8), "a word lies at a multiple of 8, not at {at}");
         self.check(at, 8);
-        // SAFETY: the word lies within the mapping, which lives as long as the reference, and at a multiple of its size (the mapping begins
-        // with a page). Words that are used so are copied by nobody else at the same time.
+        // SAFETY: the word lies within the mapping, which outlives the reference, and is aligned because the mapping is
+        // page-aligned. Words accessed this way are never copied concurrently.
         unsafe { AtomicU64::from_ptr(self.map.as_mut_ptr().add(at).cast()) }
     }
 
-    /// Reads a word, and what was written before it.
+    /// Reads a word with acquire ordering.
     pub fn load(&self, at: usize) -> u64 {
         self.word(at).load(Ordering::Acquire)
     }
 
-    /// Writes a word after everything that was written before.
+    /// Writes a word with release ordering.
     pub fn store(&self, at: usize, value: u64) {
         self.word(at).store(value, Ordering::Release);
     }
 
-    /// Makes whole pages zeros, and gives their memory back.
+    /// Zeroes whole pages and frees their memory.
     ///
     /// # Errors
-    /// When the system cannot.
+    /// If punching the hole fails.
     pub fn clear(&self, at: usize, length: usize) -> std::io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         Ok(rustix::fs::fallocate(&self.file, flags, at as u64, length as u64)?)
     }
 
-    /// A part that somebody uses as a buffer of his own.
+    /// Returns a range for the caller's exclusive use as a buffer.
     pub fn window(self: &Arc<Self>, at: usize, length: usize) -> Window {
         self.check(at, length);
-        // The kernel copies requests into it: one that meets a page that is not there yet while this process is killed would fail.
+        // Prefault the pages. If the kernel's copy of a request faults while this process is being killed, the request
+        // fails.
         let _ = self.map.advise_range(Advice::PopulateWrite, at, length);
         Window { region: self.clone(), at, length }
     }
@@ -133,8 +134,8 @@ impl Deref for Window {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the range lies within the mapping, which lives as long as `self.region`. Whoever asked for the window uses its range for
-        // nothing else, and asks once for each: `survival::store` gives one to each serving thread.
+        // SAFETY: the range lies within the mapping, which lives as long as `self.region`. Each range has one window
+        // and no other use: `survival::store` gives one to each serving thread.
         unsafe { std::slice::from_raw_parts(self.region.map.as_ptr().add(self.at), self.length) }
     }
 }

@@ -1,11 +1,13 @@
-//! Mounting as `fuseblk`, for which the kernel waits at `umount` (`DESTROY`) and, since Linux 6.18, at `sync` (`SYNCFS`).
+//! Mounting as `fuseblk`, for which the kernel waits at `umount` (`DESTROY`) and, since Linux 6.18, at `sync`
+//! (`SYNCFS`).
 //!
 //! That type needs a block device, which is never read or written: an empty loop device.
 //!
 //! Invariants:
 //! * The loop device has autoclear from the moment it is bound, so it never outlives its mount.
-//! * The mount's source is `holdfast:VOLUME`, as for a plain mount: the kernel shows the path that it was given, and we give it a device node
-//!   of that name. `mount -a` and the plugins find a volume by it, and systemd does not tie the mount to a device unit.
+//! * The mount's source is `holdfast:VOLUME`, as for a plain mount: the kernel shows the path that it was given, and we
+//!   give it a device node of that name. `mount -a` and the plugins find a volume by it, and systemd does not tie the
+//!   mount to a device unit.
 //! * Every process that holds `/dev/fuse` open also holds [`namespace`].
 
 use crate::device::kernel;
@@ -18,7 +20,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 const CONTROL: &str = "/dev/loop-control";
-/// How often other processes may take the free loop device first. Each of them makes progress, so this many would have to race at once.
+/// Limit on lost races for a free loop device. Each winner makes progress, so this many would have to race at once.
 const RACES_MAX: usize = 256;
 
 /// Why a mount is not `fuseblk`.
@@ -52,8 +54,9 @@ pub(super) fn mount(source: &str, point: &Path, flags: MountFlags, data: &CStr) 
 
 /// This process's mount namespace, held open until it exits.
 ///
-/// When the last process of a namespace exits, the kernel unmounts before it closes that process's files. If they include `/dev/fuse`, the
-/// process waits for its own reply to `DESTROY` and can never be killed. This descriptor defers the unmount until the files are closed.
+/// When the last process of a namespace exits, the kernel unmounts before it closes that process's files. If they
+/// include `/dev/fuse`, the process waits for its own reply to `DESTROY` and can never be killed. This descriptor
+/// defers the unmount until the files are closed.
 pub(crate) fn namespace() -> io::Result<BorrowedFd<'static>> {
     static HELD: OnceLock<OwnedFd> = OnceLock::new();
     if let Some(held) = HELD.get() {
@@ -73,7 +76,8 @@ fn free_device(control: BorrowedFd<'_>, name: &str) -> io::Result<Node> {
     Node::new(name, &std::fs::read_to_string(format!("/sys/block/loop{index}/dev"))?)
 }
 
-/// An open block device, with a node in a tmpfs that is mounted nowhere. A container's `/dev` lacks devices that are newer than the container.
+/// An open block device, with a node in a tmpfs that is mounted nowhere. A container's `/dev` lacks devices that are
+/// newer than the container.
 struct Node {
     directory: OwnedFd,
     device: OwnedFd,

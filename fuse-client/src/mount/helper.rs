@@ -1,4 +1,5 @@
-//! `fusermount3`, which mounts for ordinary users: it is given one end of a socket pair and sends the mounted descriptor through it.
+//! `fusermount3`, which mounts for ordinary users: it is given one end of a socket pair and sends the mounted
+//! descriptor through it.
 
 use super::MountError;
 use crate::device::Channel;

@@ -1,14 +1,15 @@
-//! Mounting and unmounting, and repairing what a killed process left behind.
+//! Mounts, unmounts, and removes the dead mounts that a killed process leaves behind.
 //!
-//! As root the file system is mounted with `mount(2)`, open to all users, the kernel checking permissions; anybody else goes through
-//! `fusermount3`, with the same check and, unless asked and allowed by `/etc/fuse.conf`, for oneself only. Programs' set-id bits
-//! and device files are not honoured unless asked for (`suid`, `dev`): whoever may write to the cluster must not become root here.
+//! Root mounts with `mount(2)` for all users, and the kernel checks permissions. Other users mount through
+//! `fusermount3`, with the same checks. Their mounts are private unless they ask for `allow_other` and `/etc/fuse.conf`
+//! permits it. Set-id bits and device files need `suid` and `dev`, so that write access to the cluster does not give
+//! root on this host.
 //!
 //! Root mounts a writable volume as `fuseblk` if it can get a loop device (see `block`), and otherwise as plain `fuse`.
 //!
 //! Invariants:
-//! * Nothing here touches a live mount that it did not make: [`repair`] takes away only mounts of ours whose server is gone.
-//! * Nothing here asks a mounted file system anything it would have to answer, except [`repair`], in a thread that may be left behind.
+//! * This module never touches a live mount that it did not make. [`repair`] removes only dead Holdfast mounts.
+//! * Only [`repair`] sends a request to a mounted file system, from a thread that can be abandoned.
 
 mod block;
 mod helper;
@@ -26,33 +27,33 @@ use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Dead mounts taken away from one mount point at the most (each `kill -9` and restart may have left one on top of another).
+/// The most dead mounts removed from one mount point. Each `kill -9` and restart may have stacked another.
 const REPAIRS_MAX: usize = 16;
-/// How long a remount waits for files that were closed already.
+/// How long a remount waits for the kernel to release closed files.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(2);
-/// Read-ahead of the kernel, in KiB: as much as one request may carry. (Its default of 128 makes eight requests of one.)
+/// The kernel's read-ahead in KiB, equal to the largest request. The default of 128 would take eight requests.
 const READ_AHEAD_KIB: u32 = 1024;
 
 /// The end of the warning that `sync` or `umount` does not wait on a mount.
 pub const FLUSH_ADVICE: &str = "Use fsync or `holdfast sync`, or mount with -o flush_on_close";
 
-/// Why a file system cannot be mounted, or unmounted.
+/// Why a mount or unmount failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// The mount point is of no use.
+    /// The mount point is unusable.
     #[error("cannot mount on {point}: {source}")]
     Point {
-        /// Which.
+        /// The mount point.
         point: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
-    /// A volume is mounted there, and it answers.
+    /// A live volume is already mounted there.
     #[error("{point} is mounted already ({kind})")]
     Busy {
-        /// Where.
+        /// The mount point.
         point: PathBuf,
-        /// Type of what is there.
+        /// The type of the existing mount.
         kind: String,
     },
     /// The device cannot be opened.
@@ -61,12 +62,12 @@ pub enum MountError {
          (docker run --device /dev/fuse --cap-add SYS_ADMIN)"
     )]
     Device(Errno),
-    /// The kernel refuses.
+    /// The kernel refused the call.
     #[error("mount of {point} failed: {errno}")]
     Refused {
-        /// Where.
+        /// The mount point.
         point: PathBuf,
-        /// Why.
+        /// The kernel's error.
         errno: Errno,
     },
     /// `fusermount3` failed.
@@ -75,44 +76,44 @@ pub enum MountError {
     /// `fusermount3` cannot be run.
     #[error("cannot run fusermount3 (Debian package fuse3): {0}")]
     NoHelper(#[source] std::io::Error),
-    /// It is in use.
+    /// The mount is in use.
     #[error("{point} is in use")]
     InUse {
-        /// Which mount.
+        /// The mount point.
         point: PathBuf,
     },
 }
 
-/// Why a mount cannot be changed.
+/// Why a remount failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RemountError {
-    /// There is nothing to change.
+    /// No Holdfast volume is mounted there.
     #[error("no Holdfast volume is mounted on {point}; mount it first")]
     NotMounted {
-        /// Where.
+        /// The mount point.
         point: PathBuf,
     },
-    /// An option is not one.
+    /// An option is invalid.
     #[error(transparent)]
     Option(#[from] OptionError),
-    /// The kernel refuses.
+    /// The kernel refused the call.
     #[error(transparent)]
     Mount(#[from] MountError),
 }
 
-/// A mount of ours.
+/// A Holdfast mount.
 #[derive(Clone, Debug)]
 pub struct Mount {
     point: PathBuf,
     by_helper: bool,
-    /// Number of its device, which no other has while this one is there.
+    /// The device number, which is unique while the mount exists.
     device: Option<String>,
     /// Why it is not `fuseblk`, if this process made it.
     plain_because: Option<String>,
 }
 
 impl Mount {
-    /// Mounts a volume. Nothing is served yet: whoever looks at the mount point waits. Blocks for a moment.
+    /// Mounts a volume. Accesses to it block until serving starts. Blocks briefly.
     ///
     /// # Errors
     /// [`MountError`].
@@ -142,17 +143,17 @@ impl Mount {
         Self { point, by_helper, device, plain_because }
     }
 
-    /// A mount that an earlier process has made.
+    /// A mount that a previous worker made.
     pub fn again(point: PathBuf, by_helper: bool, device: Option<String>) -> Self {
         Self { point, by_helper, device, plain_because: None }
     }
 
-    /// Number of its device, `MAJOR:MINOR`.
+    /// The device number, `MAJOR:MINOR`.
     pub fn device(&self) -> Option<&str> {
         self.device.as_deref()
     }
 
-    /// Whether something else is mounted there now, or nothing: then there is nothing to take away.
+    /// Whether the mount point is now empty or holds a different mount, so that there is nothing to unmount.
     pub(crate) fn is_gone(&self) -> bool {
         self.device.is_some() && holdfast_mounts::device_of(&self.point) != self.device
     }
@@ -201,15 +202,15 @@ impl Mount {
         self.by_helper
     }
 
-    /// Where.
+    /// The mount point.
     pub fn point(&self) -> &Path {
         &self.point
     }
 
-    /// Unmounts, if nobody uses it. Returns when the kernel has let go of it.
+    /// Unmounts unless the mount is in use. Returns once the kernel has released it.
     ///
     /// # Errors
-    /// [`MountError::InUse`] while files are open there, or processes have it as working directory.
+    /// [`MountError::InUse`] while it holds open files or a working directory.
     pub fn unmount(&self) -> Result<(), MountError> {
         if self.is_gone() {
             return Ok(());
@@ -218,17 +219,17 @@ impl Mount {
             return helper::unmount(&self.point, false).map_err(|_| MountError::InUse { point: self.point.clone() });
         }
         match kernel::unmount(&self.point, UnmountFlags::NOFOLLOW) {
-            // Not mounted: somebody was faster.
+            // EINVAL: another process unmounted it first.
             Ok(()) | Err(Errno::INVAL) => Ok(()),
             Err(Errno::BUSY) => Err(MountError::InUse { point: self.point.clone() }),
             Err(errno) => Err(MountError::Refused { point: self.point.clone(), errno }),
         }
     }
 
-    /// Unmounts although it is in use: requests under way fail, open files answer `ENOTCONN` from now on.
+    /// Unmounts even if the mount is in use. In-flight requests fail, and open files return `ENOTCONN` from now on.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel refuses.
     pub fn unmount_by_force(&self) -> Result<(), MountError> {
         if self.is_gone() {
             return Ok(());
@@ -236,7 +237,7 @@ impl Mount {
         if self.by_helper {
             return helper::unmount(&self.point, true);
         }
-        // The first ends the connection, whether or not it can unmount; the second takes the mount out of sight.
+        // FORCE aborts the connection even if it cannot unmount. DETACH then removes the mount from the namespace.
         if rustix::mount::unmount(&self.point, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW).is_ok() {
             return Ok(());
         }
@@ -287,9 +288,9 @@ fn flags(options: &Options) -> MountFlags {
     flags
 }
 
-/// Changes the flags of a mount of ours (`mount -o remount,...`): read-only or not, and whether set-id bits, device files and
-/// programs are honoured. What is not named in `given` stays as it is. Options that the mount's process was started with
-/// (`cache`, `soft`, ...) are checked and change nothing. Blocks until the kernel has written back what is dirty.
+/// Changes the flags of a Holdfast mount (`mount -o remount,...`): `ro`, `suid`, `dev`, `exec` and their opposites.
+/// Flags not named in `given` stay unchanged. The worker's own options (`cache`, `soft`, ...) are validated and
+/// ignored. Blocks until the kernel has written back dirty pages.
 ///
 /// # Errors
 /// [`RemountError`].
@@ -297,7 +298,7 @@ pub fn remount(point: &Path, given: &[String]) -> Result<(), RemountError> {
     let point = absolute(point)?;
     let mounted = holdfast_mounts::mounted_at(&point).filter(holdfast_mounts::Mounted::is_holdfast);
     let mounted = mounted.ok_or_else(|| RemountError::NotMounted { point: point.clone() })?;
-    // A mount is read-only if either it or its file system is; that one `rw` ends both is what remounting is for.
+    // Either the mount or its superblock can be read-only. One `rw` must clear both.
     let mut words = vec!["suid,dev,exec".to_owned()];
     words.extend(mounted.options.split(',').filter(|word| is_flag(word)).map(str::to_owned));
     if mounted.options.split(',').any(|word| word == "ro") {
@@ -310,8 +311,8 @@ pub fn remount(point: &Path, given: &[String]) -> Result<(), RemountError> {
     loop {
         match rustix::mount::mount_remount(&point, flags, "") {
             Ok(()) => return Ok(()),
-            // The kernel holds on to an unlinked file until it has heard that it was released, which is a moment after `close(2)` has
-            // returned; as long as it does, the file system cannot become read-only.
+            // The kernel holds an unlinked file until the reply to RELEASE, shortly after `close(2)` returns. Until
+            // then the file system cannot become read-only.
             Err(Errno::BUSY) if begun.elapsed() < RELEASE_PATIENCE => std::thread::sleep(Duration::from_millis(10)),
             Err(Errno::BUSY) => return Err(MountError::InUse { point }.into()),
             Err(errno) => return Err(MountError::Refused { point, errno }.into()),
@@ -339,10 +340,10 @@ fn access_times(words: &[String]) -> MountFlags {
     flags
 }
 
-/// Makes a mount point ready: takes away dead mounts of ours ([`repair`]), and makes the directory if its parent exists.
+/// Prepares a mount point: removes dead mounts ([`repair`]), and creates the directory if its parent exists.
 ///
 /// # Errors
-/// As [`repair`], and when the directory cannot be made.
+/// As [`repair`], or if the directory cannot be created.
 pub fn prepare(point: &Path) -> Result<(), MountError> {
     repair(point)?;
     match std::fs::create_dir(point) {
@@ -353,19 +354,20 @@ pub fn prepare(point: &Path) -> Result<(), MountError> {
     }
 }
 
-/// Takes away dead mounts of ours at a mount point: those whose process was killed, so that every use fails with `ENOTCONN`
-/// ("Transport endpoint is not connected"). Returns how many. Does nothing where nothing is mounted, or the point does not exist.
+/// Removes dead Holdfast mounts from a mount point, and returns their number. A mount is dead if its process was
+/// killed, so that every access fails with `ENOTCONN` ("Transport endpoint is not connected"). Does nothing if nothing
+/// is mounted or the mount point does not exist.
 ///
-/// Blocks for some seconds if what is mounted there does not answer.
+/// Blocks for a few seconds if the mount does not respond.
 ///
 /// # Errors
-/// [`MountError::Busy`] when a mount of ours that lives is there; other errors when the dead one cannot be removed.
+/// [`MountError::Busy`] if a live Holdfast mount is there. Other errors if a dead one cannot be removed.
 pub fn repair(point: &Path) -> Result<usize, MountError> {
     let point = absolute(point)?;
     for repaired in 0..REPAIRS_MAX {
         let Some(mounted) = holdfast_mounts::mounted_at(&point) else { return Ok(repaired) };
         if !mounted.is_holdfast() {
-            // Not ours, and a place to mount on like any other.
+            // Another file system, which we can mount over.
             return Ok(repaired);
         }
         if !is_dead(&point) {
@@ -382,7 +384,7 @@ pub fn repair(point: &Path) -> Result<usize, MountError> {
     Err(MountError::Busy { point, kind })
 }
 
-/// The mount point's absolute path without asking the mount point itself, which may be dead.
+/// Resolves the absolute path without accessing the mount point, which may be dead.
 fn absolute(point: &Path) -> Result<PathBuf, MountError> {
     holdfast_mounts::absolute(point).map_err(|source| MountError::Point { point: point.into(), source })
 }

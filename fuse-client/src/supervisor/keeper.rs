@@ -1,13 +1,13 @@
-//! How a worker and its supervisor speak: short texts, some with descriptors, over a pair of sockets of which the worker's end is its
-//! standard input.
+//! The protocol between a worker and its supervisor: short text messages, some with descriptors, over a socket pair.
+//! The worker's end is its standard input.
 //!
 //! ```text
-//! supervisor ── "keep NAME…" with what the last worker had handed over, "begin …" ──▶ worker
+//! supervisor ── "keep NAME…" with the previous worker's descriptors, "begin …" ──▶ worker
 //! supervisor ── "failed REASON" when an upgrade has failed; release 0.1.0 never reads it ──▶ worker
 //! supervisor ◀── "keep NAME…" with descriptors, "over" ── worker
 //! ```
-//! What a worker has handed over is held from that moment, all of one message or nothing: what is in the socket outlives the worker, and the
-//! supervisor takes it out when that one has ended.
+//! Descriptors are safe once sent, all of one message or none. Queued messages outlive the worker, and the supervisor
+//! reads them after it has exited.
 
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::io::Errno;
@@ -18,24 +18,24 @@ use std::collections::BTreeMap;
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 
-/// The mount has ended: nothing is to be held any more.
+/// The mount has ended, so the supervisor can drop its descriptors.
 const OVER: &str = "over";
 /// An upgrade has failed, for the reason that follows.
 const FAILED: &str = "failed ";
 /// Longest text, in bytes.
 const TEXT_BYTES_MAX: usize = 256;
-/// Descriptors with one text at the most.
+/// The most descriptors in one message.
 const DESCRIPTORS_MAX: usize = 16;
 
 /// Descriptors by their names.
 pub(super) type Held = BTreeMap<String, OwnedFd>;
 
-/// What one side has said.
+/// A received message.
 #[derive(Debug)]
 pub(super) enum Said {
-    /// These are to be held.
+    /// Descriptors to hold.
     Keep(Held),
-    /// Anything else.
+    /// Any other message.
     Text(String),
 }
 
@@ -68,7 +68,7 @@ pub(super) fn send_failure(socket: BorrowedFd<'_>, reason: &str) {
     let _ = rustix::net::send(socket, text, SendFlags::NOSIGNAL | SendFlags::DONTWAIT);
 }
 
-/// What was said next; `None` when the other end is closed, or with `DONTWAIT` when there is nothing.
+/// Receives the next message. Returns `None` if the peer has closed, or with `DONTWAIT` if none is queued.
 pub(super) fn receive(socket: BorrowedFd<'_>, flags: RecvFlags) -> Result<Option<Said>, Errno> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -80,7 +80,7 @@ pub(super) fn receive(socket: BorrowedFd<'_>, flags: RecvFlags) -> Result<Option
     let length = match received {
         Ok(received) => received.bytes,
         Err(Errno::AGAIN) => 0,
-        // The other end has closed without reading everything. The kernel says so once, before the messages that are still queued.
+        // The peer closed with unread data. The kernel reports that once, ahead of the queued messages.
         Err(Errno::CONNRESET) => return receive(socket, flags),
         Err(errno) => return Err(errno),
     };
@@ -100,16 +100,16 @@ pub(super) fn receive(socket: BorrowedFd<'_>, flags: RecvFlags) -> Result<Option
     }))
 }
 
-/// What a supervisor says last of all to a worker that begins.
+/// The supervisor's last start-up message to a new worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Begin {
-    /// Its own process.
+    /// The supervisor's pid.
     pub supervisor: u32,
-    /// The last worker has failed by itself, perhaps because of what was under way when it began.
+    /// The previous worker crashed, possibly because of a request that it resumed.
     pub failed: bool,
-    /// The mount is to end.
+    /// The mount must shut down.
     pub ends: bool,
-    /// It is to end now: those who were to flush first have failed for too long.
+    /// The mount must end now, because the workers that should have flushed it kept failing.
     pub gives_up: bool,
 }
 
@@ -130,7 +130,7 @@ impl Begin {
     }
 }
 
-/// A worker's supervisor.
+/// A worker's connection to its supervisor.
 #[derive(Debug)]
 pub struct Keeper {
     socket: OwnedFd,
@@ -139,10 +139,11 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// The supervisor of this process, which was started by one. This process ends with it from now on.
+    /// Connects to the supervisor that started this process. From now on, the process is killed if the supervisor
+    /// exits.
     ///
     /// # Errors
-    /// When it was not.
+    /// If no running, compatible supervisor started this process.
     pub fn of_this_process() -> std::io::Result<Self> {
         let socket = std::io::stdin().as_fd().try_clone_to_owned()?;
         let mut held = Held::new();
@@ -164,22 +165,22 @@ impl Keeper {
         Ok(Self { socket, held, begin })
     }
 
-    /// Its process.
+    /// The supervisor's pid.
     pub fn pid(&self) -> u32 {
         self.begin.supervisor
     }
 
-    /// Whether the last worker has failed by itself, perhaps because of what was under way when it began.
+    /// Whether the previous worker crashed, possibly because of a request that it resumed.
     pub(crate) fn failed(&self) -> bool {
         self.begin.failed
     }
 
-    /// Whether the mount is to end: an earlier worker was told so and did not get to it.
+    /// Whether the mount must shut down: an earlier worker was told to, and did not finish.
     pub fn ends(&self) -> bool {
         self.begin.ends
     }
 
-    /// Whether nobody can go on with the mount: this process is to call [`give_up`](crate::give_up), and nothing else.
+    /// Whether no worker can resume the mount. This process must then only call [`give_up`](crate::give_up).
     pub fn gives_up(&self) -> bool {
         self.begin.gives_up
     }
@@ -192,23 +193,23 @@ impl Keeper {
         }
     }
 
-    /// A copy of what an earlier worker had handed over under a name.
+    /// Duplicates the descriptor that an earlier worker handed over under this name.
     ///
     /// # Errors
-    /// When this process may have no more descriptors.
+    /// If this process is out of descriptors.
     pub(crate) fn get(&self, name: &str) -> std::io::Result<Option<OwnedFd>> {
         self.held.get(name).map(OwnedFd::try_clone).transpose()
     }
 
-    /// Hands over copies of descriptors, all of them or none: they are held for the next worker from now on.
+    /// Gives the supervisor copies of descriptors to hold for the next worker, all or none.
     ///
     /// # Errors
-    /// When the supervisor is gone.
+    /// If the supervisor is gone.
     pub(crate) fn keep<'a>(&self, kept: impl Iterator<Item = (&'a str, BorrowedFd<'a>)>) -> Result<(), Errno> {
         send_kept(self.socket.as_fd(), kept)
     }
 
-    /// The mount has ended, and with this process everything does.
+    /// Tells the supervisor that the mount has ended, so that it starts no further worker.
     pub(crate) fn over(&self) {
         if let Err(errno) = send(self.socket.as_fd(), OVER, &[]) {
             tracing::debug!(%errno, "the supervisor is gone already");

@@ -1,4 +1,4 @@
-//! Leaving a mount to the next process, and taking it over from the one before.
+//! Hands a mount to the next worker, and takes it over from the previous one.
 
 use super::{LogError, Store};
 use crate::device::{
@@ -24,10 +24,10 @@ use std::sync::Arc;
 const RECORD: &str = "record";
 const BUFFER: &str = "buffer";
 const DEVICE: &str = "device-";
-/// A request that was under way when so many processes failed by themselves is answered with an error: it may be why.
+/// A request that was in flight during this many worker crashes may be their cause, and is failed.
 const FAULTS_MAX: u32 = 3;
 
-/// The mount, as it is on record.
+/// The mount's record in the recovery journal.
 #[derive(Serialize, Deserialize)]
 struct MountNote {
     point: Vec<u8>,
@@ -38,21 +38,21 @@ struct MountNote {
     telemetry: Option<String>,
 }
 
-/// A mount that another process may go on with.
+/// A mount that another worker can resume.
 pub struct Surviving {
-    /// Who holds the descriptors.
+    /// The supervisor, which holds the descriptors.
     pub keeper: Arc<Keeper>,
-    /// What is on record.
+    /// The recovery journal.
     pub store: Arc<Store>,
-    /// Where telemetry is read: there it is to be found afterwards, too.
+    /// The telemetry address, which the next worker reuses.
     pub telemetry: Option<String>,
 }
 
 impl Surviving {
-    /// From now on another process can go on. Nothing may have been served before.
+    /// Makes the mount resumable. Call this before serving any request.
     ///
     /// # Errors
-    /// When the descriptors cannot be handed over.
+    /// If the descriptors cannot be handed over.
     pub fn begin(&self, session: &mut Session, mount: &Mount) -> Result<(), SessionError> {
         let Negotiated { minor, flags } = session.negotiated();
         let note = MountNote {
@@ -68,7 +68,7 @@ impl Surviving {
     }
 }
 
-/// From now on the descriptors are held for the next process, all of them.
+/// Gives the supervisor all descriptors that the next worker needs.
 fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Mount) -> Result<(), SessionError> {
     let channels = session.channels()?;
     let names: Vec<String> = (0..channels.len()).map(|thread| format!("{DEVICE}{thread}")).collect();
@@ -80,25 +80,25 @@ fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Moun
     Ok(keeper.keep(files.chain(devices).chain(namespace))?)
 }
 
-/// A mount whose process has ended.
+/// A mount whose worker has exited, ready to resume.
 pub struct Earlier {
-    /// What it had on record.
+    /// The recovery journal.
     pub store: Arc<Store>,
     /// The mount.
     pub mount: Mount,
-    /// What it had negotiated, and its ways to the kernel.
+    /// The negotiated FUSE session and its channels.
     pub session: Session,
-    /// What the kernel still waits for.
+    /// The requests that the kernel still waits for.
     pub left: Vec<Left>,
-    /// Files that are open.
+    /// The open files.
     pub handles: Vec<Reopened>,
-    /// Where telemetry was read.
+    /// The previous worker's telemetry address.
     pub telemetry: Option<String>,
 }
 
-/// What the supervisor holds of an earlier process.
+/// The state that the supervisor holds from the previous worker.
 pub struct Found {
-    /// What it had on record.
+    /// The recovery journal.
     pub store: Arc<Store>,
     /// The mount.
     pub mount: Mount,
@@ -108,10 +108,10 @@ pub struct Found {
 }
 
 impl Found {
-    /// `None` if there is nothing to go on with.
+    /// Loads that state. Returns `None` if there is no mount to resume.
     ///
     /// # Errors
-    /// [`LogError`] when its record cannot be read.
+    /// [`LogError`] if the recovery journal cannot be read.
     pub fn by(keeper: &Keeper) -> Result<Option<Self>, LogError> {
         let (Some(record), Some(buffer)) = (keeper.get(RECORD)?, keeper.get(BUFFER)?) else { return Ok(None) };
         let mut channels = Vec::new();
@@ -127,13 +127,13 @@ impl Found {
         Ok(Some(Self { store, mount, channels, negotiated: Negotiated { minor, flags }, telemetry }))
     }
 
-    /// Whether it is mounted still.
+    /// Whether the file system is still mounted.
     pub fn is_mounted(&self) -> bool {
         !self.channels.iter().any(|channel| is_cut_off(channel.descriptor()))
     }
 }
 
-/// Counts how often each request was under way when a process failed; returns those that were too often.
+/// Counts the worker crashes during which each request was in flight. Returns the requests that reached the limit.
 fn suspects(store: &Store, left: &[Left], failed: bool) -> BTreeSet<u64> {
     let key = Key(Kind::Suspects, 0, 0);
     let before: BTreeMap<u64, u32> = store.memory().get(key).and_then(|value| value.read().ok()).unwrap_or_default();
@@ -148,7 +148,7 @@ fn suspects(store: &Store, left: &[Left], failed: bool) -> BTreeSet<u64> {
     now.into_iter().filter(|(_, times)| *times >= FAULTS_MAX).map(|(unique, _)| unique).collect()
 }
 
-/// Answers a request without having served it. An open file that it was to close is closed all the same: nobody would do it later.
+/// Fails a request without serving it. A RELEASE still closes its handle, because the kernel never repeats it.
 fn give_up(store: &Store, channel: &Channel, left: &Left) {
     let mut payload = |data: &[u8]| Bytes::copy_from_slice(data);
     if let Ok(Request { operation: Operation::Release { handle }, .. }) =
@@ -160,10 +160,10 @@ fn give_up(store: &Store, channel: &Channel, left: &Left) {
 }
 
 impl Earlier {
-    /// What the supervisor holds of an earlier process; `None` if there is nothing to go on with.
+    /// Prepares to resume the previous worker's mount. Returns `None` if there is none.
     ///
     /// # Errors
-    /// [`LogError`] when its record cannot be read.
+    /// [`LogError`] if the recovery journal cannot be read.
     pub fn find(keeper: &Keeper) -> Result<Option<Self>, LogError> {
         let Some(Found { store, mount, channels, negotiated, telemetry }) = Found::by(keeper)? else { return Ok(None) };
         let memory = store.memory();
@@ -180,11 +180,11 @@ impl Earlier {
             for left in left.extract_if(.., |left| suspects.contains(&left.unique())) {
                 give_up(&store, &channels[left.thread], &left);
             }
-            // What they had opened nobody will close.
+            // The kernel will never release the handles that these requests opened.
             handles::forget_unheard(&store, &suspects);
         }
         let waiting: BTreeSet<u64> = left.iter().map(Left::unique).collect();
-        // What came of requests that were answered just before.
+        // Drop the records of requests that were answered just before the exit.
         let known = memory.of(Kind::Request).map(|(key, _)| key.1).chain(over.iter().map(Left::unique));
         store.are_over(known.filter(|unique| !waiting.contains(unique)));
         handles::forget_unheard(&store, &waiting);

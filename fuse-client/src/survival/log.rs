@@ -1,15 +1,14 @@
-//! The record of a mount in shared memory: what another process needs to go on.
+//! The recovery journal: the state in shared memory from which another worker resumes the mount.
 //!
 //! ```text
-//! 0        format · half in use · bytes of the buffers              one page
-//! 4096     requests at hand, one buffer for each serving thread
+//! 0        format · active half · size of the buffers               one page
+//! 4096     request buffers, one for each serving thread
 //!          half A: entry entry entry 0…      half B: 0…
 //!
 //! entry    [length | checksum << 32] [a message, padded to 8 bytes]
 //! ```
-//! An entry's first word is written last, so an entry is there as a whole or not at all, wherever this process is killed. Memory outlives it,
-//! so nothing has to be synced. A half that has grown is copied to the other one, without what does not matter any more; then the word that
-//! says which is in use is turned.
+//! An entry's first word is written last, so an entry is atomic wherever the worker is killed. The memory outlives the
+//! worker, so nothing is synced. Compaction copies the live records to the other half, then switches the active half.
 
 use crate::memfd::{Arena, Place, Region};
 use bytes::Bytes;
@@ -19,46 +18,46 @@ use holdfast_wire::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// First word of the memory: what it is, and which version of it. A process of another version does not take it up: it is raised when records
-/// of the client's core or of those who serve the kernel change. (Messages of the cluster, of which they consist, never do.)
+/// The first word: a magic number and the format version. A worker refuses any other version. Raise it when the records
+/// of the client core or the FUSE layer change. (The cluster messages within them never do.)
 const FORMAT: u64 = 0x686f_6c64_0000_0003;
-/// The same when there was no room for a change: what is here is not what was.
+/// Replaces the first word after a change did not fit, which leaves the journal incomplete.
 const ABANDONED: u64 = 0x686f_6c64_ffff_ffff;
 const PAGE: usize = 4096;
-/// Where the word is that says which half is in use.
+/// Offset of the word that names the active half.
 const HALF: usize = 8;
-/// Where it is said how long the buffers are.
+/// Offset of the word that holds the size of the buffers.
 const BUFFERS: usize = 16;
-/// A half is copied when it has grown by so much, at the least; by eye, a fraction of a millisecond's work.
+/// The least growth that triggers a compaction. Estimated at a fraction of a millisecond of work.
 const GROWTH_MIN: usize = 4 << 20;
 
-/// Why a record cannot be taken up.
+/// Why a recovery journal cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// Another release wrote it.
     #[error("the record of the mount has format {found:#x}, this release reads {FORMAT:#x}")]
     Format {
-        /// Which.
+        /// The format word found.
         found: u64,
     },
-    /// There was no room for all of it.
+    /// The journal ran out of space and is incomplete.
     #[error("an earlier process had no room to remember what is under way: unmount, and mount again")]
     Abandoned,
-    /// An entry is not what was written.
+    /// An entry is corrupt.
     #[error("the record of the mount is damaged at {at}")]
     Damaged {
-        /// Where.
+        /// The entry's offset.
         at: usize,
     },
-    /// An entry is none.
+    /// An entry cannot be decoded.
     #[error(transparent)]
     Codec(#[from] CodecError),
-    /// The system.
+    /// A system call failed.
     #[error("the record of the mount: {0}")]
     Io(#[from] std::io::Error),
 }
 
-/// A change as it is written.
+/// The stored form of a change.
 #[derive(Serialize, Deserialize)]
 enum Written {
     Put(Key, Bytes, Vec<Piece>),
@@ -67,37 +66,37 @@ enum Written {
     Clear,
 }
 
-/// Bytes of a file.
+/// A piece of file data.
 #[derive(Serialize, Deserialize)]
 enum Piece {
-    /// They lie in the write buffer's memory.
+    /// Data in the write buffer's memory.
     Placed(Place),
-    /// They are too few for that, or there was no room.
+    /// Inline data, which was too small for the arena or did not fit.
     Here(Bytes),
 }
 
-/// The record.
+/// The recovery journal's log.
 #[derive(Debug)]
 pub struct Log {
     region: Arc<Region>,
     arena: Arc<Arena>,
-    /// Where the halves begin, and how long each is.
+    /// The offset of the first half. `length` is the size of each.
     start: usize,
     length: usize,
     half: usize,
     /// Where the next entry goes, within the half.
     at: usize,
-    /// Where it is copied.
+    /// The offset within the half that triggers a compaction.
     limit: usize,
 }
 
 impl Log {
-    /// Bytes of memory that are needed for `buffers` bytes of buffers, and for what may be on record at once.
+    /// The region size needed for `buffers` bytes of request buffers and `recorded` bytes of live records.
     pub fn bytes(buffers: usize, recorded: usize) -> usize {
         (PAGE + buffers).next_multiple_of(PAGE) + 2 * (recorded * 2 + (64 << 20)).next_multiple_of(PAGE)
     }
 
-    /// Where the buffers are.
+    /// The offset of the request buffers.
     pub fn buffers() -> usize {
         PAGE
     }
@@ -108,14 +107,14 @@ impl Log {
         Self { region, arena, start, length, half: 0, at: 0, limit: GROWTH_MIN }
     }
 
-    /// An empty one.
+    /// Creates an empty log.
     pub fn new(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Self {
         region.store(BUFFERS, buffers as u64);
         region.store(0, FORMAT);
         Self::over(region, arena, buffers)
     }
 
-    /// That of an earlier process, and what is in it.
+    /// Opens the previous worker's log, and returns it with its live records.
     ///
     /// # Errors
     /// [`LogError`].
@@ -143,7 +142,7 @@ impl Log {
         Ok((log, memory))
     }
 
-    /// The next entry of an earlier process.
+    /// Reads the next entry during recovery.
     fn next(&mut self) -> Result<Option<Vec<u8>>, LogError> {
         let at = self.place();
         let head = if self.at + 8 <= self.length { self.region.load(at) } else { 0 };
@@ -162,7 +161,7 @@ impl Log {
         Ok(Some(entry))
     }
 
-    /// Finds the bytes that records refer to; each block is in use as long as anybody does.
+    /// Resolves the records' references into the arena. A block stays allocated while it is referenced.
     fn find_data(&self, memory: std::collections::BTreeMap<Key, (Bytes, Vec<Piece>)>) -> Result<Memory, LogError> {
         let placed = |piece: &Piece| if let Piece::Placed(place) = piece { Some(*place) } else { None };
         let places: Vec<Place> = memory.values().flat_map(|(_, pieces)| pieces.iter().filter_map(placed)).collect();
@@ -198,10 +197,10 @@ impl Log {
         }
     }
 
-    /// Writes changes, all of them together. `memory` is what holds before them: it may have to be copied.
+    /// Appends changes atomically. `memory` is the state before them, which a compaction copies.
     ///
     /// # Errors
-    /// When there is no room for them: then nothing is written.
+    /// If they do not fit. Nothing is written then.
     pub fn append(&mut self, changes: &[Change], memory: &Memory) -> std::io::Result<()> {
         let written: Vec<Written> = changes.iter().map(|change| self.written(change)).collect();
         let entry = codec::encode(&written);
@@ -218,19 +217,19 @@ impl Log {
         }
         let at = self.place();
         self.region.write(at + 8, entry);
-        // An earlier process may have been killed when it had written a part of a longer one here.
+        // Terminate the log: a killed worker may have left part of a longer entry here.
         self.region.store(self.start + self.half * self.length + end, 0);
         self.region.store(at, u64::from(crc32(entry)) << 32 | entry.len() as u64);
         self.at = end;
         Ok(())
     }
 
-    /// Nobody can go on from here any more.
+    /// Marks the journal as unusable for recovery.
     pub fn abandon(&self) {
         self.region.store(0, ABANDONED);
     }
 
-    /// Copies what holds to the other half, which is in use from then on.
+    /// Compacts the live records into the other half, and makes that one active.
     fn copy(&mut self, memory: &Memory) -> std::io::Result<()> {
         let before = (self.half, self.at);
         (self.half, self.at) = (1 - self.half, 0);
@@ -268,7 +267,7 @@ mod tests {
         Log::adopt(Arc::new(region), arena, 0).expect("whole").1
     }
 
-    /// What the next process finds after each of many changes, over many copies from half to half.
+    /// Recovers after many random changes, across several compactions.
     #[test]
     fn another_process_finds_what_was_said_last() {
         let arena = Arena::new(4 << 20).expect("memory");
@@ -289,7 +288,7 @@ mod tests {
             }
             let before = log.half;
             if round % 500 == 499 {
-                // As if it had grown.
+                // Force a compaction.
                 log.limit = log.at;
             }
             log.append(&changes, &memory).expect("room");
@@ -303,7 +302,7 @@ mod tests {
         assert!(halves > 1, "it was copied {halves} times");
     }
 
-    /// An entry is written word by word, its first word last: cut anywhere it is not there.
+    /// An entry's first word is written last, so a partial entry is invisible.
     #[test]
     fn an_entry_that_is_cut_short_is_not_there() {
         let arena = Arena::new(1 << 20).expect("memory");
@@ -322,7 +321,7 @@ mod tests {
             region.write(at + word, &entry[word..word + 8]);
             assert!(same(&adopted(&region, &arena), &memory), "after the word at {word}");
         }
-        // The next process begins where the last whole entry ends, and what it writes is shorter.
+        // The next worker continues after the last complete entry, and writes a shorter one.
         let next = Arena::adopt(arena.file().try_clone().expect("held")).expect("mapped");
         let (mut next, _) = Log::adopt(region.clone(), next, 0).expect("whole");
         next.append(&[], &memory).expect("room");

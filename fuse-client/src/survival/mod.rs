@@ -1,7 +1,8 @@
-//! Mounts that outlive the process that serves them.
+//! Lets a mount outlive its worker process.
 //!
-//! `supervisor` holds this process's descriptors and starts the next one · `store` what that one needs: `log` the record · `earlier` taking
-//! over from a process that has ended. What is to be remembered of the cluster's client is for `holdfast_client_core` to say.
+//! The supervisor (`supervisor`) holds the worker's descriptors and starts the next worker. `store` is the state that
+//! the next worker needs, `log` is its recovery journal, and `earlier` does the takeover. `holdfast_client_core`
+//! decides which client state is recorded.
 
 mod earlier;
 mod log;

@@ -1,7 +1,8 @@
-//! What outlives this process, in one place: the record, the write buffer's memory, and the requests at hand.
+//! The state that outlives a worker: the recovery journal, the write buffer's memory, and the request buffers.
 //!
-//! A request is at hand while the thread that read it serves it: then it lies in that thread's buffer. One that is not answered by then is put
-//! on record until it is. So what is answered at once costs nothing, and nothing that the kernel has handed over is ever only in this process.
+//! While a thread dispatches a request, the request is in that thread's shared buffer. If it is still unanswered
+//! afterwards, it is journalled until its reply. So an inline reply costs nothing, and no request ever exists only in
+//! the worker's private memory.
 
 use super::log::{Log, LogError};
 use crate::device::{BUFFER_BYTES, Left, THREADS, Witness, decode, is_answered};
@@ -16,7 +17,7 @@ use std::fs::File;
 use std::ops::DerefMut;
 use std::sync::{Arc, Mutex};
 
-/// All of it.
+/// A mount's recovery state.
 #[derive(Debug)]
 pub struct Store {
     region: Arc<Region>,
@@ -28,19 +29,19 @@ pub struct Store {
 struct State {
     log: Log,
     memory: Memory,
-    /// Requests that were answered before their threads had served them to the end.
+    /// Requests that were answered before their threads finished dispatching them.
     answered: HashSet<u64>,
-    /// Requests of an earlier process that are to be served again, and may be on record.
+    /// Requests of the previous worker that will be served again, and may be in the journal.
     again: HashSet<u64>,
-    /// There was no room for a change: nobody can go on after us.
+    /// A change did not fit, so no worker can resume the mount.
     broken: bool,
 }
 
 impl Store {
-    /// An empty one, for a write buffer of at most so many bytes.
+    /// Creates an empty store for a write buffer of this size.
     ///
     /// # Errors
-    /// When the system has no anonymous files, or no address space.
+    /// If the memfds cannot be created or mapped.
     pub fn new(write_buffer_bytes: u64) -> std::io::Result<Arc<Self>> {
         let arena = Arena::new(write_buffer_bytes)?;
         let recorded = usize::try_from(write_buffer_bytes).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
@@ -49,10 +50,10 @@ impl Store {
         Ok(Self::over(region, arena, log, Memory::default()))
     }
 
-    /// That of an earlier process, from the files that were held for it.
+    /// Opens the previous worker's store from the files that the supervisor held.
     ///
     /// # Errors
-    /// [`LogError`] when it cannot be read.
+    /// [`LogError`] if it cannot be read.
     pub fn adopt(record: File, buffer: File) -> Result<Arc<Self>, LogError> {
         let (region, arena) = (Arc::new(Region::adopt(record)?), Arena::adopt(buffer)?);
         let (log, memory) = Log::adopt(region.clone(), arena.clone(), THREADS * BUFFER_BYTES)?;
@@ -64,7 +65,7 @@ impl Store {
         Arc::new(Self { region, arena, state: Mutex::new(state) })
     }
 
-    /// The files, to be held by somebody else: the record, and the write buffer.
+    /// The files for the supervisor to hold: the journal and the write buffer.
     pub fn files(&self) -> [&File; 2] {
         [self.region.file(), self.arena.file()]
     }
@@ -74,17 +75,17 @@ impl Store {
         &self.arena
     }
 
-    /// Everything that is on record.
+    /// A copy of all live records.
     pub fn memory(&self) -> Memory {
         lock(&self.state).memory.clone()
     }
 
-    /// Puts a record of those who serve the kernel.
+    /// Writes a record of the FUSE layer.
     pub fn put<T: Serialize + ?Sized>(&self, key: Key, message: &T) {
         lock(&self.state).change(vec![Change::Put(key, Value::of(message, Vec::new()))]);
     }
 
-    /// Removes one, if it is there.
+    /// Removes a record, if it exists.
     pub fn remove(&self, key: Key) {
         let mut state = lock(&self.state);
         if state.memory.get(key).is_some() {
@@ -101,7 +102,7 @@ impl Store {
         }
     }
 
-    /// What an earlier process may have left without an answer, in the order in which the kernel has asked.
+    /// The requests that the previous worker may have left unanswered, in the kernel's order.
     pub fn left(&self) -> Vec<Left> {
         let mut left: Vec<Left> = Vec::new();
         for thread in 0..THREADS {
@@ -137,13 +138,13 @@ impl State {
             self.log.abandon();
             tracing::error!(%error, "no room to remember what is under way: the mount ends if this process does");
         }
-        // After it was written: what nobody refers to any more is used again at once.
+        // Only after the append, because blocks that lose their last reference are reused at once.
         for change in changes {
             self.memory.apply(change);
         }
     }
 
-    /// A request needs no record any more.
+    /// Removes a request's records.
     fn forget(&mut self, unique: u64) {
         if self.memory.all_of(Kind::Request, unique).next().is_some() {
             self.change(vec![Change::Forget(Kind::Request, unique)]);
@@ -182,7 +183,7 @@ impl Witness for Store {
 }
 
 impl Store {
-    /// Requests of an earlier process that nobody waits for are over.
+    /// Removes the records of the previous worker's requests that the kernel no longer waits for.
     pub fn are_over(&self, uniques: impl IntoIterator<Item = u64>) {
         let mut state = lock(&self.state);
         uniques.into_iter().for_each(|unique| state.forget(unique));

@@ -1,4 +1,4 @@
-//! Locks of the volume in memory: those of one session.
+//! The locks of the in-memory volume, which has one session.
 
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace, replaced};

@@ -1,6 +1,6 @@
-//! A volume in memory: the contract of the client's calls, in the simplest way that keeps it.
+//! An in-memory volume: the simplest implementation of the client's call contract.
 //!
-//! Answers come at once, or (with `Pace::Later`) from another thread, or not before they are released (`Pace::Held`).
+//! Replies come at once, from another thread (`Pace::Later`), or only when released (`Pace::Held`).
 
 mod locks;
 mod tree;
@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use tree::Tree;
 
-/// Whether this machine can mount; otherwise test `name` is skipped, in the words that `cargo xtask test` counts.
+/// Whether this machine can mount. If not, prints the line by which `cargo xtask test` counts `name` as skipped.
 #[allow(dead_code)]
 pub fn can_mount(name: &str) -> bool {
     let can = rustix::process::geteuid().is_root() && std::path::Path::new("/dev/fuse").exists();
     if !can {
-        // Not `println!`, which the test runner keeps to itself when a test passes.
+        // Not `println!`, whose output the test runner hides when a test passes.
         let _ = writeln!(std::io::stdout(), "SKIP {name}: needs root and /dev/fuse");
     }
     can
@@ -37,7 +37,7 @@ pub enum Pace {
     Later,
     /// Never, until [`Memory::release`] or a cancellation; calls that only open and close come at once.
     Held,
-    /// As `Held`, but names and attributes are found at once, so that a path can be walked to what is then held.
+    /// Like `Held`, but lookups and attributes are answered at once, so that a path walk reaches the held call.
     HeldButNames,
 }
 
@@ -45,7 +45,7 @@ struct State {
     tree: Tree,
     pace: Pace,
     ttl: Duration,
-    /// For how long everything is leased, while `ttl` is zero.
+    /// The lease duration of all attributes while `ttl` is zero.
     leased: Duration,
     next: u64,
     held: BTreeMap<CallId, (Call, Done)>,
@@ -94,7 +94,7 @@ impl Memory {
         self.state.lock().unwrap().leased = leased;
     }
 
-    /// Answers what is held.
+    /// Answers the held calls.
     pub fn release(&self) {
         let held = std::mem::take(&mut self.state.lock().unwrap().held);
         for (call, done) in held.into_values() {
@@ -107,7 +107,7 @@ impl Memory {
         self.state.lock().unwrap().held.len()
     }
 
-    /// Names of the calls since the last time.
+    /// Takes the names of the calls made since the last take.
     pub fn take_calls(&self) -> Vec<&'static str> {
         std::mem::take(&mut self.state.lock().unwrap().calls)
     }
@@ -121,12 +121,12 @@ impl Memory {
         self.state.lock().unwrap().tree.serve(call)
     }
 
-    /// Locks that are held.
+    /// The number of held locks.
     pub fn locks(&self) -> usize {
         self.state.lock().unwrap().tree.locks().count()
     }
 
-    /// Handles that are open.
+    /// The number of open handles.
     pub fn open_handles(&self) -> usize {
         self.state.lock().unwrap().tree.open_handles()
     }
@@ -155,7 +155,7 @@ impl Volume for Memory {
         let result = state.tree.serve(call);
         let pace = state.pace;
         if unlocks {
-            // Those that waited for it try again, from a thread of their own.
+            // Retry the waiting calls, each on its own thread.
             for (call, waiting) in std::mem::take(&mut state.held).into_values() {
                 let volume = self.clone();
                 std::thread::spawn(move || volume.call(call, waiting));

@@ -119,7 +119,7 @@ impl Tree {
         }
     }
 
-    /// A name less; the node goes when nothing holds it.
+    /// Drops one link. Deletes the node once it has no links and is not open.
     fn unlinked(&mut self, inode: InodeId) -> Option<Box<Attributes>> {
         let node = self.nodes.get_mut(&inode)?;
         node.attributes.links -= 1;
@@ -128,7 +128,7 @@ impl Tree {
         gone.then(|| self.nodes.remove(&inode)).flatten().map(|node| Box::new(node.attributes))
     }
 
-    /// A directory goes; `parent` counted it.
+    /// Deletes a directory, and drops its link from `parent`.
     fn directory_gone(&mut self, inode: InodeId, parent: InodeId) -> Option<Box<Attributes>> {
         let gone = self.nodes.remove(&inode).map(|node| Box::new(Attributes { links: 0, ..node.attributes }));
         if let Some(parent) = self.nodes.get_mut(&parent) {

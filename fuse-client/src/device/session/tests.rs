@@ -1,4 +1,4 @@
-//! A session over a socket instead of `/dev/fuse`: the test is the kernel.
+//! Tests a session over a socket instead of `/dev/fuse`. The test plays the kernel.
 
 use super::*;
 use crate::device::protocol::Answer;
@@ -7,7 +7,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
 use std::io::IoSlice;
 use std::time::Duration;
 
-/// Our end: a socket that keeps messages apart.
+/// The session's end: a socket that preserves message boundaries.
 #[derive(Debug)]
 struct Socket(OwnedFd);
 
@@ -31,7 +31,7 @@ struct Kernel(OwnedFd);
 fn connected() -> (Socket, Kernel) {
     let (ours, kernels) =
         socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).expect("sockets");
-    // A test that fails ends.
+    // A failing test must not hang.
     let patience = Some(Duration::from_secs(30));
     sockopt::set_socket_timeout(&kernels, sockopt::Timeout::Recv, patience).expect("a timeout");
     (Socket(ours), Kernel(kernels))
@@ -56,7 +56,7 @@ impl Kernel {
         rustix::io::write(&self.0, bytes).expect("it reads");
     }
 
-    /// The next answer: the request's number, the error, the body.
+    /// Reads the next reply: the request id, the error and the body.
     fn answer(&self) -> (u64, i32, Vec<u8>) {
         let mut bytes = [0; 4096];
         let length = rustix::io::read(&self.0, &mut bytes).expect("an answer in time");
@@ -72,7 +72,7 @@ impl Kernel {
     }
 }
 
-/// Panics over some names, each at another moment; answers others.
+/// A service that panics on certain names, each at a different moment.
 struct Odd;
 
 impl Service for Odd {
@@ -117,7 +117,7 @@ fn a_request_that_panics_is_answered_eio_and_costs_no_other() {
     assert_eq!((unique, error, body.len()), (2, 0, 64));
     let (ended, ends) = std::sync::mpsc::channel();
     session.serve(Arc::new(Odd), keep(), move || ended.send(()).expect("received")).expect("threads");
-    // Often enough that a thread lost by each would be noticed.
+    // Repeat often enough to notice if each panic cost a thread.
     for round in 0..2 * THREADS as u64 {
         let unique = 100 + 10 * round;
         for (name, after) in [("now", 0), ("later", 2)] {
@@ -150,12 +150,12 @@ fn what_is_not_offered_or_malformed_is_answered_and_serving_goes_on() {
     let mut session = Session::negotiate(ours, false).expect("agreement");
     kernel.answer();
     session.serve(Arc::new(Odd), keep(), || {}).expect("threads");
-    // What we do not do, and what nobody knows yet.
+    // Unsupported opcodes, and ones that do not exist yet.
     for opcode in abi::op::UNSERVED.into_iter().chain([abi::op::GREATEST + 1, 4242]) {
         kernel.ask(&request(opcode, 1, &[0; 100]));
         assert_eq!(kernel.answer(), (1, -libc::ENOSYS, Vec::new()), "operation {opcode}");
     }
-    // A name without its end, and bytes that are not even a header.
+    // An unterminated name, and a message shorter than a header.
     kernel.ask(&request(abi::op::LOOKUP, 3, b"endless"));
     assert_eq!(kernel.answer(), (3, -libc::EIO, Vec::new()));
     kernel.ask(b"short");
