@@ -1,4 +1,4 @@
-//! The file of a backup: both shards' rows as they were, and nothing else.
+//! The backup file format: a snapshot of the rows of both shards.
 //!
 //! ```text
 //!  0        8        10       12
@@ -6,15 +6,16 @@
 //!
 //! a record:  0       1      4         8          12        16
 //!           │ kind  │ 0    │ number  │ length   │ crc     │ payload │     number: 0, 1, 2 … in the file
-//!           1 head   cluster, date, release, format of the rows, server, whether confirmed, place of each shard   (codec)
+//!           1 head   cluster, date, release, row format, server, confirmed, log position of each shard   (codec)
 //!           2 rows   shard u8 | count u32 | count times: key length u16 | value length u32 | key | value
-//!           3 end    rows of each shard, BLAKE3 of every byte before this record                                  (codec)
+//!           3 end    row count of each shard, BLAKE3 of every byte before this record                    (codec)
 //! ```
-//! * One head, then rows of shard 0, then rows of shard 1, each in the order of their keys; then the end, and nothing after it. A file
-//!   that was cut off anywhere has no end.
-//! * The crc of a record is of its first twelve bytes and its payload: what is damaged is found where it is, before anything is believed.
-//!   The digest at the end says that the records are those that were written, all of them and in their order.
-//! * A reader that has not seen the end has seen nothing: whoever acts on rows before must be able to take it back.
+//! * The order is: head, rows of shard 0, rows of shard 1, end. Rows are sorted by key, and nothing follows the end. A
+//!   truncated file has no end record.
+//! * A record's CRC covers its first twelve bytes and its payload, so damage is located before the record is used. The
+//!   final digest proves that all records are present, unchanged and in order.
+//! * Rows are unverified until the reader has seen the end. A caller that acts on them earlier must be able to undo
+//!   that.
 
 #[cfg(test)]
 mod tests;
@@ -26,15 +27,14 @@ use holdfast_wire::codec;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
 
-/// What a file begins with.
 const MAGIC: &[u8; 8] = b"HFBACKUP";
-/// Format of the file: rises when it is drawn anew.
+/// The file format version. Raise it when the layout changes.
 pub const FORMAT: u16 = 1;
 /// Bytes of a record before its payload.
 const HEADER_BYTES: usize = 16;
 /// Bytes of rows in one record, unless one row alone has more.
 const RECORD_BYTES: usize = 1 << 20;
-/// No record is longer: what a metadata server tells of its rows comes in messages.
+/// The largest valid record. The server sends its rows in messages, which bounds their size.
 const RECORD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX;
 
 const KIND_HEAD: u8 = 1;
@@ -44,26 +44,26 @@ const KIND_END: u8 = 3;
 /// Key and value.
 pub type Row = (Bytes, Bytes);
 
-/// What a backup is of.
+/// The description of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// Which cluster.
+    /// The cluster.
     pub cluster: ClusterId,
-    /// When it was begun, by the clock of the host that wrote it.
+    /// When the backup began, by the clock of the host that wrote it.
     pub created: Timestamp,
     /// The release that wrote it.
     pub release: String,
     /// Format of the rows, as in a server's IDENTITY.
     pub rows_format: u32,
-    /// Whose tables they are.
+    /// The server whose tables were copied.
     pub server: ServerId,
-    /// Leaders confirmed that it holds everything that was acknowledged before it was begun.
+    /// Whether the leaders confirmed that it holds every change acknowledged before it began.
     pub confirmed: bool,
-    /// The last entry that the rows of each shard hold.
+    /// The last log entry applied to each shard's rows.
     pub at: [(LogIndex, Term); 2],
 }
 
-/// How much there is.
+/// The size of a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Rows of each shard.
@@ -72,20 +72,20 @@ pub struct Totals {
     pub bytes: u64,
 }
 
-/// What the last record says.
+/// The payload of the end record.
 #[derive(Serialize, Deserialize)]
 struct End {
     rows: [u64; 2],
     digest: [u8; 32],
 }
 
-/// Why a file is not taken for a backup. What was read of it by then counts for nothing.
+/// Why a backup cannot be read. Any rows read before the error must be discarded.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The system refuses.
+    /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// It is something else.
+    /// The file is not a backup.
     #[error("this is no backup of a metadata service")]
     NoBackup,
     /// A newer release wrote it.
@@ -93,13 +93,13 @@ pub enum BackupError {
         "the backup has format {0}, which this release does not know: use the release that wrote it, or a newer one"
     )]
     Format(u16),
-    /// It is not all there.
+    /// The file is truncated.
     #[error("the backup ends at byte {at}, in the middle: it was cut off. Take another one")]
     CutOff {
         /// Where it ends.
         at: u64,
     },
-    /// Bytes are not what was written.
+    /// The file is corrupt.
     #[error("the backup is damaged in the record at byte {at}: {what}. Take another one")]
     Damaged {
         /// Where the record begins.
@@ -109,7 +109,7 @@ pub enum BackupError {
     },
 }
 
-/// Writes a backup. What was written is one only after [`Writer::finish`].
+/// Writes a backup, which is valid only after [`Writer::finish`].
 pub struct Writer<W: Write> {
     out: W,
     digest: blake3::Hasher,
@@ -118,10 +118,10 @@ pub struct Writer<W: Write> {
 }
 
 impl<W: Write> Writer<W> {
-    /// Begins one.
+    /// Writes the file header and the head record.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub fn begin(out: W, head: &Head) -> io::Result<Self> {
         let mut writer = Self { out, digest: blake3::Hasher::new(), number: 0, totals: Totals::default() };
         let mut first = [0; 12];
@@ -151,13 +151,13 @@ impl<W: Write> Writer<W> {
         self.put(payload)
     }
 
-    /// Adds rows of a shard, in the order of their keys.
+    /// Adds rows of a shard, in key order.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     ///
     /// # Panics
-    /// When a key is longer than tables allow.
+    /// If a key is longer than tables allow.
     pub fn rows(&mut self, shard: ShardId, rows: &[Row]) -> io::Result<()> {
         let mut rest = rows;
         while !rest.is_empty() {
@@ -183,10 +183,10 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Ends it. Not durable yet: that is up to whoever knows what it was written to.
+    /// Writes the end record. The caller must sync the output to make it durable.
     ///
     /// # Errors
-    /// What the system says.
+    /// Any I/O error.
     pub fn finish(mut self) -> io::Result<(W, Totals)> {
         let end = End { rows: self.totals.rows, digest: *self.digest.finalize().as_bytes() };
         self.record(KIND_END, &codec::encode(&end))?;
@@ -202,7 +202,7 @@ fn crc(header: &[u8; HEADER_BYTES], payload: &[u8]) -> u32 {
     sum.finalize()
 }
 
-/// Reads a backup, and refuses what is none.
+/// Reads and verifies a backup.
 pub struct Reader<R: Read> {
     input: R,
     digest: blake3::Hasher,
@@ -215,7 +215,7 @@ pub struct Reader<R: Read> {
 }
 
 impl<R: Read> Reader<R> {
-    /// Begins to read.
+    /// Reads the file header and the head record.
     ///
     /// # Errors
     /// [`BackupError`]
@@ -245,7 +245,7 @@ impl<R: Read> Reader<R> {
         Ok((reader, head))
     }
 
-    /// The next rows of a shard; `None` at the end, which was verified then.
+    /// Reads the next batch of rows. Returns `None` once the end record has been verified.
     ///
     /// # Errors
     /// [`BackupError`]
@@ -284,12 +284,12 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// How much was read.
+    /// The rows and bytes read so far.
     pub fn totals(&self) -> Totals {
         Totals { bytes: self.at, ..self.totals }
     }
 
-    /// Reads as much as there is. Returns how much that was.
+    /// Reads until the buffer is full or the input ends. Returns the number of bytes read.
     fn fill(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut got = 0;
         while got < buffer.len() {
@@ -304,7 +304,7 @@ impl<R: Read> Reader<R> {
         Ok(got)
     }
 
-    /// Where the next record begins, its kind and its payload.
+    /// Reads the next record. Returns its offset, kind and payload.
     fn record(&mut self) -> Result<(u64, u8, Vec<u8>), BackupError> {
         let at = self.at;
         let damaged = |what| BackupError::Damaged { at, what };
@@ -318,7 +318,7 @@ impl<R: Read> Reader<R> {
         if u64::from(length) > RECORD_BYTES_MAX {
             return Err(damaged("it is longer than any"));
         }
-        // A length that is not true takes no more memory than there are bytes.
+        // Grow the buffer while reading, so that a corrupt length cannot allocate more than the file holds.
         let mut payload = Vec::new();
         let got = self.input.by_ref().take(length.into()).read_to_end(&mut payload)?;
         self.at += got as u64;

@@ -1,6 +1,7 @@
-//! A check of this server's own tables, beside the loop: on a thread of its own, from snapshots, for `holdfast admin fsck`.
+//! Checks this server's tables for `holdfast admin fsck`. The check reads snapshots on its own thread, outside the
+//! event loop.
 //!
-//! One at a time. A check that nobody has asked about for a while is dropped: it pins the tables' old versions.
+//! Only one check runs at a time. It is abandoned if it is not polled, because it pins old versions of the tables.
 
 use holdfast_metadata_core::{fsck, invariants};
 use holdfast_store::Table;
@@ -9,15 +10,15 @@ use holdfast_wire::admin::{AdminAnswer, TableCheck};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A check is dropped when nobody has asked for so long.
+/// A check is abandoned if it is not polled for this long.
 const ASKED_WITHIN: Duration = Duration::from_secs(30);
-/// Findings whose text is kept.
+/// The most findings whose text is kept.
 const FINDINGS_MAX: usize = 1000;
 
-/// Inodes looked at for one answer.
+/// The most inodes scanned for one reply.
 const FILES_MAX: u32 = 10_000;
 
-/// The state that a check's thread and those who ask share.
+/// The state shared by a check's thread and its pollers.
 struct Shared {
     progress: TableCheck,
     asked: Instant,
@@ -36,7 +37,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Checks {
-    /// Of these tables.
+    /// Creates the checker for these tables.
     pub fn new(tables: [Arc<dyn Table>; 2]) -> Self {
         Self { tables, last: Arc::default() }
     }
@@ -65,7 +66,7 @@ impl Checks {
         }
     }
 
-    /// Files without holes, from the table as it is. Reads the disk.
+    /// Lists files without holes from the current table. Reads the disk.
     pub fn files(&self, after: (VolumeId, InodeId), limit: u32) -> AdminAnswer {
         let view = self.tables[1].snapshot();
         match fsck::files(&*view, after, limit.clamp(1, FILES_MAX)) {
@@ -74,7 +75,7 @@ impl Checks {
         }
     }
 
-    /// How far a check is.
+    /// Returns a check's progress.
     pub fn poll(&self, check: u64) -> AdminAnswer {
         match &*lock(&self.last) {
             Some(shared) if lock(shared).progress.check == check => {
@@ -87,7 +88,7 @@ impl Checks {
     }
 }
 
-/// Takes down what the check tells, and ends it when nobody asks any more.
+/// Records a check's progress and findings, and stops it once it is no longer polled.
 struct Watcher<'a>(&'a Mutex<Shared>);
 
 impl fsck::Watch for Watcher<'_> {
@@ -147,7 +148,7 @@ mod tests {
         let first = ended(&checks);
         assert_eq!((first.failed, first.findings), (None, Vec::new()));
         let mut batch = Batch::new();
-        // An inode's row that is none.
+        // A malformed inode row.
         batch.put([vec![1], vec![0; 24]].concat(), vec![250]);
         volumes.commit(batch).expect("committed");
         let second = ended(&checks);

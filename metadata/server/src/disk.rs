@@ -1,22 +1,23 @@
-//! The data directory: identity, logs, tables.
+//! The data directory: identity, logs and tables.
 //!
 //! ```text
-//! data/START            `form` or `join`: this server has never started and may do so once; written by who prepares the directory
-//! data/RESTORING        a backup is being written here, or was when that was cut short: nobody starts from it
-//! data/IDENTITY         cluster, server, format and the life of its logs, written when the directory is made
-//! data/HISTORY          how far this server and its peers have come, and how it stopped (`history`)
+//! data/START            `form` or `join`: permits the first start; written when the directory is prepared
+//! data/RESTORING        a restore is running or was interrupted; the server refuses to start
+//! data/IDENTITY         cluster, server, format and the logs' incarnation (`life`); written at the first start
+//! data/HISTORY          the progress of this server and its peers, and how it stopped (`history`)
 //! data/shard-0/log/     journal of shard 0        data/shard-0/table/   its table
 //! data/shard-1/log/     the same of shard 1       data/shard-1/table/
 //! ```
 //!
 //! ```text
-//! START ──logs born, synced──▶ IDENTITY ──START removed──▶ every later start
+//! START ──logs created, synced──▶ IDENTITY ──START removed──▶ every later start
 //! ```
-//! * A first start needs START, or the configuration's word for a while (`first-start`). So a directory that was wiped is no new one: what this server voted and acknowledged is lost with it, and
-//!   only a new server, under a new id, may take its place.
-//! * Each log holds the life that IDENTITY names: one that is gone, or another's, is noticed. A table that lacks what its log begins
-//!   after is noticed by the core; one that is gone while its log is whole is made again from that. Each table's file OWNER names the life, too.
-//! * Nothing is written into a directory that is refused for being empty, incomplete or another server's.
+//! * A first start needs START, or an unexpired `first-start` in the configuration. So a wiped directory is not taken
+//!   for a new one. Its votes and acknowledgements are lost, and only a server with a new id may replace it.
+//! * Each log holds the incarnation in IDENTITY, and each table's OWNER file does too, so a missing or foreign log and
+//!   a foreign table are detected. The core detects a table that is behind the base of its log. A missing table is
+//!   rebuilt from a complete log.
+//! * Nothing is written to a directory that is refused as empty, incomplete or another server's.
 
 use crate::config::Config;
 use crate::format::{self, NEWEST, OLDEST};
@@ -37,9 +38,9 @@ use std::sync::Arc;
 
 /// Name of the file that allows a first start.
 pub const START: &str = "START";
-/// Name of the file that stands there while a backup is written into the directory.
+/// Name of the file that marks a directory during a restore.
 pub const RESTORING: &str = "RESTORING";
-/// Name of the file in a table's directory that says whose table it is. Release 0.1 ignores it.
+/// Name of the file that identifies a table's owner, in the table's directory. Release 0.1 ignores it.
 const OWNER: &str = "OWNER";
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 
@@ -47,14 +48,14 @@ const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Start {
-    /// It makes the cluster, with the others that its configuration names.
+    /// Forms the cluster with the other servers in its configuration.
     Form,
-    /// It waits for the cluster to catch it up.
+    /// Waits for an existing cluster to bring it up to date.
     Join,
 }
 
 impl Start {
-    /// Content of the file.
+    /// The content of the START file.
     pub fn text(self) -> &'static str {
         match self {
             Self::Form => "form\n",
@@ -66,121 +67,121 @@ impl Start {
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// The system refuses.
+    /// An I/O error.
     #[error("{path}: {source}")]
     Io {
-        /// Where.
+        /// The affected path.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
-    /// It is somebody else's.
+    /// The directory belongs to another server.
     #[error("{path} holds {found}, this server is {expected}; point `data` at this server's own directory")]
     Foreign {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The identity in the directory.
         found: String,
-        /// Who we are.
+        /// This server's identity.
         expected: String,
     },
-    /// An older build made it, and nothing translates it.
+    /// The directory has a pre-release format, for which there is no migration.
     #[error(
         "{path} has format {found}, which a build before the first release wrote; this one reads formats from {OLDEST} on: \
          copy the data out with the old build, and start anew with an empty `data` on every server"
     )]
     OldFormat {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
-        /// What it has.
+        /// Its format.
         found: u32,
     },
-    /// A newer release made it.
+    /// A newer release wrote the directory.
     #[error(
         "{path} has format {found}, which a newer release wrote; this release knows formats up to {NEWEST}: run the newer one"
     )]
     Format {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
-        /// What it has.
+        /// Its format.
         found: u32,
     },
-    /// There is nothing, and nobody has allowed a first start.
+    /// The directory has no data, and a first start is not permitted.
     #[error(
         "{path} holds no data of metadata server {id}, and no {START}, which `holdfast init` leaves for its first start (nor does `first-start` \
          allow one any more): its disk is not mounted, `data` names another directory, or the data is lost. If it is lost, this server must not start again under its id; put a new one in its place: \
          holdfast admin metadata replace {id} NEW-ID HOST:PORT"
     )]
     Lost {
-        /// Where.
+        /// The data directory.
         path: PathBuf,
-        /// Who.
+        /// This server's id.
         id: u64,
     },
-    /// The configuration allowed a first start, but the cluster knows better.
+    /// The configuration permits a first start, but the cluster knows that this server has run before.
     #[error(
         "{path} is empty, but this is not the first start of metadata server {id}: {reason}. If its disk is not mounted, mount it. If the \
          data is lost, put a new server in its place: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
     )]
     NotNew {
-        /// Where.
+        /// The data directory.
         path: PathBuf,
-        /// What the cluster says.
+        /// The cluster's reason.
         reason: String,
-        /// Who.
+        /// This server's id.
         id: u64,
     },
-    /// A table comes from elsewhere.
+    /// A table belongs to another shard, server or cluster.
     #[error(
         "the table in {path} belongs to another shard, server or cluster. Put back this server's own, or put a new server in its place: \
          holdfast admin metadata replace {id} NEW-ID HOST:PORT"
     )]
     ForeignTable {
-        /// Where.
+        /// The table's directory.
         path: PathBuf,
-        /// Who.
+        /// This server's id.
         id: u64,
     },
-    /// The server was started twice.
+    /// Another process has the directory open.
     #[error(
         "{path} is in use by another Holdfast process: stop that one first, or point `data` at this server's own directory"
     )]
     InUse {
-        /// Where.
+        /// The data directory.
         path: PathBuf,
     },
-    /// One log is gone, or is not the one that belongs here.
+    /// A log is missing or was replaced.
     #[error(
         "the log of {shard} in {path} is not the one that metadata server {id} began with: it was lost or exchanged. What this server \
          promised is lost with it; it must not start again under its id. Put a new one in its place: \
          holdfast admin metadata replace {id} NEW-ID HOST:PORT"
     )]
     LogLost {
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Where.
+        /// The log's directory.
         path: PathBuf,
-        /// Who.
+        /// This server's id.
         id: u64,
     },
-    /// A first start is allowed, but there is a log already.
+    /// A first start is permitted, but a log already exists.
     #[error(
         "{path} holds a log but no IDENTITY: it is not new, and not whole. Restore IDENTITY, or replace this server"
     )]
     Halfway {
-        /// Where.
+        /// The data directory.
         path: PathBuf,
     },
-    /// A backup was being written here.
+    /// A restore was interrupted.
     #[error(
         "{path} holds half of a backup: restoring it was cut short. Restore again: \
          holdfast admin metadata restore FILE --config …/config.toml"
     )]
     HalfRestored {
-        /// Where.
+        /// The data directory.
         path: PathBuf,
     },
-    /// Bytes of a log or table are not what was written.
+    /// A log or table is corrupt.
     #[error(
         "the {what} of {shard} in {path} is damaged: {reason}. Metadata server {id} must not go on by guessing; the others have everything \
          and serve meanwhile. Put a new one in its place (it may have the same address, and starts from what they have): \
@@ -189,33 +190,33 @@ pub enum DiskError {
     Damaged {
         /// Log or table.
         what: &'static str,
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Where.
+        /// The directory of the log or table.
         path: PathBuf,
         /// What is wrong, with its causes.
         reason: String,
-        /// Who.
+        /// This server's id.
         id: u64,
     },
-    /// A log.
+    /// A log cannot be opened or written.
     #[error("log of {shard} in {path}: {source}")]
     Log {
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Where.
+        /// The affected directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: LogError,
     },
-    /// A table.
+    /// A table cannot be opened or written.
     #[error("table of {shard} in {path}: {source}")]
     Table {
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Where.
+        /// The table's directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: StoreError,
     },
 }
@@ -224,13 +225,13 @@ pub enum DiskError {
 pub struct Shard {
     /// The log.
     pub log: LogStore<Medium>,
-    /// What it held.
+    /// The log's contents when it was opened.
     pub recovered: RecoveredLog,
     /// The table.
     pub table: Arc<dyn Table>,
 }
 
-/// Opens a server's directory; the two shards in order.
+/// Opens a server's data directory. Returns its birth record and both shards, in order.
 ///
 /// # Errors
 /// [`DiskError`]
@@ -273,7 +274,7 @@ fn owner(shard: ShardId, life: u64) -> String {
     format!("{text} {:08x}\n", crc32(text.as_bytes()))
 }
 
-/// Whether an OWNER file has its checksum. A damaged one proves nothing about the table, and is written again.
+/// Whether an OWNER file's checksum is valid. A damaged file proves nothing about the table, and is rewritten.
 fn is_intact(owner: &str) -> bool {
     owner.rsplit_once(' ').is_some_and(|(text, sum)| sum == format!("{:08x}\n", crc32(text.as_bytes())))
 }
@@ -303,7 +304,7 @@ fn claim_table(config: &Config, shard: ShardId, life: u64) -> std::io::Result<()
     write_file(&table, OWNER, &text)
 }
 
-/// Empties a directory again that `first-start` took for new and whose server was never admitted. Returns whether it was one.
+/// Undoes a start under `first-start` that the cluster never admitted. Returns whether this was such a start.
 pub(crate) fn undo_first_start(config: &Config) -> bool {
     let unused = |history: History| history.standing == Standing::Empty && history.own.run.number == 0;
     if !history::read(&config.data).is_ok_and(unused) {
@@ -324,13 +325,13 @@ pub(crate) fn make_private(data: &Path) {
     }
 }
 
-/// What the configuration allows a server to begin as that has no data, if it still does.
+/// The kind of first start that the configuration permits, unless that permission has expired.
 fn still_allowed(config: &Config) -> Option<Start> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?;
     config.first_start.as_ref().filter(|allowed| now.as_secs() < allowed.until).map(|allowed| allowed.how)
 }
 
-/// Every log is of the life that IDENTITY names.
+/// Checks that both logs have the incarnation that IDENTITY names.
 fn same_life(config: &Config, life: u64, shards: &[Shard; 2]) -> Result<Birth, DiskError> {
     for (shard, opened) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(shards) {
         if opened.recovered.birth.as_ref().is_none_or(|birth| birth.life != life) {
@@ -341,7 +342,7 @@ fn same_life(config: &Config, life: u64, shards: &[Shard; 2]) -> Result<Birth, D
     Ok(shards[0].recovered.birth.clone().unwrap_or_default())
 }
 
-/// A first start. One that was cut short before IDENTITY was written is made again: nothing was said or promised yet.
+/// Performs the first start. It can be repeated after a crash before IDENTITY, because no message was sent yet.
 fn be_born(config: &Config, (start, standing): (Start, Standing), shards: &mut [Shard; 2]) -> Result<Birth, DiskError> {
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
@@ -363,7 +364,7 @@ fn be_born(config: &Config, (start, standing): (Start, Standing), shards: &mut [
     Ok(birth)
 }
 
-/// A number that nobody else has drawn; not 0.
+/// A random non-zero number.
 pub(crate) fn draw() -> std::io::Result<u64> {
     let mut bytes = [0; 8];
     std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -383,7 +384,7 @@ fn read_start(data: &Path) -> std::io::Result<Option<Start>> {
 /// Prepares a data directory for a first start.
 ///
 /// # Errors
-/// What the system says.
+/// Any I/O error.
 pub fn prepare(data: &Path, start: Start) -> std::io::Result<()> {
     std::fs::create_dir_all(data)?;
     let mut file = std::fs::File::create(data.join(START))?;
@@ -416,7 +417,7 @@ pub(crate) fn open_shard(config: &Config, shard: ShardId, syncing: Syncing) -> R
     // Most rows are in the volumes' table; the cluster's is small.
     let share = if shard == ShardId::VOLUMES { 7 } else { 1 };
     let cache_bytes = config.cache.0 * share / 8;
-    // What waits to be written to files is in proportion, so that little memory for the one is little for all.
+    // Scale the memtable with the cache, so that one setting limits the memory of both.
     let memtable_bytes = FjallConfig::default().memtable_bytes.min((config.cache.0 / 8).max(MIB));
     let fjall = FjallConfig { cache_bytes, memtable_bytes, ..FjallConfig::default() };
     let table = FjallTable::open(&path, fjall).map_err(|source| match &source {
@@ -440,12 +441,12 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Who a directory of a format is of, but for the life.
+/// The expected text of IDENTITY in this format, up to the incarnation.
 pub(crate) fn expected(config: &Config, format: u32) -> String {
     format!("format {format} cluster {} metadata {} life ", config.cluster, config.id)
 }
 
-/// The life that IDENTITY names, if there is one.
+/// The incarnation in IDENTITY, if the file exists.
 fn identity(config: &Config) -> Result<Option<u64>, DiskError> {
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
@@ -474,7 +475,7 @@ pub(crate) fn write_identity(path: &Path, text: &str) -> std::io::Result<()> {
     write_file(path, "IDENTITY", text)
 }
 
-/// Replaces a file of a directory in one step. Durable on return.
+/// Replaces a file atomically. Durable on return.
 fn write_file(path: &Path, name: &str, text: &str) -> std::io::Result<()> {
     let partial = path.join(format!("{name}.new"));
     let mut file = std::fs::File::create(&partial)?;

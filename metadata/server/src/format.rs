@@ -5,9 +5,9 @@
 //! | 1 | 11 |
 //! | 2 | 12 |
 //!
-//! A directory keeps its format until the upgrade is finalized, so the previous release can still open it. Afterwards that release refuses
-//! it by its number. Level 2 only adds rows and commands, so the migration from 11 to 12 is one atomic rename of `IDENTITY`. A crash before
-//! the rename loses nothing: the next start repeats it.
+//! A directory keeps its format until the upgrade is finalized, so the previous release can still open it. Afterwards
+//! that release refuses it by its number. Level 2 only adds rows and commands, so the migration from 11 to 12 is one
+//! atomic rename of `IDENTITY`. A crash before the rename loses nothing: the next start repeats it.
 
 use crate::disk::write_identity;
 use holdfast_wire::level::Level;

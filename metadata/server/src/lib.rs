@@ -1,10 +1,10 @@
-//! The metadata server: what surrounds `metadata/core` with a log, tables, sockets and clocks.
+//! The metadata server: the shell that gives `metadata/core` its logs, tables, sockets and clocks.
 //!
-//! The core has one owner ([`node`]), and whoever brings it an input does its work; everything slow is a worker that brings inputs: a
-//! thread per log, a thread per table, the connections of `crates/rpc`.
+//! The core has one owner (`node`), and runs on whichever thread delivers an input. Slow work goes to workers that
+//! report back with inputs: a thread per log, a thread per table, and the connections of `crates/rpc`.
 //!
-//! * An effect is started in the order in which the core asked for it.
-//! * A log that cannot be written stops its shard on this server, and nothing else; the others go on.
+//! * Effects start in the order in which the core emitted them.
+//! * A log write failure halts only that shard on this server. The other servers continue.
 
 pub mod backup;
 mod check;

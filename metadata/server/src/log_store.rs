@@ -1,13 +1,13 @@
-//! A shard's Raft log on a journal. Generic over the disk, so that the simulator crashes this very code.
+//! A shard's Raft log, stored in a journal. It is generic over the disk, so that the simulator can crash this code.
 //!
-//! Records, little-endian, one journal record each:
+//! Each record is one journal record, little-endian:
 //!
 //! ```text
 //!  0        1                9                17
 //! +--------+----------------+----------------+
-//! | 1 base | index u64      | term u64       |        the log begins behind this place (cut from below)
+//! | 1 base | index u64      | term u64       |        the log starts after this position (compaction)
 //! +--------+----------------+----------------+
-//! | 2 anew | index u64      | term u64       |        the same, and every entry above is forgotten too (snapshot)
+//! | 2 anew | index u64      | term u64       |        the same, and all entries are discarded (snapshot)
 //! +--------+----------------+----------------+------------------+
 //! | 3 hard | term u64       | vote u64       | commit u64       |
 //! +--------+------+---------+----------------+------------------+
@@ -18,8 +18,9 @@
 //! ```
 //!
 //! Invariants:
-//! * Replayed in order, the records give the log's birth, the newest hard state, the base, and consecutive entries after it.
-//! * Space is released only after the birth, the base and the hard state were written again above it and synced.
+//! * Replaying the records in order yields the birth record, the newest hard state, the base, and consecutive entries
+//!   after the base.
+//! * Space is released only after the birth record, base and hard state have been rewritten above it and synced.
 
 use bytes::Bytes;
 use holdfast_journal::disk::Disk;
@@ -37,23 +38,23 @@ const TAG_BIRTH: u8 = 5;
 /// Bytes of entries in one record, unless one entry alone is longer. Well below a segment.
 const RECORD_BYTES: usize = 1 << 20;
 
-/// How a log came into being: its first record, and for ever the same.
+/// A log's first record, which never changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Birth {
-    /// Drawn then: a server is known by it. A log that was lost and made anew has another.
+    /// The server's incarnation, chosen at random. A log that was lost and recreated has a different one.
     pub life: u64,
-    /// Servers that the cluster was made with. Empty for a log of one that joined later.
+    /// The servers that formed the cluster. Empty if this server joined later.
     pub founders: Vec<ServerId>,
 }
 
 /// What a log held when it was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredLog {
-    /// Its birth; none in a log that was made just now.
+    /// The birth record, or `None` for a new log.
     pub birth: Option<Birth>,
     /// The newest hard state.
     pub hard_state: HardState,
-    /// The log begins behind this.
+    /// The log starts after this position.
     pub base: LogPosition,
     /// Entries after `base`, consecutive.
     pub entries: Vec<LogEntry>,
@@ -62,12 +63,12 @@ pub struct RecoveredLog {
 /// Why a log cannot be opened or written.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The journal refuses.
+    /// The journal failed.
     #[error(transparent)]
     Journal(#[from] JournalError),
 }
 
-/// Where entries lie in the journal.
+/// The journal position of a range of entries.
 #[derive(Clone, Copy, Debug)]
 struct Extent {
     first: LogIndex,
@@ -87,10 +88,11 @@ pub struct LogStore<D: Disk> {
 }
 
 impl<D: Disk> LogStore<D> {
-    /// Opens the log of a shard, or makes an empty one.
+    /// Opens a shard's log, or creates an empty one.
     ///
     /// # Errors
-    /// [`LogError`], in particular for a damaged journal: then this server must be replaced, not repaired by guessing.
+    /// [`LogError`], in particular for a damaged journal. The server must then be replaced, because a repair would have
+    /// to guess.
     pub fn open(disk: D, config: &JournalConfig) -> Result<(Self, RecoveredLog), LogError> {
         let mut found = RecoveredLog::default();
         let mut extents = VecDeque::new();
@@ -142,7 +144,7 @@ impl<D: Disk> LogStore<D> {
         Ok(())
     }
 
-    /// Entries up to `base` are not needed any more; their space is free after the next [`LogStore::sync`].
+    /// Discards the entries up to `base`. Their space is freed by the next [`LogStore::sync`].
     ///
     /// # Errors
     /// [`LogError`]
@@ -161,10 +163,10 @@ impl<D: Disk> LogStore<D> {
         Ok(())
     }
 
-    /// Makes everything appended durable.
+    /// Makes all appended records durable.
     ///
     /// # Errors
-    /// [`LogError`]; nothing may be concluded about what was appended, and the log takes nothing more.
+    /// [`LogError`]. The appended records may or may not be durable, and the log accepts no more.
     pub fn sync(&mut self) -> Result<(), LogError> {
         self.journal.sync()?;
         if let Some(position) = self.release.take() {
@@ -237,7 +239,7 @@ fn encode_entries(entries: &[LogEntry]) -> Vec<u8> {
     record
 }
 
-/// Notes where entries lie; what they replace is forgotten.
+/// Records the position of entries, and forgets the entries that they replace.
 fn remember(extents: &mut VecDeque<Extent>, entries: &[LogEntry], position: Position) {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
     while let Some(extent) = extents.back_mut() {
@@ -305,7 +307,7 @@ fn take_entries(found: &mut RecoveredLog, entries: Vec<LogEntry>) -> Result<(), 
                 found.entries.truncate((index.0 - first.0) as usize);
             }
         }
-        // What lies between is in records that were released: a later base says so.
+        // Only the first entry may follow a gap: its predecessors were released, as a later base record confirms.
         if found.entries.last().is_some_and(|last| last.at.index.next() != index) {
             return Err("a gap between two entries");
         }

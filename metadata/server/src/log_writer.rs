@@ -1,4 +1,4 @@
-//! The thread that writes one shard's log: takes all that waits, writes it, syncs once, confirms all.
+//! The thread that writes one shard's log, with group commit: it writes all queued jobs, syncs once, and confirms them.
 
 use crate::log_store::{LogError, LogStore};
 use crate::metrics::Metrics;
@@ -10,25 +10,25 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-/// What the thread is asked to do, in order.
+/// A job for the thread. Jobs run in order.
 pub enum Job {
     /// Write records, then confirm the ticket.
     Append {
-        /// To be confirmed.
+        /// Identifies the write in its confirmation.
         ticket: u64,
         /// What to write.
         records: Vec<LogRecord>,
-        /// Only when durable.
+        /// Confirm only once the records are durable.
         must_sync: bool,
     },
-    /// Entries up to here may go.
+    /// Discard the entries up to this position.
     Cut(LogPosition),
 }
 
-/// Starts the thread. It ends when the sender is dropped, after a last sync.
+/// Starts the thread. It exits after a final sync when the sender is dropped.
 ///
 /// # Errors
-/// When the system has no thread to give.
+/// If the thread cannot be spawned.
 pub fn start<D: Disk>(
     shard: ShardId,
     log: LogStore<D>,

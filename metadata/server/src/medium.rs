@@ -1,4 +1,4 @@
-//! What a log is written on: its directory; in builds for tests, one that fails as a plan says.
+//! The disk that a log is written to: a directory, wrapped with fault injection in test builds.
 
 use holdfast_journal::{DirectoryDisk, Syncing};
 use std::io;
@@ -16,7 +16,7 @@ pub fn open(path: &Path, syncing: Syncing) -> io::Result<Medium> {
     DirectoryDisk::open(path, syncing)
 }
 
-/// A directory that fails as a plan says.
+/// A directory with fault injection.
 #[cfg(feature = "faults")]
 pub type Medium = holdfast_faults::FaultyDisk<DirectoryDisk>;
 

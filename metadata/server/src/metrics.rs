@@ -1,8 +1,8 @@
-//! What a metadata server counts: every name with its unit and meaning, and where the time of a slow request went.
+//! The metadata server's metrics, and the per-stage timing of requests.
 //!
 //! ```text
-//! arrives ──queue──▶ taken by the loop ──log──▶ on this disk ──commit──▶ applied, answered      a change
-//!                                      ──────────────commit──────────▶ read, answered           a read: one round to the others
+//! arrives ──queue──▶ taken by the loop ──log──▶ on this disk ──commit──▶ applied, answered   a mutation
+//!                                      ──────────────commit──────────▶ read, answered        a read: one quorum round
 //! ```
 
 use holdfast_metadata_core::Counters;
@@ -19,7 +19,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use strum::VariantNames;
 
-/// The name of a request: of a query or mutation, its own.
+/// The label of a request. A query or mutation uses the name of its own variant.
 pub fn name(request: &Request) -> &'static str {
     match request {
         Request::Query(query) => query.into(),
@@ -87,7 +87,7 @@ totals! {
     aborts, "Changes that waited for other hosts for as long as could be, and were asked for anew";
 }
 
-/// Everything a metadata server counts.
+/// All metrics of a metadata server.
 pub struct Metrics {
     requests: Times,
     stages: Times,
@@ -103,7 +103,7 @@ pub struct Metrics {
     halted: Gauge,
     rebuild: [Gauge; 4],
     slow: SlowLog,
-    /// When the loop last said how it is, in milliseconds since the start, and what it said.
+    /// When the event loop last reported its status, in milliseconds since the start.
     heard_ms: AtomicU64,
     started: Instant,
     status: Mutex<Option<ServerStatus>>,
@@ -198,12 +198,12 @@ impl Metrics {
         }
     }
 
-    /// How long a stage, or a piece of work, took.
+    /// Records the duration of a stage.
     pub fn stage(&self, stage: &'static str, took: Duration) {
         self.stages.observe(stage, took, false);
     }
 
-    /// Counts what the core reports, and says in the log what people want to find there.
+    /// Counts an event that the core reports, and logs it if operators need it.
     pub fn reported(&self, report: &Report) {
         match report {
             Report::Recalled { what, took } => self.recalls.observe(what.name(), *took, false),
@@ -215,7 +215,7 @@ impl Metrics {
         }
     }
 
-    /// The loop lives, and this is how it is.
+    /// Records the event loop's periodic status, which also proves that the loop is alive.
     pub fn heard(&self, status: ServerStatus, counters: &Counters, waiting: usize) {
         self.totals.set(counters);
         self.waiting.set(i64::try_from(waiting).unwrap_or(i64::MAX));
@@ -230,7 +230,7 @@ impl Metrics {
         *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
-    /// How far the making of copies is, if this server leads the cluster's shard.
+    /// Records the rebuild's progress. `None` unless this server leads the cluster shard.
     pub fn rebuilds(&self, status: Option<&RebuildStatus>) {
         let gauged = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let numbers = status.map_or([0; 4], |status| {
@@ -253,7 +253,7 @@ impl Metrics {
     }
 }
 
-/// One event for each takeover.
+/// Logs one event per takeover.
 fn say_taken_over(takeover: &Takeover) {
     let Takeover { volume, session, client, by, cause, reason, took } = takeover;
     let by_client = by.as_ref().map(|(_, client)| client);
@@ -274,7 +274,7 @@ fn say_taken_over(takeover: &Takeover) {
     );
 }
 
-/// The loop says how it is at every tick; silent for so long, something is wrong with it.
+/// The event loop reports at every tick. After this much silence the server counts as hung.
 const SILENT_MAX: Duration = Duration::from_secs(30);
 
 impl holdfast_telemetry::http::Health for Metrics {
@@ -296,28 +296,28 @@ impl holdfast_telemetry::http::Health for Metrics {
     }
 }
 
-/// A request on its way.
+/// The timestamps of an in-flight request.
 struct OnItsWay {
     name: &'static str,
     shard: ShardId,
     arrived: Instant,
     taken: Instant,
-    /// Its command is on this server's disk.
+    /// When its command became durable on this server.
     logged: Option<Instant>,
 }
 
-/// Follows requests through the loop.
+/// Times requests through the stages of the event loop.
 #[derive(Default)]
 pub struct Journeys {
     requests: BTreeMap<u64, OnItsWay>,
-    /// Changes whose command is not in any write of the log yet.
+    /// Mutations whose command is not yet part of a log write.
     unwritten: Vec<(ShardId, u64)>,
-    /// By shard and ticket of the write.
+    /// The mutations in each in-flight log write, by shard and ticket.
     writing: BTreeMap<(ShardId, u64), Vec<u64>>,
 }
 
 impl Journeys {
-    /// The loop takes a request.
+    /// Records that the loop has taken a request.
     pub fn taken(&mut self, request: u64, asked: &Request, shard: ShardId, arrived: Instant) {
         if matches!(asked, Request::Mutate(_)) {
             self.unwritten.push((shard, request));
@@ -326,7 +326,7 @@ impl Journeys {
         self.requests.insert(request, journey);
     }
 
-    /// A write of the log begins: it holds what was proposed since the last one.
+    /// Records the start of a log write, which holds all proposals since the previous one.
     pub fn writes(&mut self, shard: ShardId, ticket: u64) {
         let requests: Vec<u64> =
             self.unwritten.extract_if(.., |(of, _)| *of == shard).map(|(_, request)| request).collect();
@@ -335,7 +335,7 @@ impl Journeys {
         }
     }
 
-    /// That write is durable.
+    /// Records that a log write is durable.
     pub fn written(&mut self, shard: ShardId, ticket: u64) {
         let now = Instant::now();
         for request in self.writing.remove(&(shard, ticket)).unwrap_or_default() {
@@ -345,13 +345,13 @@ impl Journeys {
         }
     }
 
-    /// A request is over without an answer.
+    /// Forgets a request that ended without a reply.
     pub fn gone(&mut self, request: u64) {
         self.requests.remove(&request);
         self.unwritten.retain(|(_, other)| *other != request);
     }
 
-    /// A request is answered.
+    /// Records a reply, and logs the request if it was slow.
     pub fn answered(&mut self, request: u64, error: Option<&MetadataError>, metrics: &Metrics) {
         if matches!(error, Some(MetadataError::SessionEnded { .. })) {
             metrics.ended_sessions_refused.inc();
@@ -360,7 +360,7 @@ impl Journeys {
         self.unwritten.retain(|(_, other)| *other != request);
         let (now, OnItsWay { name, shard, arrived, taken, logged }) = (Instant::now(), journey);
         let total = now - arrived;
-        // Refusals of the namespace are answers like others; what could not be answered is a failure.
+        // A namespace error is a normal reply. Only a request that could not be served counts as failed.
         let failed = matches!(error, Some(MetadataError::Unavailable { .. } | MetadataError::Backpressure));
         metrics.requests.observe(name, total, failed);
         let (queue, log) = (taken - arrived, logged.map(|logged| logged - taken));
@@ -370,7 +370,7 @@ impl Journeys {
         if let Some(log) = log {
             metrics.stage("log", log);
         }
-        // These wait for something to happen, on purpose.
+        // These requests wait by design.
         if matches!(name, "renew" | "get_map" | "attach" | "await_trim" | "await_lock" | "fence_session") {
             return;
         }

@@ -1,6 +1,7 @@
 //! Which build serves each session, for `holdfast admin upgrade status` and `admin sessions`.
 //!
-//! Not replicated: a server notes it from the renewals that reach it, and the administrator's command merges what all servers have noted.
+//! This is not replicated. Each server records it from the renewals it receives, and the admin command merges the
+//! results.
 
 use holdfast_types::SessionId;
 use holdfast_wire::build::Build;
@@ -47,7 +48,7 @@ impl Mounts {
         self.sessions().values_mut().filter(|seen| seen.link == link).for_each(|seen| seen.report = report.clone());
     }
 
-    /// All that is noted.
+    /// All recorded sessions.
     pub fn list(&self) -> BTreeMap<SessionId, MountBuild> {
         let entry = |(session, seen): (&SessionId, &Seen)| {
             let age_ms = seen.at.elapsed().as_millis() as u64;

@@ -1,14 +1,15 @@
-//! The one owner of the core: takes arrivals in their order, steps, starts the effects. It decides nothing.
+//! The event loop, which owns the core: takes arrivals in order, steps the core, and starts its effects. It makes no
+//! decisions.
 //!
-//! Whoever brings an arrival while nobody is at work becomes the worker until the inbox is empty; everybody else just queues and
-//! leaves. So there is one loop, as if it had a thread of its own, without the two hand-overs that such a thread would cost each
-//! message: a command is several messages and log writes on each server, and waking threads is most of its price.
+//! The loop has no thread. A caller that finds it idle runs it until the inbox is empty; other callers only enqueue.
+//! This saves two thread hand-overs per message. A command takes several messages and log writes on each server, and
+//! waking threads is most of its cost.
 //!
-//! * A worker that has done its share hands the rest to a task: a log's thread must get back to its disk, and a connection's task to
-//!   its socket.
-//! * Nothing here waits but for the tables. Effects are queued for threads, sockets and tasks, so an effect may bring the next arrival
-//!   at once without a lock being held twice.
-//! * A panic while at work leaves the core in doubt: the node is dead from then on, and the server stops.
+//! * After its share of arrivals, a caller hands the rest to a task, because a log thread must return to its disk and a
+//!   connection task to its socket.
+//! * The loop blocks only on the tables. Effects are queued for threads, sockets and tasks, so an effect can submit the
+//!   next arrival at once without taking a lock twice.
+//! * A panic in the loop leaves the core's state unknown. The node is then dead, and the server stops.
 
 use crate::log_writer::Job;
 use crate::metrics::{Journeys, Metrics};
@@ -27,17 +28,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
-/// Arrivals that one caller works through at the most, approximately. By eye: less than a sync takes.
+/// Roughly the most arrivals that one caller processes. Estimated to take less time than a sync.
 const SHARE: usize = 64;
 
-/// What arrives at the loop.
+/// An event for the loop.
 #[allow(clippy::large_enum_variant, reason = "moved once, from a worker to the loop; a box for each would cost more")]
 pub enum Arrival {
     /// A request from a client, node or administrator, and where its answer goes.
     Request {
-        /// Who asks.
+        /// The caller.
         from: holdfast_metadata_core::Caller,
-        /// What.
+        /// The request.
         envelope: Box<Envelope>,
         /// When it arrived.
         arrived: std::time::Instant,
@@ -46,27 +47,27 @@ pub enum Arrival {
         /// Where the answer goes.
         respond: Responder,
     },
-    /// Anything that is an input as it is.
+    /// An input that goes to the core unchanged.
     Input(Input),
     /// An administrator asks for this server's own state.
     Status(Responder),
     /// An administrator asks what this server waits for.
     Admission(Responder),
-    /// A moment has passed.
+    /// The periodic timer.
     Tick,
 }
 
 #[cfg(feature = "faults")]
 pub use holdfast_faults::clock::now;
 
-/// Clock of this process: nanoseconds since a point of its own, counting suspended time.
+/// The monotonic clock: nanoseconds since an arbitrary origin, including time in suspend.
 #[cfg(not(feature = "faults"))]
 pub fn now() -> holdfast_types::Instant {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     holdfast_types::Instant(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
-/// Civil time.
+/// The wall clock.
 pub fn wall() -> Timestamp {
     let nanos = match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
         Ok(after) => after.as_nanos() as i128,
@@ -87,12 +88,12 @@ pub struct Workers {
     pub peers: Peers,
 }
 
-/// Where arrivals are brought. Made before the node, for those whom the node needs.
+/// The handle for submitting arrivals. It is created before the node, because the node's workers need it.
 #[derive(Clone, Default)]
 pub struct Inlet(Arc<OnceLock<Weak<Node>>>);
 
 impl Inlet {
-    /// Brings an arrival. Once the node has ended it is dropped, and with it a responder, which tells the caller.
+    /// Submits an arrival. If the node has ended, the arrival is dropped, and dropping its responder tells the caller.
     pub fn send(&self, arrival: Arrival) {
         if let Some(node) = self.0.get().and_then(Weak::upgrade) {
             node.submit(arrival);
@@ -100,7 +101,7 @@ impl Inlet {
     }
 }
 
-/// The core, its effects' ways out, and what waits for it.
+/// The core, its workers and its inbox.
 pub struct Node {
     inbox: Mutex<Inbox>,
     machine: Mutex<Machine>,
@@ -116,14 +117,14 @@ pub struct Node {
 #[derive(Default)]
 struct Inbox {
     arrivals: VecDeque<Arrival>,
-    /// Somebody is at work, and will take what is queued.
+    /// A caller is running the loop, and will process the queue.
     busy: bool,
     closed: bool,
 }
 
 struct Machine {
     core: MetadataCore,
-    /// `None` once it is closed: threads and connections may end.
+    /// `None` after the node is closed, which lets threads and connections end.
     workers: Option<Workers>,
     waiting: BTreeMap<u64, Responder>,
     next_request: u64,
@@ -131,11 +132,11 @@ struct Machine {
     metrics: Arc<Metrics>,
     journeys: Journeys,
     rebuilds: RebuildLog,
-    /// Why the cluster wants no more of this server, if so.
+    /// Why the cluster has expelled this server, if it has.
     expelled: Option<Expelled>,
 }
 
-/// Why the cluster wants no more of this process.
+/// Why the cluster has expelled this process.
 #[derive(Clone, Debug)]
 pub enum Expelled {
     /// The server was removed, or has lost its log.
@@ -144,7 +145,7 @@ pub enum Expelled {
     Superseded(String),
 }
 
-/// Declares the node dead unless the work ended as it should: by a panic, or because the cluster wants no more of it.
+/// Marks the node dead if the loop exits abnormally, through a panic or an expulsion.
 struct Work<'a> {
     node: &'a Node,
     done: bool,
@@ -160,7 +161,7 @@ impl Drop for Work<'_> {
 }
 
 impl Node {
-    /// Puts the parts together; from now on `inlet` leads here. Must be called within a tokio runtime.
+    /// Creates the node and connects `inlet` to it. Must be called within a tokio runtime.
     pub fn new(core: MetadataCore, workers: Workers, metrics: Arc<Metrics>, inlet: &Inlet) -> Arc<Self> {
         let level = watch::channel(core.level()).0;
         let machine = Machine {
@@ -196,7 +197,7 @@ impl Node {
         self.machine.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues an arrival, and works on the queue unless somebody does already.
+    /// Queues an arrival, and runs the loop unless another caller is running it.
     fn submit(&self, arrival: Arrival) {
         {
             let mut inbox = self.inbox();
@@ -211,7 +212,7 @@ impl Node {
         self.work();
     }
 
-    /// Works until the inbox is empty, or the share is done and a task takes over.
+    /// Runs the loop until the inbox is empty, or hands it to a task after this caller's share.
     fn work(&self) {
         let mut work = Work { node: self, done: false };
         let mut machine = self.machine();
@@ -227,7 +228,7 @@ impl Node {
                 if done >= SHARE
                     && let Some(node) = self.me.upgrade()
                 {
-                    // Still busy: nobody else begins, and the order is kept.
+                    // `busy` stays set, so no other caller starts and the order is preserved.
                     inbox.arrivals = batch;
                     self.runtime.spawn(async move { node.work() });
                     break;
@@ -248,17 +249,17 @@ impl Node {
         work.done = true;
     }
 
-    /// Why the cluster wants no more of this server, if so.
+    /// Why the cluster has expelled this server, if it has.
     pub fn expelled(&self) -> Option<Expelled> {
         self.machine().expelled.clone()
     }
 
-    /// The history that records a clean stop, if there is one to write. For a node that is closed.
+    /// The history that records a clean stop, if there is one to write. Call this after closing the node.
     pub fn history_at_stop(&self) -> Option<History> {
         self.machine().core.history_at_stop()
     }
 
-    /// Has others lead what this server leads. Returns when they do; the caller knows how long to wait.
+    /// Transfers this server's leaderships. Returns once other servers lead both shards; the caller sets the timeout.
     pub async fn leave(&self) {
         let mut follows = self.follows.subscribe();
         self.submit(Arrival::Input(Input::Leave));
@@ -271,12 +272,12 @@ impl Node {
         self.level.subscribe()
     }
 
-    /// Becomes true when the core's life has ended before it was closed.
+    /// Becomes true if the core stops before the node is closed.
     pub fn dead(&self) -> watch::Receiver<bool> {
         self.dead.subscribe()
     }
 
-    /// Takes nothing more, drops what waits, and lets threads and connections end.
+    /// Stops accepting arrivals, drops pending requests, and lets threads and connections end.
     pub fn close(&self) {
         {
             let mut inbox = self.inbox();
@@ -397,5 +398,5 @@ fn log_of<T>(workers: &[T; 2], shard: ShardId) -> &T {
     &workers[if shard == ShardId::CLUSTER { 0 } else { 1 }]
 }
 
-/// How long requests of the service to storage nodes may take.
+/// The deadline of the metadata service's requests to storage nodes.
 pub const CHUNK_DEADLINE: Duration = Duration::from_secs(10);

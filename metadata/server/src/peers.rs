@@ -1,4 +1,4 @@
-//! Connections to the other metadata servers, and to storage nodes for the service's own deletes and cuts.
+//! Connections to the other metadata servers, and to storage nodes for chunk deletes and truncations.
 
 use crate::node::{Arrival, CHUNK_DEADLINE, Inlet};
 use bytes::Bytes;
@@ -13,11 +13,11 @@ use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Whom this server calls.
+/// This server's outgoing connections.
 pub struct Peers {
     identity: Identity,
     servers: BTreeMap<ServerId, Peer>,
-    /// Servers that have left, and where they were.
+    /// Removed servers and their last addresses.
     gone: Vec<(ServerId, String)>,
     storage: BTreeMap<NodeId, (String, Peer)>,
     inlet: Inlet,
@@ -25,10 +25,10 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Prepares connections to the other servers; must be called within a tokio runtime.
+    /// Prepares connections to the other servers. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// A sentence naming the address that is none.
+    /// A message that names the invalid address.
     pub fn new(
         identity: Identity,
         servers: impl Iterator<Item = (ServerId, String)>,
@@ -40,7 +40,7 @@ impl Peers {
         Ok(peers)
     }
 
-    /// The servers are these, from now on.
+    /// Applies a membership change.
     pub fn update(&mut self, servers: &[(ServerId, String)], gone: Vec<(ServerId, String)>) {
         self.servers.retain(|id, _| servers.iter().any(|(other, _)| other == id));
         self.gone = gone;
@@ -52,12 +52,12 @@ impl Peers {
     }
 
     fn add(&mut self, id: ServerId, address: &str, keep_connected: bool) -> Result<(), String> {
-        // Of those known already the configured address counts.
+        // A server that is already known keeps its configured address.
         if self.servers.contains_key(&id) || id == ServerId(self.identity.me().id) {
             return Ok(());
         }
         let parsed: Address = address.parse().map_err(|error| format!("metadata server {id}: {error}"))?;
-        // Raft repeats itself; after a pause it should find the other as soon as it is back.
+        // Raft retries by itself. A short backoff finds a restarted peer quickly.
         let options = PeerOptions {
             keep_connected,
             local: true,
@@ -71,16 +71,16 @@ impl Peers {
         Ok(())
     }
 
-    /// Sends a message to another server; it may be lost, and then the core sends it, or a newer one, again.
+    /// Sends a message to another server. If it is lost, the core resends it or sends a newer one.
     pub fn send(&mut self, to: ServerId, message: &PeerMessage) {
-        // One that has left and does not know it yet: a connection is made to say so, and not kept.
+        // A removed server may not know it yet. Connect to tell it, but do not keep the connection up.
         if !self.servers.contains_key(&to)
             && let Some((_, address)) = self.gone.iter().find(|(id, _)| *id == to).cloned()
             && let Err(error) = self.add(to, &address, false)
         {
             tracing::debug!(%to, error, "a server that has left is out of reach");
         }
-        // A report is not queued for a connection that may turn out to be with release 0.1.
+        // Do not queue a history report for a peer that may turn out to run release 0.1.
         let understands = |peer: &&Peer| {
             !matches!(message, PeerMessage::History(_)) || peer.build().is_some_and(|build| build.speaks(Level::V2))
         };
@@ -91,7 +91,7 @@ impl Peers {
         }
     }
 
-    /// Asks a storage node; the answer becomes an input.
+    /// Sends a request to a storage node. The reply becomes an input.
     pub fn chunk(&mut self, job: u64, node: NodeId, address: &str, request: &ChunkRequest) {
         let inlet = self.inlet.clone();
         let done = move |result| inlet.send(Arrival::Input(Input::ChunkDone { job, result }));

@@ -1,16 +1,17 @@
-//! What the log says of copies that are being made: that it begins, how far it is, that it is done. The figures are those of `admin status`.
+//! Logs the start, progress and end of a rebuild, with the same figures as `admin status`.
 
 use holdfast_wire::admin::RebuildStatus;
 use std::time::{Duration, Instant};
 
-/// How often it is said how far it is.
+/// The interval between progress lines.
 const EACH: Duration = Duration::from_secs(60);
-/// Where nothing moves (there is no disk to go to) it is said less and less often, and at the least so often.
+/// The interval doubles up to this limit while there is no progress, for example because no disk is available.
 const EACH_AT_REST: Duration = Duration::from_secs(3600);
-/// Nothing is left for so long before it is said to be done: what was lost may be there again, and what is to be balanced not found yet.
+/// How long no work must remain before the rebuild is logged as done. A lost disk may have returned, and rebalancing
+/// may not have been planned yet.
 const DONE_AFTER: Duration = Duration::from_secs(5);
 
-/// What is to be said.
+/// The kind of line to log.
 #[derive(Debug, PartialEq, Eq)]
 enum News {
     Begins,
@@ -18,27 +19,27 @@ enum News {
     Done { took: Duration },
 }
 
-/// Copies are being made.
+/// A rebuild in progress.
 #[derive(Debug)]
 struct Running {
     begun: Instant,
-    /// When something was last left to do.
+    /// When work last remained.
     busy: Instant,
     told: Instant,
-    /// Until more is told.
+    /// The time from the last line to the next.
     pause: Duration,
-    /// Copies and bytes that were left then.
+    /// The copies and bytes that remained at the last line.
     left: (u64, u64),
 }
 
-/// Remembers what was said.
+/// Tracks what has been logged about a rebuild.
 #[derive(Debug, Default)]
 pub struct RebuildLog {
     running: Option<Running>,
 }
 
 impl RebuildLog {
-    /// Writes to the log what has become news. `None`: another server leads, and says it.
+    /// Logs a line if one is due. `None` means that another server leads, and logs instead.
     pub fn look(&mut self, now: Instant, status: Option<&RebuildStatus>) {
         let Some(status) = status else {
             self.running = None;
@@ -98,7 +99,7 @@ impl RebuildLog {
 mod tests {
     use super::*;
 
-    /// Looks every second; `left` says how many copies are left then.
+    /// Polls once per second. `left` gives the copies remaining at that second.
     fn said(seconds: u64, left: impl Fn(u64) -> u64) -> Vec<(u64, News)> {
         let (begun, mut log) = (Instant::now(), RebuildLog::default());
         let look =

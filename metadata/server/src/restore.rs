@@ -1,12 +1,14 @@
-//! A backup becomes a server's directory: for `holdfast admin metadata restore`, while no metadata server of the cluster runs.
+//! Restores a backup into a server's data directory, for `holdfast admin metadata restore`. No metadata server of the
+//! cluster may be running.
 //!
 //! ```text
-//! backup read once, all of it verified ──▶ decided ──▶ RESTORING written ──▶ tables ──▶ logs born ──▶ IDENTITY ──▶ RESTORING removed
+//! verify backup ──▶ plan ──▶ write RESTORING ──▶ tables ──▶ create logs ──▶ IDENTITY ──▶ remove RESTORING
 //! ```
-//! * Nothing is written before the whole backup was read and found right, and nothing is overwritten: the directory must be empty, but for
-//!   what a first start or a restoration that was cut short has left.
-//! * Nobody starts from a directory with RESTORING in it. One that is cut short is begun anew.
-//! * The log begins where the table ends, in a life of its own, and its only founder is this server. Others join it as they join any cluster.
+//! * Nothing is written until the whole backup is verified, and nothing is overwritten. The directory must be empty,
+//!   apart from START or the remains of an interrupted restore.
+//! * No server starts from a directory that contains RESTORING. An interrupted restore starts over.
+//! * Each log begins where its table ends, with a new incarnation and this server as the only founder. Other servers
+//!   then join in the usual way.
 
 use crate::backup::{BackupError, Head, Reader, Totals};
 use crate::config::Config;
@@ -29,70 +31,70 @@ const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 /// Why a backup was not restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The file.
+    /// The backup file cannot be read.
     #[error("{path}: {source}")]
     Backup {
-        /// Which.
+        /// The backup file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: BackupError,
     },
-    /// Of another cluster.
+    /// The backup is of another cluster.
     #[error(
         "{path} is a backup of cluster {found}, the configuration is of {expected}: storage nodes, mounts and certificates are of one cluster, \
          and a backup goes back to its own"
     )]
     Foreign {
-        /// Which file.
+        /// The backup file.
         path: PathBuf,
-        /// Whose it is.
+        /// The backup's cluster.
         found: ClusterId,
-        /// Whose the configuration is.
+        /// The configured cluster.
         expected: ClusterId,
     },
-    /// Rows of another format.
+    /// The rows have an unsupported format.
     #[error(
         "{path} has rows of format {found}, this release reads formats {OLDEST} to {NEWEST}: restore with the release that wrote it ({release})"
     )]
     Format {
-        /// Which file.
+        /// The backup file.
         path: PathBuf,
-        /// What it has.
+        /// The format of its rows.
         found: u32,
-        /// Who wrote it.
+        /// The release that wrote it.
         release: String,
     },
-    /// There is something where it should go.
+    /// The data directory is not empty.
     #[error(
         "{path} is not empty ({entry} is there): nothing is overwritten. If no metadata server has a use for what it holds any more, move it \
          away and try again"
     )]
     NotEmpty {
-        /// Which directory.
+        /// The data directory.
         path: PathBuf,
-        /// What is there.
+        /// An entry that is in the way.
         entry: String,
     },
-    /// It contradicts itself, or what is known.
+    /// The backup contradicts itself or the known state of the cluster.
     #[error("{path}: {source}")]
     Core {
-        /// Which file.
+        /// The backup file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: core::RestoreError,
     },
     /// The server's address is not in its configuration.
     #[error("the configuration does not say where metadata server {0} listens")]
     Address(u64),
-    /// The directory.
+    /// The data directory cannot be written.
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
 
-/// Told how many bytes of the backup were read.
+/// A callback that receives the number of backup bytes read so far.
 pub type Progress<'a> = &'a mut dyn FnMut(u64);
 
-/// Reads a whole backup, verifies it, and learns of it what must be known before it can be restored.
+/// Reads and verifies a whole backup, and collects the facts needed to plan the restore.
 ///
 /// # Errors
 /// [`RestoreError`]
@@ -112,10 +114,10 @@ pub fn survey(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Tota
     Ok((head, survey, reader.totals()))
 }
 
-/// Whether a backup could be written into the server's directory. Asked before anything that takes long.
+/// Checks that a backup can be restored into the data directory. Call this before any slow step.
 ///
 /// # Errors
-/// [`RestoreError::NotEmpty`], or what the system says.
+/// [`RestoreError::NotEmpty`], or an I/O error.
 pub fn check_directory(config: &Config) -> Result<(), RestoreError> {
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
@@ -135,13 +137,13 @@ pub fn check_directory(config: &Config) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// What a restoration that was cut short may have left.
+/// The entries that an interrupted restore may leave.
 const OURS: [&str; 4] = ["shard-0", "shard-1", "IDENTITY", "IDENTITY.new"];
 
-/// Writes a backup into the directory of a server, which goes on from there as the only voter when it is started.
+/// Writes a backup into a server's data directory. The server then starts as the only voter.
 ///
 /// # Errors
-/// [`RestoreError`]; a directory in which something was written then has RESTORING in it, and no server starts from it.
+/// [`RestoreError`]. If anything was written, the directory contains RESTORING and no server starts from it.
 pub fn restore(
     config: &Config,
     (path, head): (&Path, &Head),
@@ -178,7 +180,7 @@ pub fn restore(
     Ok(restoration.outcome().clone())
 }
 
-/// Marks the directory, and removes what an attempt that was cut short has left, and what would let a server start as a new one.
+/// Writes RESTORING, then removes START and the remains of an interrupted restore.
 fn begin(data: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(data)?;
     disk::make_private(data);
@@ -195,7 +197,7 @@ fn begin(data: &Path) -> std::io::Result<()> {
     File::open(data)?.sync_all()
 }
 
-/// Tables first, durably; then the logs that begin where they end.
+/// Writes the tables durably, then the logs that begin where the tables end.
 fn write(
     config: &Config,
     path: &Path,

@@ -1,5 +1,5 @@
-//! Room on the file system of the data directory: the core is told when it crosses the mark, and a server that has halted because there was
-//! none starts again when there is.
+//! Watches free space in the data directory. Tells the core when it crosses the low-space threshold, and restarts a
+//! server that halted on a full disk once space is available.
 
 use crate::metrics::Metrics;
 use crate::node::{Arrival, Inlet};
@@ -7,30 +7,31 @@ use holdfast_metadata_core::Input;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How often it is looked at.
+/// The polling interval.
 const EVERY: Duration = Duration::from_millis(100);
 /// Space is low when less than this fraction of the file system is free.
 const PART: u64 = 10;
-/// So much is enough on a large one. By eye: a hundred times what log and tables write before they are persisted.
+/// The threshold's cap on a large file system. Estimated at 100 times what the log and tables write between persists.
 const ENOUGH: u64 = 4 << 30;
-/// So little is little on a small one, up to this part of it: a log's segment, a table's journal and what is flushed of it at one moment.
+/// The threshold's floor on a small file system, up to `1 / LEAST_PART` of its size. It covers a log segment, a table's
+/// journal and one flush.
 const LEAST: u64 = 128 << 20;
 const LEAST_PART: u64 = 4;
 
-/// Whether so much of a file system is little. What was little has to become a quarter more to be enough again.
+/// Whether space is low. If it `was` low, it must exceed the threshold by a quarter to recover.
 fn is_little(available: u64, total: u64, was: bool) -> bool {
     let mark = (total / PART).min(ENOUGH).max(LEAST.min(total / LEAST_PART));
     available < if was { mark + mark / 4 } else { mark }
 }
 
-/// Watches until this server has halted for want of room and has some again.
+/// Watches free space. Returns when the server has halted on a full disk and space is available again.
 pub(crate) async fn watch(data: PathBuf, inlet: Inlet, metrics: &Metrics) {
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut low, mut starved) = (false, false);
     loop {
         ticks.tick().await;
-        // What cannot be asked is found out by who writes there.
+        // Ignore errors: the log and table writers will report a broken disk.
         let Ok(stat) = rustix::fs::statvfs(&data) else { continue };
         let (available, total) =
             (stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize));
@@ -46,7 +47,7 @@ pub(crate) async fn watch(data: PathBuf, inlet: Inlet, metrics: &Metrics) {
             }
             inlet.send(Arrival::Input(Input::Room { low }));
         }
-        // Errors of a full disk have many names: what counts is that it was full when the server had halted.
+        // A full disk causes many different errors, so check whether space was low while the server was halted.
         starved |= low && metrics.halted_for().is_some();
         if starved && !low {
             tracing::warn!("there is room again: this server, which had halted for want of it, starts anew");

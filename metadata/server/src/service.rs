@@ -1,4 +1,4 @@
-//! What arrives over the control transport becomes an [`Arrival`] of the node. Runs on the connections' tasks.
+//! Turns each message on the control transport into an [`Arrival`] for the node. Runs on the connections' tasks.
 
 use crate::check::Checks;
 use crate::mounts::Mounts;
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 /// Gives requests and peers' messages to the node.
 pub struct Service {
-    /// Where they go.
+    /// The node's inbox.
     pub inlet: Inlet,
     /// Checks of this server's tables.
     pub checks: Checks,
@@ -39,7 +39,7 @@ fn caller(peer: &PeerIdentity) -> Caller {
 }
 
 impl Service {
-    /// What an administrator asks of this server's tables, beside the loop.
+    /// Serves an admin request, mostly outside the event loop.
     fn administer(&self, from: &PeerIdentity, request: AdminRequest, respond: Responder) {
         let answer = match request {
             AdminRequest::UpgradeStatus => {
@@ -63,7 +63,7 @@ impl Service {
             AdminRequest::BackupBegin { at_least } => self.snapshots.begin(at_least),
             AdminRequest::BackupJoin { backup, at_least } => self.snapshots.join(backup, at_least),
             AdminRequest::BackupEnd { backup } => self.snapshots.end(backup),
-            // These read the disk, and no connection waits for that.
+            // These read the disk, which must not block a connection's task.
             AdminRequest::BackupRows { backup, shard, after } => {
                 let snapshots = self.snapshots.clone();
                 return in_the_background(respond, move || snapshots.rows(backup, shard, after));

@@ -1,15 +1,15 @@
-//! Tables that are held as they are while an administrator copies them, for `holdfast admin metadata backup`. Beside the loop: the tables go
-//! on changing meanwhile, and nobody waits.
+//! Holds table snapshots while `holdfast admin metadata backup` copies them. This runs outside the event loop, and does
+//! not block changes to the tables.
 //!
 //! ```text
 //! (none) ──begin: shard 1──▶ held ──join: shard 0──▶ both held ──rows…──▶ end
-//!                              └──────nobody has asked for a while──────▶ (none)
+//!                              └────────────idle for too long───────────▶ (none)
 //! ```
-//! * Each shard's table is one applied state. The administrator has leaders confirm how far each must be, so that a server that is cut
-//!   off or halted is not taken for one that knows everything.
-//! * Shard 1 is held first, and shard 0 at a place confirmed after that: what the volumes rest on (sessions that were opened, volumes that
-//!   were made) is in the cluster's table.
-//! * One at a time: a table that is held keeps its old versions on the disk.
+//! * Each snapshot is one applied state of its shard. The admin command gets the required log index from the leaders,
+//!   so a partitioned or halted server is not taken for an up-to-date one.
+//! * Shard 1 is held first, and shard 0 at an index confirmed afterwards. So the cluster table contains every session
+//!   and volume that the volume table refers to.
+//! * Only one backup runs at a time, because a snapshot pins old versions on disk.
 
 use bytes::Bytes;
 use holdfast_metadata_core::inspect;
@@ -21,17 +21,17 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Tables are let go when nobody has asked for so long.
+/// Snapshots are released after this long without a request.
 const ASKED_WITHIN: Duration = Duration::from_secs(30);
 
-/// What is held for one backup.
+/// The snapshots of one backup.
 struct Held {
     number: u64,
     asked: Instant,
     views: [Option<Arc<dyn View>>; 2],
 }
 
-/// Tables held for backups, of one server.
+/// The table snapshots that a server holds for backups.
 #[derive(Clone)]
 pub struct Snapshots {
     tables: [Arc<dyn Table>; 2],
@@ -40,7 +40,7 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Of these tables.
+    /// Creates the holder for these tables.
     pub fn new(tables: [Arc<dyn Table>; 2]) -> Self {
         Self { tables, held: Arc::default(), asked_within: ASKED_WITHIN }
     }
@@ -49,7 +49,7 @@ impl Snapshots {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Holds on to shard 1's table. Must be called within a tokio runtime: the table is let go when nobody asks any more.
+    /// Takes a snapshot of shard 1. Must be called within a tokio runtime, which releases it if it stays idle.
     pub fn begin(&self, at_least: LogIndex) -> AdminAnswer {
         let (answer, view) = self.look(ShardId::VOLUMES, at_least);
         let Some(view) = view else { return answer };
@@ -65,13 +65,13 @@ impl Snapshots {
         numbered(answer, number)
     }
 
-    /// Holds on to shard 0's table as well.
+    /// Adds a snapshot of shard 0.
     pub fn join(&self, number: u64, at_least: LogIndex) -> AdminAnswer {
         let (answer, view) = self.look(ShardId::CLUSTER, at_least);
         let mut held = self.held();
         let Some(held) = held.1.as_mut().filter(|held| held.number == number) else { return unknown() };
         held.asked = Instant::now();
-        // Asked again, it is the newer one: no row was told before both are held.
+        // A retry replaces the snapshot with a newer one. No rows are sent before both are held.
         held.views[0] = view.or(held.views[0].take());
         numbered(answer, number)
     }
@@ -104,7 +104,7 @@ impl Snapshots {
         AdminAnswer::Rows { rows, last: true }
     }
 
-    /// Lets the tables go.
+    /// Releases the snapshots.
     pub fn end(&self, number: u64) -> AdminAnswer {
         let mut held = self.held();
         if held.1.as_ref().is_some_and(|held| held.number == number) {
@@ -113,7 +113,7 @@ impl Snapshots {
         AdminAnswer::Held(HeldTable { backup: number, ..HeldTable::default() })
     }
 
-    /// A shard's table as it is, if it is far enough.
+    /// Takes a snapshot of a shard's table, if it has applied `at_least`.
     fn look(&self, shard: ShardId, at_least: LogIndex) -> (AdminAnswer, Option<Arc<dyn View>>) {
         let table = &self.tables[shard.0 as usize];
         let view = table.snapshot();
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
     use holdfast_store::{Batch, MemoryTable};
 
-    /// The row that says how far a table is: version, index, term, stamp.
+    /// The row that holds a table's applied position: version, index, term, stamp.
     fn applied(index: u8) -> Bytes {
         vec![1, index, 1, 0, 0].into()
     }

@@ -21,7 +21,7 @@ fn rows() -> [Vec<Row>; 2] {
     [vec![row(b"a", 3), row(b"ab", 0)], vec![row(b"A", 1), row(b"b", 40), row(b"c", 7)]]
 }
 
-/// A backup of some rows, and where each record of it begins; the last is where it ends.
+/// Returns a backup of some rows and the offset of each record. The last offset is the end of the file.
 fn written(rows: &[Vec<Row>; 2]) -> (Vec<u8>, Vec<usize>) {
     let mut writer = Writer::begin(Vec::new(), &head()).expect("begins");
     let mut starts = vec![0, 12, writer.out.len()];
@@ -53,7 +53,7 @@ fn read(bytes: &[u8]) -> Result<(Head, [Vec<Row>; 2]), BackupError> {
 fn what_was_written_is_read() {
     let (bytes, _) = written(&rows());
     assert_eq!(read(&bytes).expect("whole"), (head(), rows()));
-    // More than a record takes, and a row that is longer than one.
+    // More rows than fit in one record, and one row that is longer than a record.
     let many = [vec![row(b"a", 2 << 20)], (0..200u8).map(|n| row(&[n + 1], 20_000)).collect()];
     let mut writer = Writer::begin(Vec::new(), &head()).expect("begins");
     for (shard, rows) in [0, 1].into_iter().zip(&many) {

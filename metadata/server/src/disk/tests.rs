@@ -1,4 +1,4 @@
-//! First starts, later ones, and what must not be taken for either.
+//! Tests first starts, restarts, and the directories that must be refused.
 
 use super::*;
 use crate::config::{FirstStart, Server};
@@ -89,7 +89,7 @@ fn a_log_that_is_lost_or_exchanged_is_noticed() {
         std::fs::remove_dir_all(&log).expect("lost");
         let refused = open(&config).map(drop);
         assert!(matches!(&refused, Err(DiskError::LogLost { shard: s, .. }) if s.0 == shard), "{refused:?}");
-        // It does not come to look right by trying again.
+        // A second attempt is refused too.
         assert!(matches!(open(&config).map(drop), Err(DiskError::LogLost { .. })));
     }
 }

@@ -18,7 +18,7 @@ fn entry(index: u64, term: u64) -> LogEntry {
     LogEntry { at: at(index, term), kind: 0, data: Bytes::from(format!("{term}/{index}").repeat(20)) }
 }
 
-/// The log as raft understands it, to compare with.
+/// A reference model of the Raft log.
 #[derive(Clone, Default)]
 struct Model(RecoveredLog);
 
@@ -97,7 +97,8 @@ fn what_was_synced_survives_power_loss() {
         let mut synced = model.clone();
         for _ in 0..prng.between(1, 60) {
             let record = random_record(&mut prng, &model);
-            // A restart or a replaced suffix that was not synced may or may not be there: compare prefixes only without them.
+            // An unsynced restart or replaced suffix may or may not survive. Skip them, so that prefixes can be
+            // compared.
             let LogRecord::Entries(entries) = &record else { continue };
             if entries[0].at.index.0 != model.last() + 1 {
                 continue;

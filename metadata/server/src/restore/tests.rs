@@ -77,7 +77,7 @@ fn a_restoration_that_was_cut_short_is_begun_anew_and_nobody_starts_from_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let config = config(&folder.path().join("data"));
     let from = backup(folder.path(), 7);
-    // At each of its steps: what is there is more and more of a server's directory.
+    // Interrupt the restore at each step, with more of the directory present each time.
     restored(&config, &from).expect("restored");
     for left in [&["IDENTITY", "shard-1", "shard-0"][..], &["IDENTITY", "shard-1"], &["IDENTITY"], &[]] {
         std::fs::write(config.data.join(RESTORING), "").expect("written");
