@@ -1,4 +1,4 @@
-//! Requests outside of a session: `holdfast admin`, and the first things `up` does.
+//! Requests outside a session, as sent by `holdfast admin` and by `up` while it starts.
 
 use crate::cluster_file::ClusterFile;
 use crate::transport::Transport;
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-/// Longest wait for one server's answer before the next is asked.
+/// How long to wait for one server before trying the next.
 const ATTEMPT: Duration = Duration::from_secs(5);
 
 /// A connection to the metadata service as a whole. Cheap to clone.
@@ -21,7 +21,7 @@ const ATTEMPT: Duration = Duration::from_secs(5);
 pub struct Cluster {
     transport: Arc<dyn Transport>,
     servers: Arc<RwLock<Vec<ServerId>>>,
-    /// Index into `servers` of who answered last.
+    /// Index into `servers` of the server that last answered.
     favourite: Arc<AtomicUsize>,
 }
 
@@ -34,24 +34,24 @@ pub enum Member {
     Storage(NodeId, String),
 }
 
-/// A request under way: its answer, and the log's entry that it holds at.
+/// A request in flight. Resolves to the response and the log index at which it holds.
 pub type Asked<'a> = Pin<Box<dyn Future<Output = Result<(Response, LogIndex), RequestError>> + Send + 'a>>;
 
-/// Why a request has no good answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// Our certificate or key is of no use.
+    /// The certificate or key is unusable.
     #[error("cannot use the certificate: {0}")]
     Identity(String),
-    /// Nobody who leads answered. The request may or may not take effect.
+    /// No leader answered. The request may or may not take effect.
     #[error("no metadata leader answered within {waited:?} ({detail})")]
     Unavailable {
-        /// How long it was tried.
+        /// How long the request was retried.
         waited: Duration,
-        /// What the last attempt came to.
+        /// The outcome of the last attempt.
         detail: String,
     },
-    /// A leader refused.
+    /// The leader refused the request.
     #[error(transparent)]
     Refused(MetadataError),
     /// The leader's build does not know the request, or no server's does.
@@ -85,9 +85,10 @@ impl Cluster {
         Ok(Self { transport: transport.into(), servers, favourite: Arc::default() })
     }
 
-    /// Asks the leader of a shard, wherever it is, until it answers or `timeout` has passed.
+    /// Sends a request to a shard's leader, retrying until it answers or `timeout` has passed.
     ///
-    /// A request whose outcome is unknown is sent again: only for requests that may be repeated (all those outside of a session may).
+    /// A request with an unknown outcome is sent again, so it must be safe to repeat. All requests outside a session
+    /// are.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -95,13 +96,13 @@ impl Cluster {
         Ok(self.request_at(shard, request, timeout).await?.0)
     }
 
-    /// As [`Cluster::request`]; says as well which entry of the shard's log the answer holds at. Of a read: everything that anybody was told
-    /// is done before it was asked is at or below it.
+    /// Like [`Cluster::request`], and also returns the log index at which the response holds. For a read, every change
+    /// that was acknowledged before the call is at or below that index.
     ///
     /// # Errors
     /// [`RequestError`].
     pub fn request_at(&self, shard: ShardId, request: Request, timeout: Duration) -> Asked<'_> {
-        // In a box, so that it is compiled once, here, and not in each program that calls it.
+        // Boxed so that the future is compiled once, here, and not in every calling crate.
         Box::pin(self.ask_until(shard, request, timeout))
     }
 
@@ -115,7 +116,7 @@ impl Cluster {
         let servers = self.servers();
         let mut at = self.favourite.load(Ordering::Relaxed) % servers.len();
         let mut pause = Duration::from_millis(20);
-        // Servers whose build cannot serve the request, why the last of them cannot, and how many attempts that has been known for.
+        // Servers whose build cannot serve the request, the latest such error, and the attempts since the first one.
         let (mut unfit, mut verdict, mut since) = (BTreeSet::new(), None, 0);
         loop {
             let left = timeout.saturating_sub(started.elapsed());
@@ -184,7 +185,7 @@ impl Cluster {
 
     /// The build that a server announces. `None`: it is unreachable.
     pub async fn build_of(&self, member: &Member, timeout: Duration) -> Option<Build> {
-        // Any request makes the connection, whose hello has the build.
+        // Any request opens the connection, whose hello carries the build.
         let asked = match member {
             Member::Metadata(server) => self.transport.admin(*server, AdminRequest::ServerStatus, timeout),
             Member::Storage(node, at) => self.transport.admin_storage(*node, at, AdminRequest::ServerStatus, timeout),
@@ -195,12 +196,12 @@ impl Cluster {
         }
     }
 
-    /// The metadata servers that are known: those of the cluster file, and those learned since.
+    /// The known metadata servers: those in the cluster file, and those learned since.
     pub fn servers(&self) -> Vec<ServerId> {
         self.servers.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// There are these as well.
+    /// Adds metadata servers to the known ones.
     pub fn learn(&self, found: &BTreeMap<ServerId, String>) {
         self.transport.learn(found);
         let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! `cluster.toml`: all that a client or administrator must know to find a cluster and be let in.
+//! `cluster.toml`: everything a client or administrator needs to reach a cluster and authenticate.
 //!
 //! ```toml
 //! cluster = "000000000000000000000000000000ff"   # 128-bit id, hexadecimal
@@ -52,7 +52,7 @@ pub struct MetadataAddress {
 }
 
 impl MetadataAddress {
-    /// The id as a type.
+    /// The id as a `ServerId`.
     pub fn server(&self) -> ServerId {
         ServerId(self.id)
     }
@@ -61,21 +61,21 @@ impl MetadataAddress {
 /// Why a cluster file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterFileError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It is not what it should be.
+    /// The file has a syntax error, or an unknown or missing key.
     #[error(transparent)]
     Parse(#[from] holdfast_config::ConfigError),
-    /// It contradicts itself.
+    /// A value is invalid or inconsistent.
     #[error("{path}: {reason}")]
     Invalid {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
         /// What is wrong.
         reason: String,
@@ -102,7 +102,7 @@ impl ClusterFile {
         Self::parse(&text, path)
     }
 
-    /// Takes the text of a file that lies at `path`: paths within it are relative to its directory.
+    /// Parses the text of the file at `path`. Paths in the text are relative to the file's directory.
     ///
     /// # Errors
     /// [`ClusterFileError`]; unknown keys are errors.

@@ -1,8 +1,9 @@
-//! The cluster as one object: the client core with sockets and a clock.
+//! The client's shell: runs the client core with sockets and a clock.
 //!
-//! * [`Client`] mounts a volume: file-system calls answered on the spot from memory, or later by callback or future.
-//! * [`Cluster`] is a plain connection for requests outside of a session (`holdfast admin`).
-//! * [`ClusterFile`] is `cluster.toml`: where the metadata servers are, and the certificate to show them.
+//! * [`Client`] is a session on a volume. It answers file system calls immediately from memory, or later through a
+//!   callback or future.
+//! * [`Cluster`] is a plain connection for requests outside a session (`holdfast admin`).
+//! * [`ClusterFile`] is `cluster.toml`: the metadata servers' addresses, and the certificate to present to them.
 
 mod cluster;
 mod cluster_file;

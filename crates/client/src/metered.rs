@@ -1,5 +1,5 @@
-//! A transport that measures how long messages take. Each way of the one within stays what it is: what leaves on the caller's thread
-//! there leaves on it here.
+//! A transport wrapper that measures message latency. It forwards each method to its counterpart, so a request that the
+//! inner transport sends on the caller's thread is still sent there.
 
 use crate::metrics::Metrics;
 use crate::transport::{Boxed, Then, Transport};
@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// Passes everything on.
+/// Forwards to `inner` and records the latencies in `metrics`.
 pub(crate) struct Metered {
     pub inner: Box<dyn Transport>,
     pub metrics: Arc<Metrics>,
 }
 
-/// The name of a request, and whether a server answers it at once.
+/// A request's name for the log, and whether the server answers it at once rather than holding it.
 fn name(request: &Request) -> (&'static str, bool) {
     match request {
         Request::Query(query) => (query.into(), !matches!(query, Query::AwaitTrim { .. } | Query::AwaitLock { .. })),

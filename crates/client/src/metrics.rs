@@ -1,4 +1,4 @@
-//! What a mount counts: every name with its unit and meaning, and which calls and messages were slow.
+//! A mount's metrics, with their units and meanings, and its log of slow calls and messages.
 
 use holdfast_client_core::{Call, ClientError};
 use holdfast_telemetry::metrics::{self, Gauge, Registry, Times};
@@ -6,10 +6,10 @@ use holdfast_telemetry::slow::SlowLog;
 use std::time::{Duration, Instant};
 use strum::VariantNames;
 
-/// To whom messages go.
+/// The values of the `peer` label.
 const PEERS: &[&str] = &["metadata", "storage"];
 
-/// Everything a mount counts.
+/// The metrics of one mount.
 #[derive(Debug)]
 pub struct Metrics {
     calls: Times,
@@ -18,7 +18,7 @@ pub struct Metrics {
     slow: SlowLog,
 }
 
-/// A call that was begun.
+/// A call in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Begun {
     name: &'static str,
@@ -26,7 +26,7 @@ pub(crate) struct Begun {
 }
 
 impl Metrics {
-    /// Registers everything; calls and messages that take `slow` or longer are logged.
+    /// Registers the metrics. Calls and messages that take `slow` or longer are logged.
     pub fn register(registry: &mut Registry, slow: Duration) -> Self {
         let waiting = Gauge::default();
         registry.register("holdfast_client_calls_waiting", "Calls begun and not answered yet", waiting.clone());
@@ -51,7 +51,7 @@ impl Metrics {
         }
     }
 
-    /// Counts, but shows nobody: for tools and tests.
+    /// Metrics that are not exported, for tools and tests.
     pub fn unseen() -> Self {
         Self::register(&mut Registry::default(), Duration::MAX)
     }
@@ -74,7 +74,8 @@ impl Metrics {
         }
     }
 
-    /// A message was answered, or not. Those that a server holds on purpose are not `told` of.
+    /// Records a message's outcome. `told` is false for requests that a server holds on purpose: they are never logged
+    /// as slow.
     pub(crate) fn message(
         &self,
         peer: &'static str,

@@ -1,8 +1,8 @@
 //! A mounted volume: the core behind a lock, and the tasks that carry out its effects.
 //!
-//! Invariant: a panic costs the call that it belongs to, and no other. A step may complete many calls, so each part of one is contained by
-//! itself. A core that panicked is used further: its tables are valid at every step as far as types can say, and what it could get wrong
-//! is bounded by what the servers check; to end the mount would cost every call for one.
+//! Invariant: a panic fails only its own call. A step may complete many calls, so each part of it is guarded
+//! separately. A core that panicked stays in use: its tables remain valid as far as types can ensure, the servers'
+//! checks bound what it can get wrong, and ending the mount would fail every call for the sake of one.
 
 mod expiries;
 
@@ -35,23 +35,23 @@ use tokio::task::AbortHandle;
 pub struct MountOptions {
     /// Name of the volume.
     pub volume: String,
-    /// Who mounts.
+    /// The client's identity, as administrators see it.
     pub client: ClientRecord,
-    /// Nothing will be changed.
+    /// Refuse all changes.
     pub read_only: bool,
-    /// `None`: calls wait for the cluster for ever. Else they fail with `TimedOut` after so long.
+    /// Calls fail with `TimedOut` after waiting this long for the cluster. `None`: they wait forever.
     pub soft: Option<Duration>,
-    /// Bytes of un-flushed writes at the most. `None`: 256 MiB.
+    /// Maximum bytes of unflushed writes. `None`: 256 MiB.
     pub write_buffer_bytes: Option<u64>,
-    /// Bytes of file data kept for reading. `None`: 64 MiB.
+    /// Maximum bytes of cached file data. `None`: 64 MiB.
     pub read_cache_bytes: Option<u64>,
-    /// How long a written byte may wait before it is sent. `None`: 1 s.
+    /// How long a write may stay buffered. `None`: 1 s.
     pub writeback_delay: Option<Duration>,
-    /// When the session is over calls wait until they are cancelled, and do not fail.
+    /// After the session has ended, calls block until they are cancelled instead of failing.
     pub block_when_over: bool,
-    /// Reading a file sets its access time as `relatime` has it.
+    /// Reads update the access time by the rules of `relatime`.
     pub relatime: bool,
-    /// Changes of names and attributes are durable when they are answered, also while no other host has the volume.
+    /// Namespace changes are durable when they return, even while this mount has the volume lease.
     pub dirsync: bool,
     /// See [`Config::flush_on_close`].
     pub flush_on_close: bool,
@@ -59,22 +59,21 @@ pub struct MountOptions {
     pub times_above: bool,
     /// Where calls and messages are counted.
     pub metrics: Arc<Metrics>,
-    /// Who remembers what another process needs to go on with the mount. `None`: the mount ends with this one.
+    /// The recovery journal from which a new worker resumes the mount. `None`: the mount ends with this process.
     pub remembers: Option<Arc<dyn Remembers>>,
-    /// Who may believe what it is told for as long as [`Client::leased_for`] says. `None`: nobody.
+    /// Invalidates the kernel's cache, which may keep replies for [`Client::leased_for`]. `None`: no such cache.
     pub believes: Option<Arc<dyn Believes>>,
 }
 
-/// Remembers what another process needs to go on with a mount.
+/// The recovery journal: stores what a new worker needs to resume the mount.
 pub trait Remembers: std::fmt::Debug + Send + Sync + 'static {
-    /// Makes these changes together, where they outlive this process, before it returns. Must not block.
+    /// Applies the changes atomically, in storage that outlives this process, before returning. Must not block.
     fn remember(&self, changes: Vec<Change>);
 }
 
-/// Believes for a while what it was told: the kernel.
+/// Invalidates the kernel's cache.
 pub trait Believes: std::fmt::Debug + Send + Sync + 'static {
-    /// Believes nothing of this any longer when it returns, nor what is being told at the same time. Must neither wait for a call nor make
-    /// one.
+    /// Invalidates `expired`, also in replies being written concurrently. Must neither wait for a call nor make one.
     fn expire(&self, expired: &Expired);
 }
 
@@ -104,18 +103,18 @@ impl MountOptions {
 /// Why a volume cannot be mounted.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// Our certificate or key is of no use.
+    /// The certificate or key is unusable.
     #[error("cannot use the certificate: {0}")]
     Identity(String),
-    /// The cluster refuses.
+    /// The cluster refused the mount.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// Another release has written it.
+    /// The recovery journal cannot be decoded, because another release wrote it.
     #[error("what an earlier process remembered cannot be read: {0}")]
     Memory(#[from] CodecError),
 }
 
-/// What concerns the mount as a whole, in order. Somebody must read it: `StopCaching` waits for an answer.
+/// Events that concern the whole mount, in order. The owner must read them: `StopCaching` waits for an answer.
 pub type Notices = mpsc::UnboundedReceiver<Notice>;
 
 type Done = Box<dyn FnOnce(Result<Reply, ClientError>) + Send>;
@@ -145,7 +144,7 @@ struct State {
     timer: Option<Instant>,
     notices: mpsc::UnboundedSender<Notice>,
     effects: Vec<Effect>,
-    /// Requests that may be held for long, to be dropped when nobody waits any more.
+    /// Long-polling requests, which are aborted when the core no longer needs the answer.
     held: HashMap<Ticket, AbortHandle>,
 }
 
@@ -160,12 +159,12 @@ pub(crate) fn now() -> Instant {
 }
 
 impl Client {
-    /// Mounts a volume: opens a session and attaches it. Waits as long as that takes; drop the future to give up.
+    /// Mounts a volume: opens a session and attaches it. Waits indefinitely; drop the future to give up.
     ///
     /// Must be called within a tokio runtime; the client's tasks run there.
     ///
     /// # Errors
-    /// [`MountError`] when the certificate is unusable or the cluster refuses (no such volume, superseded instance).
+    /// [`MountError`] if the certificate is unusable or the cluster refuses (no such volume, superseded instance).
     pub async fn connect(cluster: &ClusterFile, options: MountOptions) -> Result<(Self, Notices), MountError> {
         let (config, transport) = prepare(cluster, &options)?;
         let core = ClientCore::new(config, now(), random_u128() as u64);
@@ -174,12 +173,12 @@ impl Client {
         Ok((client, notices))
     }
 
-    /// Goes on with a mount whose process has ended, from what that one had remembered and from the handles that the kernel holds. Returns at
-    /// once. Calls that were under way are to be made again by [`Client::call_for`], with the numbers that they had, then
-    /// [`Client::all_called`]; until then none is answered.
+    /// Resumes a mount after its worker has exited, from the recovery journal and the kernel's open handles. Returns at
+    /// once. Replay the calls that were in flight with [`Client::call_for`] under their original request numbers, then
+    /// call [`Client::all_called`]. No call is answered before that.
     ///
     /// # Errors
-    /// [`MountError`] when the certificate is unusable or the records are another release's.
+    /// [`MountError`] if the certificate is unusable or another release wrote the journal.
     pub fn resume(
         cluster: &ClusterFile,
         options: MountOptions,
@@ -191,7 +190,7 @@ impl Client {
         Ok(Self::begin(core, transport, options))
     }
 
-    /// After [`Client::resume`]: every call that was under way was made again.
+    /// After [`Client::resume`], signals that every in-flight call has been replayed.
     pub fn all_called(&self) {
         self.shared.step(self.shared.lock(), Input::AllCalled);
     }
@@ -229,13 +228,13 @@ impl Client {
         (Self { shared }, notices)
     }
 
-    /// Starts a call. `done` is called exactly once: before this returns if the answer lay in memory (on this thread), else later
-    /// on a thread of the runtime. It must not block.
+    /// Starts a call. `done` runs exactly once and must not block. It runs on this thread before `call` returns if the
+    /// answer is in memory, and otherwise later on a runtime thread.
     pub fn call(&self, call: Call, done: impl FnOnce(Result<Reply, ClientError>) + Send + 'static) -> CallId {
         self.call_for(0, call, done)
     }
 
-    /// As [`Self::call`], for a request that another process may go on with: under the same number its calls are made again there. 0: none.
+    /// Like [`Self::call`], for a request that a new worker may replay under the same number. 0 means no number.
     pub fn call_for(
         &self,
         request: u64,
@@ -256,7 +255,7 @@ impl Client {
         id
     }
 
-    /// Answers a call from memory, or says that it is under way: then `done` of [`Pending::on_done`] gets the answer.
+    /// Answers a call from memory, or returns a [`Pending`] whose [`Pending::wait`] yields the answer.
     pub fn try_now(&self, call: Call) -> Result<Result<Reply, ClientError>, Pending> {
         let (sender, mut receiver) = oneshot::channel();
         let id = self.call(call, move |result| drop(sender.send(result)));
@@ -266,10 +265,10 @@ impl Client {
         }
     }
 
-    /// Starts a call and waits for its answer. Dropping the future gives the call up.
+    /// Starts a call and waits for its answer. Dropping the future cancels the call.
     ///
     /// # Errors
-    /// The call's own.
+    /// The call's error.
     pub async fn ask(&self, call: Call) -> Result<Reply, ClientError> {
         match self.try_now(call) {
             Ok(result) => result,
@@ -282,27 +281,27 @@ impl Client {
         }
     }
 
-    /// Gives a call up: it completes now, with `Interrupted`, unless it has completed already.
+    /// Cancels a call: it completes now with `Interrupted`, unless it has already completed.
     pub fn cancel(&self, id: CallId) {
         let state = self.shared.lock();
         self.shared.step(state, Input::Cancel { id });
     }
 
-    /// For how long an answer given now may be cached above (kernel entry and attribute timeouts). Zero: not at all.
+    /// How long the kernel may cache a reply given now (its entry and attribute timeouts). Zero: not at all.
     ///
-    /// An adapter reads this and writes its reply under one lock, shared by replies and held exclusively at the moment it takes
-    /// up `Notice::StopCaching`; so no reply with a timeout is written after the invalidation began.
+    /// The adapter must read this and write its reply under a shared lock, which it takes exclusively when it handles
+    /// `Notice::StopCaching`. No reply with a timeout is then written after the invalidation has begun.
     pub fn cache_ttl(&self) -> Duration {
         self.shared.lock().core.cache_ttl(now())
     }
 
-    /// Beside other hosts: for how long attributes told now may be believed above without asking. Zero: not at all. It is to be asked, and they
-    /// are to be told, under the lock of which [`Client::cache_ttl`] speaks; [`Believes::expire`] takes that exclusively.
+    /// On a shared volume, how long the kernel may cache these attributes. Zero: not at all. Call this and write the
+    /// reply under the lock described at [`Client::cache_ttl`], which [`Believes::expire`] takes exclusively.
     pub fn leased_for(&self, attributes: &Attributes) -> Duration {
         self.shared.lock().core.leased_for(now(), attributes)
     }
 
-    /// Why pages of a file that are filled now may be kept above.
+    /// The lease under which the kernel may keep the pages of a file that are filled now.
     pub fn page_lease(&self, inode: InodeId) -> PageLease {
         self.shared.lock().core.page_lease(now(), inode)
     }
@@ -312,7 +311,7 @@ impl Client {
         self.shared.lock().core.privileges(inode)
     }
 
-    /// Whether the next read of a file that shows these attributes moves its access time.
+    /// Whether the next read of a file with these attributes updates its access time.
     pub fn awaits_read(&self, attributes: &Attributes) -> bool {
         self.shared.lock().core.awaits_read(now(), attributes)
     }
@@ -322,18 +321,18 @@ impl Client {
         self.shared.lock().core.is_exclusive()
     }
 
-    /// Says that nothing is cached above any more: the answer to `Notice::StopCaching`.
+    /// Answers `Notice::StopCaching`: the kernel's cache has been invalidated.
     pub fn invalidated(&self, event: u64) {
         let state = self.shared.lock();
         self.shared.step(state, Input::Invalidated { event });
     }
 
-    /// Whether the session lives, as far as this mount knows.
+    /// Whether the session is live, as far as this mount knows.
     pub fn is_attached(&self) -> bool {
         self.shared.lock().core.is_attached()
     }
 
-    /// Whether the session is over, for ever: whoever takes its notices has been, or is about to be, told so.
+    /// Whether the session has ended permanently. The notice of that has been sent, or is about to be.
     pub fn is_over(&self) -> bool {
         self.shared.lock().core.is_over()
     }
@@ -343,7 +342,7 @@ impl Client {
         self.shared.lock().core.unflushed()
     }
 
-    /// Changes of names and attributes that callers were told are made, and that the service has yet to make.
+    /// The number of asynchronous directory operations that have returned but are not yet committed.
     pub fn changes_left(&self) -> usize {
         self.shared.lock().core.early_changes().1
     }
@@ -373,7 +372,7 @@ impl Pending {
     /// Waits for the answer.
     ///
     /// # Errors
-    /// The call's own.
+    /// The call's error.
     pub async fn wait(self) -> Result<Reply, ClientError> {
         self.receiver
             .await
@@ -399,7 +398,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One step, then its effects: those whose order matters under the lock, the rest after it.
+    /// Steps the core and runs its effects: order-sensitive ones under the lock, the rest after releasing it.
     fn step(self: &Arc<Self>, mut state: MutexGuard<'_, State>, input: Input) {
         let state_ref = &mut *state;
         let mut effects = std::mem::take(&mut state_ref.effects);
@@ -425,11 +424,11 @@ impl Shared {
                     self.timer_changed.notify_one();
                 }
                 Effect::Notify(notice) => {
-                    // Nobody listens any more only while the mount is being taken down.
+                    // The receiver is gone only while the mount shuts down.
                     let _ = state_ref.notices.send(notice);
                 }
                 Effect::SendMetadata { ticket, server, envelope, deadline } if may_be_held(&envelope) => {
-                    // Under the lock: it cannot be given up, nor answered, before its handle is here.
+                    // Under the lock, so that the abort handle is stored before a cancellation or an answer.
                     let answer = self.transport.metadata(server, envelope, deadline.since(now()));
                     let shared = Arc::clone(self);
                     let task = self.runtime.spawn(async move {
@@ -441,7 +440,7 @@ impl Shared {
                     state_ref.held.insert(ticket, task.abort_handle());
                 }
                 Effect::SendMetadata { .. } | Effect::SendChunk { .. } => sends.push(effect),
-                // Deadlines bound how long an answer that nobody wants is waited for, but for one that may be held for long.
+                // Only long polls need aborting. Other unwanted requests end at their deadlines.
                 Effect::Forget { ticket } => {
                     if let Some(held) = state_ref.held.remove(&ticket) {
                         held.abort();
@@ -450,7 +449,7 @@ impl Shared {
             }
         }
         state_ref.effects = effects;
-        // Begun under the lock: what a later step sends comes after it, whoever is faster.
+        // Registered under the lock, so that the sends of any later step wait for this invalidation.
         let expiry = (!expired.is_empty()).then(|| self.expiries.begin());
         drop(state);
         if let Some(expiry) = expiry {
@@ -470,7 +469,7 @@ impl Shared {
             }
         }
         for (done, result) in completed {
-            // Unwinding drops what it owns, the duty to answer too; so the caller hears of it.
+            // Unwinding drops the callback's reply handle, which tells the caller that the call failed.
             contained("the end of a call", || done(result));
         }
     }
@@ -491,7 +490,7 @@ impl Shared {
             Effect::SendChunk { ticket, call, deadline } => {
                 let then = move |result| shared.step(shared.lock(), Input::ChunkAnswer { ticket, result });
                 let timeout = deadline.since(now());
-                // Sums are computed when the transport seals the call: here, outside of the lock.
+                // The transport computes checksums when it seals the call, which is here, outside the lock.
                 self.transport.chunk_then(&self.runtime, call, timeout, Box::new(then));
             }
             _ => {}
@@ -499,23 +498,23 @@ impl Shared {
     }
 }
 
-/// One step of the core. After a panic the call whose step it was fails, and what had been decided before is carried out all the same.
+/// Steps the core. After a panic the step's call fails, and the effects decided before the panic still run.
 fn step_contained(state: &mut State, input: Input, effects: &mut Vec<Effect>) {
     let call = if let Input::Call { id, .. } | Input::Request { id, .. } = &input { Some(*id) } else { None };
     if contained("a step of the client", || state.core.step(now(), input, effects)) {
         return;
     }
     effects.extend(call.map(|id| Effect::Complete { id, result: Err(ClientError::Internal) }));
-    // The core hands out what it has decided at the end of a step: the next one does it now, and takes back what is left of the call.
+    // The core emits effects at the end of a step. Run another step to emit them and to cancel the rest of the call.
     let next = call.map_or(Input::Tick, |id| Input::Cancel { id });
     contained("a step of the client after a panic", || state.core.step(now(), next, effects));
-    // A timer that was taken and not set again.
+    // The panic may have left the timer unset.
     state.timer.get_or_insert(now() + TICK_MAX);
 }
 
-/// Does something that may panic; false if it did.
+/// Runs `work` and catches a panic. Returns false if it panicked.
 fn contained(what: &str, work: impl FnOnce()) -> bool {
-    // What is shared with others lies behind locks of its own.
+    // Shared state is protected by its own locks.
     let ended = catch_unwind(AssertUnwindSafe(work)).is_ok();
     if !ended {
         tracing::error!(what, "a panic was contained and costs one call; please report it");
@@ -523,7 +522,7 @@ fn contained(what: &str, work: impl FnOnce()) -> bool {
     ended
 }
 
-/// What the core is to hear if this message cannot be sent.
+/// The input that tells the core that this message could not be sent.
 fn unsent(effect: &Effect) -> Option<Input> {
     match effect {
         Effect::SendMetadata { ticket, .. } => {
@@ -541,15 +540,15 @@ fn unsent(effect: &Effect) -> Option<Input> {
     }
 }
 
-/// Whether a request may be held by the service for as long as another owner likes.
+/// Whether the server may hold the request for as long as another owner keeps a lock or an open file.
 fn may_be_held(envelope: &Envelope) -> bool {
     matches!(envelope.request, Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. }))
 }
 
-/// The core is looked at so often even if it asked for nothing.
+/// The core gets a tick at this interval even if it has set no timer.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Gives the core its ticks until the client is gone.
+/// Ticks the core until the client is dropped.
 async fn tick(shared: std::sync::Weak<Shared>) {
     loop {
         let Some(strong) = shared.upgrade() else { return };
@@ -568,7 +567,6 @@ async fn tick(shared: std::sync::Weak<Shared>) {
     }
 }
 
-/// A core's settings, and connections to its cluster.
 fn prepare(cluster: &ClusterFile, options: &MountOptions) -> Result<(Config, Box<dyn Transport>), MountError> {
     let transport = crate::transport::connect(cluster).map_err(MountError::Identity)?;
     let servers = cluster.metadata.iter().map(|m| m.server()).collect();
@@ -591,7 +589,7 @@ fn prepare(cluster: &ClusterFile, options: &MountOptions) -> Result<(Config, Box
     Ok((config, transport))
 }
 
-/// Not for secrets, only to be different from every other mount.
+/// Not cryptographically secure. It only has to differ between mounts.
 fn random_u128() -> u128 {
     use std::hash::{BuildHasher, RandomState};
     let half = || u128::from(RandomState::new().hash_one(now().0));

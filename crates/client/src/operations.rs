@@ -1,4 +1,4 @@
-//! One `async` method per file-system operation, for callers that are not a kernel: tests, tools, drivers.
+//! One `async` method per file system operation, for callers other than the kernel: tests, tools and drivers.
 
 use crate::Client;
 use bytes::Bytes;
@@ -16,7 +16,7 @@ pub struct Opened {
     pub handle: HandleId,
     /// Attributes when it was opened.
     pub attributes: Attributes,
-    /// It did not exist before.
+    /// Whether the call created the file.
     pub new: bool,
 }
 
@@ -33,7 +33,7 @@ macro_rules! expect {
     };
 }
 
-/// Errors are those of the cluster and the namespace, see [`ClientError`]; what each operation does is said at [`Call`].
+/// Each operation is described at [`Call`], and its errors at [`ClientError`].
 #[allow(clippy::missing_errors_doc)]
 impl Client {
     /// [`Call::Lookup`]
@@ -51,7 +51,7 @@ impl Client {
         expect!(self, Call::SetAttributes { inode, set }, Reply::Attributes(a) => a)
     }
 
-    /// [`Call::Create`] of anything, exclusively, by root, without opening it.
+    /// An exclusive [`Call::Create`] of any kind of inode, as root, without opening it.
     pub async fn make(
         &self,
         parent: InodeId,
@@ -123,7 +123,7 @@ impl Client {
         expect!(self, Call::Flush { handle }, Reply::Done => ())
     }
 
-    /// [`Call::Read`], in one run of bytes.
+    /// [`Call::Read`], returning one contiguous buffer.
     pub async fn read(&self, handle: HandleId, offset: u64, length: u32) -> Result<Bytes, ClientError> {
         expect!(self, Call::Read { handle, offset, length }, Reply::Data(data) => data.into_bytes())
     }

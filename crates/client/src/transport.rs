@@ -1,4 +1,4 @@
-//! How messages travel: a trait, so that a client can be tested without sockets; and the real thing, over `holdfast-rpc`.
+//! The client's transport: a trait, so that tests need no sockets, and its implementation over `holdfast-rpc`.
 
 use crate::cluster::Member;
 use crate::cluster_file::ClusterFile;
@@ -21,29 +21,30 @@ use tokio::runtime::Handle;
 
 /// Connections to one storage node: enough that a large write does not hold up a small read.
 const STORAGE_LANES: usize = 3;
-/// Bytes under way on one of them.
+/// Maximum bytes in flight per connection.
 const STORAGE_LANE_BYTES: u64 = 32 << 20;
-/// Longest pause before a metadata server is dialled again. A request sits it out before another server is asked; how often it is the core's to say.
+/// Maximum pause before redialling a metadata server. It is short because a request waits it out before another server
+/// is tried. The core decides how often to retry.
 const METADATA_PAUSE: Duration = Duration::from_millis(50);
-/// How long a request that failed on the spot waits before it says so: nobody is to try again in a tight loop.
+/// Delay before an immediate failure is reported, which prevents tight retry loops.
 const FAILURE_PAUSE: Duration = Duration::from_millis(5);
 
-/// Payloads from this size on are looked at in a task of their own: the connection's task reads the next one meanwhile.
+/// Payloads of at least this size are verified in their own task, so that the connection can read the next one.
 const APART_BYTES: usize = 64 << 10;
 
 /// A boxed future.
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Takes the answer: on any thread, once, without blocking.
+/// A callback for an answer. It runs once, on any thread, and must not block.
 pub(crate) type Then<T> = Box<dyn FnOnce(Result<T, Failure>) + Send>;
 
 /// Sends requests and waits for their answers, at most for `timeout`.
 pub(crate) trait Transport: Send + Sync + 'static {
-    /// To a metadata server.
+    /// Sends a request to a metadata server.
     fn metadata(&self, server: ServerId, envelope: Envelope, timeout: Duration) -> Boxed<Result<Answer, Failure>>;
-    /// To a metadata server, about itself.
+    /// Sends an admin request to a metadata server.
     fn admin(&self, server: ServerId, request: AdminRequest, timeout: Duration) -> Boxed<Result<AdminAnswer, Failure>>;
-    /// To a storage node, about what it holds.
+    /// Sends an admin request to a storage node.
     fn admin_storage(
         &self,
         node: NodeId,
@@ -51,10 +52,10 @@ pub(crate) trait Transport: Send + Sync + 'static {
         request: AdminRequest,
         timeout: Duration,
     ) -> Boxed<Result<AdminAnswer, Failure>>;
-    /// There are these metadata servers as well. Of those known already the cluster file's address counts: it may be another one
-    /// from here than from the servers' own network.
+    /// Adds metadata servers. A known server keeps its address from the cluster file, because the client may reach it
+    /// at a different address than the other servers do.
     fn learn(&self, servers: &BTreeMap<ServerId, String>);
-    /// The metadata servers that are known.
+    /// The known metadata servers.
     fn servers(&self) -> Vec<ServerId> {
         Vec::new()
     }
@@ -62,10 +63,10 @@ pub(crate) trait Transport: Send + Sync + 'static {
     fn build_of(&self, _member: &Member) -> Option<Build> {
         None
     }
-    /// To a storage node; seals and checks.
+    /// Sends a request to a storage node. Computes the payload's checksums and verifies the reply's.
     fn chunk(&self, call: ChunkCall, timeout: Duration) -> Boxed<Result<ChunkReply, Failure>>;
 
-    /// As [`Transport::metadata`], without a task of its own where that can be avoided: waking one costs as much as the request.
+    /// Like [`Transport::metadata`], but avoids spawning a task if it can: waking one costs as much as the request.
     fn metadata_then(
         &self,
         runtime: &Handle,
@@ -78,14 +79,14 @@ pub(crate) trait Transport: Send + Sync + 'static {
         runtime.spawn(async move { then(answer.await) });
     }
 
-    /// As [`Transport::chunk`], likewise.
+    /// Like [`Transport::chunk`], but avoids spawning a task if it can.
     fn chunk_then(&self, runtime: &Handle, call: ChunkCall, timeout: Duration, then: Then<ChunkReply>) {
         let answer = self.chunk(call, timeout);
         runtime.spawn(async move { then(answer.await) });
     }
 }
 
-/// Pieces as one run; copies only when there are several.
+/// Concatenates the pieces. Copies only if there are several.
 fn join(mut pieces: Vec<Bytes>) -> Bytes {
     match pieces.len() {
         0 => Bytes::new(),
@@ -100,10 +101,10 @@ fn join(mut pieces: Vec<Bytes>) -> Bytes {
     }
 }
 
-/// Prepares connections to a cluster; none is made yet. Must be called within a tokio runtime.
+/// Prepares connections to a cluster without opening any. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// What is wrong with the certificate, key or addresses.
+/// A description of the problem with the certificate, key or addresses.
 pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, String> {
     let tls = &cluster.tls;
     let identity = Identity::load(&tls.certificate, &tls.key, &tls.authority).map_err(|e| e.to_string())?;
@@ -125,7 +126,7 @@ struct Sockets {
 }
 
 impl Sockets {
-    /// A metadata server is at this place.
+    /// Adds a metadata server, unless it is already known.
     fn add(&self, server: ServerId, address: &str) -> Result<(), String> {
         let mut metadata = self.metadata.lock().unwrap_or_else(PoisonError::into_inner);
         if metadata.contains_key(&server) {
@@ -144,7 +145,7 @@ impl Sockets {
         self.metadata.lock().unwrap_or_else(PoisonError::into_inner).get(&server).cloned()
     }
 
-    /// The node's connections, made anew when the map has another address for it.
+    /// The connections to a node. They are replaced when the map gives the node a new address.
     fn storage(&self, node: NodeId, address: &str) -> Result<Peer, Failure> {
         let mut storage = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((known, peer)) = storage.get(&node)
@@ -183,7 +184,7 @@ impl Sockets {
     }
 }
 
-/// The answer of a metadata server.
+/// Decodes a metadata server's answer.
 fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Response) -> Result<A, Failure> {
     codec::decode(&answer.message).map_err(|error| {
         tracing::warn!(%server, %error, "answer not understood");
@@ -191,7 +192,7 @@ fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Respons
     })
 }
 
-/// The answer of a storage node, its sums checked.
+/// Decodes a storage node's answer and verifies its checksums.
 fn check(node: NodeId, request: &ChunkRequest, answer: Response) -> Result<ChunkReply, Failure> {
     match codec::decode(&answer.message) {
         Ok(message) => Ok(ChunkReply::check(request, message, answer.payload)),
@@ -202,7 +203,7 @@ fn check(node: NodeId, request: &ChunkRequest, answer: Response) -> Result<Chunk
     }
 }
 
-/// There is nobody to ask: says so a little later, as [`failed`] does.
+/// Reports an unreachable peer after the same delay as [`failed`].
 fn fail_later<T: 'static>(runtime: &Handle, then: Then<T>) {
     runtime.spawn(async move {
         tokio::time::sleep(FAILURE_PAUSE).await;
@@ -210,7 +211,7 @@ fn fail_later<T: 'static>(runtime: &Handle, then: Then<T>) {
     });
 }
 
-/// What a failed call means to the core: if it asks again, then with the same sequence.
+/// Converts an RPC error for the core. If the core retries, it uses the same sequence number.
 async fn failed(error: &RpcError) -> Failure {
     tracing::debug!(%error, "request failed");
     let failure = match error {
@@ -308,7 +309,7 @@ impl Transport for Sockets {
 
     fn chunk_then(&self, runtime: &Handle, call: ChunkCall, timeout: Duration, then: Then<ChunkReply>) {
         let node = call.node;
-        // The caller may be a thread of the kernel's requests, and connections are tasks of the runtime.
+        // The caller may be a FUSE thread, and new connections spawn tasks on the runtime.
         let entered = runtime.enter();
         let Ok(peer) = self.storage(node, &call.address) else { return fail_later(runtime, then) };
         let runtime = runtime.clone();

@@ -1,11 +1,11 @@
-//! What the kernel is being told to forget, while others go on.
+//! Tracks kernel cache invalidations in flight, so that sends on other threads can wait for them.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 #[derive(Default)]
 pub(super) struct Expiries {
-    /// Number of the next, and those that are not done.
+    /// The last number assigned, and the numbers of the unfinished invalidations.
     open: Mutex<(u64, BTreeSet<u64>)>,
     ended: Condvar,
 }
@@ -28,7 +28,7 @@ impl Expiries {
         self.ended.notify_all();
     }
 
-    /// Until all are done that have begun.
+    /// Blocks until every invalidation begun so far has ended.
     pub(super) fn wait(&self) {
         let open = self.lock();
         let newest = open.0;

@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-/// What the service of a test does.
+/// The state of the stub metadata service.
 #[derive(Default)]
 struct Stub {
-    /// Event to be given to the session.
+    /// Send the session a `StopCaching` event.
     recall: AtomicBool,
     stopped: AtomicBool,
     lookups: AtomicU64,
@@ -222,7 +222,7 @@ async fn an_end_of_a_call_that_panics_costs_no_other_call_of_its_step() {
         });
     }
     drop(sender);
-    // The end of the session ends them all, in one step and in order.
+    // Ending the session completes all three calls, in one step and in order.
     client.unmount().await.expect("unmounts");
     assert_eq!(receiver.iter().collect::<Vec<_>>(), [("first", true), ("third", true)]);
 }
@@ -234,7 +234,7 @@ async fn a_step_that_panics_fails_its_call_and_the_next_goes_on() {
     let (client, _notices) = Client::start(config("main"), transport(&stub)).await.expect("mounts");
     let (sender, receiver) = mpsc::channel();
     let id = client.call(lookup("a"), move |result| sender.send(result).expect("received"));
-    // Two calls of one number are a fault that the core does not live with.
+    // A duplicate call id makes the core panic.
     client.shared.step(client.shared.lock(), Input::Call { id, call: lookup("b") });
     assert_eq!(receiver.try_recv(), Ok(Err(ClientError::Internal)));
     assert!(client.shared.lock().waiting.is_empty(), "nothing is kept for it");
