@@ -1,11 +1,12 @@
-//! What goes into the core and what comes out: configuration, recovered state, inputs, effects.
+//! The core's interface: configuration, recovered state, inputs and effects.
 //!
-//! The shell's duties, in one place:
-//! * Start effects in the order they come. `Persist` effects of one shard are made durable in that order, and answered in
-//!   that order by [`Input::Persisted`]; several may be in flight, and one sync may serve many of them.
-//! * A [`Input::Tick`] every [`TICK`]; ticks that were missed (a stopped process) are *not* made up for, so that silence is
-//!   never counted while the inbox was not read. Drain the inbox before a tick.
-//! * Every request gets exactly one [`Effect::Answer`], unless it was cancelled before. Peers' messages may be lost.
+//! The shell must follow these rules:
+//! * Start effects in order. Make one shard's `Persist` effects durable in that order, and confirm them in that order
+//!   with [`Input::Persisted`]. Several may be in flight, and one sync may cover many.
+//! * Send an [`Input::Tick`] every [`TICK`], after draining the inbox. Do *not* replay ticks missed while the process
+//!   was stopped, so that peers never count as silent while the inbox is unread.
+//!
+//! Every request gets exactly one [`Effect::Answer`] unless it is cancelled first. Peer messages may be lost.
 
 use crate::admission::History;
 use crate::report::Report;
@@ -27,44 +28,44 @@ pub const fn ticks(duration: Duration) -> u64 {
     duration.as_millis().div_ceil(TICK.as_millis()) as u64
 }
 
-/// How a server is set up. The same on all servers but for `id` and `seed`.
+/// A server's configuration. Identical on all servers except for `id` and `seed`.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This server.
     pub id: ServerId,
     /// The cluster.
     pub cluster: ClusterId,
-    /// Who votes in every shard as long as a table does not say otherwise: the servers that the cluster was made with, this one among
-    /// them. Empty for a server that joins: the leader's snapshot tells it.
+    /// The founding servers, including this one. They vote in every shard until its table records a membership. Empty
+    /// for a joining server, which learns the membership from the leader's snapshot.
     pub voters: Vec<ServerId>,
-    /// The same with their addresses (`HOST:PORT`), for the record of shard 0. Empty: nothing is put on record.
+    /// The founding servers with their addresses (`HOST:PORT`), to record in shard 0. If empty, none are recorded.
     pub servers: Vec<(ServerId, String)>,
     /// The servers that the configuration file lists today, which may have joined after the data directory was copied.
     pub listed: Vec<ServerId>,
-    /// Life of this server's log: a number drawn when it was made. 0: not told, and nobody's is checked.
+    /// The incarnation of this server's log, drawn at random when the log was created. 0 disables incarnation checks.
     pub life: u64,
     /// Seed of election jitter. Different on each server.
     pub seed: u64,
-    /// Copies that a group should have (1 to 7).
+    /// Target number of replicas per group (1 to 7).
     pub replicas: u32,
     /// Groups of the pool, a power of two.
     pub groups: u32,
     /// Storage nodes to wait for before the pool is formed.
     pub storage_expected: u32,
-    /// A disk that has been away for so long is given up: what it held is made again on others.
+    /// How long a disk may be absent before its data is rebuilt on other disks.
     pub out_after: Duration,
     /// Name of the volume that is made when the pool forms.
     pub first_volume: String,
     /// This server's build. The pool forms at its highest level, unless an older server has connected.
     pub build: Build,
-    /// Bounds that tests and simulation make small.
+    /// Limits that tests and the simulator reduce.
     pub limits: Limits,
-    /// Deliberate bugs. Test only; all false otherwise.
+    /// Injected bugs. All false outside tests.
     pub mutations: Mutations,
 }
 
 impl Config {
-    /// A configuration with the usual bounds and no deliberate bugs.
+    /// A configuration with the default limits and no injected bugs.
     pub fn new(id: ServerId, cluster: ClusterId, voters: Vec<ServerId>, seed: u64) -> Self {
         Self {
             id,
@@ -86,43 +87,43 @@ impl Config {
     }
 }
 
-/// Bounds of a server's own making.
+/// A server's internal limits.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Applied entries after which the tables are persisted, so that the log can be cut.
     pub persist_tables_after: u64,
-    /// Bytes of log after which the same happens.
+    /// Bytes of log after which the tables are persisted.
     pub persist_tables_after_bytes: u64,
     /// Entries kept in the log below a persisted table, for followers that are a little behind.
     pub log_kept: u64,
-    /// Bytes of log kept likewise; the smaller bound counts.
+    /// Bytes of log kept for the same purpose. The smaller limit applies.
     pub log_kept_bytes: u64,
-    /// Rows' bytes in one part of a snapshot.
+    /// Bytes of rows in one part of a snapshot.
     pub snapshot_part_bytes: usize,
     /// Parts of a snapshot in flight to one server.
     pub snapshot_parts_in_flight: u32,
     /// Purge and trim requests to storage nodes in flight.
     pub chunk_requests_in_flight: usize,
-    /// Requests waiting for a place in the log; more are told to come back.
+    /// Maximum requests waiting to be proposed. Further requests are told to retry.
     pub proposals_waiting: usize,
-    /// Deltas of the map kept in memory for those a little behind.
+    /// Map deltas kept in memory for peers that are slightly behind.
     pub map_deltas: usize,
     /// Rows that one command of a background job touches.
     pub rows_per_command: usize,
-    /// Groups that a storage node takes in at a time, and that it is the source of.
+    /// Maximum concurrent group moves into a storage node, and out of it.
     pub moves_per_node: u32,
-    /// Inodes that one session may keep under shared leases: more than a client has room for. One that was granted more begins anew.
+    /// Maximum read leases per session, chosen to exceed a client's cache. A session that exceeds it starts over.
     pub leases_per_session: usize,
-    /// The same of all sessions together.
+    /// Maximum read leases across all sessions.
     pub leases: usize,
-    /// For so long nothing is granted of what somebody had to be called back from: what changes often is not worth keeping.
+    /// Cooldown after a recall, during which the inode is not leased: frequently changed data is not worth caching.
     pub restless: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        // Chosen by eye: a persist every few seconds under load, half a minute of absence without snapshot. Entries are kept in memory, too,
-        // and hold up to 256 changes: their bytes are what counts.
+        // Chosen by eye: a persist every few seconds under load, and no snapshot after 30 s of absence. The byte limits
+        // matter most, because entries are also kept in memory and hold up to 256 changes each.
         Self {
             persist_tables_after: 50_000,
             persist_tables_after_bytes: 8 << 20,
@@ -143,7 +144,7 @@ impl Default for Limits {
     }
 }
 
-/// Deliberate bugs that the simulator must find. **Test only**: nothing else may set one of them.
+/// Injected bugs that the simulator must find. **Only tests may set them.**
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mutations {
     /// A mutation is answered when it is proposed, not when it is committed and applied.
@@ -154,52 +155,52 @@ pub struct Mutations {
     pub history_not_compared: bool,
     /// Reads are answered from what this server has applied, without asking a quorum.
     pub read_index_skipped: bool,
-    /// The first answer of a mutation is not kept, so a retry is executed again.
+    /// A mutation's first reply is not cached, so a retry is executed again.
     pub answer_forgotten: bool,
-    /// Answers are dropped although the session has not said that it has them.
+    /// Cached replies are dropped before the session acknowledges them.
     pub answers_purged_early: bool,
-    /// A disk that comes back in another incarnation stays the member it was.
+    /// A disk that returns with a new incarnation keeps its old membership.
     pub other_incarnation_accepted: bool,
-    /// When a primary goes, a member that is still being caught up takes its place, so that all others are made like that one.
+    /// A syncing member replaces a failed primary, so the other members are resynced from an incomplete replica.
     pub syncing_leads: bool,
     /// A group restarts from a disk without comparing it with a second member.
     pub restored_disk_trusted: bool,
-    /// Silence is counted by the leader's clock, which goes on while it is stopped itself.
+    /// Silence is measured by the leader's clock, which advances while the leader itself is paused.
     pub pause_believed: bool,
-    /// What a session that is over had open is free for others before storage nodes refuse it.
+    /// An ended session's open files are released before storage nodes enforce its fence.
     pub given_before_fence: bool,
-    /// What sessions keep is changed before they have said that they have forgotten it.
+    /// A change is proposed before the lease holders acknowledge its recall.
     pub recall_not_awaited: bool,
-    /// Leases are granted on what is just being changed.
+    /// Leases are granted on inodes with a change in flight.
     pub granted_while_changing: bool,
-    /// A new leader does not wait for sessions that may keep what the last one granted.
+    /// A new leader does not wait for sessions that may hold its predecessor's leases.
     pub older_leases_forgotten: bool,
-    /// Files of a host that has ended are as long as it had said: nobody asks storage.
+    /// An ended session's files keep their committed size: storage nodes are not asked for the real length.
     pub length_not_asked: bool,
-    /// Sessions are told of files that another one has to itself.
+    /// Sessions get answers about files that are delegated to another session.
     pub told_while_delegated: bool,
-    /// Clocks are taken for exact: who is silent for his lease's time is over, without a margin.
+    /// Clocks are assumed exact: a silent session expires after the lease time, with no margin.
     pub margin_forgotten: bool,
-    /// A fence counts as settled though members of a view do not know yet that its old primary is out.
+    /// A fence counts as enforced before the members of a view know that its old primary was removed.
     pub peers_not_awaited: bool,
-    /// What a session asks for waits until it has given up what is called back from it.
+    /// A session's requests wait until it has released the leases being recalled from it.
     pub queued_behind_recall: bool,
-    /// The end of a file that was cut counts as removed, and is not.
+    /// The truncated tail of a file is recorded as trimmed but is not removed.
     pub trimmed_in_name_only: bool,
 }
 
-/// What must survive of raft's state beside the log.
+/// The Raft state that must be durable in addition to the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// Present term.
+    /// The current term.
     pub term: Term,
-    /// Voted for in that term; 0: nobody.
+    /// The server voted for in that term, or 0 for none.
     pub vote: ServerId,
-    /// Known to be committed.
+    /// The highest index known to be committed.
     pub commit: LogIndex,
 }
 
-/// An entry's place.
+/// An entry's position in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     /// Index; 0 is before the first entry.
@@ -211,9 +212,9 @@ pub struct LogPosition {
 /// An entry as it is kept in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Where.
+    /// The entry's position.
     pub at: LogPosition,
-    /// Kind of entry as raft numbers it: 0 is a command (or empty), others are changes of membership.
+    /// Raft's entry type: 0 is a command or an empty entry, and other values are membership changes.
     pub kind: u8,
     /// An encoded `Proposal`; empty for the entry that begins a term.
     pub data: Bytes,
@@ -222,12 +223,12 @@ pub struct LogEntry {
 /// One thing to write to a shard's log, in the order given.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogRecord {
-    /// The log begins anew behind this place: what was in it, below and above, is forgotten (a snapshot was installed).
+    /// Discards the whole log and restarts it after `base`, because a snapshot was installed.
     Restart {
-        /// What the table holds.
+        /// The last entry that the table includes.
         base: LogPosition,
     },
-    /// Entries, consecutive. The first follows the log's last, or replaces it and everything from there on.
+    /// Consecutive entries. The first either follows the log's last entry or replaces the suffix from its index.
     Entries(Vec<LogEntry>),
     /// The newest hard state.
     HardState(HardState),
@@ -237,7 +238,7 @@ pub enum LogRecord {
 pub struct RecoveredShard {
     /// The newest hard state in the log. Default when there is none.
     pub hard_state: HardState,
-    /// What `CutLog` or `Restart` last named; default for a log that was never cut.
+    /// The base of the latest `CutLog` or `Restart`, or the default if the log was never cut.
     pub base: LogPosition,
     /// Every entry after `base`, consecutive.
     pub entries: Vec<LogEntry>,
@@ -255,24 +256,24 @@ pub struct Recovered {
     pub history: History,
 }
 
-/// Why a core does not start.
+/// Why a core cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(String),
-    /// Log and table do not fit together: one of them was lost, or belongs to somebody else.
+    /// The log and the table do not match: one was lost or belongs to another server.
     #[error("{shard}: {reason}")]
     Damaged {
-        /// Which.
+        /// The damaged shard.
         shard: ShardId,
-        /// What does not fit.
+        /// The mismatch.
         reason: String,
     },
     /// A log was rolled back without the rest of the directory, and no peer has what it lacks.
     #[error("the log of {shard} is older than the rest of the directory: it ends at {last}, and has held {held}")]
     RolledBack {
-        /// Which.
+        /// The affected shard.
         shard: ShardId,
         /// Its last index.
         last: LogIndex,
@@ -282,12 +283,12 @@ pub enum StartError {
     /// The table cannot be read.
     #[error("table")]
     Store(#[from] holdfast_store::StoreError),
-    /// The raft crate refuses.
+    /// The raft crate returned an error.
     #[error("raft")]
     Raft(#[from] raft::Error),
 }
 
-/// Who asks, as its certificate says.
+/// A request's sender, as identified by its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     /// A mount.
@@ -303,181 +304,181 @@ pub enum Caller {
 /// Why a chunk request has no answer. It may or may not have been executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkFailure {
-    /// For the log.
+    /// The error text, for logging.
     pub reason: String,
 }
 
-/// What happens to a server.
+/// An event delivered to the core.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// [`TICK`] has passed since the last one.
     Tick {
-        /// Civil time now. Moments between two ticks are interpolated by `now`.
+        /// The wall-clock time. Times between ticks are interpolated from `now`.
         wall: Timestamp,
     },
     /// A request arrived.
     Request {
-        /// Names it among all unanswered ones of this server.
+        /// An id unique among this server's unanswered requests.
         request: u64,
-        /// Who asks.
+        /// The sender.
         from: Caller,
-        /// What.
+        /// The request.
         envelope: Envelope,
-        /// An answer after this moment is of no use. Long polls are answered a little before.
+        /// When the caller stops waiting. Long polls are answered shortly before.
         deadline: Instant,
     },
-    /// Its caller gave up: no answer is wanted. What it asked for may still happen.
+    /// The caller cancelled a request and wants no answer. The request may still take effect.
     Cancelled {
         /// As in `Request`.
         request: u64,
     },
-    /// Another metadata server says something.
+    /// A message arrived from another metadata server.
     Peer {
-        /// Who, as its certificate says.
+        /// The sender, as identified by its certificate.
         from: ServerId,
-        /// What.
+        /// The message.
         message: PeerMessage,
     },
     /// A peer has connected. Comes before its requests and messages.
     Connected {
-        /// Who, as its certificate says.
+        /// The peer, as identified by its certificate.
         from: Caller,
         /// The build that its hello announced.
         build: Build,
     },
-    /// This server is about to stop: others are to lead what it leads, as soon as they can.
+    /// This server is about to stop and should transfer leadership as soon as possible.
     Leave,
-    /// The room on this server's disk crossed the mark.
+    /// Free space on this server's disk crossed the threshold.
     Room {
-        /// There is little.
+        /// Whether space is now low.
         low: bool,
     },
     /// The records of a `Persist` effect, and of all before it, are durable.
     Persisted {
-        /// Which shard's.
+        /// The shard.
         shard: ShardId,
-        /// Which effect.
+        /// The effect's ticket.
         ticket: u64,
     },
-    /// A log or a table can not be written any more. The shard halts.
+    /// A log or table can no longer be written. The shard halts.
     PersistFailed {
-        /// Which shard's.
+        /// The shard.
         shard: ShardId,
-        /// Why.
+        /// The error text.
         reason: String,
     },
     /// A `PersistTables` effect is done.
     TablesPersisted {
-        /// Which shard's.
+        /// The shard.
         shard: ShardId,
         /// As in the effect.
         applied: LogIndex,
     },
     /// A `PersistHistory` effect is done.
     HistoryPersisted,
-    /// The operator declares servers lost: if this one waits for them, it goes on without.
+    /// The operator declares servers lost. If this server is waiting for them, it proceeds without them.
     Proceed {
-        /// Which.
+        /// The lost servers.
         without: Vec<ServerId>,
     },
     /// A `Chunk` effect is done.
     ChunkDone {
-        /// Which.
+        /// The effect's job id.
         job: u64,
         /// The answer.
         result: Result<ChunkAnswer, ChunkFailure>,
     },
 }
 
-/// What the core wants done.
+/// An action for the shell to perform.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Append to the shard's log, then say [`Input::Persisted`].
+    /// Append to the shard's log, then send [`Input::Persisted`].
     Persist {
-        /// Which shard.
+        /// The shard.
         shard: ShardId,
-        /// Rises by one with each, per shard.
+        /// A per-shard counter of `Persist` effects.
         ticket: u64,
-        /// What to write; may be empty (then say `Persisted` in its turn).
+        /// The records to write. If empty, the shell still confirms the effect in order.
         records: Vec<LogRecord>,
-        /// It must be durable before it is confirmed. False: confirm when written (only the commit index has changed).
+        /// Whether to sync before confirming. False when only the commit index changed.
         must_sync: bool,
     },
     /// Send to another metadata server; may be lost.
     Send {
-        /// To whom.
+        /// The recipient.
         to: ServerId,
-        /// What.
+        /// The message.
         message: PeerMessage,
     },
     /// Answer a request.
     Answer {
-        /// Which.
+        /// The id from [`Input::Request`].
         request: u64,
         /// The answer.
         answer: Answer,
     },
-    /// Call `persist` on the shard's table (in a worker), then say [`Input::TablesPersisted`].
+    /// Call `persist` on the shard's table in a worker, then send [`Input::TablesPersisted`].
     PersistTables {
-        /// Which shard's.
+        /// The shard.
         shard: ShardId,
         /// Applied index that is covered.
         applied: LogIndex,
     },
-    /// Replace the history on disk, durably, then say [`Input::HistoryPersisted`]. One is in flight at a time.
+    /// Durably replace the history on disk, then send [`Input::HistoryPersisted`]. One is in flight at a time.
     PersistHistory(Box<History>),
-    /// Entries up to `base` are not needed any more. Whatever stays behind is told as `base` at the next start.
-    /// Durable at leisure, but together with `base`.
+    /// Discard the entries up to `base`. The next start must report the position before the remaining entries as
+    /// `base`. The cut may become durable later, but only together with `base`.
     CutLog {
-        /// Which shard's.
+        /// The shard.
         shard: ShardId,
-        /// The last entry to go.
+        /// The last entry to discard.
         base: LogPosition,
     },
-    /// Ask a storage node (session `SERVICE`), then say [`Input::ChunkDone`]. No payload.
+    /// Send a request without payload to a storage node as session `SERVICE`, then send [`Input::ChunkDone`].
     Chunk {
-        /// Names it.
+        /// The job id, returned in `ChunkDone`.
         job: u64,
-        /// Which group.
+        /// The target group.
         group: GroupId,
         /// Its primary.
         member: MemberId,
         /// `HOST:PORT` of that node.
         address: String,
-        /// What.
+        /// The request.
         request: ChunkRequest,
     },
-    /// Say it in the log, and count it.
+    /// Log the event and count it in the metrics.
     Report(Report),
-    /// Where the metadata servers are, from now on: connections to others are of no use.
+    /// The new list of metadata servers. Connections to other servers are no longer needed.
     Servers {
         /// All of them, this one included, with `HOST:PORT`.
         servers: Vec<(ServerId, String)>,
-        /// Those that have left: only to be told so, should they speak.
+        /// Removed servers, listed only so that they can be told of their removal if they connect.
         gone: Vec<(ServerId, String)>,
     },
-    /// This server is none of the cluster any more: it must end, and say why.
+    /// This server was removed from the cluster. The process must report the reason and exit.
     Stop {
-        /// Why.
+        /// The message for the operator.
         reason: String,
     },
-    /// A clone of this server has taken its place: this process must end, and say why.
+    /// A clone of this server has replaced it. The process must report the reason and exit.
     Superseded {
-        /// Why.
+        /// The message for the operator.
         reason: String,
     },
-    /// A shard has stopped applying, for good: our own mistake at this index, or a broken disk. It votes and serves no more.
+    /// A shard has permanently stopped applying, because of a bug or a failed disk. It no longer votes or serves.
     Halt {
-        /// Which.
+        /// The shard.
         shard: ShardId,
         /// The entry that could not be applied.
         index: LogIndex,
-        /// Why.
+        /// The error text.
         reason: String,
     },
 }
 
-/// What has happened so far on this server, for metrics and for the simulator's demand that nothing stays untested.
+/// This server's event counts, for metrics and for the simulator's coverage checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Times this server became leader of a shard.
@@ -490,7 +491,7 @@ pub struct Counters {
     pub proposals: u64,
     /// Entries applied.
     pub applied: u64,
-    /// Mutations answered from the table of answers (counted on every server).
+    /// Mutations answered from the reply cache (counted on every server).
     pub answers_repeated: u64,
     /// Requests that joined one already in flight.
     pub requests_joined: u64,
@@ -498,17 +499,17 @@ pub struct Counters {
     pub reads: u64,
     /// Rounds of ReadIndex.
     pub read_rounds: u64,
-    /// Snapshots sent to the end.
+    /// Snapshots sent completely.
     pub snapshots_sent: u64,
     /// Snapshots installed.
     pub snapshots_installed: u64,
-    /// Log entries of our own replaced by a leader's.
+    /// Times a suffix of this server's log was replaced by a leader's entries.
     pub suffixes_cut: u64,
-    /// Logs cut from below.
+    /// Log compactions.
     pub logs_cut: u64,
     /// Views changed (counted on every server).
     pub view_changes: u64,
-    /// Changes that views were in need of and that only the round over all groups has found: a mistake of ours.
+    /// Needed view changes that only the full scan of all groups found. Each indicates a bug.
     pub views_overlooked: u64,
     /// Homes of groups moved (counted on every server).
     pub rehomed: u64,
@@ -516,24 +517,24 @@ pub struct Counters {
     pub fences: u64,
     /// Purge and trim requests sent.
     pub chunk_requests: u64,
-    /// Files found longer than their host had said before it ended, chunk by chunk.
+    /// Files that a chunk scan found longer than the size their ended session had committed.
     pub lengths_found: u64,
     /// Disks found slower than their peers by this server while it led.
     pub disks_slow: u64,
     /// Of those, times one was taken out of its views.
     pub disks_slow_out: u64,
-    /// Answers whose asker may keep what they say.
+    /// Answers that granted a read lease.
     pub leased: u64,
-    /// Of these, those whose asker may keep the bytes of a file as well.
+    /// Of those, the leases that also cover file data.
     pub leased_bytes: u64,
-    /// Changes that waited until others had forgotten what they kept.
+    /// Changes that waited for a lease recall.
     pub recalls: u64,
     /// Sessions whose leases ran out.
     pub leases_lapsed: u64,
-    /// Openings for writing after which a file was delegated.
+    /// Opens for writing that resulted in a delegation.
     pub delegations: u64,
-    /// Delegated files that others have asked for.
+    /// Delegations recalled.
     pub delegations_recalled: u64,
-    /// Mutations that waited for other sessions for as long as could be, and are to be asked for anew.
+    /// Mutations aborted after the maximum wait for other sessions. The client must send them again.
     pub aborts: u64,
 }

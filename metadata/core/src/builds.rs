@@ -1,6 +1,6 @@
-//! Which build each metadata server and storage node runs, as its last connection announced, and what follows for the feature level.
+//! The build that each metadata server and storage node last announced, and the feature levels that they allow.
 //!
-//! Not replicated: every server learns it from its own connections.
+//! This state is not replicated: every server learns it from its own connections.
 
 use crate::api::Caller;
 use holdfast_types::{NodeId, ServerId};
@@ -22,7 +22,7 @@ impl Builds {
         Self { own, metadata: [(id, own)].into(), storage: BTreeMap::new() }
     }
 
-    /// Records the build of a peer that has connected. Mounts and administrators do not limit the level and are not recorded.
+    /// Records a connected peer's build. Mounts and administrators do not limit the level and are not recorded.
     pub(crate) fn connected(&mut self, from: Caller, build: Build) {
         match from {
             Caller::Server(id) => drop(self.metadata.insert(id, build)),
@@ -71,7 +71,8 @@ impl Builds {
         Err(MetadataError::Invalid { reason })
     }
 
-    /// Checks that the level may rise to `to`. `members` are all servers and nodes on record, each with whether the leader hears it.
+    /// Checks that the level may rise to `to`. `members` lists every recorded server and node, and whether the leader
+    /// can reach it.
     ///
     /// # Errors
     /// [`MetadataError::Invalid`], which names every member that is older or unreachable.

@@ -1,5 +1,7 @@
-//! What may be proposed. A command holds all that its effect depends on: time, random choices and decisions that the leader
-//! took from what only it knows. `apply` checks each against the state it finds, for that may have changed since.
+//! The commands of the Raft log.
+//!
+//! A command carries everything that its effect depends on: the time, random choices, and decisions based on the
+//! leader's local state. `apply` revalidates each command, because the state may have changed since it was proposed.
 
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, MemberId, NodeId, Sequence, ServerId, SessionId,
@@ -24,47 +26,47 @@ pub(crate) struct Proposal {
 /// A command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// Of shard 1.
+    /// A command for shard 1.
     Volumes(VolumesCommand),
-    /// Of shard 0.
+    /// A command for shard 0.
     Cluster(ClusterCommand),
 }
 
 /// Commands of shard 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum VolumesCommand {
-    /// A session changes its volume. Exactly once by session and sequence. Leases that it relies on were checked in `term`
-    /// (0: none); in another term it is not applied.
+    /// Applies a mutation exactly once per session and sequence. The leader checked the leases that it relies on in
+    /// `term` (0 for none), so it is not applied in any other term.
     Mutate { session: SessionId, sequence: Sequence, answered_below: Sequence, term: Term, mutation: Mutation },
-    /// A session begins. Waits while another one caches or is ending.
+    /// Attaches a session. Waits while another session holds the volume lease or is ending.
     Attach { session: SessionId, volume: VolumeRecord, client: ClientRecord, read_only: bool },
-    /// A caching session is told to stop.
+    /// Recalls a session's volume lease.
     Recall { session: SessionId },
-    /// It has, and has these inodes open.
+    /// Records that the session released the volume lease, and which inodes it has open.
     StoppedCaching { session: SessionId, event: u64, open: Vec<(InodeId, Access)> },
-    /// A session that is alone is told that it may cache.
+    /// Grants the volume lease to a volume's only session.
     StartCaching { session: SessionId },
-    /// Sessions are over; what they held is given to nobody yet. One that never attached is over, too.
+    /// Ends sessions, including ones that never attached. Their resources are not yet released.
     End { sessions: Vec<(SessionId, String)> },
-    /// A session that storage nodes refuse by now gives back what it held, some rows at a time.
+    /// Releases up to `rows` rows of a session whose fence the storage nodes now enforce.
     EndStep { session: SessionId, rows: u32 },
-    /// Sessions were silent for long (true) or are heard again (false).
+    /// Parks sessions after a long silence (true), or unparks them (false).
     Park { sessions: Vec<(SessionId, bool)> },
-    /// Generations whose chunks are gone, files whose end is gone, and files whose length was found out.
+    /// Records completed purges, trims and length recoveries.
     Cleaned { purged: Vec<(VolumeId, InodeId, Generation)>, trimmed: Vec<Trimmed>, measured: Vec<Measured> },
-    /// A volume's limits or its policy were changed, for the time that the version says.
+    /// Applies version `version` of a volume's limits and open policy.
     Limit { volume: VolumeId, version: u64, limits: Limits, open: OpenPolicy },
-    /// Too few servers have room on their disks for what grows, or enough have again.
+    /// Sets or clears the flag that too few servers have disk space for the tables to grow.
     Room { short: bool },
-    /// No session of an instance is let in with a lesser generation from now on, and those that there are are over.
+    /// Refuses new sessions of an instance with a lower generation, and ends the existing ones.
     RaiseGeneration { volume: VolumeId, instance: String, generation: InstanceGeneration },
-    /// A volume was deleted: nobody attaches any more.
+    /// Marks a volume as deleted, so that no session can attach.
     DropVolume { volume: VolumeId },
-    /// Its rows go, some at a time.
+    /// Removes up to `rows` rows of a deleted volume.
     DropStep { volume: VolumeId, rows: u32 },
-    /// Its chunks are gone.
+    /// Records that a deleted volume's chunks are gone.
     Dropped { volume: VolumeId },
-    /// A mutation that is not made by now never will be: `Outcome::Aborted` is the first answer of its sequence.
+    /// Cancels a mutation unless it is already applied: `Outcome::Aborted` becomes the cached reply of its sequence.
     Abort { session: SessionId, sequence: Sequence, answered_below: Sequence },
 
     // ---- feature level 2 ----
@@ -72,7 +74,7 @@ pub(crate) enum VolumesCommand {
     RaiseLevel { to: Level },
 }
 
-/// A range of a file that is gone.
+/// A byte range that was trimmed from a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trimmed {
     pub(crate) volume: VolumeId,
@@ -82,62 +84,62 @@ pub(crate) struct Trimmed {
     pub(crate) to: u64,
 }
 
-/// How long a file is by what storage has of it: its host is over, and had not said so.
+/// A file's length as recovered from the storage nodes, after its writer ended without committing the size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Measured {
     pub(crate) volume: VolumeId,
     pub(crate) inode: InodeId,
     pub(crate) generation: Generation,
-    /// Where its bytes end.
+    /// The end of the stored data.
     pub(crate) length: u64,
 }
 
 /// Commands of shard 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClusterCommand {
-    /// A new session of a volume.
+    /// Opens a session on a volume.
     OpenSession { volume: String, client: ClientRecord, read_only: bool, nonce: u128 },
-    /// Sessions are over.
+    /// Fences sessions.
     Fence { sessions: Vec<SessionId> },
-    /// Nodes and views change.
+    /// Changes nodes and views.
     Update { nodes: Vec<NodeChange>, views: Vec<ViewChange> },
-    /// The pool comes into being, with its first volume.
+    /// Forms the pool and creates its first volume.
     Form { replicas: u32, feature_level: u32, views: Vec<View>, volume: String },
     /// A new volume.
     CreateVolume { name: String, limits: Limits, open: OpenPolicy, labels: Labels },
-    /// A volume's files are opened so.
+    /// Sets a volume's open policy.
     SetOpenPolicy { name: String, open: OpenPolicy },
-    /// A volume's labels are these, if they are still those of a version.
+    /// Replaces a volume's labels if they are still at `version`.
     LabelVolume { volume: VolumeId, version: u64, labels: Labels },
-    /// A volume's limits are these.
+    /// Sets a volume's limits.
     LimitVolume { name: String, limits: Limits },
-    /// A volume goes, if it is as it was seen; its name is free at once.
+    /// Deletes a volume if it still matches `seen`. Its name is free immediately.
     DeleteVolume { name: String, seen: Option<(VolumeId, u64)> },
-    /// All that a deleted volume held is gone.
+    /// Records that a deleted volume's contents are gone.
     VolumeGone { volume: VolumeId },
-    /// Who was there from the first, and where.
+    /// Records the founding servers and their addresses.
     Found { servers: Vec<(ServerId, String)> },
-    /// The lives of logs that were heard for the first time.
+    /// Records the log incarnations of servers on first contact.
     Lives { lives: Vec<(ServerId, u64)> },
-    /// A metadata server is to join, and perhaps another one to leave in the same step.
+    /// Starts adding a metadata server, optionally replacing another in the same step.
     AddServer { server: ServerId, address: String, replaces: Option<ServerId> },
-    /// A metadata server is to leave.
+    /// Starts removing a metadata server.
     RemoveServer { server: ServerId },
-    /// Both shards are as was wanted of this server.
+    /// Records that both shards have completed this server's membership change.
     ServerSettled { server: ServerId },
-    /// Somebody leads the volumes in this term: storage nodes take no purges and cuts of an earlier one any more.
+    /// Records the term of shard 1's leader. Storage nodes then refuse purges and trims from earlier terms.
     ServiceLeads { term: Term },
-    /// Groups move house.
+    /// Moves groups to other disks.
     Rehome { moves: Vec<Move> },
-    /// A storage node is to be used, emptied, or given up.
+    /// Marks a storage node to be used, drained or abandoned.
     PlaceStorage { node: NodeId, place: StoragePlace },
 
     // ---- feature level 2 ----
-    /// The feature level rises, if the number of servers and nodes ever on record is still `checked`.
+    /// Raises the feature level if the number of servers and nodes ever recorded is still `checked`.
     RaiseLevel { to: Level, checked: u64 },
 }
 
-/// A group's home on one disk becomes one on another; refused if it has none there by then, or may not have one here.
+/// Moves one home of a group to another disk. Refused if `from` is no longer a home or `to` may not be one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Move {
     pub(crate) group: GroupId,
@@ -148,13 +150,13 @@ pub(crate) struct Move {
 /// A change of a storage node's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeChange {
-    /// New, or with other disks, incarnations or address. Alive.
+    /// Registers a node, or updates its disks, incarnations or address. Marks it alive.
     Register { node: NodeId, address: String, labels: Vec<(String, String)>, disks: Vec<DiskRecord> },
-    /// Heard again.
+    /// Marks a node alive again.
     Heard { node: NodeId },
-    /// Silent.
+    /// Marks a node silent.
     Silent { node: NodeId },
-    /// It was to leave, and nothing is left on it.
+    /// Records that a leaving node is fully drained.
     Gone { node: NodeId },
 }
 
@@ -166,26 +168,26 @@ pub(crate) struct ViewChange {
     pub(crate) steps: Vec<ViewStep>,
 }
 
-/// What changes.
+/// One step of a view change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ViewStep {
-    /// A member goes; the last one in sync stays.
+    /// Removes a member, unless it is the last one in sync.
     Remove { member: MemberId },
-    /// A disk is caught up from now on.
+    /// Adds a syncing member.
     Add { member: MemberId },
-    /// A member that is caught up counts as in sync: its primary says so.
+    /// Marks a syncing member as in sync, at its primary's request.
     Promote { member: MemberId },
     /// A member in sync becomes the primary.
     Lead { member: MemberId },
-    /// No member in sync kept its incarnation: these later lives of their disks take their places.
+    /// Replaces the in-sync members with later incarnations of their disks, when none kept its incarnation.
     Reform { members: Vec<MemberId> },
 
     // ---- feature level 2 ----
-    /// No member in sync is back with its data: this disk alone is in sync.
+    /// Makes this disk the only in-sync member, when no in-sync member has returned with its data.
     Replace { member: MemberId },
 }
 
-/// A disk of a node, apart from its life.
+/// A member's node and disk, without the incarnation.
 pub(crate) fn home(member: MemberId) -> (NodeId, DiskId) {
     (member.node, member.disk)
 }

@@ -4,7 +4,7 @@ use crate::command::{ClusterCommand, Command, Proposal, VolumesCommand};
 use holdfast_wire::codec;
 use serde::Serialize;
 
-/// Whether the release knows the command in a log entry. Enums only grow at their end, so the number of each variant decides.
+/// Whether the release knows the command in a log entry. Variants are only appended, so their numbers decide.
 pub fn release_reads_entry(data: &[u8]) -> bool {
     let Ok(Proposal { command, .. }) = codec::decode(data) else { return data.is_empty() };
     match command {

@@ -1,23 +1,23 @@
-//! Why applying a command ends without a plain answer.
+//! Errors from applying a command.
 
 use holdfast_store::StoreError;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::NamespaceError;
 
-/// Why there is no answer of the usual kind. Whatever the command had begun to change is dropped.
+/// Why a command did not succeed. Its partial changes are discarded.
 #[derive(Debug)]
 pub(crate) enum Fail {
-    /// An answer, too: the caller is refused. Of a mutation it is kept like any other answer.
+    /// The request is refused. For a mutation, the refusal is cached like any other reply.
     Refused(MetadataError),
-    /// An answer that is not kept: nothing happened, and a repetition may fare better.
+    /// A refusal that is not cached: nothing happened, and a retry may succeed.
     Unkept(MetadataError),
-    /// Not now: something that will end by itself is in the way. The leader asks again then.
+    /// A temporary conflict blocks the command. The leader retries once it ends.
     Wait,
-    /// Our own mistake, or a broken table: this server must not go on.
+    /// A bug or a corrupt table: this server must halt.
     Broken(String),
 }
 
-/// Result of applying something.
+/// The result of applying a command.
 pub(crate) type Applied<T> = Result<T, Fail>;
 
 impl From<NamespaceError> for Fail {
@@ -33,7 +33,7 @@ impl From<StoreError> for Fail {
     }
 }
 
-/// Our own state must be so; if it is not, this server halts and says where.
+/// Checks an invariant of the replicated state. On violation, this server halts with the message.
 macro_rules! ensure {
     ($condition:expr, $($message:tt)+) => {
         if !$condition {

@@ -1,5 +1,7 @@
-//! What logs and tables say of themselves. A log's entries, for the simulator: its model of the namespace is replayed from what was
-//! committed, and shares no code with `apply`. How far a table is, for backups.
+//! Decodes logs and tables for tools.
+//!
+//! The simulator replays committed entries into its own namespace model, which shares no code with `apply`. Backups
+//! read a table's applied position.
 
 use crate::api::LogPosition;
 use crate::command::{ClusterCommand, Command, NodeChange, Proposal, VolumesCommand};
@@ -10,10 +12,10 @@ use holdfast_types::{Generation, InodeId, InstanceGeneration, NodeId, Sequence, 
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::Access;
 
-/// How far a table is.
+/// The last entry applied to a table.
 ///
 /// # Errors
-/// A text, if that cannot be read.
+/// A message if the row cannot be read.
 pub fn applied(view: &dyn View) -> Result<LogPosition, String> {
     match view.get(&applied::key()).map_err(|error| error.to_string())? {
         Some(bytes) => AppliedRow::decode(&bytes).map(|row| row.at()).map_err(|error| error.to_string()),
@@ -21,83 +23,83 @@ pub fn applied(view: &dyn View) -> Result<LogPosition, String> {
     }
 }
 
-/// A command of shard 1, as far as it changes what clients can see.
+/// A command of shard 1, reduced to the parts that affect what clients see.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumesEntry {
     /// A session changes its volume.
     Mutate {
-        /// On whose behalf.
+        /// The sending session.
         session: SessionId,
-        /// Its number.
+        /// The mutation's sequence number.
         sequence: Sequence,
-        /// The session has every answer below.
+        /// The session has received every reply below this sequence.
         answered_below: Sequence,
-        /// What.
+        /// The mutation.
         mutation: Mutation,
     },
-    /// A session begins; it may have to wait, and then comes again.
+    /// Attaches a session. If it has to wait, the command is proposed again.
     Attach {
-        /// Which.
+        /// The session.
         session: SessionId,
-        /// It changes nothing.
+        /// Whether the session is read-only.
         read_only: bool,
-        /// It is attached beside nobody.
+        /// Whether the session excludes all others.
         exclusive: bool,
-        /// Whose it is, as an orchestrator has it: the instance's name (empty: nobody's) and generation.
+        /// The orchestrator's instance name (empty for none) and generation.
         instance: (String, InstanceGeneration),
     },
-    /// No lesser generation of an instance is let in from now on, and those that are attached are over.
+    /// Refuses lower generations of an instance, and ends those that are attached.
     RaiseGeneration {
-        /// Which instance.
+        /// The instance's name.
         instance: String,
-        /// The least that is let in.
+        /// The lowest generation admitted.
         generation: InstanceGeneration,
     },
-    /// A caching session is told to stop.
+    /// Recalls the volume lease.
     Recall {
-        /// Which.
+        /// The holder.
         session: SessionId,
     },
-    /// It has.
+    /// A session released the volume lease.
     StoppedCaching {
-        /// Which.
+        /// The former holder.
         session: SessionId,
         /// The event that it answers.
         event: u64,
         /// What it has open.
         open: Vec<(InodeId, Access)>,
     },
-    /// It may again.
+    /// Grants the volume lease.
     StartCaching {
-        /// Which.
+        /// The new holder.
         session: SessionId,
     },
-    /// Sessions are over.
+    /// Ends sessions.
     End {
-        /// Which.
+        /// The sessions.
         sessions: Vec<SessionId>,
     },
-    /// Storage nodes refuse an ended session by now: what it held goes, so many rows at a time.
+    /// Releases some rows of an ended session whose fence the storage nodes now enforce.
     EndStep {
-        /// Which.
+        /// The session.
         session: SessionId,
-        /// Rows at the most.
+        /// The maximum number of rows.
         rows: u32,
     },
-    /// Ends of files are gone: inode, generation, and the range. And the lengths of others are known: inode, generation, length.
+    /// Records completed trims and length recoveries.
     Cleaned {
-        /// Gone.
+        /// The inode, generation and range of each trim.
         trimmed: Vec<(InodeId, Generation, u64, u64)>,
-        /// Known.
+        /// The inode, generation and length of each measured file.
         measured: Vec<(InodeId, Generation, u64)>,
     },
-    /// A mutation will never be made, unless it was.
+    /// Cancels a mutation unless it is already applied.
     Abort {
-        /// On whose behalf.
+        /// The sending session.
         session: SessionId,
-        /// Its number.
+        /// The mutation's sequence number.
         sequence: Sequence,
-        /// The session has every answer below.
+        /// The session has received every reply below this sequence.
         answered_below: Sequence,
     },
     /// Anything else, the empty entry of a new term included.
@@ -117,7 +119,7 @@ pub fn declared_silent(data: &[u8]) -> Vec<NodeId> {
     nodes.iter().filter_map(silent).collect()
 }
 
-/// What an entry of shard 1's log says. `None`: it is not one of ours.
+/// Decodes an entry of shard 1's log. Returns `None` if it is not a valid entry of that shard.
 pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
     if data.is_empty() {
         return Some(VolumesEntry::Other);

@@ -1,11 +1,18 @@
-//! What must be true of a shard's table at any moment: the checker that simulation and tests run.
+//! The invariant checker for a shard's table, run by the simulator and by tests.
 //!
-//! * Namespace: every entry's inode exists and is of the entry's kind, both tables of entries say the same, link counts and
-//!   sizes of directories are right, nothing but an orphan with openers is unreachable, totals are sums, bounds and trims are
-//!   known from both sides, no session that is over holds anything, locks go together and are counted,
-//!   access lists and modes say the same.
-//! * Cluster: views are valid and as many as they should be, every member is on a disk that its group keeps, no node that is gone keeps
-//!   anything, sessions are not newer than the newest.
+//! Shard 1:
+//! * Every entry's inode exists and has the entry's kind, and both entry tables agree.
+//! * Link counts, directory sizes and volume totals are correct.
+//! * Only orphans with openers are unreachable.
+//! * Size reservations and trims match their index rows.
+//! * An ended session holds nothing.
+//! * Locks do not conflict, and their counts are correct.
+//! * ACLs agree with modes.
+//!
+//! Shard 0:
+//! * Views are valid, and there is one per group.
+//! * Every member is on one of its group's current or former homes, and a removed node holds no group.
+//! * No session id exceeds the highest one issued.
 
 use crate::cluster::views::is_valid;
 use crate::command::home;
@@ -28,10 +35,10 @@ use holdfast_wire::lock::{HeldLock, LockKind};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks a shard's table, or a snapshot of it, and tells what is wrong; empty if nothing is. Reads all of it.
+/// Reads a shard's whole table, or a snapshot of it, and returns the violations found.
 ///
 /// # Errors
-/// A text, if a row cannot be read at all.
+/// A message if a row cannot be read.
 pub fn check(shard: ShardId, view: &dyn View) -> Result<Vec<String>, String> {
     let found = if shard == ShardId::CLUSTER { check_cluster(view) } else { check_volumes(view) };
     found.map_err(|fail: Fail| describe(&fail))
@@ -98,7 +105,7 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
     Ok(wrong)
 }
 
-/// All of shard 1 that is compared.
+/// The rows of shard 1 that are cross-checked.
 struct Namespace {
     inodes: BTreeMap<(VolumeId, InodeId), InodeRow>,
     entries: Vec<(VolumeId, InodeId, Vec<u8>, EntryRow)>,
@@ -146,7 +153,7 @@ fn check_volumes(view: &dyn View) -> Applied<Vec<String>> {
 }
 
 impl Namespace {
-    /// Entries by position are the entries by name.
+    /// The entries by position match the entries by name.
     fn check_cookies(&mut self, view: &dyn View, kept: &dyn Fn(&[u8]) -> bool) -> Applied<()> {
         let mut by_cookie = BTreeMap::new();
         for (key, row) in all::<CookieRow>(view, entry::COOKIE)? {
@@ -173,7 +180,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// Link counts and sizes of directories are what entries say.
+    /// Link counts and directory sizes match the entries.
     fn check_links(&mut self) {
         let mut links: BTreeMap<(VolumeId, InodeId), u32> = BTreeMap::new();
         let mut sizes: BTreeMap<(VolumeId, InodeId), u64> = BTreeMap::new();
@@ -213,7 +220,7 @@ impl Namespace {
         }
     }
 
-    /// What has no name is an orphan that somebody has open; directories hang on the root.
+    /// Every inode without a name is an open orphan, and every linked directory is reachable from the root.
     fn check_reachable(&mut self, view: &dyn View) -> Applied<()> {
         let orphans: BTreeSet<_> = keys(view, mark::ORPHAN)?
             .iter()
@@ -237,7 +244,7 @@ impl Namespace {
             }
         }
         for (volume, number) in orphans.iter().filter(|orphan| !self.inodes.contains_key(*orphan)) {
-            // A dropped volume's rows go in any order.
+            // A dropped volume's rows are removed in any order.
             if self.inodes.contains_key(&(*volume, InodeId::ROOT)) {
                 self.wrong.push(format!("{volume}/{number}: an orphan that does not exist"));
             }
@@ -245,7 +252,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// Bounds and trims are known from both sides.
+    /// Size reservations and trims match their index rows.
     fn check_lengths(&mut self, view: &dyn View, kept: &dyn Fn(&[u8]) -> bool) -> Applied<()> {
         let mut holders: BTreeSet<_> = keys(view, mark::BOUND)?
             .iter()
@@ -277,7 +284,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// A volume's totals are sums.
+    /// A volume's totals equal the sums over its inodes.
     fn check_totals(&mut self, view: &dyn View) -> Applied<()> {
         for (key, row) in all::<VolumeRow>(view, volume::VOLUME)? {
             let id = VolumeId(number_at(&key, 0));
@@ -299,7 +306,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// An inode with extended attributes says so; access lists say more than modes, and the same.
+    /// An inode with extended attributes has its flag set. Access ACLs are not minimal and match the mode.
     fn check_xattrs(&mut self, view: &dyn View, kept: &dyn Fn(&[u8]) -> bool) -> Applied<()> {
         for pair in view.range(KeyRange::prefix(vec![mark::XATTR])) {
             let (key, value) = pair?;
@@ -324,7 +331,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// Locks of different owners go together, one owner's do not overlap, and each session counts its own.
+    /// Locks of different owners do not conflict, one owner's do not overlap, and each session's counts are right.
     fn check_locks(&mut self, view: &dyn View, kept: &dyn Fn(&[u8]) -> bool) -> Applied<()> {
         let mut counted: BTreeMap<_, u32> = BTreeMap::new();
         for (key, row) in all::<LocksRow>(view, lock::LOCK_BY_SESSION)? {
@@ -361,7 +368,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// At most one session of a volume caches, openers are of sessions that are not over, and what is delegated nobody else has open.
+    /// A volume lease has at most one holder, every opener's session exists, and a delegated file has one opener.
     fn check_sessions(&mut self, view: &dyn View) -> Applied<()> {
         let mut caching: BTreeMap<VolumeId, u32> = BTreeMap::new();
         for row in self.sessions.values().filter(|row| row.caching && row.phase == Phase::Attached) {

@@ -1,18 +1,18 @@
-//! The metadata service's decisions: a replicated state machine per shard, and what its leaders do beside. Pure.
+//! The pure core of the metadata service: one replicated state machine per shard, and the leaders' background work.
 //!
-//! [`MetadataCore`] takes one [`Input`] at a time and appends the [`Effect`]s it calls for. It waits for nothing, reads no
-//! clock and opens nothing; the one thing it reads that it does not hold is each shard's table (`holdfast-store`).
+//! [`MetadataCore`] takes one [`Input`] at a time and appends the resulting [`Effect`]s. It never waits, reads a clock
+//! or opens a file. The only external state that it reads is each shard's table (`holdfast-store`).
 //!
 //! ```text
-//!  requests, peers' messages, ticks, "it is persisted"          answers, messages, "persist this", work for storage nodes
+//!  requests, peer messages, ticks, completed writes             answers, messages, log writes, chunk requests
 //!        └────────────► MetadataCore::step ── shard 0: replica (raft + cluster machine) ──┐──────────►
 //!                                         └─ shard 1: replica (raft + volumes machine) ──┘
 //! ```
 //!
 //! Invariants:
-//! * Nothing is answered, and no row changes, on account of an entry that a quorum has not persisted.
-//! * A table is at the state after exactly the entries up to the applied index that is committed with its rows.
-//! * `apply` is a function of the log: two servers at one applied index hold the same rows.
+//! * An entry causes no answer and changes no row until a quorum has persisted it.
+//! * A table reflects exactly the entries up to its applied index, which is committed together with its rows.
+//! * `apply` is a function of the log: two servers at the same applied index hold the same rows.
 
 mod admission;
 pub mod api;

@@ -1,4 +1,4 @@
-//! What a shard's state machine is to the replica that feeds it.
+//! The interface between a Raft replica and its shard's state machine.
 
 use crate::api::{Counters, Mutations};
 use crate::command::Command;
@@ -8,13 +8,13 @@ use holdfast_store::{Batch, View};
 use holdfast_types::{LogIndex, Term, Timestamp};
 use holdfast_wire::metadata::{MetadataError, Response};
 
-/// What a command is applied with.
+/// The context in which a command is applied.
 pub(crate) struct Context<'c> {
-    /// Where the command stands in the log.
+    /// The command's log index.
     pub(crate) index: LogIndex,
     /// Term it was proposed in.
     pub(crate) term: Term,
-    /// "Now".
+    /// The leader's timestamp, which serves as the current time.
     pub(crate) stamp: Timestamp,
     pub(crate) mutations: Mutations,
     pub(crate) counters: &'c mut Counters,
@@ -23,10 +23,10 @@ pub(crate) struct Context<'c> {
 /// A command's answer.
 #[derive(Clone, Debug)]
 pub(crate) struct Output {
-    /// Where it holds: the command's own place, or where its first copy was applied.
+    /// The index at which the answer is valid: the command's own, or that of its first application.
     pub(crate) at: LogIndex,
     pub(crate) result: Result<Response, MetadataError>,
-    /// Its first copy was applied earlier: what it says may be history.
+    /// Whether the command is a retry of one applied earlier, so that the answer may be stale.
     pub(crate) repeated: bool,
 }
 
@@ -38,12 +38,12 @@ impl Output {
 
 /// A shard's state machine: a function of its log.
 pub(crate) trait Machine: Sized {
-    /// From a table, at start and after a snapshot was installed.
+    /// Loads the state from a table, at start and after a snapshot is installed.
     fn load(view: &dyn View) -> Applied<Self>;
 
     /// Applies a command. What `txn` holds afterwards is kept only on success.
     fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output>;
 
-    /// Follows changes that are about to be committed, to keep what it holds in memory like the table.
+    /// Updates the in-memory state from a batch that is about to be committed to the table.
     fn follow(&mut self, batch: &Batch) -> Applied<()>;
 }

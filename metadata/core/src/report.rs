@@ -1,4 +1,4 @@
-//! What whoever runs the cluster reads in the log, and counts. Nothing depends on it.
+//! Events for the operator's log and metrics. No behaviour depends on them.
 
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::ClientRecord;
@@ -7,33 +7,33 @@ use std::time::Duration;
 /// Something that has happened on this server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Report {
-    /// A session was ended because of others, and all that it held is free.
+    /// A session was taken over, and everything that it held is released.
     TakenOver(Box<Takeover>),
-    /// Others have given up what a change needed, or their time has run out.
+    /// A recall finished: the holders released their leases, or the leases expired.
     Recalled {
-        /// What that was.
+        /// The kind of lease.
         what: Recalled,
-        /// Since it was called back.
+        /// The time since the recall began.
         took: Duration,
     },
-    /// This server's directory is suspect, or the server waits for its peers before it votes: a warning that names the remedy.
+    /// A warning, with its remedy: this server's directory is suspect, or it is waiting for peers before it votes.
     Admission(String),
 }
 
-/// What is called back before somebody changes it.
+/// The kind of lease that was recalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recalled {
-    /// Names, attributes and bytes that sessions keep in memory.
+    /// Read leases on names, attributes and data.
     Memory,
-    /// A file that a session has to itself.
+    /// A file delegation.
     File,
 }
 
 impl Recalled {
-    /// All of them, as metrics have them.
+    /// The metric labels of all variants.
     pub const NAMES: [&str; 2] = ["memory", "file"];
 
-    /// Its name.
+    /// The metric label.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Memory => Self::NAMES[0],
@@ -42,22 +42,22 @@ impl Recalled {
     }
 }
 
-/// Why a session was ended by others.
+/// Why a session was taken over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It was silent, and somebody wanted what it held.
+    /// It was silent, and another session needed what it held.
     Silence,
     /// An administrator, or a controller, has fenced it.
     Fence,
-    /// The same instance lives on in a greater generation.
+    /// The same instance started with a higher generation.
     Generation,
 }
 
 impl Cause {
-    /// All of them, as metrics have them.
+    /// The metric labels of all variants.
     pub const NAMES: [&str; 3] = ["silence", "fence", "generation"];
 
-    /// Its name.
+    /// The metric label.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Silence => Self::NAMES[0],
@@ -67,21 +67,21 @@ impl Cause {
     }
 }
 
-/// A session was ended because of others.
+/// A session that was ended by another session, an administrator or a controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Takeover {
-    /// Of which volume.
+    /// The session's volume.
     pub volume: VolumeId,
-    /// Who had it.
+    /// The ended session.
     pub session: SessionId,
-    /// Where that was.
+    /// Its client.
     pub client: ClientRecord,
-    /// Who wanted it, and where that is. `None`: it was no session, or an earlier leader knew.
+    /// The requesting session and its client. `None` if no session asked, or only an earlier leader knew it.
     pub by: Option<(SessionId, ClientRecord)>,
-    /// Why.
+    /// The cause.
     pub cause: Cause,
-    /// The same in words, and what was wanted.
+    /// A description of the cause and of the contended resource.
     pub reason: String,
-    /// From the wish to the grant: since somebody wanted it, as far as this leader knows, until all was free.
+    /// The time from the first request that this leader saw until everything was released.
     pub took: Duration,
 }

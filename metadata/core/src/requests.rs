@@ -1,4 +1,4 @@
-//! What kind of request is answered by which shard, and to whom.
+//! Request routing and authorization.
 
 use crate::api::Caller;
 use holdfast_types::ShardId;
@@ -47,7 +47,8 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
     }
 }
 
-/// What a certificate allows. Which volumes a client may use, and who may make them, comes with credentials.
+/// Whether a caller's certificate permits a request. Per-volume access and the right to create volumes are not checked:
+/// they need credentials.
 pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
     match request {
         Request::GetMap { .. } | Request::Status | Request::StatusV2 | Request::ListVolumes => true,

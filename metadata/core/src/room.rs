@@ -1,11 +1,12 @@
-//! Room on the metadata servers' disks: while too few of them have it, nothing is made that takes more for good.
+//! Disk space on the metadata servers: the tables may not grow while too few servers have space.
 //!
-//! * A server whose disk is nearly full says so to all others, again and again; one that is heard, and silent about it, has room. The last word of
-//!   one that is not heard stands, and after half a minute nobody counts on it: who is left must not run full.
-//! * The volumes' leader counts: without those that have little room, is there still a majority? A minority may run full, and is left
-//!   behind; it catches up when it has room. When there is no majority, the leader has the shard refuse what grows, with `NoSpace`, by a command:
-//!   every replica takes it at the same place in the log, and a mutation that was made before and is asked for again keeps its answer.
-//! * What makes room, or only changes what is there, goes on: removing, truncating, writing, ending.
+//! * A server with a nearly full disk repeatedly tells all others. A reachable server that sends no such report has
+//!   space. An unreachable server's last report stands, and after 30 s it counts as full, because the remaining servers
+//!   must not fill up.
+//! * Shard 1's leader checks that a majority has space. A minority may fill up and fall behind, and catches up once it
+//!   has space. Without a majority, the leader proposes a command that makes the shard refuse growth with `NoSpace`.
+//!   Every replica switches at the same log index, and a retry of an earlier mutation still gets its cached reply.
+//! * Operations that free space or only change existing rows continue: remove, truncate, write and ending a session.
 
 use crate::api::Effect;
 use crate::command::VolumesCommand;
@@ -17,33 +18,33 @@ use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A server with little room says so that often, in ticks.
+/// Ticks between two low-space reports.
 const SAY_TICKS: u64 = crate::api::ticks(Duration::from_secs(1));
-/// One that is heard, and has not said so for that long, has room.
+/// A reachable server that has not reported low space for this long has space.
 const SILENT_TICKS: u64 = 4 * SAY_TICKS;
-/// One that is not heard at all for that long is nobody to count on. Longer than a restart takes.
+/// A server that is unreachable for this long counts as full. Longer than a restart takes.
 const AWAY_TICKS: u64 = 30 * SAY_TICKS;
 
-/// Who has little.
+/// Which servers are low on space.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     /// This server.
     low_here: bool,
     said: Option<u64>,
-    /// Others: when they last said so, and since when nothing is heard of them.
+    /// For other servers: the tick of the last low-space report, and the tick at which each became unreachable.
     low_there: BTreeMap<ServerId, u64>,
     unheard: BTreeMap<ServerId, u64>,
-    /// Since when this server leads the volumes.
+    /// The tick at which this server became leader of shard 1.
     leads_since: Option<u64>,
 }
 
 impl Room {
-    /// What is known of the other voters now.
+    /// Updates the state of the other voters, each given with whether it is reachable.
     fn look(&mut self, now: u64, others: &[(ServerId, bool)]) {
         for (id, heard) in others {
             if *heard {
                 self.unheard.remove(id);
-                // The last word of one that is not heard stands.
+                // Only a reachable server's report expires.
                 if self.low_there.get(id).is_some_and(|said| now >= *said + SILENT_TICKS) {
                     self.low_there.remove(id);
                 }
@@ -60,7 +61,7 @@ impl Room {
         !self.low_there.contains_key(&id) && self.unheard.get(&id).is_none_or(|since| now < *since + AWAY_TICKS)
     }
 
-    /// Whether too few of the voters, this one and the others, have room for a majority that has.
+    /// Whether the voters with space, counting this server, are fewer than a majority.
     fn is_short(&self, now: u64, others: &[(ServerId, bool)]) -> bool {
         let with_room = others.iter().filter(|(id, _)| self.has_room(now, *id)).count() + usize::from(!self.low_here);
         with_room <= others.len().div_ceil(2)
@@ -68,13 +69,13 @@ impl Room {
 }
 
 impl MetadataCore {
-    /// This server's disk crossed the mark.
+    /// Records that this server's free space crossed the threshold.
     pub(crate) fn has_little_room(&mut self, low: bool) {
         self.room.low_here = low;
         self.room.said = None;
     }
 
-    /// Another one's did.
+    /// Records another server's low-space report.
     pub(crate) fn little_room_there(&mut self, from: ServerId) {
         self.room.low_there.insert(from, self.ticks);
     }
@@ -91,7 +92,7 @@ impl MetadataCore {
         self.tell_room();
     }
 
-    /// The volumes' leader has its shard know.
+    /// As leader of shard 1, proposes a change of the low-space flag when one is due.
     fn tell_room(&mut self) {
         let now = self.ticks;
         if !self.volumes.is_ready_to_lead() || self.volumes.halted().is_some() {
@@ -104,7 +105,7 @@ impl MetadataCore {
             voters.filter(|id| *id != self.config.id).map(|id| (id, self.volumes.hears(id.0))).collect();
         self.room.look(now, &others);
         let short = self.room.is_short(now, &others);
-        // Who leads since a moment ago has not heard everybody yet, and lifts nothing.
+        // A new leader has not yet heard every report, so it may set the flag but not clear it.
         let may = short || now >= since + SILENT_TICKS;
         if may && short != self.volumes.machine.is_short_of_room() {
             self.propose_own(Work::Room, VolumesCommand::Room { short });
@@ -112,7 +113,7 @@ impl MetadataCore {
     }
 }
 
-/// The key of the row that is there while room is short.
+/// The key of the row that exists while space is short.
 pub(crate) fn key() -> Vec<u8> {
     vec![mark::SHORT_OF_ROOM]
 }
@@ -146,7 +147,7 @@ mod tests {
         assert!(room.is_short(later, &[(b, true), (c, false)]), "c died with a full disk");
         room.look(2 * later, &[(b, true), (c, true)]);
         assert!(!room.is_short(2 * later, &[(b, true), (c, true)]), "both are heard, and say nothing");
-        // One that was away before another one's disk filled.
+        // One server is already unreachable when another's disk fills.
         let mut room = Room::default();
         room.look(0, &[(b, true), (c, false)]);
         room.low_there.insert(b, AWAY_TICKS);

@@ -1,8 +1,8 @@
-//! One command's view of a table: what it changes is seen by itself at once and by nobody else before it succeeds.
+//! One command's transaction on a table. It reads its own writes, which other commands see only once it succeeds.
 //!
 //! Invariants:
-//! * A command that fails leaves no trace: its changes are merged into the batch of its run only when it has succeeded.
-//! * Rows of hot tables are held in memory whole, so that the few rows every mutation touches cost no read.
+//! * A failed command leaves no trace: its changes join the pending batch only on success.
+//! * Hot tables are held entirely in memory, so the few rows that every mutation touches cost no read.
 
 use crate::error::{Applied, Fail};
 use crate::tables::level::{self, LevelRow};
@@ -20,7 +20,7 @@ pub(crate) struct Hot {
 }
 
 impl Hot {
-    /// Reads them from a table.
+    /// Loads the hot rows from a table.
     pub(crate) fn load(view: &dyn View) -> Result<Self, StoreError> {
         let mut rows = BTreeMap::new();
         for prefix in crate::tables::HOT {
@@ -32,7 +32,7 @@ impl Hot {
         Ok(Self { rows })
     }
 
-    /// Follows a batch that is about to be committed.
+    /// Applies a batch that is about to be committed.
     pub(crate) fn follow(&mut self, batch: &Batch) {
         for (key, value) in batch.iter().filter(|(key, _)| is_hot(key)) {
             match value {
@@ -48,29 +48,29 @@ pub(crate) struct Txn<'a> {
     view: &'a dyn View,
     hot: &'a Hot,
     earlier: &'a Batch,
-    /// Its own changes that stay whatever else it does, and those since.
+    /// The changes before the last `settle`. Later changes are in `own`.
     settled: Batch,
     own: Batch,
 }
 
 impl<'a> Txn<'a> {
-    /// Over a table, and the changes that earlier commands of the same run have made.
+    /// Starts a transaction over a table and the uncommitted changes of earlier commands.
     pub(crate) fn new(view: &'a dyn View, hot: &'a Hot, earlier: &'a Batch) -> Self {
         Self { view, hot, earlier, settled: Batch::new(), own: Batch::new() }
     }
 
-    /// What it has changed.
+    /// Returns all of the transaction's changes.
     pub(crate) fn into_batch(mut self) -> Batch {
         self.settle();
         self.settled
     }
 
-    /// What it has changed so far stays.
+    /// Sets a savepoint: `undo` keeps the changes made so far.
     pub(crate) fn settle(&mut self) {
         self.settled.merge(std::mem::take(&mut self.own));
     }
 
-    /// Takes back all since that was said last.
+    /// Rolls back to the last `settle`.
     pub(crate) fn undo(&mut self) {
         self.own = Batch::new();
     }

@@ -1,9 +1,11 @@
-//! Which storage processes the leader refuses to hear.
+//! Decides which storage processes the leader refuses.
 //!
-//! * *One process for each node.* While a node's process sends heartbeats, one that runs on a copy of its directory is refused. A process
-//!   at the same address is taken for a restart; if its predecessor is heard again, the predecessor gets the node back.
-//! * *No node that is ahead of the metadata.* A node that has seen a newer map than this leader's proves that the metadata service was
-//!   rolled back. It stays refused while this server leads, because the map's version would soon pass the node's.
+//! * *One process per node.* While a node's process sends heartbeats, a process running on a copy of its directory is
+//!   refused. A process at the same address counts as a restart, but if its predecessor sends another heartbeat, the
+//!   predecessor gets the node back.
+//! * *No node ahead of the metadata.* A node that has seen a newer map than this leader's proves that the metadata
+//!   service was rolled back. It stays refused while this server leads, because the map's version would soon pass the
+//!   node's.
 
 use super::heard::Heard;
 use crate::api::ticks;
@@ -17,10 +19,10 @@ use std::collections::BTreeMap;
 /// A process that has missed two heartbeats may be replaced by one at another address.
 pub(super) const INCUMBENT_TICKS: u64 = 2 * ticks(NODE_HEARTBEAT) + 4;
 
-/// A process is known by the incarnations of its disks.
+/// The incarnations of a process's disks, which identify the process.
 type Lives = Vec<(DiskId, Incarnation)>;
 
-/// The process that the leader last heard, or has on record, as a node.
+/// The process that currently acts as a node, according to the last heartbeat or the node's record.
 pub(super) struct Incumbent<'a> {
     address: &'a str,
     lives: Lives,
@@ -42,7 +44,7 @@ impl<'a> Incumbent<'a> {
 enum Succession {
     /// The incumbent took the node from this process.
     Displaced(Lives),
-    /// The incumbent was displaced and heard again: two processes run.
+    /// The incumbent was displaced and then sent another heartbeat, so two processes are running.
     Reclaimed,
 }
 
@@ -53,12 +55,12 @@ struct Refusal {
     tick: u64,
 }
 
-/// The leader's memory of them.
+/// The leader's admission state.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     successions: BTreeMap<NodeId, Succession>,
     duplicates: BTreeMap<NodeId, Refusal>,
-    /// With the process that proved it.
+    /// Nodes that are ahead of the metadata, each with the process that proved it.
     ahead: BTreeMap<NodeId, (Lives, Refusal)>,
 }
 
@@ -114,7 +116,7 @@ impl Admission {
         MetadataError::Unavailable { reason }
     }
 
-    /// Why no session may begin and no node may follow the map: a running node proves that the metadata was rolled back.
+    /// The error for new sessions and map requests while a running node proves that the metadata was rolled back.
     pub(super) fn rolled_back(&self, tick: u64) -> Option<MetadataError> {
         let (_, refusal) = self.ahead.values().find(|(_, refusal)| refusal.is_current(tick))?;
         Some(MetadataError::Unavailable { reason: refusal.reason.clone() })

@@ -1,9 +1,9 @@
-//! Storage nodes whose process has ended. Others find nobody listening where it was and say so, long before its silence would.
+//! Fast detection of dead storage processes: peers report refused connections long before the heartbeat timeout.
 //!
-//! * A process that hangs, or a host that is lost, refuses nobody: those are told by silence.
-//! * Taking a node out of its views can always be done, so a mistake costs a resync and nothing else. Two nodes must agree all the same, or
-//!   one and the silence of a heartbeat, so that a single node that is mistaken takes nobody out.
-//! * What is asked of time alone (a primary without peers, see `first_unsettled`) goes by silence, never by this.
+//! * A hung process or a lost host refuses no connections. Only the heartbeat timeout detects those.
+//! * Removing a node from its views is always safe, so a false report costs only a resync. Even so, it takes two
+//!   reporters, or one reporter and a missed heartbeat, so that one mistaken node cannot remove another.
+//! * Decisions that rely on elapsed time (a primary without peers, see `first_unsettled`) never use these reports.
 
 use crate::api::ticks;
 use crate::core::MetadataCore;
@@ -12,30 +12,30 @@ use holdfast_types::{DiskId, Incarnation, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Heartbeats come this often, and a little late.
+/// The heartbeat interval, with some slack.
 const HEARTBEAT_TICKS: u64 = ticks(NODE_HEARTBEAT) + 2;
 
-/// A disk and its life.
+/// A disk and its incarnation.
 type Life = (DiskId, Incarnation);
 
-/// What is known of one.
+/// The reports about one node.
 #[derive(Debug, Default)]
 struct Report {
     lives: Vec<Life>,
     reporters: BTreeSet<NodeId>,
-    /// Since when it is believed, in ticks.
+    /// The tick at which the reports were accepted.
     since: Option<u64>,
 }
 
-/// For how long a node that was taken for gone and was not is judged by silence alone.
+/// How long reports are ignored about a node that was wrongly declared dead.
 const MISTAKEN_TICKS: u64 = ticks(Duration::from_secs(60));
 
-/// The leader's memory of them.
+/// The leader's record of nodes reported dead.
 #[derive(Debug, Default)]
 pub(super) struct Gone {
     reports: BTreeMap<NodeId, Report>,
-    /// Nodes that live and refuse their peers (a firewall, a wrong address): in these lives, and since when that is known. What is
-    /// reported of them must not take them in and out of their views for ever.
+    /// Live nodes that refuse their peers (a firewall, a wrong address), with their incarnations and the tick of
+    /// discovery. Reports about them are ignored, or they would leave and rejoin their views forever.
     mistaken: BTreeMap<NodeId, (Vec<Life>, u64)>,
 }
 
@@ -45,7 +45,8 @@ impl Gone {
         self.reports.get(&node).is_some_and(|report| report.since.is_some())
     }
 
-    /// A node is heard. True: what it says was on its way when its process ended. Otherwise it lives, and all reports of it are void.
+    /// Handles a heartbeat. Returns true if it was already in flight when the process died. Otherwise the node is
+    /// alive, and all reports about it are discarded.
     pub(super) fn is_late_word(&mut self, node: NodeId, lives: impl Iterator<Item = Life>, now: u64) -> bool {
         let Some(report) = self.reports.get(&node) else { return false };
         let same = lives.eq(report.lives.iter().copied());
@@ -63,12 +64,12 @@ impl Gone {
 }
 
 impl MetadataCore {
-    /// A node says that nobody listens where another was, which it knew with disks in these lives.
+    /// Handles a report that `node`, known to the reporter with these disk incarnations, refuses connections.
     pub(super) fn report_gone(&mut self, node: NodeId, lives: &[Life], reporter: NodeId) {
         let known = self.cluster.machine.nodes.get(&node);
         let same = known.is_some_and(|row| row.record.lives().eq(lives.iter().copied()));
         let from = self.cluster.machine.nodes.get(&reporter).is_some_and(|row| row.record.alive);
-        // A reporter that knows of another life is of another time, and one that is gone itself says nothing.
+        // Ignore reports about another incarnation, and reports from a node that is itself dead.
         if !same || !from || reporter == node || self.cluster_lead.gone.has(reporter) {
             return;
         }

@@ -1,6 +1,6 @@
-//! The rows of all groups, and which of them name a disk: what becomes of a node is then a matter of its own groups and not of all.
+//! The rows of all groups, indexed by node and disk, so that a node event touches only that node's groups.
 //!
-//! * All that is found here follows from the rows. It is made from them when a server starts, and changes with each of them, on every server.
+//! The index is derived from the rows. Every server builds it at start and updates it with each row.
 
 use super::placement::Place;
 use crate::command::home;
@@ -9,7 +9,7 @@ use holdfast_types::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
-/// Groups by their number. They are read as a slice of rows, and written by [`Groups::push`] and [`Groups::put`] alone.
+/// Groups by number. They are read as a slice of rows, and written only by [`Groups::push`] and [`Groups::put`].
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     rows: Vec<GroupRow>,
@@ -17,23 +17,23 @@ pub(crate) struct Groups {
     changes: u64,
 }
 
-/// What groups have on a disk.
+/// The number of groups on a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Kept {
-    /// Groups that are at home there.
+    /// Groups with a home on the disk.
     pub(crate) homes: u32,
-    /// Groups that leave it.
+    /// Groups that are leaving the disk.
     pub(crate) leaving: u32,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Index {
-    /// Groups that name a node: as a home, as one that they leave, or in their view.
+    /// The groups that have a home, former home or member on each node.
     of: BTreeMap<NodeId, BTreeSet<GroupId>>,
     kept: BTreeMap<Place, Kept>,
-    /// Groups with a home that does not hold all, with a disk to leave, or with a member that is being caught up.
+    /// Groups with a home that is not in sync, a former home, or a syncing member.
     unsettled: BTreeSet<GroupId>,
-    /// Groups whose primary is not on the disk that they were placed with.
+    /// Groups whose primary is not on their first home.
     astray: BTreeSet<GroupId>,
 }
 
@@ -53,7 +53,7 @@ impl Groups {
         self.changes += 1;
     }
 
-    /// Gives a group that there is another row.
+    /// Replaces an existing group's row.
     pub(super) fn put(&mut self, group: GroupId, row: GroupRow) {
         let place = &mut self.rows[group.0 as usize];
         self.index.forget(group, place);
@@ -62,27 +62,27 @@ impl Groups {
         self.changes += 1;
     }
 
-    /// How often a row has changed since this server started: while it stays the same, so does all that follows from the rows.
+    /// The number of row changes since this server started. Results derived from the rows stay valid until it rises.
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Groups that name a node: as a home, as one that they leave, or in their view.
+    /// The groups that have a home, former home or member on a node.
     pub(super) fn of(&self, node: NodeId) -> impl Iterator<Item = (GroupId, &GroupRow)> {
         self.rows_of(self.index.of.get(&node).into_iter().flatten())
     }
 
-    /// Disks that groups are at home on, or leave.
+    /// The disks that are a current or former home of any group.
     pub(super) fn kept(&self) -> &BTreeMap<Place, Kept> {
         &self.index.kept
     }
 
-    /// Groups with a home that does not hold all, with a disk to leave, or with a member that is being caught up.
+    /// Groups with a home that is not in sync, a former home, or a syncing member.
     pub(super) fn unsettled(&self) -> impl Iterator<Item = (GroupId, &GroupRow)> {
         self.rows_of(self.index.unsettled.iter())
     }
 
-    /// Groups whose primary is not on the disk that they were placed with.
+    /// Groups whose primary is not on their first home.
     pub(super) fn astray(&self) -> impl Iterator<Item = (GroupId, &GroupRow)> {
         self.rows_of(self.index.astray.iter())
     }
@@ -116,7 +116,7 @@ impl Index {
         }
     }
 
-    /// Takes back what was learnt of a row.
+    /// Removes a row from the index.
     fn forget(&mut self, group: GroupId, row: &GroupRow) {
         for node in nodes(row) {
             if let Some(groups) = self.of.get_mut(&node) {
@@ -148,7 +148,7 @@ mod tests {
     use holdfast_types::{DiskId, Epoch, Incarnation, MapVersion, MemberId};
     use holdfast_wire::map::View;
 
-    /// A row over some of nine nodes, in any state that a group may be in.
+    /// A random row over some of nine nodes, in any valid state.
     fn any_row(prng: &mut Prng) -> GroupRow {
         let mut nodes: Vec<u64> = (1..=9).collect();
         let mut places = Vec::new();

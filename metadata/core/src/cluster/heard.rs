@@ -1,4 +1,4 @@
-//! A storage node's last heartbeat, as the leader remembers it, and what that says about each of its disks.
+//! A storage node's last heartbeat as kept by the leader, and the disk health derived from it.
 
 use super::source::Presence;
 use crate::command::NodeChange;
@@ -7,16 +7,16 @@ use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::map::{DiskRecord, NodeRecord};
 use holdfast_wire::metadata::{DiskState, Heartbeat};
 
-/// A disk on which an operation is under way for longer, in milliseconds, hangs.
+/// A disk counts as hung once an operation has been in flight for longer than this many milliseconds.
 pub(super) const DISK_HANGS_MS: u64 = 5_000;
 
-/// What a node last said.
+/// A node's last heartbeat.
 #[derive(Clone, Debug)]
 pub(crate) struct Heard {
     pub(super) tick: u64,
-    /// The same by the clock (for one of the mutations only).
+    /// The arrival time by the clock. Used only by an injected bug.
     pub(super) at: Instant,
-    /// When its disks' present lives were first heard of.
+    /// The tick at which its disks' current incarnations were first reported.
     pub(super) lives_since: u64,
     pub(super) acknowledged: MapVersion,
     pub(super) leaving: bool,
@@ -24,23 +24,23 @@ pub(crate) struct Heard {
     pub(super) address: String,
     labels: Vec<(String, String)>,
     pub(super) disks: Vec<DiskState>,
-    /// How long our answers to it take of late.
+    /// The recent round-trip time of its heartbeats.
     pub(super) round_trip_us: Option<u32>,
     evidence: Option<NodeEvidence>,
 }
 
-/// What is known of a member's disk.
+/// The health of a member's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// It serves, in this life.
+    /// It serves in the member's incarnation.
     Serves,
-    /// Not heard since this server leads, and not for long enough to tell.
+    /// This leader has had no heartbeat from its node yet, and the timeout has not passed.
     Unknown,
-    /// It is in this life, but an operation does not end; its node is heard.
+    /// It has the member's incarnation and its node sends heartbeats, but an operation is stuck.
     Hangs,
-    /// Its node is silent, or the disk failed, or is gone from its node.
+    /// Its node is silent, or the disk has failed or is no longer reported.
     Gone,
-    /// It serves in another life.
+    /// It serves in another incarnation.
     OtherLife,
 }
 
@@ -55,7 +55,7 @@ impl Heard {
         let Heartbeat { address, labels, pid, disks, acknowledged, leaving, round_trip_us, .. } = heartbeat;
         let same = before.filter(|old| states(&old.disks).eq(states(&disks)));
         let lives_since = same.map_or(tick, |old| old.lives_since);
-        // A node keeps leaving until its next life; in a container that one has the same pid.
+        // A node stays leaving until its next incarnation. In a container, the next process has the same pid.
         let leaving = leaving || same.is_some_and(|old| old.leaving && old.pid == pid);
         Self { tick, at, lives_since, acknowledged, leaving, pid, address, labels, disks, round_trip_us, evidence }
     }
@@ -65,7 +65,7 @@ impl Heard {
         !states(&old.disks).eq(states(&self.disks)) || (&old.address, old.leaving) != (&self.address, self.leaving)
     }
 
-    /// The change that makes a node's record say what the node says, if it needs one. A little change of capacity is not worth a new map.
+    /// The change that updates a node's record, if it needs one. A small capacity change is not worth a new map.
     pub(super) fn registration(&self, node: NodeId, record: Option<&NodeRecord>) -> Option<NodeChange> {
         let is_same = |record: &NodeRecord| {
             let is_same_disk = |(known, now): (&DiskRecord, &DiskState)| {
@@ -84,7 +84,7 @@ impl Heard {
         })
     }
 
-    /// How a member on this node stands. The planted bug `any_life` takes every incarnation for the member.
+    /// The health of a member on this node. The injected bug `any_life` accepts every incarnation.
     pub(super) fn standing(&self, member: MemberId, any_life: bool) -> Standing {
         let Some(disk) = self.disks.iter().find(|disk| disk.id == member.disk) else { return Standing::Gone };
         match (disk.oldest_operation_ms > DISK_HANGS_MS, disk.incarnation == member.incarnation || any_life) {

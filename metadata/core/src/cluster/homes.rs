@@ -1,12 +1,13 @@
-//! Where groups live, in the log: homes move, and old ones count until every new one holds all.
+//! Replicated group placement. Homes move, and a former home counts until every new home is in sync.
 //!
 //! ```text
-//! group:  at home ──rehome──▶ moving: the new disk is caught up, the old one stays ──every home in sync──▶ at home
+//! group:  at home ──rehome──▶ moving: the new disk resyncs, the old one stays ──every home in sync──▶ at home
 //! node:   In ◀──▶ Draining ──▶ Leaving ──nothing is left on it──▶ Gone            In ──▶ Leaving
 //! ```
-//! * Every member of a view is on a disk that the row keeps, as a home or as one that is left.
-//! * A disk is dropped from the row only when every home is in sync and nobody else is a member: only then may it remove its copy.
-//! * A node that is gone holds nothing, and its id is not given again.
+//! * Every member of a view is on a current or former home of the group.
+//! * A former home is dropped only when every home is in sync and the view has no other member. Only then may the disk
+//!   remove its replica.
+//! * A node that is `Gone` holds nothing, and its id is never reused.
 
 use super::Cluster;
 use super::map::Change;
@@ -21,17 +22,17 @@ use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::metadata::{MetadataError, Response};
 
 impl GroupRow {
-    /// As placement sees it.
+    /// The row as input to placement.
     pub(super) fn placed(&self) -> Placed<'_> {
         Placed { homes: &self.homes, leaving: &self.leaving, view: &self.view }
     }
 
-    /// Whether every home holds all.
+    /// Whether every home is in sync.
     pub(super) fn is_at_home(&self) -> bool {
         self.placed().is_at_home()
     }
 
-    /// Forgets old homes when they are not needed any more. Says whether it has.
+    /// Drops the former homes once they are no longer needed. Returns whether it did.
     pub(super) fn settle(&mut self) -> bool {
         let done = !self.leaving.is_empty()
             && self.is_at_home()
@@ -42,7 +43,7 @@ impl GroupRow {
         done
     }
 
-    /// Steps without those that would add a disk which the group has left.
+    /// Filters out steps that would add a disk that the group has left.
     pub(super) fn sound(&self, steps: &[ViewStep]) -> Vec<ViewStep> {
         let kept = |step: &&ViewStep| match step {
             ViewStep::Add { member } | ViewStep::Replace { member } => {
@@ -62,7 +63,7 @@ impl Cluster {
         self.nodes.iter().filter(|(_, row)| row.place != StoragePlace::Gone)
     }
 
-    /// Whether a node has left for good.
+    /// Whether a node was permanently removed.
     pub(super) fn is_gone(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|row| row.place == StoragePlace::Gone)
     }
@@ -72,7 +73,7 @@ impl Cluster {
         self.groups.of(node).next().is_some()
     }
 
-    /// Moves homes, as far as that is still right.
+    /// Applies the moves that are still valid.
     pub(super) fn rehome(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, moves: &[Move]) -> Response {
         let mut change = Change::default();
         for Move { group, from, to } in moves {
@@ -100,7 +101,7 @@ impl Cluster {
         Response::Done
     }
 
-    /// What is to become of a storage node.
+    /// Sets a storage node's placement state.
     pub(super) fn place_storage(&mut self, txn: &mut Txn<'_>, node: NodeId, place: StoragePlace) -> Applied<Response> {
         let invalid = |reason: String| Err(Fail::Refused(MetadataError::Invalid { reason }));
         let Some(row) = self.nodes.get(&node) else { return invalid(format!("there is no storage node {node}")) };
@@ -113,7 +114,7 @@ impl Cluster {
         if matches!(row.place, StoragePlace::Leaving { .. }) && place == StoragePlace::Draining {
             return invalid(format!("storage node {node} is being removed, which empties it as well"));
         }
-        // Nodes that are away hold nothing for anybody; but one that is away itself may go though others are, too.
+        // Dead nodes do not count as remaining replicas, unless the node being removed is dead too.
         let there = |other: &NodeRow| other.record.alive || !row.record.alive;
         let in_use =
             |(id, other): &(&NodeId, &NodeRow)| **id != node && other.place == StoragePlace::In && there(other);
@@ -146,7 +147,7 @@ impl Cluster {
         Response::Done
     }
 
-    /// A node that was to leave is gone, if nothing is left on it.
+    /// Marks a leaving node `Gone` if no group remains on it.
     pub(super) fn bury(&mut self, txn: &mut Txn<'_>, node: NodeId, change: &mut Change) {
         let leaves = self.nodes.get(&node).is_some_and(|row| matches!(row.place, StoragePlace::Leaving { .. }));
         if leaves && !self.is_used(node) {
@@ -155,7 +156,7 @@ impl Cluster {
         }
     }
 
-    /// A group's new view is in its row: whether that lets go of old homes.
+    /// After a view change, drops the group's former homes if possible and records that in `change`.
     pub(super) fn settled(row: &mut GroupRow, group: GroupId, change: &mut Change) {
         if row.settle() {
             change.homes.push((group, row.kept()));

@@ -1,6 +1,6 @@
-//! What shard 0's leader does beside applying: requests, fences that wait for storage nodes, subscribers of the map.
+//! The work of shard 0's leader: requests, fences that wait for storage nodes, and map subscribers.
 //!
-//! Everything here is in memory and begins afresh with every leader; what must survive is in the log.
+//! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
 use super::admission::Admission;
 use super::gone::Gone;
@@ -30,15 +30,15 @@ const SHARD: ShardId = ShardId::CLUSTER;
 /// What a proposed command is for.
 #[derive(Debug)]
 enum Purpose {
-    /// Its answer goes to somebody.
+    /// Its result answers a request.
     Answer(Asker),
-    /// When it is applied, somebody is told the view as it then is.
+    /// Once it is applied, the caller gets the group's current view.
     ShowView(Asker, GroupId),
-    /// Of the leader's own making.
+    /// The leader's own work.
     Own(Work),
 }
 
-/// Commands of the leader's own, of which one of a kind is in flight at a time.
+/// The kinds of the leader's own commands. At most one of each kind is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Work {
     Fence,
@@ -68,16 +68,16 @@ enum ReadFor {
     StatusV2(Asker),
 }
 
-/// Somebody waits for a session to be over everywhere.
+/// A request that waits until storage nodes enforce a session's fence.
 #[derive(Debug)]
 struct FenceWaiter {
     waiter: Waiter,
     session: SessionId,
-    /// From which version on it is; not known before the fence is committed.
+    /// A map version that includes the fence. `None` until the fence is committed.
     version: Option<MapVersion>,
 }
 
-/// The leader's memory.
+/// The in-memory state of shard 0's leader.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterLead {
     purposes: BTreeMap<Token, Purpose>,
@@ -86,39 +86,39 @@ pub(crate) struct ClusterLead {
     subscribers: Vec<(Waiter, MapVersion)>,
     told: MapVersion,
     in_flight: BTreeSet<Work>,
-    /// Since when this server leads, in ticks; `None` while it does not.
+    /// The tick at which this server became leader, or `None` if it does not lead.
     pub(super) since: Option<u64>,
     pub(super) heard: BTreeMap<NodeId, Heard>,
     pub(super) reports: BTreeMap<(GroupId, MemberId), BTreeSet<MemberId>>,
     pub(super) gone: Gone,
     pub(super) admission: Admission,
-    /// Members taken out on a report, and when: they do not return at once.
+    /// Members evicted on a report, with the tick of eviction. They may not rejoin immediately.
     pub(super) evicted: BTreeMap<(GroupId, MemberId), u64>,
-    /// Groups none of whose members in sync has kept its life, and since when.
+    /// Groups in which no in-sync member kept its incarnation, with the tick at which their wait began.
     pub(super) reforming: BTreeMap<GroupId, u64>,
-    /// Lives of logs as they were heard.
+    /// Log incarnations learned from peer messages.
     pub(super) lives: BTreeMap<ServerId, u64>,
-    /// What the leader of the volumes has said of its shard's members: for these places they are as they should be.
+    /// Membership changes that shard 1's leader has reported as complete in its shard.
     pub(super) arrived: BTreeMap<ServerId, ServerPlace>,
     /// When primaries were last moved for balance.
     pub(super) balanced: u64,
-    /// What is known about disks that are away, and about the moves of groups.
+    /// Absent disks and the progress of group moves.
     pub(super) rebuild: Rebuild,
-    /// Who is slower than the others.
+    /// Disks that are slower than their peers.
     pub(super) slow: Slow,
-    /// Something has happened, or time has passed, that any node's standing may depend on.
+    /// Whether an event or elapsed time may have changed any node's health.
     pub(super) dirty: bool,
-    /// What of the groups was looked at, and what is to be.
+    /// Which groups need their views re-examined.
     pub(super) watch: Watch,
 }
 
 impl ClusterLead {
-    /// Whether a command of a kind is on its way.
+    /// Whether a command of this kind is in flight.
     pub(super) fn is_busy(&self, work: Work) -> bool {
         self.in_flight.contains(&work)
     }
 
-    /// Who waits for fences.
+    /// The number of requests waiting for fences.
     pub(crate) fn fences_waiting(&self) -> usize {
         self.fences.len()
     }
@@ -227,7 +227,7 @@ impl MetadataCore {
         }
     }
 
-    /// Takes a storage node's heartbeat. The form of protocol level 1 has no `extensions`.
+    /// Handles a storage node's heartbeat. At protocol level 1 it has no `extensions`.
     fn heartbeat(&mut self, asker: Asker, heartbeat: Heartbeat, extensions: Option<Extensions>) {
         if self.cluster.machine.is_gone(heartbeat.node) {
             let reason = format!("storage node {} was removed from the cluster, for good", heartbeat.node);
@@ -261,7 +261,7 @@ impl MetadataCore {
         }
     }
 
-    /// Proposes a higher feature level if every server and node is heard and speaks it.
+    /// Proposes a higher feature level if every server and node is reachable and supports it.
     fn raise_level(&mut self, asker: Asker, to: Level) {
         if to <= self.level() {
             return self.answer(asker, SHARD, None, Ok(Response::Done));
@@ -272,7 +272,7 @@ impl MetadataCore {
             Caller::Client | Caller::Admin => false,
         };
         let machine = &self.cluster.machine;
-        // The voters too, because the first leader may not have put them on record yet.
+        // Include the voters, because the first leader may not have recorded them yet.
         let voters = self.cluster.members().voters.into_iter().map(|id| Caller::Server(ServerId(id)));
         let members: BTreeSet<Caller> = machine.present_members().chain(voters).collect();
         let checked = machine.members_ever() as u64;
@@ -298,7 +298,7 @@ impl MetadataCore {
         self.propose_cluster(Purpose::Answer(asker), command);
     }
 
-    /// Proposes something of the leader's own; the caller has checked that none of the kind is on its way.
+    /// Proposes the leader's own work. The caller has checked that none of this kind is in flight.
     pub(super) fn propose_work(&mut self, work: Work, command: ClusterCommand) {
         let fresh = self.cluster_lead.in_flight.insert(work);
         assert!(fresh, "one command of a kind at a time");
@@ -313,7 +313,7 @@ impl MetadataCore {
         );
     }
 
-    /// Tells the view as it is, from a confirmed leader.
+    /// Answers with the current view, after confirming leadership.
     fn show_view(&mut self, asker: Asker, group: GroupId) {
         self.cluster_read(ReadFor::View(asker, group));
     }
@@ -436,7 +436,7 @@ impl MetadataCore {
         self.answer(asker, SHARD, None, result);
     }
 
-    /// Those who wait for a newer map get it.
+    /// Sends a new map version to the subscribers.
     fn tell_subscribers(&mut self) {
         let version = self.cluster.machine.version();
         if version == self.cluster_lead.told {
@@ -457,7 +457,7 @@ impl MetadataCore {
         for waiter in waiting {
             self.refuse(waiter.asker, SHARD, MetadataError::NotLeader { hint });
         }
-        // Commands and reads on their way are told one by one.
+        // Commands and reads in flight each get their own completion event.
         self.cluster_lead.purposes = lead.purposes;
         self.cluster_lead.reads = lead.reads;
         self.cluster_lead.told = lead.told;
@@ -506,12 +506,12 @@ impl MetadataCore {
             let reason = format!("no session {session} was ever opened");
             return self.refuse(waiter.asker, SHARD, MetadataError::Invalid { reason });
         }
-        // One that is asked again takes the place of the first.
+        // A retry replaces the earlier request.
         self.cluster_lead.fences.retain(|fence| fence.waiter.asker != waiter.asker);
         self.cluster_lead.fences.push(FenceWaiter { waiter, session, version: None });
     }
 
-    /// Commits fences that are asked for, all together, and answers those that hold everywhere.
+    /// Proposes all requested fences in one command, and answers those that storage nodes enforce.
     fn drive_fences(&mut self) {
         if self.cluster_lead.fences.is_empty() {
             return;
@@ -523,7 +523,7 @@ impl MetadataCore {
             if machine.live.contains_key(&fence.session) {
                 wanted.insert(fence.session);
             } else {
-                // Whatever version ended it, this one knows of it.
+                // The session has already ended, so the current version includes its fence.
                 fence.version = Some(version);
             }
         }
@@ -546,10 +546,10 @@ impl MetadataCore {
         }
     }
 
-    /// Whether no storage node takes anything any more from sessions that ended at or before a version.
+    /// Whether all storage nodes refuse the sessions that ended at or before `version`.
     ///
-    /// Every member of every view has acknowledged that version, and the epoch of its view if that is newer: so whoever was
-    /// removed meanwhile has no peer left that would take its word.
+    /// That holds once every member of every view has acknowledged both `version` and its current view. A member that
+    /// was removed meanwhile then has no peer left that would accept its operations.
     fn is_settled(&self, version: MapVersion) -> bool {
         self.first_unsettled(version).is_none()
     }
@@ -563,7 +563,7 @@ impl MetadataCore {
                 if heard.is_some_and(|heard| heard.acknowledged >= needed) {
                     continue;
                 }
-                // A primary that may acknowledge alone stops by itself when it is not heard; time is all we have.
+                // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
                 let alone = machine.settings.min_in_sync == 1;
                 if alone && self.silent_for(member.node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
                     continue;
@@ -582,7 +582,7 @@ impl MetadataCore {
         }
     }
 
-    /// Changes that take a node out of its views, as far as that leaves somebody in sync.
+    /// The changes that remove a node from its views, except where it is the last in-sync member.
     fn views_without(&self, node: NodeId) -> Vec<ViewChange> {
         let Some(record) = self.cluster.machine.nodes.get(&node) else { return Vec::new() };
         let disks: Vec<MemberId> = members(&record.record).collect();

@@ -20,7 +20,7 @@ impl Cluster {
         Level::from_stored(self.settings.feature_level)
     }
 
-    /// Raises the level. `checked` are the members whose builds the leader has checked: one that was added since may be older.
+    /// Raises the level. `checked` is the member count when the leader checked the builds: a later one may be older.
     pub(super) fn raise_level(
         &mut self,
         txn: &mut Txn<'_>,
@@ -46,7 +46,7 @@ impl Cluster {
         Ok(Response::Done)
     }
 
-    /// How many servers and nodes were ever on record. Their rows stay, so this only rises.
+    /// The number of servers and nodes ever recorded. Their rows are permanent, so it only rises.
     pub(super) fn members_ever(&self) -> usize {
         self.servers.len() + self.nodes.len()
     }

@@ -1,4 +1,4 @@
-//! The map as it is published: whole, or as the changes since a version.
+//! Publishes the cluster map, either whole or as the changes since a version.
 
 use super::Cluster;
 use super::placement::Place;
@@ -7,7 +7,7 @@ use holdfast_types::{GroupId, MapVersion, NodeId, SessionId, Term};
 use holdfast_wire::map::{ClusterMap, MapDelta, MapUpdate, NodeRecord, SessionGrant, View};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Deltas kept beyond what a configuration says would be no use: a whole map is then cheaper.
+/// The most deltas kept, whatever the configuration. Beyond that, a whole map is cheaper.
 const DELTAS_MAX: usize = 1024;
 
 /// What one command changes.
@@ -22,7 +22,7 @@ pub(crate) struct Change {
     pub(crate) service_term: Term,
 }
 
-/// The latest changes, each beginning where the one before ends. In memory only: a server that starts has none.
+/// The latest deltas, each starting where the previous one ends. In memory only, so empty after a restart.
 #[derive(Debug, Default)]
 pub(crate) struct Deltas {
     list: VecDeque<MapDelta>,
@@ -52,7 +52,7 @@ impl Deltas {
         self.list.clear();
     }
 
-    /// Groups whose view or homes have changed after a version; `None` if the changes are not all here.
+    /// The groups whose view or homes changed after `have`, or `None` if some deltas are missing.
     fn groups_since(&self, have: MapVersion) -> Option<BTreeSet<GroupId>> {
         let mut groups = BTreeSet::new();
         for delta in self.list.iter().rev() {
@@ -65,7 +65,7 @@ impl Deltas {
         None
     }
 
-    /// All changes after a version, as one; `None` if they are not all here.
+    /// Merges all deltas after `have`, or returns `None` if some are missing.
     fn since(&self, have: MapVersion, kept: usize) -> Option<MapDelta> {
         let skip = self.list.len().saturating_sub(kept);
         let mut newer = self.list.iter().skip(skip).skip_while(|delta| delta.to <= have).peekable();
@@ -106,7 +106,7 @@ impl Deltas {
 }
 
 impl Cluster {
-    /// All of the map.
+    /// The complete map.
     pub(crate) fn whole_map(&self) -> ClusterMap {
         ClusterMap {
             version: self.settings.version,
@@ -123,12 +123,12 @@ impl Cluster {
         }
     }
 
-    /// Groups whose view or homes have changed after a version of the map; `None` if that is not known any more.
+    /// The groups whose view or homes changed after map version `have`, or `None` if that is no longer known.
     pub(super) fn groups_changed_since(&self, have: MapVersion) -> Option<BTreeSet<GroupId>> {
         if have == self.settings.version { Some(BTreeSet::new()) } else { self.deltas.groups_since(have) }
     }
 
-    /// What somebody with a version needs to have the newest.
+    /// The update that brings a peer from version `have` to the newest.
     pub(crate) fn map_since(&self, have: MapVersion, kept: usize) -> MapUpdate {
         if have == self.settings.version {
             return MapUpdate::Unchanged;

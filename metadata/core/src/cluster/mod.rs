@@ -1,11 +1,11 @@
-//! Shard 0: nodes, views, the map, sessions' ids, volumes.
+//! Shard 0's state machine: nodes, views, the cluster map, session ids and volumes.
 //!
-//! All of it is small (a row per group, session and volume) and is held in memory, like its table.
+//! The state is small (one row per group, session and volume), so all of it is also held in memory.
 //!
 //! Invariants:
 //! * The map's version is the index of the command that last changed it, and rises with every change.
-//! * A session id is given once; one that is not live and not above the newest is over, for ever.
-//! * Every view is valid (`views::is_valid`), and follows from the one before by a step that `views` allows.
+//! * A session id is issued once. An issued id that is not live has ended permanently.
+//! * Every view is valid (`views::is_valid`), and follows from its predecessor by steps that `views` allows.
 
 mod admission;
 pub(crate) mod gone;
@@ -49,7 +49,7 @@ use holdfast_wire::namespace::Labels;
 use map::{Change, Deltas};
 use std::collections::BTreeMap;
 
-/// The machine.
+/// Shard 0's state machine.
 #[derive(Debug, Default)]
 pub(crate) struct Cluster {
     pub(crate) settings: SettingsRow,
@@ -156,7 +156,7 @@ impl Machine for Cluster {
     }
 
     fn follow(&mut self, _batch: &Batch) -> Applied<()> {
-        // `apply` changes what is in memory along with the rows, after all that it checks.
+        // `apply` updates the in-memory state together with the rows, after all its checks.
         Ok(())
     }
 }
@@ -167,13 +167,13 @@ impl Cluster {
         self.settings.version
     }
 
-    /// What the pool holds after replication, in bytes.
+    /// The pool's capacity after replication, in bytes.
     pub(crate) fn pool_bytes(&self) -> u64 {
         let disks = self.present().flat_map(|(_, node)| &node.record.disks);
         disks.map(|disk| disk.capacity).sum::<u64>() / u64::from(self.settings.replicas.max(1))
     }
 
-    /// The map has changed: a new version, and what is different for those who have the one before.
+    /// Records a new map version, and the delta from the previous one.
     fn publish(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, change: Change) {
         let from = self.settings.version;
         self.settings.version = MapVersion(context.index.0);
@@ -190,7 +190,7 @@ impl Cluster {
         (read_only, nonce): (bool, u128),
     ) -> Applied<Response> {
         let Some(record) = self.volume_named(volume).cloned() else {
-            // Components start in any order: before the pool is formed no volume exists, and the asker is to wait and not to give up.
+            // Components start in any order. Before the pool is formed no volume exists, so the caller must retry.
             return Err(Fail::Refused(if self.groups.is_empty() {
                 MetadataError::Unavailable {
                     reason: "the pool is not formed yet: not all storage nodes have come".into(),
@@ -296,7 +296,7 @@ impl Cluster {
         txn.put(rows::last_writable(group), row);
     }
 
-    /// Whether a storage node has seen a newer map, or holds an operation of a later epoch, than this state has given out.
+    /// Whether a storage node has seen a newer map or a later epoch than this state has issued.
     fn is_behind(&self, evidence: &NodeEvidence) -> bool {
         let mut held = evidence.disks.iter().flat_map(|disk| &disk.groups);
         evidence.map_seen > self.version()
@@ -304,7 +304,7 @@ impl Cluster {
                 .any(|(group, last)| self.groups.get(group.0 as usize).is_some_and(|row| last.epoch > row.view.epoch))
     }
 
-    /// A node's row after a change; `None` if it is the same. One that is gone stays gone.
+    /// Applies a change and returns the node's new row, or `None` if it is unchanged. A removed node stays removed.
     fn change_node(&mut self, change: &NodeChange) -> Option<NodeRow> {
         let (id, record) = match change {
             NodeChange::Register { node, address, labels, disks } => {
@@ -325,7 +325,7 @@ impl Cluster {
         Some(row)
     }
 
-    /// The deliberate bug: a disk in another life is taken for the member that it was.
+    /// Injected bug: a disk with a new incarnation keeps its old membership.
     fn take_for_granted(&self, nodes: &[NodeRecord]) -> Vec<ViewChange> {
         let lives: Vec<MemberId> = nodes.iter().flat_map(members).collect();
         let mut changes = Vec::new();
@@ -365,7 +365,7 @@ impl Cluster {
         self.settings.groups = views.len() as u32;
         let changed = MapVersion(context.index.0);
         for (number, view) in views.iter().enumerate() {
-            // The primary's disk first: it is preferred as primary from then on.
+            // The primary's disk comes first, which makes it the preferred primary.
             let mut homes = vec![home(view.primary)];
             homes.extend(view.in_sync.iter().map(|member| home(*member)).filter(|place| *place != home(view.primary)));
             let row = GroupRow { view: view.clone(), changed, homes, leaving: Vec::new() };

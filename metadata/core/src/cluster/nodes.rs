@@ -1,14 +1,14 @@
-//! Which storage nodes live, and what that means for the views.
+//! Storage node liveness, and the view changes that follow from it.
 //!
 //! ```text
-//! member:  in_sync ──silent, failed, other life, evicted──▶ (out) ──heard, at home──▶ syncing ──primary asks──▶ in_sync
-//! group:   a member in sync kept its life ──none did──▶ waiting ──enough are back (`source`), or an operator decides──▶ in_sync again
+//! member: in_sync ──silent, failed, restarted, evicted──▶ (out) ──alive, a home──▶ syncing ──primary asks──▶ in_sync
+//! group:  no in-sync member kept its incarnation ──▶ waiting ──enough return (`source`) or operator decides──▶ in_sync
 //! ```
-//! * Silence is counted in this server's own ticks, since it leads at the earliest.
-//! * The last members in sync stay listed while they are silent.
-//! * A disk that hangs while its node is heard may go on in a moment, and others with it may hang as well (one device, one cable): it goes
-//!   only from views that have enough without it.
-//! * A disk in another life is not the member that it was.
+//! * Silence is counted in this server's ticks, starting no earlier than its leadership.
+//! * The last in-sync members stay listed while they are silent.
+//! * A hung disk on a live node may resume at any moment, and other disks may hang with it (one device, one cable). It
+//!   is removed only from views that have enough members without it.
+//! * A disk with a new incarnation is a different member.
 
 use super::admission::{INCUMBENT_TICKS, Incumbent};
 use super::heard::{Heard, Standing};
@@ -29,21 +29,21 @@ use holdfast_wire::metadata::{Heartbeat, MetadataError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a member that was reported stays out of the view.
+/// How long an evicted member stays out of the view.
 const EVICTED_TICKS: u64 = ticks(Duration::from_secs(5));
-/// Nodes are looked at this often even if nothing seems to have happened.
+/// Ticks between periodic checks of all nodes.
 pub(super) const LOOK_TICKS: u64 = 10;
-/// How often a group or two goes back to the primary it was placed with, and how many: each such change makes its writers wait for a
-/// moment, so that a node's return is spread over a minute or so.
+/// How often, and for how many groups at once, the preferred primary is restored. Each change briefly stalls the
+/// group's writers, so a node's return is spread over about a minute.
 const BALANCE_TICKS: u64 = ticks(Duration::from_millis(500));
 const BALANCED_AT_ONCE: usize = 2;
-/// A node must have lived for so long before groups move to it, or it leads again what it once led: one that comes and goes moves nothing.
+/// How long a node must be up before it gets groups or regains primaries, so that a flapping node moves nothing.
 const STEADY_TICKS: u64 = ticks(Duration::from_secs(10));
-/// Groups named in a status.
+/// Maximum degraded groups listed in a status.
 const DEGRADED_SHOWN: usize = 32;
 
 impl MetadataCore {
-    /// Takes a node's heartbeat, unless another process runs as that node.
+    /// Accepts a node's heartbeat, unless another process runs as that node.
     pub(super) fn hear(&mut self, heartbeat: Heartbeat, evidence: Option<NodeEvidence>) -> Result<(), MetadataError> {
         let node = heartbeat.node;
         if self.cluster_lead.gone.is_late_word(node, heartbeat.disks.iter().map(|d| (d.id, d.incarnation)), self.ticks)
@@ -64,7 +64,7 @@ impl MetadataCore {
         Ok(())
     }
 
-    /// For how many ticks a node was silent.
+    /// The ticks since a node's last heartbeat, or since this server became leader.
     pub(super) fn silent_for(&self, node: NodeId) -> u64 {
         if self.config.mutations.pause_believed
             && let Some(heard) = self.cluster_lead.heard.get(&node)
@@ -80,7 +80,7 @@ impl MetadataCore {
         self.silent_for(node) > ticks(NODE_TTL) || self.cluster_lead.gone.has(node)
     }
 
-    /// Whether a node has lived for long enough to be given something.
+    /// Whether a node has been up long enough to receive groups or primaries.
     pub(super) fn is_steady(&self, node: NodeId) -> bool {
         let heard = self.cluster_lead.heard.get(&node);
         heard.is_some_and(|heard| !heard.leaving && self.ticks >= heard.lives_since + STEADY_TICKS)
@@ -111,8 +111,8 @@ impl MetadataCore {
         }
     }
 
-    /// Registers, buries and revives nodes, and changes the views that depend on it: one command for all. `all`: of any node, and whatever
-    /// comes with time; otherwise of those that something was heard of.
+    /// Proposes one command that updates node records and the views that depend on them. With `all`, checks every node
+    /// and does the periodic work. Otherwise checks only the nodes with a relevant new heartbeat.
     pub(super) fn drive_nodes(&mut self, all: bool) {
         if self.cluster_lead.is_busy(Work::Update) || self.cluster_lead.is_busy(Work::Form) {
             return;
@@ -141,8 +141,8 @@ impl MetadataCore {
         self.form_pool();
     }
 
-    /// Groups whose primary is not the disk that they were placed with, though that one is in sync: they were spread evenly at first.
-    /// Only where nobody is missing or being caught up, so that a group sees one change after the other.
+    /// Restores the preferred primary where it is in sync, because the initial placement spread primaries evenly. Skips
+    /// groups with a missing or syncing member, so that a group sees one change at a time.
     fn balance_changes(&self) -> Vec<ViewChange> {
         let steady = |member: &MemberId| {
             self.standing(*member) == Standing::Serves && !self.is_slow(home(*member)) && self.is_steady(member.node)
@@ -159,7 +159,7 @@ impl MetadataCore {
         moves.take(BALANCED_AT_ONCE).collect()
     }
 
-    /// What a node's record needs now.
+    /// Appends the changes that a node's record needs.
     fn node_changes(&self, node: NodeId, changes: &mut Vec<NodeChange>) {
         let row = self.cluster.machine.nodes.get(&node);
         if row.is_some_and(|row| row.place == StoragePlace::Gone) {
@@ -190,8 +190,8 @@ impl MetadataCore {
             .map_or(Standing::Unknown, |heard| heard.standing(member, self.config.mutations.other_incarnation_accepted))
     }
 
-    /// How the members of a view stand. Where one has come back in another life the others' last word may be older than what
-    /// took that life (a power loss of all): it counts when they are heard again.
+    /// The health of a view's members. If one has restarted, the others' heartbeats may predate the cause (a power loss
+    /// of all nodes), so their health is unknown until their next heartbeat.
     fn standings(&self, row: &GroupRow) -> Vec<(MemberId, Standing)> {
         let mut standing: Vec<(MemberId, Standing)> = row.view.members().map(|m| (m, self.standing(m))).collect();
         let heard = |member: &MemberId| self.cluster_lead.heard.get(&member.node);
@@ -205,8 +205,9 @@ impl MetadataCore {
         standing
     }
 
-    /// What a group's view needs now. All that this depends on is named in `watch`: what is not is noticed late. `unsure`: it waits for
-    /// a sign of life; with an entry in `reforming` it waits for more members, and not for ever.
+    /// The steps that a group's view needs. `watch` must track every input of this function, or changes are noticed
+    /// late. Sets `unsure` if the group waits for a heartbeat. An entry in `reforming` means that it waits a bounded
+    /// time for more members.
     pub(super) fn steps(
         &self,
         group: GroupId,
@@ -229,7 +230,7 @@ impl MetadataCore {
             steps.extend(self.lead_elsewhere(row, &steps));
             return steps;
         }
-        // A member that is not heard yet may have kept its life, and a disk that is back may have yet to report.
+        // A member with no heartbeat yet may have kept its incarnation, and a restarted disk may have yet to report.
         *unsure |= in_sync().any(|(_, standing)| matches!(standing, Standing::Unknown | Standing::OtherLife));
         let Verdict::Restart { step, is_final } = self.verdict(group, row) else {
             reforming.remove(&group);
@@ -272,8 +273,8 @@ impl MetadataCore {
         })
     }
 
-    /// Disks at home in a group that serve and are to be caught up, if they are not members; and those it was at home on before, until
-    /// it is whole: one that comes back may be whole sooner. A node has a group once.
+    /// Adds the group's usable homes as syncing members. Former homes are added too until the move completes, because a
+    /// returning one may be in sync sooner. A node gets at most one member.
     fn returning(&self, group: GroupId, row: &GroupRow, before: &[ViewStep]) -> Vec<ViewStep> {
         let mut steps = Vec::new();
         let mut nodes: Vec<NodeId> = Vec::new();
@@ -301,10 +302,11 @@ impl MetadataCore {
         steps
     }
 
-    /// Who is taken out of a view because a member asks for another's removal; `silent` are others that owe it an answer.
+    /// Decides which member to remove when `reporter` asks to evict `member`. `silent` lists the other members that owe
+    /// the reporter a reply.
     ///
-    /// A primary that hears from too few members for writes to go on would keep one that it does not hear for ever, and its group would
-    /// wait as long as the network is cut there. When all that it does not hear are heard here, it is the primary that is out of reach.
+    /// A primary that reaches too few members to write could never evict them all, so the group would stall for the
+    /// whole partition. If the leader hears from all those members, the primary is the isolated one and is removed.
     pub(super) fn who_leaves(
         &mut self,
         group: GroupId,
@@ -333,8 +335,8 @@ impl MetadataCore {
         self.may_evict(group, member, reporter).then_some(member)
     }
 
-    /// Whether a member's word is enough to take another out of the view: of a backup the primary's; of the primary that of two
-    /// members, or of one if it is silent, too. Never below what writes need.
+    /// Whether a report justifies an eviction. A backup is evicted on the primary's report. The primary is evicted on
+    /// two members' reports, or on one if it is also silent. The view never drops below `min_in_sync`.
     fn may_evict(&mut self, group: GroupId, member: MemberId, reporter: MemberId) -> bool {
         let Some(row) = self.cluster.machine.groups.get(group.0 as usize) else { return false };
         let view = &row.view;
@@ -344,7 +346,7 @@ impl MetadataCore {
         let needed = self.cluster.machine.settings.min_in_sync as usize;
         let spared = view.syncing.contains(&member) || view.in_sync.len() > needed;
         if member == reporter {
-            // A primary whose own copy is damaged asks for this of itself.
+            // A primary with a damaged replica asks for its own eviction.
             return spared && member == view.primary;
         }
         if member != view.primary {
@@ -361,7 +363,7 @@ impl MetadataCore {
         granted
     }
 
-    /// Makes the pool when enough nodes have registered.
+    /// Forms the pool once enough nodes have registered.
     fn form_pool(&mut self) {
         let machine = &self.cluster.machine;
         if machine.settings.groups > 0 {
@@ -453,7 +455,7 @@ impl MetadataCore {
         }
     }
 
-    /// As far as this server's copy of the volumes' shard knows.
+    /// A session's state according to this server's replica of shard 1.
     fn session_standing(&self, session: SessionId) -> SessionState {
         let Some(row) = self.volumes.machine.sessions().get(&session) else { return SessionState::Attaching };
         match (&row.phase, row.parked) {

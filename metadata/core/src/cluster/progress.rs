@@ -1,8 +1,8 @@
-//! How many copies are still to be made, how many bytes that is, and how long it takes: estimates, the same for all who ask.
+//! Estimates the replicas, bytes and time that a rebuild has left. All callers get the same estimate.
 //!
-//! * Nodes say how many bytes they store on each disk, not in which group. So a copy counts with what copies have on average, and one that is
-//!   being made with what its disk lacks: a disk that was away for a moment lacks little, whatever it holds.
-//! * What was overwritten in place meanwhile is not seen: it makes no disk smaller.
+//! * Nodes report the bytes stored per disk, not per group. A replica not yet started therefore counts with the average
+//!   size, and one being filled counts with what its disk lacks. A briefly absent disk lacks little.
+//! * Data overwritten in place is not counted, because it does not change the bytes stored.
 
 use super::placement::moves::Plan;
 use crate::api::ticks;
@@ -10,26 +10,26 @@ use holdfast_wire::admin::RebuildStatus;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Looks back for the speed of what is under way.
+/// The window over which the rebuild speed is measured.
 const SPEED_TICKS: u64 = ticks(Duration::from_secs(60));
-/// A copy takes as long as so many bytes beside those that it has: it is begun, compared and promoted. By eye.
+/// The fixed cost of starting, comparing and promoting a replica, expressed in bytes. Chosen by eye.
 const COPY_BYTES_LEAST: u64 = 16 << 20;
 
-/// What a disk stores, and how many copies of groups that is.
+/// The bytes and replicas that a disk stores.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stock {
     pub(super) bytes: u64,
-    /// Copies that hold all.
+    /// Complete replicas.
     pub(super) whole: u32,
-    /// Copies that are being made: each has something between nothing and all.
+    /// Replicas being filled, each with an unknown part of its data.
     pub(super) filling: u32,
 }
 
-/// How far the making of copies is.
+/// The progress of a rebuild.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     status: RebuildStatus,
-    /// What was left, and when; since that was last nothing, or copies were more than before.
+    /// Samples of the remaining work, since it was last zero or the number of replicas left last rose.
     left: VecDeque<Left>,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct Progress {
 struct Left {
     at: u64,
     copies: u64,
-    /// In bytes, with what each copy takes beside its own.
+    /// In bytes, including each replica's fixed cost.
     work: u64,
 }
 
@@ -47,7 +47,7 @@ impl Progress {
         &self.status
     }
 
-    /// Takes in what is to be done, and what disks that are heard store by now, in ticks `now`.
+    /// Updates the estimate at tick `now`, from the plan and from what the reachable disks store.
     pub(super) fn learn(&mut self, now: u64, plan: &Plan, stocks: &[Stock]) {
         let bytes_left = bytes_left(plan.waiting(), stocks);
         self.status = RebuildStatus {
@@ -59,7 +59,7 @@ impl Progress {
             seconds_left: None,
         };
         let copies = self.status.copies_left();
-        // What has become more is a new task, whose speed nobody knows yet.
+        // More replicas left means a new task, whose speed is not yet known.
         if copies == 0 || self.left.back().is_some_and(|before| copies > before.copies) {
             self.left.clear();
         }
@@ -74,7 +74,7 @@ impl Progress {
     }
 }
 
-/// About how many bytes are to be copied: for copies that wait to be begun, and for those that are being made.
+/// Estimates the bytes left to copy, for both waiting replicas and those being filled.
 fn bytes_left(waiting: u32, stocks: &[Stock]) -> u64 {
     let copy = copy_bytes(stocks);
     let lacks = |stock: &Stock| {
@@ -84,10 +84,10 @@ fn bytes_left(waiting: u32, stocks: &[Stock]) -> u64 {
     stocks.iter().map(lacks).fold(copy.saturating_mul(u64::from(waiting)), u64::saturating_add)
 }
 
-/// About how many bytes a copy has: by the disks that hold nearly all that they should, if there are any.
+/// Estimates a replica's size, using the nearly complete disks if there are any.
 fn copy_bytes(stocks: &[Stock]) -> u64 {
     let average = |some: &dyn Fn(&Stock) -> bool| {
-        // Those that are being made have half of it.
+        // A replica being filled counts as half.
         let sum = |(bytes, halves): (u64, u64), stock: &Stock| {
             (bytes + stock.bytes, halves + 2 * u64::from(stock.whole) + u64::from(stock.filling))
         };
@@ -97,7 +97,7 @@ fn copy_bytes(stocks: &[Stock]) -> u64 {
     average(&|stock| stock.filling * 4 <= stock.whole).or_else(|| average(&|_| true)).unwrap_or(0)
 }
 
-/// How long what is left takes at the speed of the last minute.
+/// The time left at the speed of the last minute.
 fn seconds_left(left: &VecDeque<Left>) -> Option<u64> {
     let (first, last) = (left.front()?, left.back()?);
     let done = first.work.checked_sub(last.work).filter(|done| *done > 0)?;
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(bytes_left(0, &[full, full, stock(190, 0, 100)]), 10 * GIB, "written while it was away");
         assert_eq!(bytes_left(0, &[full, full, stock(230, 90, 10)]), 0, "it has old copies to remove");
         assert_eq!(bytes_left(3, &[]), 0, "nobody is heard");
-        // Every disk takes in much: those under way count as halves.
+        // Every disk is filling many replicas, which count as halves.
         assert_eq!(copy_bytes(&[stock(14, 5, 4), stock(14, 5, 4)]), 2 * GIB);
     }
 

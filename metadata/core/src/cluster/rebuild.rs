@@ -1,9 +1,9 @@
-//! When disks are given up and groups move: what the leader knows and counts beside the log.
+//! The leader's in-memory state for declaring disks lost and moving their groups.
 //!
-//! * A disk that is away is counted in the leader's own ticks, from when its node is silent; a new leader begins anew.
-//! * Silence that may be a cut, or a loss of power everywhere, counts nothing: what is cut off has everything. Believed is that of a quarter of the
-//!   pool, of one node, and of one whole failure domain (docs/operations.md, "Rebuilds").
-//! * What a group has lost is made again on another disk when its disk has been away for `out_after`, or is removed.
+//! * A disk's absence is counted in the leader's ticks, from when its node is silent. A new leader starts from zero.
+//! * Silence that may be a partition or a general power loss is not counted, because those nodes still have their data.
+//!   It counts for up to a quarter of the pool, one node, or one whole failure domain (docs/operations.md, "Rebuilds").
+//! * A replica is rebuilt on another disk once its disk has been absent for `out_after`, or is removed.
 
 use super::heard::Standing;
 use super::lead::Work;
@@ -19,35 +19,35 @@ use holdfast_wire::admin::{RebuildStatus, StoragePlace};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often moves are looked for.
+/// Ticks between two plans.
 const PLAN_TICKS: u64 = ticks(Duration::from_secs(1));
-/// Moves of one command, at the most.
+/// Maximum moves per command.
 const MOVES_AT_ONCE: usize = 256;
-/// A disk with less than this part of it free takes nothing new: well before its own mark (a twentieth), since what is under way to it
-/// comes on top.
+/// A disk with less than its capacity divided by this free accepts no new groups. That is well above its own reserve (a
+/// twentieth), because moves in flight still add to it.
 const FREE_PART: u64 = 8;
 
-/// The leader's memory of it.
+/// The leader's rebuild state.
 #[derive(Debug, Default)]
 pub(super) struct Rebuild {
     /// For how many ticks each disk has been away.
     away: BTreeMap<Place, u64>,
-    /// When moves were last looked for.
+    /// The tick of the last plan.
     planned: u64,
-    /// What was found then, without the moves.
+    /// The last plan, without its moves.
     plan: Plan,
-    /// What a plan without moves was made from: asked the same again, the answer is the same.
+    /// The input of the last plan if it had no moves. The same input needs no new plan.
     rests: Option<Question>,
     progress: Progress,
 }
 
-/// All that may change what is to be moved.
+/// Every input that a plan depends on.
 #[derive(Debug, PartialEq, Eq)]
 struct Question {
     disks: Vec<Disk>,
-    /// All that should be there is.
+    /// No disk is temporarily absent.
     calm: bool,
-    /// How often rows of groups have changed.
+    /// The number of changes to group rows.
     rows: u64,
 }
 
@@ -61,7 +61,7 @@ impl MetadataCore {
             match self.disk_standing(place) {
                 Standing::Serves | Standing::OtherLife if !self.is_out_for_slowness(place) => {}
                 Standing::Unknown => drop(before.map(|ticks| away.insert(place, ticks))),
-                // A disk that stays slow is replaced as one that stays away.
+                // A disk that stays slow is replaced like one that stays absent.
                 Standing::Serves | Standing::OtherLife | Standing::Hangs | Standing::Gone => {
                     let count = before.unwrap_or(0) + if believed { passed } else { 0 };
                     away.insert(place, count);
@@ -71,7 +71,7 @@ impl MetadataCore {
         self.cluster_lead.rebuild.away = away;
     }
 
-    /// Whether nodes that are silent are taken for lost, and not for cut off from this server.
+    /// Whether silent nodes are considered lost, as opposed to partitioned from this server.
     fn is_silence_believed(&self) -> bool {
         let leaving = |node: NodeId| self.cluster_lead.heard.get(&node).is_some_and(|heard| heard.leaving);
         let given_up = |node: NodeId| {
@@ -86,10 +86,10 @@ impl MetadataCore {
                 .is_some_and(|least| least >= out)
         };
         let lost = |node: NodeId| self.is_silent(node) && !leaving(node) && !given_up(node);
-        // Who holds nothing has nothing to lose.
+        // Nodes without groups do not count.
         let machine = &self.cluster.machine;
         let present = || machine.present().filter(|(node, _)| machine.is_used(**node));
-        // Who hears the lesser part of a pool is cut off itself, or it was stopped as a whole.
+        // If at most half of the pool is reachable, this server is partitioned or the whole pool was stopped.
         let heard: Vec<&NodeRow> = present().filter(|(node, _)| !self.is_silent(**node)).map(|(_, row)| row).collect();
         if heard.len() * 2 <= present().count() {
             return false;
@@ -100,8 +100,8 @@ impl MetadataCore {
         silent.len() * 4 <= in_use.len() || is_one_loss(&silent, &heard)
     }
 
-    /// Disks and their capacities: those that nodes name, and those that groups live on and their node does not name because it could not
-    /// open them (a mount that is late, perhaps), which have none.
+    /// All disks with their capacities. A disk that holds groups but that its node could not open (a late mount, for
+    /// example) has capacity 0.
     fn places(&self) -> BTreeMap<Place, u64> {
         let machine = &self.cluster.machine;
         let named = machine
@@ -120,29 +120,29 @@ impl MetadataCore {
         ticks(self.config.out_after).max(1)
     }
 
-    /// How a disk stands, in whatever life.
+    /// A disk's health, regardless of incarnation.
     fn disk_standing(&self, (node, disk): Place) -> Standing {
         self.standing(MemberId { node, disk, incarnation: Incarnation(0) })
     }
 
-    /// Whether a disk has been away for so long that its groups live elsewhere from now on.
+    /// Whether a disk has been absent long enough to be considered lost.
     fn is_given_up(&self, place: Place) -> bool {
         self.cluster_lead.rebuild.away.get(&place).is_some_and(|away| *away >= self.out_ticks())
     }
 
-    /// Whether all of a node's disks are given up.
+    /// Whether all of a node's disks are considered lost.
     pub(super) fn is_node_given_up(&self, row: &NodeRow) -> bool {
         let disks = &row.record.disks;
         !disks.is_empty() && disks.iter().all(|disk| self.is_given_up((row.record.id, disk.id)))
     }
 
-    /// Whether a successor takes groups by now, or never will. Before that others would take them, and pass them on to it later.
+    /// Whether a successor accepts groups now, or never will. Until then, other nodes would only pass them on to it.
     fn is_succeeded(&self, node: NodeId) -> bool {
         let Some(row) = self.cluster.machine.nodes.get(&node) else { return false };
         row.place != StoragePlace::In || self.is_node_given_up(row) || (self.is_steady(node) && !self.is_silent(node))
     }
 
-    /// What each disk is good for, and whether all that should be there is.
+    /// Each disk's placement state, and whether no disk is temporarily absent.
     fn disks(&self) -> (Vec<Disk>, bool) {
         let (mut disks, mut calm) = (Vec::new(), true);
         for (place, capacity) in self.places() {
@@ -185,7 +185,7 @@ impl MetadataCore {
         (disks, calm)
     }
 
-    /// Finds out what is to move, and has the most urgent of it moved. Says whether it has proposed something.
+    /// Plans moves and proposes the most urgent ones. Returns whether it proposed a command.
     pub(super) fn drive_homes(&mut self) -> bool {
         let due = self.ticks >= self.cluster_lead.rebuild.planned + PLAN_TICKS;
         if !due || self.cluster.machine.groups.is_empty() {
@@ -203,7 +203,7 @@ impl MetadataCore {
         true
     }
 
-    /// The next moves. What else there is to do is remembered.
+    /// Returns the next moves and stores the rest of the plan.
     fn plan_moves(&mut self) -> Vec<Move> {
         let (disks, calm) = self.disks();
         let machine = &self.cluster.machine;
@@ -222,7 +222,7 @@ impl MetadataCore {
         moves
     }
 
-    /// What disks that serve store, and how many copies that is.
+    /// The bytes and replicas stored on each serving disk.
     fn stocks(&self) -> Vec<Stock> {
         let (kept, filling) = (self.cluster.machine.groups.kept(), &self.cluster_lead.rebuild.plan.filling);
         let mut stocks = Vec::new();
@@ -237,7 +237,7 @@ impl MetadataCore {
         stocks
     }
 
-    /// Members that are not at home go when every home is in sync and serves.
+    /// Removes the members on former homes once every home is in sync and serving.
     pub(super) fn departing(&self, row: &GroupRow) -> Vec<ViewStep> {
         if row.leaving.is_empty() {
             return Vec::new();
@@ -253,14 +253,14 @@ impl MetadataCore {
         gone.map(|member| ViewStep::Remove { member }).collect()
     }
 
-    /// How far moving groups is. `None`: this server does not lead shard 0. Its plan is up to a second old.
+    /// The rebuild's progress, up to a second old. `None` if this server does not lead shard 0.
     pub fn rebuild_status(&self) -> Option<RebuildStatus> {
         self.cluster_lead.since?;
         Some(self.cluster_lead.rebuild.progress.status().clone())
     }
 }
 
-/// Whether the loss of one node, or of one whole failure domain, explains why these are silent and those are heard.
+/// Whether the loss of one node, or of one whole failure domain, explains which nodes are silent.
 fn is_one_loss(silent: &[&NodeRow], heard: &[&NodeRow]) -> bool {
     let is_lost = |level: usize| {
         let domain = |row: &&NodeRow| named_domain(&row.record.labels, level);

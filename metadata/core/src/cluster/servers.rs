@@ -1,12 +1,13 @@
-//! Which metadata servers there are: on record in shard 0, brought about in both shards by their leaders.
+//! Metadata server membership. Shard 0 records it, and each shard's leader changes its Raft configuration to match.
 //!
 //! ```text
-//! (none) ──the first leader writes them down──▶ Voter ──remove, or replaced──▶ Leaving ──out of both shards──▶ Gone
-//! (none) ──add──▶ Joining ──votes in both shards (and whom it replaces is out of both)──▶ Voter
+//! (none) ──recorded by the first leader──▶ Voter ──remove, or replaced──▶ Leaving ──out of both shards──▶ Gone
+//! (none) ──add──▶ Joining ──votes in both shards (and any server it replaces is out of both)──▶ Voter
 //! ```
-//! * An id is used once: a row stays for ever.
-//! * One change at a time; none that would leave a shard's majority to servers that are not heard.
-//! * A server is known by the life of its log. Whoever lost the log has lost what it voted and acknowledged, and is a stranger.
+//! * An id is used once: its row is permanent.
+//! * One change runs at a time, and none may leave a shard without a reachable majority.
+//! * A server is identified by its log's incarnation. A server that lost its log has lost its votes and
+//!   acknowledgements, and is refused.
 
 use super::Cluster;
 use super::lead::Work;
@@ -27,13 +28,13 @@ use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Servers of a cluster at the most, those that come or go included.
+/// Maximum servers in a cluster, including those joining or leaving.
 const SERVERS_MAX: usize = 9;
-/// How often leaders look whether the members are as they should be.
+/// Ticks between the leaders' membership checks.
 const LOOK_TICKS: u64 = ticks(Duration::from_millis(200));
 
 impl Cluster {
-    /// Writes down who was there from the first; once.
+    /// Records the founding servers, once.
     pub(super) fn found(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, founders: &[(ServerId, String)]) {
         if self.servers.is_empty() {
             for (id, address) in founders {
@@ -43,7 +44,7 @@ impl Cluster {
         }
     }
 
-    /// Servers were heard for the first time: from now on they are known by the lives of their logs.
+    /// Records log incarnations on first contact. They identify the servers from then on.
     pub(super) fn learn_lives(&mut self, txn: &mut Txn<'_>, lives: &[(ServerId, u64)]) {
         for (id, life) in lives {
             if let Some(row) = self.servers.get(id).filter(|row| row.life == 0) {
@@ -52,7 +53,7 @@ impl Cluster {
         }
     }
 
-    /// A server is to join.
+    /// Starts adding a server.
     pub(super) fn add_server(
         &mut self,
         txn: &mut Txn<'_>,
@@ -67,7 +68,7 @@ impl Cluster {
         if self.servers.contains_key(&server) || server.0 == 0 {
             return Err(invalid(format!("metadata server {server} is, or was, one of this cluster; take a new id")));
         }
-        // Whoever takes another's place may take its address as well: they do not run at the same time there.
+        // A replacement may reuse its predecessor's address, because the two do not run there at the same time.
         let others = || self.servers.iter().filter(|(id, row)| !is_gone(row) && replaces != Some(**id));
         if let Some((id, row)) = others().find(|(_, row)| row.address == address) {
             return Err(invalid(format!("{address} is the address of metadata server {id} ({:?})", row.place)));
@@ -84,7 +85,7 @@ impl Cluster {
         Ok(Response::Done)
     }
 
-    /// A server is to leave. One that joins can be taken back.
+    /// Starts removing a server, or cancels its joining.
     pub(super) fn remove_server(
         &mut self,
         txn: &mut Txn<'_>,
@@ -109,7 +110,7 @@ impl Cluster {
         Ok(Response::Done)
     }
 
-    /// What was wanted has come about in both shards.
+    /// Completes a membership change that both shards have carried out.
     pub(super) fn server_settled(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, server: ServerId) {
         let Some(row) = self.servers.get(&server).cloned() else { return };
         match row.place {
@@ -141,22 +142,22 @@ impl Cluster {
 
     fn publish_servers(&mut self, txn: &mut Txn<'_>, context: &Context<'_>) {
         self.publish(txn, context, Change::default());
-        // No delta carries them: they change rarely, and whoever uses the map gets all of it then.
+        // No delta carries the servers. They change rarely, so every peer gets the whole map instead.
         self.deltas.forget();
     }
 
-    /// Servers and where they listen, those that are gone left out.
+    /// The addresses of all servers that are not gone.
     pub(crate) fn addresses(&self) -> BTreeMap<ServerId, String> {
         let present = self.servers.iter().filter(|(_, row)| !is_gone(row));
         present.map(|(id, row)| (*id, row.address.clone())).collect()
     }
 
-    /// A server's place on record, until it is gone.
+    /// A server's recorded state, or `None` if it is gone.
     fn place(&self, server: ServerId) -> Option<ServerPlace> {
         self.servers.get(&server).filter(|row| !is_gone(row)).map(|row| row.place)
     }
 
-    /// What each shard's configuration should come to.
+    /// The membership changes that each shard must carry out.
     fn wanted(&self) -> Vec<Wanted> {
         let wanted = |(id, row): (&ServerId, &ServerRow)| match row.place {
             ServerPlace::Voter => None,
@@ -166,7 +167,7 @@ impl Cluster {
         self.servers.iter().filter_map(wanted).collect()
     }
 
-    /// For status.
+    /// The server list for the cluster status.
     pub(super) fn server_records(&self) -> Vec<ServerRecord> {
         let record = |(id, row): (&ServerId, &ServerRow)| ServerRecord {
             id: *id,
@@ -186,18 +187,18 @@ fn invalid(reason: String) -> Fail {
 }
 
 impl MetadataCore {
-    /// A message of raft came with these lives; says whether it may be taken.
+    /// Whether to accept a Raft message with these sender and receiver incarnations.
     ///
-    /// What this server has applied may be old, but a life that is on record is on record for ever.
+    /// This server's applied state may be stale, but a recorded incarnation never changes.
     pub(crate) fn is_known(&mut self, from: ServerId, shard: ShardId, (from_life, to_life): (u64, u64)) -> bool {
         let takes_part =
             if shard == ShardId::CLUSTER { self.cluster.has_member(from) } else { self.volumes.has_member(from) };
-        // Not the word of one that is gone: it may be of the history that this cluster's backup was taken from, and know us from there.
+        // Do not trust a removed server: it may know this one from the cluster whose backup was restored here.
         let is_out = self.cluster.machine.servers.get(&from).is_some_and(is_gone) && !takes_part;
         if !is_out && to_life != 0 && self.config.life != 0 && to_life != self.config.life {
             if !self.cluster.machine.servers.is_empty() && !self.cluster.machine.servers.contains_key(&from) {
-                // It joined after the backup that this server goes on from, and nobody had heard of it. Whoever has really lost its log has
-                // an empty table, too, and knows no server at all.
+                // The sender joined after the backup that this server was restored from. A server that really lost its
+                // log would have an empty table and know no servers.
                 return false;
             }
             self.stop("the cluster knows this server by another log: the log that it had is lost".into());
@@ -220,7 +221,7 @@ impl MetadataCore {
         true
     }
 
-    /// Adds the receiver's life to each Raft message.
+    /// Adds the receiver's incarnation to each Raft message.
     pub(crate) fn address_lives(&mut self) {
         let servers = &self.cluster.machine.servers;
         for effect in &mut self.out {
@@ -230,10 +231,10 @@ impl MetadataCore {
         }
     }
 
-    /// Another server says that nobody listens to this one.
+    /// Handles another server's notice that the cluster refuses this one.
     pub(crate) fn is_stranger(&mut self, from: ServerId, life: u64) {
         if self.cluster.machine.servers.get(&from).is_some_and(is_gone) {
-            // It is the one that has left, for all we know.
+            // As far as this server knows, the sender is the one that was removed.
             return;
         }
         if life == 0 {
@@ -249,12 +250,12 @@ impl MetadataCore {
         }
     }
 
-    /// The life that another server is known by.
+    /// A server's recorded incarnation, or 0.
     pub(crate) fn life_of(&self, server: ServerId) -> u64 {
         self.cluster.machine.servers.get(&server).map_or(0, |row| row.life)
     }
 
-    /// Whether a change of membership is safe to begin; otherwise why not.
+    /// Checks that removing a server leaves a reachable majority.
     pub(crate) fn may_leave(&self, server: ServerId) -> Result<(), MetadataError> {
         let voters: Vec<u64> = self.cluster.members().voters.into_iter().filter(|id| *id != server.0).collect();
         let heard = self.cluster.voters_heard().into_iter().filter(|id| *id != server).count();
@@ -275,7 +276,7 @@ impl MetadataCore {
         self.propose_for(asker, ClusterCommand::AddServer { server, address, replaces });
     }
 
-    /// The newcomer takes the other's place in one step: as many are left, of which it is one that is heard.
+    /// Checks for a reachable majority after a replacement. The voter count is unchanged, and the newcomer counts.
     fn may_replace(&self, old: ServerId) -> Result<(), MetadataError> {
         let voters = self.cluster.members().voters.len();
         let heard = self.cluster.voters_heard().into_iter().filter(|id| *id != old).count() + 1;
@@ -286,12 +287,12 @@ impl MetadataCore {
         Ok(())
     }
 
-    /// Whether every server that is heard is known by its life. A moment after a cluster has formed, none is yet.
+    /// Whether every reachable voter's incarnation is recorded. That is briefly false after a cluster forms.
     pub(crate) fn are_servers_on_record(&self) -> bool {
         self.config.life == 0 || self.cluster.voters_heard().into_iter().all(|id| self.life_of(id) != 0)
     }
 
-    /// Both shards' leaders take the next step; shard 0's writes down what has come about.
+    /// Advances membership changes in both shards. Shard 0's leader also records the completed ones.
     pub(crate) fn tick_servers(&mut self) {
         let look = self.ticks.is_multiple_of(LOOK_TICKS);
         if look {
@@ -334,8 +335,8 @@ impl MetadataCore {
         self.propose_work(Work::Servers, command);
     }
 
-    /// The leader of the volumes' log says which wishes have come true there. Nobody else can: what another server has applied may be
-    /// from before the server in question ever came.
+    /// As leader of shard 1, reports the membership changes that are complete there. A follower cannot, because its
+    /// applied state may predate the server's arrival.
     fn tell_arrivals(&mut self, wanted: &[Wanted]) {
         if !self.volumes.knows_its_members() {
             return;
@@ -348,8 +349,7 @@ impl MetadataCore {
         }
     }
 
-    /// Who has left hears nothing more from the others, not even that its leaving is on record: it asks, with a message of raft that
-    /// says nothing.
+    /// A removed server gets no more messages, not even the record of its removal. It asks with an empty Raft message.
     fn ask_whether_removed(&mut self) {
         let me = self.config.id;
         let members = self.cluster.members();
@@ -363,7 +363,7 @@ impl MetadataCore {
         }
     }
 
-    /// Tells the shell where the servers are, when that has changed.
+    /// Sends the shell the server addresses when they change.
     pub(crate) fn tell_servers(&mut self) {
         let (known_at, known) = self.admission.addresses_beyond(self.cluster.applied_index());
         let version = (self.cluster.machine.version(), known_at);
@@ -375,7 +375,7 @@ impl MetadataCore {
         if !addresses.is_empty() && addresses != self.servers_told.1 {
             let gone = self.cluster.machine.servers.iter().filter(|(_, row)| is_gone(row));
             let gone = gone.map(|(id, row)| (*id, row.address.clone())).collect();
-            // First: this step may have answered a server that the shell does not know yet.
+            // Insert first: this step may have answered a server that the shell does not know yet.
             self.out.insert(0, Effect::Servers { servers: addresses.clone().into_iter().collect(), gone });
         }
         self.servers_told = (version, addresses);

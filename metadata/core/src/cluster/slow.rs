@@ -1,15 +1,17 @@
-//! Disks and nodes that are slower than their peers: who they are, and what that means for the views.
+//! Detects disks and nodes that are slower than their peers, and adjusts the views.
 //!
 //! ```text
-//! leads:   may ──slower for LEAD_AFTER──▶ must not        may ◀──fast for the probation── must not
-//! member:  in  ──slower for OUT_AFTER───▶ out             in  ◀──fast for the probation── out
+//! primary: may ──slow for LEAD_AFTER──▶ must not        may ◀──fast for the probation── must not
+//! member:  in  ──slow for OUT_AFTER───▶ out             in  ◀──fast for the probation── out
 //! ```
-//! * Slow is who takes several times as long as the peers do, the disks of other nodes: a pool that is slow as a whole has nobody to go to.
-//! * Reads go to primaries only, so whoever leads decides how fast they are; a change waits for every member in sync, so who is slow to make
-//!   it durable is taken out of the view. Slow reads take nobody out.
-//! * Nobody is taken out of a view that needs it ([`MetadataCore::slow_to_leave`]), nor of any while too many nodes are out already.
-//! * A disk that is being caught up is slow for that, and nobody waits for it: to take it out would begin the catching up again, for ever.
-//! * All of it is the leader's memory, counted in its own ticks: a mistake costs a copy's catching up, never what was acknowledged.
+//! * A disk is slow if it takes several times as long as its peers, the disks of other nodes. A uniformly slow pool has
+//!   no better disk to use.
+//! * Reads go only to primaries, so a slow disk loses that role. A write waits for every in-sync member, so a disk with
+//!   slow writes is removed from the view. Slow reads alone remove no member.
+//! * A disk is never removed from a view that needs it ([`MetadataCore::slow_to_leave`]), or while too many nodes are
+//!   already out.
+//! * A syncing disk is slow because of its resync and delays no write. Removing it would restart the resync forever.
+//! * All state is in the leader's memory and counted in its ticks. A mistake costs a resync, never acknowledged data.
 
 use super::heard::Standing;
 use super::placement::Place;
@@ -23,25 +25,25 @@ use holdfast_wire::admin::{SlowIn, Slowness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Slow takes so many times as long as the peers, or fast at the most; and at the least so long, in microseconds: below, a difference of
-/// any factor hurts nobody. By eye: what waits for a rotating disk is between the two.
+/// Thresholds for slow and fast: a multiple of the peers' latency, and a floor in microseconds below which no ratio
+/// matters. Chosen by eye: a rotating disk's latency lies between the two floors.
 const SLOW_TIMES: u32 = 3;
 const SLOW_US_MIN: u32 = 40_000;
 const FAST_TIMES: u32 = 2;
 const FAST_US_MIN: u32 = 20_000;
-/// For how long a disk is slow before others lead its groups: four heartbeats, which a spike does not last.
+/// How long a disk must be slow to lose its primaries: four heartbeats, which is longer than a spike.
 const LEAD_AFTER: u64 = ticks(Duration::from_secs(2));
-/// And before it is taken out of views, which costs its groups a copy until it is back.
+/// How long it must be slow to be removed from views, which costs its groups a replica until it returns.
 const OUT_AFTER: u64 = ticks(Duration::from_secs(5));
-/// For how long it must be fast before it is used as before; longer each time it is slow again, and not for ever.
+/// How long it must be fast to be used again. The time grows with each relapse, up to a maximum.
 const PROBATION: u64 = ticks(Duration::from_secs(10));
 const PROBATION_MAX: u64 = ticks(Duration::from_secs(40));
-/// A disk that was fast for so long is as good as one that never was slow.
+/// After being fast for this long, a disk's history is forgotten.
 const FORGIVEN: u64 = ticks(Duration::from_secs(600));
-/// One in so many nodes may have disks that are out for being slow; one always may.
+/// One in this many nodes, and at least one, may have disks removed for slowness.
 const OUT_ONE_IN: usize = 4;
 
-/// A reading beside those of the peers.
+/// A latency compared with the peers'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     Fast,
@@ -49,11 +51,11 @@ enum Level {
     Slow,
 }
 
-/// A judgement that takes its time.
+/// A slow-or-fast verdict with hysteresis.
 #[derive(Clone, Copy, Debug, Default)]
 struct Judgement {
     slow: bool,
-    /// Since when the readings contradict it, in ticks.
+    /// The tick since which the readings have contradicted the verdict.
     since: Option<u64>,
 }
 
@@ -62,7 +64,7 @@ impl Judgement {
         self.slow && self.since.is_some()
     }
 
-    /// Takes a reading. Says whether the judgement has changed.
+    /// Takes a reading. Returns whether the verdict changed.
     fn hear(&mut self, now: u64, level: Level, patience: u64, probation: u64) -> bool {
         let (against, length) = if self.slow { (Level::Fast, probation) } else { (Level::Slow, patience) };
         if level != against {
@@ -78,40 +80,40 @@ impl Judgement {
     }
 }
 
-/// What is known of a disk.
+/// The state of a disk that was slow.
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    /// Whether it must not lead.
+    /// Whether it must not be a primary.
     lead: Judgement,
-    /// Whether it should be out.
+    /// Whether it should be removed from its views.
     out: Judgement,
     probation: u64,
-    /// The probation was made longer since it was last found slow.
+    /// Whether the probation was extended since it was last found slow.
     prolonged: bool,
     /// When it was last slow.
     last: u64,
-    /// In what it was slowest beside its peers, when it last was.
+    /// Its worst latency relative to its peers, when it was last slow.
     worst: Slowness,
-    /// Changes wait for it just now.
+    /// How much it currently delays writes.
     writes: Level,
 }
 
-/// The leader's memory of them.
+/// The leader's record of slow disks.
 #[derive(Debug, Default)]
 pub(super) struct Slow {
     cases: BTreeMap<Place, Case>,
-    /// Disks that are out, as far as that many may be.
+    /// The disks removed for slowness, within the `OUT_ONE_IN` limit.
     out: BTreeSet<Place>,
     /// Times a disk was found slow, and times one was taken out.
     found: u64,
     taken_out: u64,
 }
 
-/// What a disk says of its speed: reads, changes, answers to its node.
+/// A disk's reported latencies: reads, writes, and its node's heartbeat round trip.
 type Readings = [Option<u32>; 3];
 const KINDS: [SlowIn; 3] = [SlowIn::Reads, SlowIn::Writes, SlowIn::Answers];
 
-/// What the peers of each node take, of each kind.
+/// For each node, its peers' median latency of each kind.
 struct Peers<'a> {
     all: &'a BTreeMap<Place, Readings>,
     usual: BTreeMap<NodeId, [Option<u32>; 3]>,
@@ -141,7 +143,7 @@ impl<'a> Peers<'a> {
         Self { all, usual }
     }
 
-    /// A reading beside those of disks on other nodes. `None`: nothing to compare.
+    /// Compares a reading with those of disks on other nodes. `None` if there is nothing to compare.
     fn level(&self, kind: usize, place: Place) -> Option<Level> {
         let (takes, usual) = (self.all[&place][kind]?, self.usual[&place.0][kind]?);
         Some(if takes > usual.saturating_mul(SLOW_TIMES).max(SLOW_US_MIN) {
@@ -153,12 +155,12 @@ impl<'a> Peers<'a> {
         })
     }
 
-    /// The slowest of some kinds; in between when nothing is known.
+    /// The worst level among `kinds`, or `Between` if none is known.
     fn worst_level(&self, kinds: &[usize], place: Place) -> Level {
         kinds.iter().filter_map(|kind| self.level(*kind, place)).max().unwrap_or(Level::Between)
     }
 
-    /// In what a disk is slowest beside its peers.
+    /// The kind of latency in which a disk is slowest relative to its peers.
     fn slowest(&self, place: Place) -> Slowness {
         let of =
             |kind: usize| (self.all[&place][kind].unwrap_or_default(), self.usual[&place.0][kind].unwrap_or_default());
@@ -169,8 +171,8 @@ impl<'a> Peers<'a> {
     }
 }
 
-/// What is in the middle of sorted readings without those at some places, in their order. Of two the faster one: half of the peers may be slow as
-/// well.
+/// The median of `sorted`, excluding the ascending indices in `without`. Takes the faster of two middle values, because
+/// half of the peers may be slow too.
 fn middle(sorted: &[(u32, NodeId)], without: &[usize]) -> Option<u32> {
     let mut at = (sorted.len() - without.len()).checked_sub(1)? / 2;
     for left_out in without {
@@ -180,7 +182,7 @@ fn middle(sorted: &[(u32, NodeId)], without: &[usize]) -> Option<u32> {
 }
 
 impl Slow {
-    /// Compares what disks say of their speed: those that are heard. `syncing` are being caught up. Says whether anything follows from it.
+    /// Compares the reachable disks' latencies. `syncing` lists those in a resync. Returns whether a verdict changed.
     fn judge(&mut self, now: u64, all: &BTreeMap<Place, Readings>, syncing: &BTreeSet<Place>, nodes: usize) -> bool {
         let forgiven = |case: &Case| !case.lead.slow && !case.out.slow && now >= case.last + FORGIVEN;
         self.cases.retain(|_, case| !forgiven(case));
@@ -220,8 +222,8 @@ impl Slow {
         changed | self.choose_out(all, nodes)
     }
 
-    /// Who of those that should be out is: whoever is already first, then in their order, for some nodes at a time. Those that are not heard
-    /// are out of the views in any case and keep nobody else in.
+    /// Chooses the slow disks to remove, within the node limit: first those already out, then the rest in order.
+    /// Unreachable disks are out of the views anyway and do not count towards the limit.
     fn choose_out(&mut self, heard: &BTreeMap<Place, Readings>, nodes: usize) -> bool {
         let slow = |place: &Place| heard.contains_key(place) && self.cases.get(place).is_some_and(|case| case.out.slow);
         let mut out: BTreeSet<Place> = self.out.iter().copied().filter(slow).collect();
@@ -244,7 +246,7 @@ impl Slow {
 }
 
 impl MetadataCore {
-    /// Looks who is slow. To be called from time to time.
+    /// Re-evaluates which disks are slow. Called periodically.
     pub(super) fn judge_slowness(&mut self) {
         let mut all: BTreeMap<Place, Readings> = BTreeMap::new();
         let present = self.cluster.machine.present().map(|(node, _)| *node);
@@ -268,7 +270,7 @@ impl MetadataCore {
         self.counters.disks_slow_out += slow.taken_out - before.1;
     }
 
-    /// Whether others should lead a disk's groups.
+    /// Whether a disk is too slow to be a primary.
     pub(super) fn is_slow(&self, place: Place) -> bool {
         self.cluster_lead.slow.cases.get(&place).is_some_and(|case| case.lead.slow || case.out.slow)
     }
@@ -278,27 +280,27 @@ impl MetadataCore {
         self.cluster_lead.slow.out.contains(&place)
     }
 
-    /// For status.
+    /// A disk's slowness, for the cluster status.
     pub(super) fn slowness(&self, place: Place) -> Option<Slowness> {
         let case = self.cluster_lead.slow.cases.get(&place).filter(|case| case.lead.slow || case.out.slow)?;
         let on_probation = case.lead.on_probation() || case.out.on_probation();
         Some(Slowness { out: self.is_out_for_slowness(place), on_probation, ..case.worst })
     }
 
-    /// Members in sync that a group is left with, and stand like this.
+    /// The in-sync members that remain after the steps in `but` and whose health is in `stand`.
     fn left(&self, row: &GroupRow, but: &[ViewStep], stand: &[Standing]) -> Vec<MemberId> {
         let goes = |member: &MemberId| but.contains(&ViewStep::Remove { member: *member });
         let there = row.view.in_sync.iter().filter(|member| !goes(member));
         there.copied().filter(|member| stand.contains(&self.standing(*member))).collect()
     }
 
-    /// Members that a group does better without, because they are slow or hang, as long as enough others serve for its writes.
+    /// Removes slow and hung members, as long as enough others serve for writes to continue.
     pub(super) fn slow_to_leave(&self, row: &GroupRow, steps: &[ViewStep]) -> Vec<ViewStep> {
         let needed = self.cluster.machine.settings.min_in_sync as usize;
         let mut serving = self.left(row, steps, &[Standing::Serves]);
         let mut leave = Vec::new();
         let hangs = |member: &MemberId| self.standing(*member) == Standing::Hangs;
-        // Those that hang first: the slow ones serve.
+        // Remove hung members first, because slow ones still serve.
         let slow = |member: &MemberId| !hangs(member) && self.is_out_for_slowness(home(*member));
         let members = || row.view.members();
         for member in members().filter(hangs).chain(members().filter(slow)) {
@@ -311,15 +313,15 @@ impl MetadataCore {
         leave
     }
 
-    /// Whether a disk is too slow to be caught up for a group that has enough members without it. That goes by its last word, too; with a
-    /// new leader, who has nothing to compare it with yet, by that alone.
+    /// Whether a disk is too slow to resync into a group that has enough members without it. Its last heartbeat counts
+    /// too, and is all that a new leader has to go by.
     pub(super) fn is_better_without(&self, row: &GroupRow, steps: &[ViewStep], place: Place) -> bool {
-        // Whoever is not heard yet by a new leader was there a moment ago.
+        // A member that a new leader has not heard from yet was alive a moment ago.
         let there = [Standing::Serves, Standing::Unknown];
         self.is_late(place) && self.left(row, steps, &there).len() >= self.cluster.machine.settings.min_in_sync as usize
     }
 
-    /// Whether changes would wait for a disk, as far as that can be told.
+    /// Whether a disk is likely to delay writes.
     pub(super) fn is_late(&self, place: Place) -> bool {
         let case = self.cluster_lead.slow.cases.get(&place);
         let new = self.cluster_lead.since.is_some_and(|since| self.ticks < since + LEAD_AFTER);
@@ -333,7 +335,7 @@ impl MetadataCore {
             || (new && said().is_some_and(|us| us > SLOW_US_MIN))
     }
 
-    /// Hands the primary's role over, if a disk that is slow or hangs would have it after some steps and a fast one could.
+    /// Hands the primary role to a fast member if a slow or hung disk would have it after `steps`.
     pub(super) fn lead_elsewhere(&self, row: &GroupRow, steps: &[ViewStep]) -> Option<ViewStep> {
         let next = next_view(&row.view, steps, &row.homes);
         let next = next.as_ref().unwrap_or(&row.view);
@@ -357,7 +359,7 @@ mod tests {
     use super::*;
     use holdfast_types::DiskId;
 
-    /// Readings of changes, in milliseconds, by node.
+    /// Readings with the given write latency per node, in milliseconds.
     fn world(of: &[(u64, u32)]) -> BTreeMap<Place, Readings> {
         of.iter().map(|(node, ms)| ((NodeId(*node), DiskId(0)), [Some(200), Some(ms * 1000), Some(900)])).collect()
     }
@@ -418,12 +420,12 @@ mod tests {
         (of[3].1, of[5].1, of[7].1) = (300, 300, 300);
         judge(&mut slow, 0, &of);
         assert_eq!(slow.out, BTreeSet::from([at(4), at(6)]));
-        // One that is fast again makes room for the next.
+        // A disk that recovers frees its slot for the next.
         of[3].1 = 3;
         judge(&mut slow, 1000, &of);
         judge(&mut slow, 2000, &of);
         assert_eq!(slow.out, BTreeSet::from([at(6), at(8)]));
-        // One that is not heard any more does as well.
+        // So does a disk that becomes unreachable.
         of[3].1 = 300;
         of.remove(7);
         judge(&mut slow, 3000, &of);

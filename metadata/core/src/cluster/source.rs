@@ -1,12 +1,14 @@
-//! Chooses the disks that a group restarts from when no member in sync has kept its incarnation.
+//! Chooses the disks that a group restarts from when no in-sync member has kept its incarnation.
 //!
 //! One disk may be back as an older copy of itself. Two checks expose it:
 //! * *History.* A copy from before the listed incarnation began does not descend from it.
-//! * *Comparison.* A copy taken while the listed incarnation ran descends from it, but its last operation is lower than that of any member
-//!   that kept its data. So a second member must be back, and only the members with the greatest number stay in sync.
+//! * *Comparison.* A copy taken while the listed incarnation ran descends from it, but its last operation is lower than
+//!   that of any member that kept its data. So a second member must be back, and only the members with the highest
+//!   number stay in sync.
 //!
-//! A member needs no comparison if it stopped cleanly, if there is no other member to compare it with, or if it holds a number from after
-//! the group last took writes. While a group takes no writes, the members of its last writable view count as well.
+//! A member needs no comparison if it stopped cleanly, if there is no other member to compare it with, or if it holds a
+//! number from after the group last took writes. While a group takes no writes, the members of its last writable view
+//! count as well.
 
 use super::placement::Place;
 use crate::command::{ViewStep, home};
@@ -62,12 +64,12 @@ pub(super) struct Candidates<'a, F> {
     pub(super) row: &'a GroupRow,
     pub(super) last_writable: Option<&'a LastWritableRow>,
     pub(super) presence: F,
-    /// The planted bug: every disk that descends from a member counts as complete.
+    /// Injected bug: every disk that descends from a member counts as complete.
     pub(super) unchecked: bool,
 }
 
 impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
-    /// See the module.
+    /// Applies the checks described in the module header.
     pub(super) fn verdict(&self) -> Verdict {
         self.decide().unwrap_or(Verdict::Undecided)
     }
@@ -105,7 +107,8 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
         };
         let missing = absent.iter().filter(|place| is_in_sync(**place)).count();
         let is_compared = back.iter().filter(|replica| replica.trust > Trust::Empty).count() >= 2;
-        // A disk that cannot prove its history never wins, but a greater number on it shows that the trusted ones lack something.
+        // A disk that cannot prove its history never wins, but a higher number on it shows that the trusted disks are
+        // incomplete.
         let is_contradicted = back.iter().any(|replica| replica.last > newest);
         let is_confirmed = is_complete || (!is_contradicted && (is_compared || absent.is_empty()));
         Some(if missing < in_sync.len() && is_confirmed {
@@ -137,8 +140,8 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
         Some(Replica { member, last, trust })
     }
 
-    /// The step that restarts the group from the reachable disk with the greatest number, whatever its history. A disk in a resync
-    /// has a great number and any share of the data, so it comes after every other disk that holds something.
+    /// The step that restarts the group from the reachable disk with the highest number, whatever its history. A
+    /// syncing disk has a high number but may lack any part of the data, so it ranks below every other non-empty disk.
     fn newest_copy(&self) -> Option<ViewStep> {
         let copy = |(node, disk): Place| match (self.presence)((node, disk)) {
             Presence::Present(incarnation, evidence) => {

@@ -1,10 +1,10 @@
-//! How much room the pool has, for `statfs(2)`.
+//! The pool's free space, for `statfs(2)`.
 //!
-//! * Shard 0's leader knows, from heartbeats. It tells all other servers once a second: the volumes' leader answers `statfs(2)`, and whoever
-//!   leads next should not have to guess until it has heard of every node.
-//! * A byte of a file is on `replicas` disks, and which ones the file's groups say. Every disk takes its share of what is written: the groups at
-//!   home there, of all groups. The disk that is full first is the first to refuse, so the pool has room for no more than brings it there.
-//! * A node that is dead has nothing free, and takes no share: what is written meanwhile is on the others.
+//! * Shard 0's leader computes it from heartbeats and sends it to all other servers once a second. Shard 1's leader
+//!   needs it for `statfs(2)`, and the next leader needs it until it has heard from every node.
+//! * Each byte is stored on `replicas` disks. A disk receives writes in proportion to the groups placed on it, so the
+//!   available space is what can be written until the first disk is full.
+//! * A dead node has no free space and receives no writes.
 
 use super::Cluster;
 use super::heard::Heard;
@@ -16,35 +16,35 @@ use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often other servers are told, in ticks.
+/// Ticks between two broadcasts.
 const SAY_TICKS: u64 = ticks(Duration::from_secs(1));
 
-/// What this server knows of it.
+/// This server's knowledge of the pool's space.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    /// The last that was found out, or told.
+    /// The last value computed or received.
     known: Option<PoolSpace>,
     said: u64,
 }
 
 impl MetadataCore {
-    /// Room in the pool as far as this server knows.
+    /// The pool's space, as far as this server knows.
     pub(crate) fn pool_space(&self) -> PoolSpace {
         self.look_for_space().or(self.space.known).unwrap_or_else(|| {
-            // Nobody has said anything yet: the leader is new.
+            // The leader is new and no value has arrived yet.
             let total = self.cluster.machine.pool_bytes();
             PoolSpace { total, free: total, available: total }
         })
     }
 
-    /// What of that each session may count on. Half of it is for those who write without having asked, and for disks that fill unevenly. Nothing
-    /// while it is a guess.
+    /// The space that each session may count on, or 0 while the pool's space is unknown. Half is held back for sessions
+    /// that write without asking, and for disks that fill unevenly.
     pub(crate) fn pool_share(&self) -> u64 {
         let sessions = self.volumes.machine.sessions().len().max(1) as u64;
         self.look_for_space().or(self.space.known).map_or(0, |space| space.available / 2 / sessions)
     }
 
-    /// The leader of shard 0 says how much room there is.
+    /// Stores the value sent by shard 0's leader.
     pub(crate) fn space_told(&mut self, space: PoolSpace) {
         self.space.known = Some(space);
     }
@@ -60,7 +60,7 @@ impl MetadataCore {
         self.out.extend(others.map(|to| Effect::Send { to, message: PeerMessage::Space(space) }));
     }
 
-    /// `None`: this server does not lead shard 0, or has not heard of all nodes yet.
+    /// Computes the pool's space. `None` if this server does not lead shard 0 or has not heard from all live nodes.
     fn look_for_space(&self) -> Option<PoolSpace> {
         self.cluster_lead.since?;
         space(&self.cluster.machine, &self.cluster_lead.heard)
@@ -88,7 +88,7 @@ fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> Option<PoolSpace
     Some(PoolSpace { total, free, available: available.min(free) })
 }
 
-/// What is written until this disk refuses, if it takes `here` of `groups`.
+/// The bytes that the pool can take until this disk is full, if it holds `here` of `groups` groups.
 fn times(disk: &DiskState, groups: u64, here: u64) -> u64 {
     let room = disk.free.saturating_sub(disk.reserve);
     let bytes = u128::from(room) * u128::from(groups) / u128::from(here.max(1));

@@ -1,14 +1,14 @@
-//! How one view becomes the next.
+//! View transitions.
 //!
 //! * `in_sync` is never emptied, and only a promotion or a restart from checked disks ([`super::source`]) adds to it.
 //! * The epoch rises with every change.
-//! * No disk is in a view twice, whatever its lives.
+//! * A disk appears in a view at most once, regardless of incarnation.
 
 use crate::command::{ViewStep, home};
 use holdfast_types::{DiskId, MemberId, NodeId};
 use holdfast_wire::map::View;
 
-/// The view after some steps; `None` if they change nothing. `homes` says which member is preferred as the next primary.
+/// The view after `steps`, or `None` if they change nothing. The order of `homes` decides the next primary.
 pub(crate) fn next_view(view: &View, steps: &[ViewStep], homes: &[(NodeId, DiskId)]) -> Option<View> {
     let mut next = view.clone();
     for step in steps {
@@ -62,7 +62,7 @@ fn promote(view: &mut View, member: MemberId) {
     }
 }
 
-/// Later lives take the places of the disks that were in sync. All members in sync must be of an earlier life of their disk.
+/// Replaces the in-sync members with those in `members` that are later incarnations of the same disks.
 fn reform(view: &mut View, members: &[MemberId]) {
     let later = |old: &MemberId| {
         members.iter().find(|new| home(**new) == home(*old) && new.incarnation > old.incarnation).copied()
@@ -77,7 +77,7 @@ fn reform(view: &mut View, members: &[MemberId]) {
     view.primary = primary.unwrap_or(view.in_sync[0]);
 }
 
-/// The deliberate bug: when the primary goes, a member that is still being caught up takes its place.
+/// Injected bug: a syncing member replaces a removed primary.
 pub(crate) fn lead_by_syncing(view: &View, steps: &mut Vec<ViewStep>) {
     let goes = |member: MemberId| steps.contains(&ViewStep::Remove { member });
     let heir = view.syncing.iter().copied().find(|member| !goes(*member));
@@ -86,7 +86,7 @@ pub(crate) fn lead_by_syncing(view: &View, steps: &mut Vec<ViewStep>) {
     }
 }
 
-/// Whether a view is as every view must be.
+/// Whether a view satisfies the invariants.
 pub(crate) fn is_valid(view: &View) -> bool {
     let mut homes: Vec<_> = view.members().map(home).collect();
     let members = homes.len();

@@ -1,4 +1,4 @@
-//! Volumes as shard 0 has them: names, limits, and the labels that whoever manages volumes puts on them.
+//! Shard 0's volume records: names, limits, and the labels set by management tools.
 
 use super::Cluster;
 use crate::error::{Applied, Fail};
@@ -13,9 +13,9 @@ use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy};
 
 /// Version of the placement function `GroupId::of`.
 const PLACEMENT_VERSION: u32 = 1;
-/// Volumes in one answer, at the most.
+/// Maximum volumes in one answer.
 const DESCRIBED_MAX: usize = 1000;
-/// Bytes of labels in one answer, about: a message has a limit, and so has the time that encoding it may take.
+/// Approximate maximum label bytes in one answer, which bounds the message's size and its encoding time.
 const DESCRIBED_BYTES: usize = 256 * 1024;
 
 impl Cluster {
@@ -24,7 +24,7 @@ impl Cluster {
         self.volumes.values().filter(|row| !row.deleting && row.record.limits_version > 0).map(|row| &row.record)
     }
 
-    /// The volume of a name that is in use.
+    /// The volume with this name, unless it is being deleted.
     pub(crate) fn volume_named(&self, name: &str) -> Option<&VolumeRecord> {
         self.named(name).map(|row| &row.record)
     }
@@ -33,7 +33,7 @@ impl Cluster {
         self.volumes.values().find(|row| !row.deleting && row.record.name == name)
     }
 
-    /// The same, to be changed; refused if there is none.
+    /// Like `named`, but mutable. Refuses if there is no such volume.
     fn named_mut(&mut self, name: &str) -> Applied<&mut VolumeEntryRow> {
         let named = self.volumes.values_mut().find(|row| !row.deleting && row.record.name == name);
         named.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: name.into() }))
@@ -44,7 +44,7 @@ impl Cluster {
         self.named(name).map(facts)
     }
 
-    /// Volumes in use whose names come after one, in order: at least one if there is one.
+    /// The volumes whose names follow `after`, in order. Returns at least one if any exists.
     pub(crate) fn described_after(&self, after: &str, limit: u32) -> Vec<VolumeFacts> {
         let mut rows: Vec<&VolumeEntryRow> =
             self.volumes.values().filter(|row| !row.deleting && row.record.name.as_str() > after).collect();
@@ -146,7 +146,7 @@ impl Cluster {
         name: &str,
         seen: Option<(VolumeId, u64)>,
     ) -> Applied<Response> {
-        // One that was made anew since is not the one that was meant.
+        // A volume that was recreated under the same name is not the one that the caller saw.
         let meant = |row: &&VolumeEntryRow| seen.is_none_or(|(id, _)| row.record.id == id);
         let Some(row) = self.named(name).filter(meant) else {
             return Err(Fail::Refused(MetadataError::NoVolume { name: name.into() }));
@@ -171,7 +171,7 @@ fn facts(row: &VolumeEntryRow) -> VolumeFacts {
     VolumeFacts { record: row.record.clone(), labels_version: row.labels_version, labels: row.labels.clone() }
 }
 
-/// What messages may hold, as their own crate says it.
+/// Turns a failed validation by the wire crate into a refusal.
 fn sound(checked: Result<(), String>) -> Applied<()> {
     checked.map_err(|reason| Fail::Refused(MetadataError::Invalid { reason }))
 }

@@ -1,16 +1,16 @@
-//! Which groups the leader looks at: those that something has happened to. There may be 65,536 of them, and nearly all are at rest.
+//! Selects the groups whose views the leader must re-examine. There may be 65,536 groups, and nearly all are idle.
 //!
-//! What a view needs follows from its group's row, from how the nodes that the row names stand, and from waits that end:
+//! What a view needs depends on its group's row, on the health of the row's nodes, and on timeouts:
 //!
 //! ```text
-//! its row has changed ──────────────────────┐
-//! one of its nodes stands differently ──────┤
-//! it waits, and one of its nodes is heard ──┼──▶ looked at ──▶ rests, or waits, or a change is proposed and it is looked at again
+//! its row changed ──────────────────────────┐
+//! the health of one of its nodes changed ───┤
+//! it waits, and a node sends a heartbeat ───┼──▶ examined ──▶ idle, waiting, or changed and examined again
 //! a wait has ended ─────────────────────────┤
-//! it is its turn in the round over all ─────┘
+//! the periodic full scan reaches it ────────┘
 //! ```
-//! * The round finds nothing that is not found without it (`Counters::views_overlooked` stays 0). It is there so that a mistake in what is above
-//!   would be a delay, and not a group that is left alone for ever.
+//! The full scan should find nothing new (`Counters::views_overlooked` stays 0). It exists so that a bug in the other
+//! triggers causes only a delay, not a group that is neglected forever.
 
 use super::groups;
 use super::heard::DISK_HANGS_MS;
@@ -24,43 +24,43 @@ use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, NodeId};
 use holdfast_wire::metadata::DiskState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Groups that have their turn at a time: all that a usual pool has, and of the most that there may be each within two minutes.
+/// Groups per step of the full scan. One step covers a typical pool, and the largest takes under two minutes.
 const TURNS: usize = 256;
 
-/// All that a view may depend on of a node.
+/// The state of a node that views may depend on.
 #[derive(Debug, PartialEq, Eq)]
 struct Bearing {
     silent: bool,
     leaving: bool,
-    /// `None`: it was not heard yet.
+    /// `None` before the node's first heartbeat.
     disks: Option<Vec<DiskBearing>>,
 }
 
-/// The same of a disk, as its node names it.
+/// The state of a reported disk that views may depend on.
 #[derive(Debug, PartialEq, Eq)]
 struct DiskBearing {
     id: DiskId,
     incarnation: Incarnation,
     failed: bool,
     hangs: bool,
-    /// Others should lead its groups; it is out of the views that can spare it; changes would wait for it.
+    /// The results of `is_slow`, `is_out_for_slowness` and `is_late`.
     slow: (bool, bool, bool),
 }
 
-/// The leader's memory of what it has looked at.
+/// The leader's record of what it has examined.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// How nodes stood when their groups were last looked at.
+    /// Each node's state when its groups were last examined.
     stood: BTreeMap<NodeId, Bearing>,
-    /// Up to which version of the map changed rows were looked at; `None`: no row was.
+    /// The map version up to which changed rows were examined, or `None` at first.
     seen: Option<MapVersion>,
-    /// Nodes of which something was heard since.
+    /// Nodes with a relevant heartbeat since the last pass.
     news: BTreeSet<NodeId>,
-    /// Groups to be looked at next time in any case.
+    /// Groups to examine in the next pass regardless.
     due: BTreeSet<GroupId>,
-    /// Groups that wait for a sign of life, or for more members after a loss of power.
+    /// Groups that wait for a heartbeat, or for more members after a power loss.
     waiting: BTreeSet<GroupId>,
-    /// Whose turn it is in the round over all.
+    /// The next group in the full scan.
     turn: usize,
 }
 
@@ -70,27 +70,27 @@ impl Watch {
         self.news.insert(node);
     }
 
-    /// Nodes of which something was heard since the last look.
+    /// Nodes with a relevant heartbeat since the last pass.
     pub(super) fn news(&self) -> &BTreeSet<NodeId> {
         &self.news
     }
 
-    /// Whether there is something to look at without time having passed; `version` is the map's.
+    /// Whether a heartbeat or a map change calls for a pass. `version` is the map's.
     pub(super) fn has_news(&self, version: MapVersion) -> bool {
         !self.news.is_empty() || self.seen != Some(version)
     }
 
-    /// Something that a group waited for is over.
+    /// Schedules a group whose wait has ended.
     pub(super) fn look_again(&mut self, group: GroupId) {
         self.due.insert(group);
     }
 
-    /// Whether some group waits for a sign of life: then every one counts.
+    /// Whether any group is waiting, in which case every heartbeat is relevant.
     pub(super) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// The next groups in the round over all.
+    /// The next groups in the full scan.
     fn take_turns(&mut self, groups: usize) -> impl Iterator<Item = GroupId> + use<> {
         let first = self.turn;
         let turns = TURNS.min(groups);
@@ -100,7 +100,7 @@ impl Watch {
 }
 
 impl MetadataCore {
-    /// Changes that views need now, as far as these nodes, changed rows and ended waits call for them. `all`: these are all nodes there are.
+    /// The view changes called for by `nodes`, changed rows and ended waits. `all` means that `nodes` lists every node.
     pub(super) fn view_changes(&mut self, nodes: &BTreeSet<NodeId>, all: bool) -> Vec<ViewChange> {
         let due = self.groups_due(nodes);
         let mut watch = std::mem::take(&mut self.cluster_lead.watch);
@@ -121,7 +121,7 @@ impl MetadataCore {
         changes
     }
 
-    /// Groups to be looked at now; what was known of their nodes and rows is brought up to date.
+    /// Returns the groups to examine now, and updates the recorded node states and map version.
     fn groups_due(&mut self, nodes: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
         let bearings: Vec<(NodeId, Bearing)> = nodes.iter().map(|node| (*node, self.bearing(*node))).collect();
         let (machine, now) = (&self.cluster.machine, self.ticks);
@@ -147,8 +147,8 @@ impl MetadataCore {
         due
     }
 
-    /// A look sees all nodes of its group as they are now. Where one stands differently than is remembered, its groups are looked at once more,
-    /// also when it stands by then as it did before: nobody would notice.
+    /// Examining a group reads the current state of all its nodes. If that differs from a node's recorded state, drops
+    /// the record, so that the node's groups are examined again even if the state reverts in the meantime.
     fn forget_passing(&self, due: &BTreeSet<GroupId>, but: &BTreeSet<NodeId>, watch: &mut Watch) {
         let rows = due.iter().map(|group| &self.cluster.machine.groups[group.0 as usize]);
         let others: BTreeSet<NodeId> = rows.flat_map(groups::nodes).filter(|node| !but.contains(node)).collect();
@@ -159,7 +159,7 @@ impl MetadataCore {
         }
     }
 
-    /// How a node stands, as far as views depend on it.
+    /// A node's state, as far as views depend on it.
     fn bearing(&self, node: NodeId) -> Bearing {
         let disk = |disk: &DiskState| {
             let place = (node, disk.id);
@@ -192,7 +192,7 @@ impl MetadataCore {
         if steps.is_empty() {
             return None;
         }
-        // Until it is seen that the change has come about.
+        // Keep the group due until the change is seen to be applied.
         watch.due.insert(group);
         next_view(&row.view, &steps, &row.homes)?;
         Some(ViewChange { group, epoch: row.view.epoch, steps })

@@ -1,4 +1,4 @@
-//! The pass over all tables that are ordered by volume and inode: one inode after the other, with everything that belongs to it.
+//! One merged pass over the tables that are sorted by volume and inode, checking each inode with all its rows.
 
 use super::names::Names;
 use super::{At, Check, Cursor, get};
@@ -14,7 +14,7 @@ use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Directories that are known to hang on the root are remembered up to this many, about 16 MiB.
+/// Maximum directories remembered as reachable from the root, about 16 MiB.
 const KNOWN_MAX: usize = 1 << 18;
 
 /// One cursor for each table.
@@ -57,11 +57,11 @@ struct Pass {
     names: Names,
     /// Bytes, bytes granted and inodes found, by volume.
     totals: BTreeMap<VolumeId, (u128, u128, u64)>,
-    /// Directories that hang on the root.
+    /// Directories known to be reachable from the root.
     known: BTreeSet<At>,
 }
 
-/// Looks at every inode with all that belongs to it. `None`: the check was ended.
+/// Checks every inode with all its rows. Returns `None` if the check was cancelled.
 pub(super) fn run(check: &mut Check<'_>) -> Applied<Option<Names>> {
     let mut cursors = Cursors::new(check)?;
     let mut pass = Pass { names: Names::new(), totals: BTreeMap::new(), known: BTreeSet::new() };
@@ -128,7 +128,7 @@ fn look_at(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At
     belongings(check, cursors, at, &row)
 }
 
-/// Entries of a directory by name and by position are the same. Returns how many there are, and how many are directories.
+/// Checks that a directory's entries by name and by position match. Returns the counts of entries and subdirectories.
 fn listing(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At) -> Applied<(u64, u64)> {
     let (mut entries, mut directories, mut by_name, mut by_position) = (0, 0, 0u64, 0u64);
     while let Some((key, value)) = cursors.entries.take(at)? {
@@ -157,7 +157,7 @@ fn listing(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At
     Ok((entries, directories))
 }
 
-/// A number made of an entry.
+/// A hash of an entry.
 fn place(name: &[u8], inode: InodeId, kind: FileKind, cookie: u64) -> u64 {
     let mut sum = mix(mix(mix(cookie) ^ inode.0) ^ kind as u64 ^ (name.len() as u64) << 8);
     for piece in name.chunks(8) {
@@ -168,7 +168,7 @@ fn place(name: &[u8], inode: InodeId, kind: FileKind, cookie: u64) -> u64 {
     sum
 }
 
-/// Names what differs between a directory's two listings.
+/// Reports the differences between a directory's two listings.
 fn compare_listings(check: &mut Check<'_>, (volume, parent): At) -> Applied<()> {
     let view = check.view;
     let prefix = |table| KeyRange::prefix(crate::tables::Key::of(table).number(volume.0).number(parent.0).done());
@@ -195,7 +195,7 @@ fn compare_listings(check: &mut Check<'_>, (volume, parent): At) -> Applied<()> 
     Ok(())
 }
 
-/// A directory with a name hangs on the root by its parents.
+/// Checks that a linked directory's parents lead to the root.
 fn hangs_on_root(check: &mut Check<'_>, pass: &mut Pass, at: At, row: &InodeRow) -> Applied<()> {
     let (volume, number) = at;
     if row.links == 0 || number == InodeId::ROOT {
@@ -205,7 +205,7 @@ fn hangs_on_root(check: &mut Check<'_>, pass: &mut Pass, at: At, row: &InodeRow)
     let mut next = row.parent;
     while next != InodeId::ROOT && !pass.known.contains(&(volume, next)) {
         let parent: Option<InodeRow> = get(check.view, &inode::key(volume, next)).unwrap_or_default();
-        // A parent that is missing is found by its own name.
+        // A missing parent is reported through its own entry.
         let Some(parent) = parent else { return Ok(()) };
         if !path.insert((volume, next)) {
             check.found(format!("{volume}/{number}: does not hang on the root"));
@@ -220,7 +220,7 @@ fn hangs_on_root(check: &mut Check<'_>, pass: &mut Pass, at: At, row: &InodeRow)
     Ok(())
 }
 
-/// What lies beside an inode that does not exist. Chunks may still be queued for removal; nothing else may.
+/// Checks the rows of an inode that does not exist. Only queued purges are allowed.
 fn leftovers(check: &mut Check<'_>, cursors: &mut Cursors, at: At) -> Applied<()> {
     let (volume, number) = at;
     while cursors.purges.take(at)?.is_some() {}
@@ -240,7 +240,7 @@ fn leftovers(check: &mut Check<'_>, cursors: &mut Cursors, at: At) -> Applied<()
     Ok(())
 }
 
-/// What lies beside an inode that exists.
+/// Checks the other rows of an existing inode.
 fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeRow) -> Applied<()> {
     let (volume, number) = at;
     while cursors.xattrs.take(at)?.is_some() {}
@@ -286,7 +286,7 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
     Ok(())
 }
 
-/// Tables ordered by session say nothing that inodes do not; at most one session of a volume caches.
+/// Checks that the tables sorted by session match the inodes, and that each volume lease has at most one holder.
 pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
     let view = check.view;
     for pair in view.range(KeyRange::prefix(vec![mark::BOUND])) {

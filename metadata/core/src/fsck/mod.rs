@@ -1,18 +1,18 @@
-//! The check of a live shard's namespace, for `holdfast admin fsck`: from one snapshot, in memory that does not grow with the files.
+//! Checks a live shard's namespace for `holdfast admin fsck`, from one snapshot and in bounded memory.
 //!
-//! [`crate::invariants`] says the same of small tables with everything in memory, and shares no code with this; a test lets both
-//! judge the same damaged tables.
+//! [`crate::invariants`] runs the same checks on small tables in memory, and shares no code with this module. A test
+//! runs both on the same damaged tables.
 //!
 //! ```text
-//! tables ordered by (volume, inode)                        what travels between inodes
+//! tables ordered by (volume, inode)                        checks across inodes
 //! inodes ─┐
 //! entries ┼─ one merged pass, inode by inode ──▶ findings   names of each inode ──▶ 65,536 sums, which must all be 0
-//! …       ┘                                                 a sum that is not 0 ──▶ its inodes are looked at one by one
+//! …       ┘                                                 a sum that is not 0 ──▶ its inodes are checked one by one
 //! ```
 //!
-//! * What is wrong is named; what is right is not taken for wrong: everything is read from one snapshot, at one applied index.
-//! * Equal sums of two sets of names are taken for equal sets: the sums have 64 bits of a mixing function.
-//! * A row that cannot be decoded is a finding. A table that cannot be read ends the check with an error.
+//! * There are no false positives, because everything is read from one snapshot at one applied index.
+//! * Two sets of names with equal sums count as equal. The sums use a 64-bit hash.
+//! * An undecodable row is a finding. An unreadable table ends the check with an error.
 
 mod merge;
 mod names;
@@ -36,21 +36,21 @@ use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// Rows between two looks at whether the check goes on.
+/// Rows between two cancellation checks.
 const ROWS_BETWEEN: u64 = 1024;
 
-/// Who follows a check.
+/// Receives a check's progress and findings.
 pub trait Watch {
-    /// Inodes, and entries, looked at since the last call. False ends the check.
+    /// Reports the inodes and entries checked since the last call. Returning false cancels the check.
     fn looked_at(&mut self, inodes: u64, entries: u64) -> bool;
-    /// Something is wrong.
+    /// Reports a finding.
     fn found(&mut self, what: String);
 }
 
-/// How many inodes the volumes' totals say there are, for those who show progress.
+/// The number of inodes according to the volumes' totals, for progress reports.
 ///
 /// # Errors
-/// A text, if the table cannot be read.
+/// A message if the table cannot be read.
 pub fn inodes_expected(view: &dyn View) -> Result<u64, String> {
     let sum = || -> Applied<u64> {
         let mut total = 0;
@@ -63,10 +63,10 @@ pub fn inodes_expected(view: &dyn View) -> Result<u64, String> {
     sum().map_err(|fail| describe(&fail))
 }
 
-/// Checks the table of shard 1, or a snapshot of it. Returns whether it came to its end.
+/// Checks the table of shard 1, or a snapshot of it. Returns false if the check was cancelled.
 ///
 /// # Errors
-/// A text, if the table cannot be read; what was found by then was told.
+/// A message if the table cannot be read. Earlier findings have already been reported.
 pub fn check_volumes(view: &dyn View, watch: &mut dyn Watch) -> Result<bool, String> {
     let mut run = || -> Applied<bool> {
         let mut check = Check::new(view, watch)?;
@@ -83,10 +83,10 @@ pub fn check_volumes(view: &dyn View, watch: &mut dyn Watch) -> Result<bool, Str
     run().map_err(|fail| describe(&fail))
 }
 
-/// What a check of chunks needs to know of some inodes.
+/// The facts that a chunk check needs about the given inodes.
 ///
 /// # Errors
-/// A text, if the table cannot be read.
+/// A message if the table cannot be read.
 pub fn inodes(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<Vec<InodeFacts>, String> {
     let one = |&(volume, number): &(VolumeId, InodeId)| -> Applied<InodeFacts> {
         let row: Option<InodeRow> = get(view, &inode::key(volume, number))?;
@@ -102,15 +102,15 @@ pub fn inodes(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<Vec<Ino
     wanted.iter().map(one).collect::<Applied<_>>().map_err(|fail| describe(&fail))
 }
 
-/// Bytes of a file, if all of them were written; 0 for anything else.
+/// The size of a file without holes, or 0 for any other inode.
 fn whole(row: &InodeRow) -> u64 {
     if row.kind == FileKind::File && !row.sparse { row.size } else { 0 }
 }
 
-/// Files without holes after a place, of at most so many inodes, and where to go on.
+/// The files without holes among the next `limit` inodes, and the position to resume from.
 ///
 /// # Errors
-/// A text, if the table cannot be read.
+/// A message if the table cannot be read.
 #[allow(clippy::type_complexity, reason = "the answer to one question, taken apart at once")]
 pub fn files(
     view: &dyn View,
@@ -149,11 +149,11 @@ fn get<R: Row>(view: &dyn View, key: &[u8]) -> Applied<Option<R>> {
 /// Which inode a row of the namespace belongs to.
 type At = (VolumeId, InodeId);
 
-/// A check under way.
+/// A running check.
 struct Check<'a> {
     view: &'a dyn View,
     watch: &'a mut dyn Watch,
-    /// Volumes that are being removed, in any order of their rows.
+    /// Volumes being deleted, whose rows are removed in any order.
     dropped: BTreeSet<VolumeId>,
     volumes: BTreeMap<VolumeId, volume::VolumeRow>,
     looked_at: (u64, u64),
@@ -183,7 +183,7 @@ impl<'a> Check<'a> {
         self.watch.found(what);
     }
 
-    /// A row, or a finding.
+    /// Decodes a row, or reports a finding.
     fn row<R: Row>(&mut self, key: &[u8], value: &Bytes) -> Option<R> {
         match decode(key, value) {
             Ok(row) => Some(row),
@@ -198,7 +198,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Whether the check goes on.
+    /// Records progress. Returns false once the check is cancelled.
     fn goes_on(&mut self, inodes: u64, entries: u64) -> bool {
         self.looked_at.0 += inodes;
         self.looked_at.1 += entries;

@@ -1,7 +1,7 @@
-//! Whether every inode has the names it should have, without a count per inode.
+//! Checks that every inode has the right names, without keeping a count per inode.
 //!
-//! Each name adds a number that is made of what it names, each inode takes away the same number as often as it should be named.
-//! Numbers are summed by buckets of inodes; only the inodes of a bucket whose sum is not 0 are counted one by one.
+//! Each entry adds a hash of its target to a bucket, and each inode subtracts the same hash once per expected name.
+//! Only the inodes in a bucket with a nonzero sum are then counted individually.
 
 use super::{At, Check};
 use crate::error::Applied;
@@ -14,9 +14,9 @@ use holdfast_types::{InodeId, VolumeId};
 use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
 
-/// Sums: half a MiB, and few inodes in each.
+/// The number of sums: half a MiB in total, with few inodes per bucket.
 const BUCKETS: usize = 1 << 16;
-/// Inodes counted one by one at a time: bounds memory to about 100 MiB however much is wrong.
+/// Maximum inodes counted individually at once, which bounds memory to about 100 MiB however much is wrong.
 const INODES_AT_A_TIME: u64 = 1 << 20;
 
 /// Names counted against inodes.
@@ -29,14 +29,14 @@ fn bucket((volume, inode): At) -> usize {
     (mix(mix(volume.0) ^ inode.0) % BUCKETS as u64) as usize
 }
 
-/// What a name of an inode counts.
+/// The hash that one name of an inode contributes.
 fn number((volume, inode): At, kind: FileKind, parent: InodeId) -> u64 {
-    // Only a directory knows where its name is.
+    // Only a directory records its parent.
     let parent = if kind == FileKind::Directory { parent.0 } else { 0 };
     mix(mix(mix(mix(volume.0) ^ inode.0) ^ kind as u64) ^ parent)
 }
 
-/// How often an inode should be named.
+/// The number of entries that should name an inode.
 fn names_wanted(at: At, row: &InodeRow) -> u32 {
     match row.kind {
         FileKind::Directory => u32::from(row.links > 0 && at.1 != InodeId::ROOT),
@@ -65,7 +65,7 @@ impl Names {
     }
 }
 
-/// Names what does not fit, if anything does not.
+/// Reports the inodes whose names do not match.
 pub(super) fn find(check: &mut Check<'_>, names: &Names) -> Applied<()> {
     let wrong: Vec<usize> = (0..BUCKETS).filter(|bucket| names.sums[*bucket] != 0).collect();
     let in_a_bucket = names.inodes / BUCKETS as u64 + 1;
@@ -87,7 +87,7 @@ fn count(check: &mut Check<'_>, wanted: &[bool]) -> Applied<()> {
     for pair in view.range(KeyRange::prefix(vec![inode::INODE])) {
         let (key, value) = pair?;
         let at = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
-        // Rows that cannot be decoded were found before.
+        // Undecodable rows were already reported.
         if wanted[bucket(at)]
             && !check.dropped.contains(&at.0)
             && let Ok(row) = crate::txn::decode::<InodeRow>(&key, &value)

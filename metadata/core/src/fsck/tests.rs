@@ -1,4 +1,4 @@
-//! The check of live tables against the one of small tables: what that one finds in a damaged table, this one finds, too.
+//! Compares fsck with the invariant checker: fsck must find all damage that the checker finds.
 
 use super::{Watch, check_volumes, files, inodes};
 use crate::tables::{entry, inode, mark, purge, session, volume};
@@ -9,7 +9,7 @@ use holdfast_types::{InodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::namespace::{Mutation, NewNode, RenameMode, SetAttributes, XattrMode};
 use holdfast_wire::open::Access;
 
-/// Keeps what is found.
+/// Collects findings.
 #[derive(Default)]
 pub(crate) struct Kept {
     found: Vec<String>,
@@ -28,7 +28,7 @@ impl Watch for Kept {
     }
 }
 
-/// All that is wrong with a table.
+/// All findings for a table.
 pub(crate) fn found_in(view: &dyn View) -> Vec<String> {
     let mut kept = Kept::default();
     match check_volumes(view, &mut kept) {
@@ -55,7 +55,7 @@ fn world() -> (World, SessionId) {
     let xattr = Mutation::SetXattr { inode: file, name: "user.a".into(), value: "b".into(), mode: XattrMode::Set };
     world.mutate(s, xattr).unwrap();
     world.create(s, root, "symlink", NewNode::Symlink("linked".into()));
-    // One that is open without a name, and one that is written.
+    // An open orphan, and a file being written.
     let orphan = world.create(s, root, "orphan", NewNode::File).inode;
     world.mutate(s, Mutation::Open { inode: orphan, access: Access::Write }).unwrap();
     world.mutate(s, Mutation::Unlink { parent: root, name: name("orphan"), open: Some(orphan) }).unwrap();
@@ -94,7 +94,7 @@ fn a_sound_table_is_sound_and_a_check_can_be_ended() {
     assert_eq!(found_in(&table), Vec::<String>::new());
     assert_eq!(super::inodes_expected(&table), Ok(33));
     let mut kept = Kept { stop: true, ..Kept::default() };
-    // Too small to be asked about: it comes to its end.
+    // The table is too small to reach a cancellation check, so the check completes.
     assert_eq!(check_volumes(&table, &mut kept), Ok(true));
 }
 
@@ -165,7 +165,7 @@ fn a_finding_names_what_is_wrong() {
     let found = found_in(&with(&all, |batch| batch.remove(linked)));
     assert!(found.iter().any(|what| what.contains("has 1 names and should have 2")), "{found:?}");
     assert!(found.iter().any(|what| what.contains("has no name")), "{found:?}");
-    // A directory that hangs on itself.
+    // A directory that is its own parent.
     let (key, value) = all.iter().filter(|(key, _)| key[0] == inode::INODE).nth(1).expect("the first directory");
     let mut row: inode::InodeRow = crate::txn::decode(key, value).unwrap();
     row.parent = InodeId(crate::tables::number_at(key, 1));
@@ -210,7 +210,7 @@ fn files_without_holes_are_named_a_page_at_a_time_and_no_others() {
         world.mutate(s, publish).unwrap();
         whole.extend((size > 0 && !sparse).then_some((inode, size)));
     }
-    // Longer without being written.
+    // A file extended without a write.
     let set = SetAttributes { size: Some(9999), ..SetAttributes::default() };
     let file = world.create(s, root, "hole", NewNode::File).inode;
     world.mutate(s, Mutation::SetAttributes { inode: file, set }).unwrap();

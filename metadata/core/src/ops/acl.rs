@@ -1,8 +1,9 @@
-//! Access control lists, kept in step with modes. They are stored as the attributes that they are to Linux; the kernels of the mounts
-//! check permissions by them.
+//! POSIX ACLs, kept consistent with modes. They are stored as Linux's extended attributes, and each mount's kernel
+//! enforces them.
 //!
 //! Invariants (checked by `invariants`):
-//! * An access list says more than the mode does, and its mode is the inode's; only a directory has a default list.
+//! * A stored access ACL is not minimal, and its mode equals the inode's.
+//! * Only a directory has a default ACL.
 
 use super::Op;
 use crate::error::Applied;
@@ -56,8 +57,8 @@ impl Op<'_, '_> {
         Ok(Outcome::Attributes { attributes: self.attributes(inode, &row) })
     }
 
-    /// What a new inode has of its directory's default list: its own lists, and its mode; without one the mask takes its bits. Returns
-    /// the lists, to be stored under the inode's number.
+    /// Derives a new inode's mode and ACLs from its directory's default ACL, or applies the umask if there is none.
+    /// Returns the ACLs, for the caller to store under the inode's number.
     pub(super) fn inherit(
         &self,
         parent: InodeId,
@@ -85,7 +86,7 @@ impl Op<'_, '_> {
         Ok(lists)
     }
 
-    /// After `chmod(2)`: the access list follows the mode.
+    /// Updates the access ACL after `chmod(2)`.
     pub(super) fn follow_mode(&mut self, inode: InodeId, mode: u16) -> Applied<()> {
         let key = mark::xattr(self.volume, inode, ACCESS);
         if let Some(acl) = self.txn.get_raw(&key)?.and_then(|bytes| Acl::parse(&bytes)) {

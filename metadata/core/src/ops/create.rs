@@ -1,4 +1,4 @@
-//! A new inode and its entry.
+//! Creates an inode and its entry.
 
 use super::{Op, link_possible};
 use crate::error::Applied;
@@ -12,7 +12,7 @@ use holdfast_wire::early::{self, BOUND_FIRST};
 use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
-/// What is created.
+/// The parameters of a new inode.
 pub(super) struct New<'m> {
     pub(super) node: &'m NewNode,
     pub(super) mode: u16,
@@ -73,7 +73,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Created { attributes: self.attributes(inode, &row), new: true, inherited })
     }
 
-    /// An orphan from the beginning: only its opener keeps it, until it is given a name.
+    /// Creates an orphan, which exists only while it is open, unless it is linked.
     pub(super) fn create_unnamed(&mut self, parent: InodeId, new: &New<'_>) -> Applied<Outcome> {
         let directory = self.directory(parent)?;
         let mut row = self.new_row(parent, &directory, new)?;
@@ -91,7 +91,8 @@ impl Op<'_, '_> {
         Ok(Outcome::Created { attributes: self.attributes(inode, &row), new: true, inherited })
     }
 
-    /// Room for the first writes of a new file. None where the volume has a limit: a second's worth of small files would take all that is left.
+    /// Reserves space for a new file's first writes. Skipped if the volume has a byte limit, because one second of
+    /// small files would reserve all remaining space.
     fn bind_first(&mut self, inode: InodeId, row: &mut InodeRow) -> Applied<()> {
         if self.volume_row()?.record.bytes_max.is_none() {
             self.bind(inode, row, BOUND_FIRST);
@@ -100,7 +101,7 @@ impl Op<'_, '_> {
         Ok(())
     }
 
-    /// Stores what was inherited; whether there was anything.
+    /// Stores the inherited ACLs. Returns whether there were any.
     fn put_lists(&mut self, inode: InodeId, lists: Vec<(&'static [u8], Bytes)>) -> bool {
         let inherited = !lists.is_empty();
         for (name, value) in lists {

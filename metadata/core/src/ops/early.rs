@@ -1,7 +1,8 @@
-//! Early changes, which their session has answered already, and the numbers of inodes that it makes them with. See [`holdfast_wire::early`].
+//! Asynchronous directory operations, which the mount has already answered, and the inode numbers allocated for them.
+//! See [`holdfast_wire::early`].
 //!
-//! * A session that has its volume alone may send them, and nobody else.
-//! * Room for what they make was found when the numbers were given.
+//! * Only the holder of the volume lease may send them.
+//! * Space and quota were checked when the inode numbers were allocated.
 
 use super::Op;
 use crate::error::{Applied, Fail};
@@ -11,7 +12,7 @@ use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 impl Op<'_, '_> {
-    /// Makes them in their order. One that is refused leaves the others alone: whoever relied on it is refused likewise.
+    /// Applies the changes in order. A refused change does not undo the others, but its dependents are refused too.
     pub(super) fn early(&mut self, changes: &[EarlyChange]) -> Applied<Outcome> {
         let level = self.txn.level()?;
         if !self.caching || changes.len() > EARLY_CHANGES_MAX || !changes.iter().all(|change| change.is_possible(level))
@@ -29,7 +30,7 @@ impl Op<'_, '_> {
                     self.txn.undo();
                     refused.push((place, error));
                 }
-                // A reservation meets a truncation. Early changes are never held.
+                // A reservation met a truncation. Asynchronous operations never wait.
                 Err(Fail::Wait) => {
                     self.txn.undo();
                     refused.push((place, NamespaceError::Busy));
@@ -40,7 +41,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Early { refused, limited: self.volume_row()?.record.bytes_max.is_some() })
     }
 
-    /// Numbers that nobody else gets: none where so many inodes might not find room.
+    /// Allocates a range of inode numbers to the session. The range is empty if space or quota might not suffice.
     pub(super) fn give_numbers(&mut self, count: u32) -> Applied<Outcome> {
         let mut row = self.volume_row()?;
         let room = match self.needs_room() {

@@ -1,9 +1,10 @@
-//! How long a file is, and how far a session may write beyond that.
+//! File sizes and size reservations.
 //!
 //! * A session writes at or above `size` only below its bound, and never at or above `trim_from`.
-//! * Of sessions that do not cache, one at a time has a bound above `size`: while it has, nobody else moves the end, so an append
-//!   goes where the size in the answer says.
-//! * Bytes above `size` that an ended session may have written go before anybody else may write there or raise the size.
+//! * Without the volume lease, only one session at a time has a bound above `size`. No other session can extend the
+//!   file meanwhile, so an append goes to the size in the reply.
+//! * Bytes that an ended session may have written above `size` are removed before another session may write there or
+//!   raise the size.
 
 use super::{InodeRow, Op};
 use crate::error::{Applied, Fail};
@@ -12,7 +13,7 @@ use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, without_set_ids};
 
-/// What `Publish` says.
+/// The fields of a size commit (`Publish`).
 pub(super) struct Published {
     pub(super) generation: Generation,
     pub(super) size: u64,
@@ -63,7 +64,7 @@ impl Op<'_, '_> {
         let mut row = before.clone();
         if row.generation == done.generation {
             if done.size > row.size {
-                // A truncation in between took the bound, and may take the bytes: they must be written again.
+                // A truncation revoked the reservation and may remove the bytes, so they must be written again.
                 if row.bound_of(self.session) < done.size {
                     return Err(NamespaceError::Stale.into());
                 }
@@ -82,9 +83,9 @@ impl Op<'_, '_> {
         if row.mode != before.mode {
             row.changed(self.stamp);
         } else if (row.size, row.mtime) != (before.size, before.mtime) {
-            // When it was written, as the writer's own host shows all along while it is alone, or has the file to itself: who looks at the
-            // time twice, as tar(1) does, is not to see a change that nobody made. Beside other hosts it is when they can see it: who has read the old bytes since the
-            // write began finds it changed later than that.
+            // With the volume lease or a delegation, ctime is the time of the write, which the writer's host has shown
+            // all along. A program that stats twice, such as tar(1), then sees no spurious change. Otherwise ctime is
+            // when other hosts can see the write, so it is later than any read of the old bytes.
             let alone = self.caching || self.has_to_itself(inode)?;
             row.changed(if alone { done.mtime.min(self.stamp) } else { self.stamp });
         }
@@ -93,14 +94,14 @@ impl Op<'_, '_> {
         Ok(Outcome::Attributes { attributes: self.attributes(inode, &row) })
     }
 
-    /// The session may write up to a bound.
+    /// Reserves the file for the session up to `bound`.
     pub(super) fn bind(&mut self, inode: InodeId, row: &mut InodeRow, bound: u64) {
         if row.bind(self.session, bound) {
             self.txn.put_raw(mark::bound(self.session, self.volume, inode), bytes::Bytes::new());
         }
     }
 
-    /// The session has nothing under way above `size` and gives its bound back.
+    /// Releases the session's reservation. The session must have no writes in flight above `size`.
     pub(crate) fn release(&mut self, inode: InodeId, row: &mut InodeRow) {
         if row.unbind(self.session) > 0 {
             self.txn.remove(mark::bound(self.session, self.volume, inode));
@@ -113,12 +114,12 @@ pub(crate) fn reserve_waits(row: &InodeRow, session: SessionId, caching: bool) -
     row.trim.is_some() || !caching && in_the_way(row, session).next().is_some()
 }
 
-/// Other sessions that may be writing beyond the end.
+/// The other sessions with a reservation above the size.
 pub(crate) fn in_the_way(row: &InodeRow, session: SessionId) -> impl Iterator<Item = SessionId> + '_ {
     row.bounds.iter().filter(move |(holder, bound)| *holder != session && *bound > row.size).map(|(holder, _)| *holder)
 }
 
-/// When nobody holds a bound above `size` any more, what ended sessions may have written there is trimmed.
+/// Once no reservation is above `size`, trims what ended sessions may have written there.
 pub(crate) fn settle_bounds(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow) {
     if row.stale_bound == 0 || row.bounds.iter().any(|(_, bound)| *bound > row.size) {
         return;

@@ -1,4 +1,4 @@
-//! One more name.
+//! Hard links.
 
 use super::{Op, link_possible};
 use crate::error::Applied;
@@ -23,7 +23,7 @@ impl Op<'_, '_> {
         link_possible(&row)?;
         self.needs_room()?;
         if row.links == 0 {
-            // A file that was made without a name gets its first.
+            // An unnamed file gets its first link.
             self.txn.remove(orphan);
         }
         row.links += 1;

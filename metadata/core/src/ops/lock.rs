@@ -1,9 +1,9 @@
-//! Advisory locks, replicated like everything else in a volume: a new leader has them all.
+//! Advisory locks. They are replicated with the volume, so they survive a leader change.
 //!
 //! Invariants (checked by `invariants`):
-//! * Two owners hold no locks that exclude each other; one owner's locks do not overlap.
-//! * Only sessions that are not over hold locks, on files that exist.
-//! * `SetLock` never waits: whoever wants to wait asks the leader to be told when nothing is in the way, and asks again.
+//! * Locks of different owners do not conflict, and one owner's locks do not overlap.
+//! * Only existing sessions hold locks, and only on existing files.
+//! * `SetLock` never waits. A blocking caller asks the leader to answer once the conflict ends, and then retries.
 
 use super::{Op, find_inode};
 use crate::error::{Applied, ensure};
@@ -16,7 +16,7 @@ use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, replaced};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 
-/// Rows looked at together: most files have fewer locks.
+/// Rows read per scan. Most files have fewer locks.
 const ROWS_AT_ONCE: usize = 16;
 
 /// Who owns a lock, cluster-wide.
@@ -33,7 +33,7 @@ impl Op<'_, '_> {
         let overlapping = own.iter().any(|held| held.overlaps(lock));
         let conflict = first_conflict(self.txn, place, mine, lock)?;
         if let Some(held) = conflict {
-            // Linux changes a whole-file lock by giving the old one back first, and so loses it here.
+            // Linux releases a whole-file lock before converting it, so a failed conversion loses the old lock.
             if lock.space == LockSpace::Whole {
                 self.write_locks(place, &own, &[])?;
             }
@@ -45,7 +45,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Locked { in_the_way: None, replaced: overlapping })
     }
 
-    /// Removes some rows of the session and puts others, and keeps their count.
+    /// Removes the session's locks in `gone`, writes those in `there`, and updates its count.
     fn write_locks(&mut self, place: Place, gone: &[HeldLock], there: &[HeldLock]) -> Applied<()> {
         let counted = lock::by_session(self.session, place.0, place.1);
         let mut count = self.txn.get::<LocksRow>(&counted)?.unwrap_or_default().count;
@@ -73,7 +73,7 @@ impl Op<'_, '_> {
         Ok(())
     }
 
-    /// Gives back some of the locks that a session holds on an inode, at most `limit`; returns how many that were.
+    /// Releases up to `limit` of the session's locks on an inode. Returns the number released.
     pub(crate) fn drop_locks(&mut self, inode: InodeId, limit: usize) -> Applied<usize> {
         let mut dropped = 0;
         for space in [LockSpace::Range, LockSpace::Whole] {
@@ -87,7 +87,7 @@ impl Op<'_, '_> {
         Ok(dropped)
     }
 
-    /// An inode goes: nobody has it open, so nobody holds a lock on it but by a mistake of its own.
+    /// Removes the locks of a deleted inode. It has no openers, so any lock was left by a client's mistake.
     pub(super) fn forget_locks(&mut self, inode: InodeId) -> Applied<()> {
         for (key, _) in self.txn.prefix(lock::of_inode(self.volume, inode), usize::MAX)? {
             self.txn.remove(lock::by_session(SessionId(number_at(&key, 3)), self.volume, inode));
@@ -119,7 +119,7 @@ fn touching(txn: &Txn<'_>, place: Place, owner: Owner, lock: &Lock) -> Applied<V
     }
 }
 
-/// A lock of another owner that is in the way.
+/// The first conflicting lock of another owner.
 pub(crate) fn first_conflict(txn: &Txn<'_>, place: Place, asker: Owner, lock: &Lock) -> Applied<Option<HeldLock>> {
     let mut first = None;
     each_conflict(txn, place, asker, lock, |held| {
@@ -129,7 +129,7 @@ pub(crate) fn first_conflict(txn: &Txn<'_>, place: Place, asker: Owner, lock: &L
     Ok(first)
 }
 
-/// The owners of all locks that are in the way.
+/// The owners of all conflicting locks.
 pub(crate) fn owners_in_the_way(txn: &Txn<'_>, place: Place, asker: Owner, lock: &Lock) -> Applied<Vec<Owner>> {
     let mut owners = Vec::new();
     each_conflict(txn, place, asker, lock, |held| {
@@ -139,7 +139,7 @@ pub(crate) fn owners_in_the_way(txn: &Txn<'_>, place: Place, asker: Owner, lock:
     Ok(owners)
 }
 
-/// Goes from owner to owner and shows one lock of each that is in the way, until `wanted` says no.
+/// Calls `wanted` with one conflicting lock per owner, until it returns false.
 fn each_conflict(
     txn: &Txn<'_>,
     place: Place,
@@ -167,7 +167,7 @@ fn each_conflict(
     }
 }
 
-/// Who is in the way of a lock.
+/// Answers which lock, if any, conflicts with `lock`.
 pub(super) fn test(txn: &Txn<'_>, place: (VolumeId, InodeId), session: SessionId, lock: &Lock) -> Applied<Outcome> {
     find_inode(txn, place.0, place.1)?;
     let conflict = first_conflict(txn, (place.0, place.1, lock.space), (session, lock.owner), lock)?;

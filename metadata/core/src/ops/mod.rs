@@ -1,13 +1,13 @@
-//! What happens to a namespace, a file per operation.
+//! Namespace operations, one per file.
 //!
-//! Every operation checks everything before it changes anything. Permissions are the kernel's affair; link counts, kinds,
-//! cycles and times are ours.
+//! Every operation runs all its checks before it changes anything. The mount's kernel checks permissions. This module
+//! handles link counts, kinds, cycles and times.
 //!
 //! Invariants (checked by `invariants`):
-//! * Every entry's inode exists; a directory has one entry, and 2 links and one more for each sub-directory.
+//! * Every entry's inode exists. A directory has one entry, and 2 links plus one per subdirectory.
 //! * An inode with no links is an orphan with openers, or does not exist.
-//! * A position in a directory names one entry for ever.
-//! * ctime never goes back.
+//! * A position in a directory is never reused.
+//! * ctime never decreases.
 
 mod acl;
 mod create;
@@ -37,7 +37,7 @@ use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::namespace::{Attributes, FileKind, Limits, Mutation, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
-/// What a file may be granted beyond what it needs: this part of what a volume's limit leaves. By eye.
+/// Beyond its need, a file may reserve the volume's remaining quota divided by this. Chosen by eye.
 const ROOM_SHARE: u64 = 8;
 
 /// One operation on one volume on behalf of one session.
@@ -45,15 +45,15 @@ pub(crate) struct Op<'t, 'a> {
     pub(crate) txn: &'t mut Txn<'a>,
     pub(crate) volume: VolumeId,
     pub(crate) session: SessionId,
-    /// The session keeps track of what it has open by itself.
+    /// Whether the session holds the volume lease, and so tracks its open files itself.
     pub(crate) caching: bool,
     pub(crate) stamp: Timestamp,
-    /// It is an early change, which is refused for no want of room; and the number of what it makes.
+    /// For an asynchronous operation, the number of the inode to create. Such an operation skips space checks.
     pub(crate) given: Option<InodeId>,
 }
 
 impl Op<'_, '_> {
-    /// Does what a mutation says.
+    /// Applies a mutation.
     pub(crate) fn mutate(&mut self, mutation: &Mutation) -> Applied<Outcome> {
         match mutation {
             Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
@@ -140,7 +140,7 @@ impl Op<'_, '_> {
         row.attributes(inode, self.session)
     }
 
-    /// Adds an entry at a new position; the directory's row is the caller's to put.
+    /// Adds an entry at a new position. The caller writes the directory's row.
     fn add_entry(&mut self, parent: InodeId, directory: &mut InodeRow, name: &FileName, target: (InodeId, FileKind)) {
         let cookie = directory.cookie_next;
         directory.cookie_next += 1;
@@ -156,7 +156,7 @@ impl Op<'_, '_> {
         self.txn.put(entry::cookie_key(self.volume, parent, row.cookie), &by_cookie);
     }
 
-    /// Removes an entry; the directory's row is the caller's to put.
+    /// Removes an entry. The caller writes the directory's row.
     fn drop_entry(
         &mut self,
         parent: InodeId,
@@ -173,7 +173,7 @@ impl Op<'_, '_> {
     }
 
     fn touch_directory(&self, directory: &mut InodeRow) {
-        // Of changes that are made late the last one need not be the newest.
+        // Asynchronous operations may be applied out of timestamp order.
         let late = self.given.is_some() && directory.mtime == directory.ctime;
         directory.mtime = if late { directory.mtime.max(self.stamp) } else { self.stamp };
         directory.changed(self.stamp);
@@ -184,7 +184,7 @@ impl Op<'_, '_> {
         row.ok_or_else(|| Fail::Broken(format!("{} has no row", self.volume)))
     }
 
-    /// Refuses what makes the tables grow while too few servers have room for it; see `room.rs`.
+    /// Refuses to grow the tables while too few servers have disk space. See `room.rs`.
     pub(crate) fn needs_room(&self) -> Applied<()> {
         match self.txn.get_raw(&crate::room::key())? {
             Some(_) if self.given.is_none() => Err(NamespaceError::NoSpace.into()),
@@ -192,8 +192,8 @@ impl Op<'_, '_> {
         }
     }
 
-    /// Changes a volume's totals: what one inode counts, and how many there are. More of either is refused beyond the volume's limits;
-    /// what was granted may be used whatever they are now.
+    /// Updates a volume's totals for a change in one inode's charges and in the inode count. Growth beyond the volume's
+    /// limits is refused, but space already reserved stays usable whatever the current limits.
     pub(crate) fn charge(&mut self, before: Charges, after: Charges, inodes: i64) -> Applied<()> {
         if before == after && inodes == 0 {
             return Ok(());
@@ -219,8 +219,8 @@ impl Op<'_, '_> {
         Ok(())
     }
 
-    /// How far a file may be written if `bound` is wanted and `least` needed. Of what the limit leaves beyond that only a part is given:
-    /// others write, too.
+    /// The bound to grant when a session wants `bound` and needs `least`. Beyond the need, it gets only a share of the
+    /// remaining quota, which leaves space for other writers.
     fn affordable(&self, file: &InodeRow, bound: u64, least: u64) -> Applied<u64> {
         let volume = self.volume_row()?;
         let own = file.charges().total();
@@ -237,7 +237,7 @@ impl Op<'_, '_> {
         Ok(if blocks(bound) <= most { bound } else { most })
     }
 
-    /// An inode loses its last name: it becomes an orphan if somebody has it open, else it goes. Returns whether it is kept.
+    /// Handles the loss of an inode's last name: orphans it if it is open, else deletes it. Returns whether it is kept.
     fn unname(&mut self, inode: InodeId, row: &mut InodeRow, open_here: bool) -> Applied<bool> {
         row.links = 0;
         if open_here {
@@ -253,7 +253,7 @@ impl Op<'_, '_> {
         Ok(kept)
     }
 
-    /// Removes an inode and all that hangs on it. Nobody has it open.
+    /// Deletes an inode and its dependent rows. It must have no openers.
     pub(crate) fn delete_inode(&mut self, inode: InodeId, row: &InodeRow) -> Applied<()> {
         ensure!(row.kind != FileKind::Directory || row.size == 0, "{}: {inode} goes with entries in it", self.volume);
         self.txn.remove(inode::key(self.volume, inode));
@@ -273,7 +273,7 @@ impl Op<'_, '_> {
         self.charge(row.charges(), Charges::default(), -1)
     }
 
-    /// The present generation's chunks are to go.
+    /// Queues the current generation's chunks for purging.
     fn purge(&mut self, inode: InodeId, row: &InodeRow) {
         if row.trim.is_some() {
             self.txn.remove(purge::trim(self.volume, inode));
@@ -291,7 +291,7 @@ pub(crate) fn find_inode(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> App
     row.ok_or_else(|| NamespaceError::Stale.into())
 }
 
-/// Room for one more link.
+/// Checks that the inode can take one more link.
 fn link_possible(row: &InodeRow) -> Applied<()> {
     if row.links >= LINKS_MAX { Err(NamespaceError::TooManyLinks.into()) } else { Ok(()) }
 }

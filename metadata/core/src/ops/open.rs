@@ -1,7 +1,7 @@
-//! Who has what open, while sessions do not cache; and who may.
+//! Open records and open policies.
 //!
-//! A session that caches is alone on its volume, so nobody is in its way: what it has open is recorded when that ends, whatever the
-//! policies say.
+//! The holder of the volume lease is the only session, so its opens cannot conflict. They are recorded when it releases
+//! the lease, regardless of policy.
 
 use super::{InodeRow, Op, find_inode, settle_bounds};
 use crate::error::{Applied, Fail};
@@ -13,7 +13,7 @@ use holdfast_types::{InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
 
-/// How a file is opened, or what is made in a directory.
+/// The open policy of a file, or of new files in a directory.
 pub(crate) fn policy(txn: &Txn<'_>, volume: VolumeId, row: &InodeRow) -> Applied<OpenPolicy> {
     if let Some(policy) = row.open {
         return Ok(policy);
@@ -22,7 +22,7 @@ pub(crate) fn policy(txn: &Txn<'_>, volume: VolumeId, row: &InodeRow) -> Applied
     Ok(volume_row.ok_or_else(|| Fail::Broken(format!("{volume} has no row")))?.record.open)
 }
 
-/// Sessions whose having a file open is in the way of another one's opening it.
+/// The other sessions whose opens conflict with this one.
 pub(crate) fn in_the_way_of_opening(
     txn: &Txn<'_>,
     (volume, inode): (VolumeId, InodeId),
@@ -49,14 +49,14 @@ impl Op<'_, '_> {
         Ok(Outcome::Attributes { attributes: self.attributes(inode, &row) })
     }
 
-    /// What to answer if others are in the way of opening a file.
+    /// The refusal to return if another session's open conflicts.
     pub(super) fn opened_elsewhere(&self, inode: InodeId, access: Access) -> Applied<Option<Outcome>> {
         if self.caching {
             return Ok(None);
         }
         let mut others = in_the_way_of_opening(self.txn, (self.volume, inode), self.session, access)?;
         if others.is_empty() {
-            // The leader has had it returned before it proposed this, unless it went by a policy that is another one by now.
+            // The leader recalls a delegation before it proposes the open, but the policy may have changed since.
             let openers = self.txn.prefix(mark::openers(self.volume, inode), 1)?;
             let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
             others = delegated.map(|(key, _)| mark::opener_in(key)).filter(|holder| *holder != self.session).collect();
@@ -64,7 +64,7 @@ impl Op<'_, '_> {
         Ok(others.first().map(|holder| Outcome::OpenElsewhere { inode, holder: *holder }))
     }
 
-    /// A file is truncated by somebody who need not have it open: that is a write to it.
+    /// Checks a truncation as an open for writing, because the session need not have the file open.
     pub(super) fn may_truncate(&self, inode: InodeId) -> Applied<()> {
         let own = self.txn.get_raw(&mark::opener(self.volume, inode, self.session))?;
         if own.is_some_and(|value| !value.is_empty()) || self.opened_elsewhere(inode, Access::Write)?.is_none() {
@@ -73,7 +73,7 @@ impl Op<'_, '_> {
         Err(NamespaceError::Busy.into())
     }
 
-    /// Records the session as an opener; who writes already goes on to.
+    /// Records the session as an opener. An existing writer stays a writer.
     pub(crate) fn add_opener(&mut self, inode: InodeId, access: Access) -> Applied<()> {
         let key = mark::opener(self.volume, inode, self.session);
         let known = self.txn.get_raw(&key)?;
@@ -90,7 +90,8 @@ impl Op<'_, '_> {
         Ok(())
     }
 
-    /// A file that the session has opened for writing is delegated to it if nobody else has it open. What others keep of it was called back.
+    /// Delegates a file that the session opened for writing, if it is the only opener. The leader has already recalled
+    /// other sessions' read leases.
     pub(crate) fn delegate(&mut self, mutation: &Mutation, outcome: &Outcome, at: LogIndex) -> Applied<()> {
         let opens = matches!(
             mutation,
@@ -116,7 +117,7 @@ impl Op<'_, '_> {
         Ok(own.is_some_and(|value| mark::delegated_since(&value).is_some()))
     }
 
-    /// Others may use a file from now on.
+    /// Releases the delegation that was granted at `since`.
     pub(super) fn return_delegation(&mut self, inode: InodeId, since: LogIndex) -> Applied<Outcome> {
         let key = mark::opener(self.volume, inode, self.session);
         if self.txn.get_raw(&key)?.is_some_and(|value| mark::delegated_since(&value) == Some(since)) {
@@ -125,9 +126,9 @@ impl Op<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// The session has closed a file for good: it has published what it wrote there, and writes no more.
+    /// Handles the session's last close of a file. It has committed its size and writes no more.
     pub(super) fn closed(&mut self, inode: InodeId) -> Applied<Outcome> {
-        // First of all: an inode that goes with this has chunks up to the bound.
+        // Close first: if that deletes the inode, the purge must cover the chunks up to the bound.
         self.close(inode, false)?;
         let row: Option<InodeRow> = self.txn.get(&inode::key(self.volume, inode))?;
         if let Some(mut row) = row.filter(|row| row.reaches(self.session)) {
@@ -140,7 +141,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Forgets the session as an opener, or that it writes; an orphan nobody has open goes.
+    /// Removes the session as an opener, or downgrades it to a reader. Deletes an orphan after its last close.
     pub(crate) fn close(&mut self, inode: InodeId, keep_reading: bool) -> Applied<Outcome> {
         let key = mark::opener(self.volume, inode, self.session);
         if keep_reading {

@@ -1,6 +1,6 @@
-//! Renaming: as `renameat2(2)` does it, in one step.
+//! Atomic rename, as in `renameat2(2)`.
 //!
-//! * A name that is replaced keeps its position, so a listing that runs meanwhile shows it once.
+//! * A replaced name keeps its position, so a concurrent listing shows it once.
 //! * A directory never becomes its own ancestor.
 
 use super::{InodeRow, Op, link_possible};
@@ -9,10 +9,10 @@ use crate::tables::entry::EntryRow;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, RenameMode};
 
-/// Deepest directory that we climb out of; deeper ones cannot be named (PATH_MAX) but can be made.
+/// Maximum depth of the walk to the root. Deeper directories exceed `PATH_MAX`, but can be created.
 const DEPTH_MAX: u32 = 1 << 20;
 
-/// Both ends of a renaming. `to_directory` is meaningless if both directories are one: see `Op::put_directories`.
+/// The source and target of a rename. `to_directory` is `None` within one directory: see `Op::put_directories`.
 struct Ends<'m> {
     from: (InodeId, &'m FileName),
     to: (InodeId, &'m FileName),
@@ -57,7 +57,7 @@ impl Op<'_, '_> {
         }
     }
 
-    /// To a name that is free.
+    /// Renames to an unused name.
     fn shift(&mut self, mut ends: Ends<'_>, (moving, mut moved): (EntryRow, InodeRow)) -> Applied<Outcome> {
         let across = ends.to_directory.is_some();
         if moving.kind == FileKind::Directory && across {
@@ -79,7 +79,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Renamed { moved: self.attributes(moving.inode, &moved), replaced: None, orphan: false })
     }
 
-    /// Over another inode.
+    /// Renames over another inode.
     fn replace(
         &mut self,
         mut ends: Ends<'_>,
@@ -95,7 +95,7 @@ impl Op<'_, '_> {
             (true, true) | (false, false) => {}
         }
         if moving.kind == FileKind::Directory {
-            // One sub-directory moves in, one goes; without a move across directories only one goes.
+            // The target directory gains one subdirectory and loses one, so only the source's count changes.
             ensure!(
                 ends.from_directory.links > 2,
                 "{}: {} counts no sub-directory but has one",
@@ -128,7 +128,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Renamed { moved, replaced: Some(self.attributes(target.inode, &replaced)), orphan })
     }
 
-    /// Two names change what they name.
+    /// Swaps the inodes of two names.
     fn exchange(
         &mut self,
         mut ends: Ends<'_>,

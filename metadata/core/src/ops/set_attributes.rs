@@ -46,7 +46,7 @@ impl Op<'_, '_> {
         }
         for time in times {
             let row: Option<InodeRow> = self.txn.get(&inode::key(self.volume, time.inode))?;
-            // Gone, or changed by somebody who may have set the time: what was read before is nobody's business any more.
+            // Skip an inode that is gone or has changed since the read, because the change may have set atime.
             if let Some(mut row) = row.filter(|row| row.ctime == time.ctime && row.atime < time.atime) {
                 row.atime = time.atime;
                 self.put_inode(time.inode, &row);
@@ -62,7 +62,7 @@ impl Op<'_, '_> {
         }
     }
 
-    /// A new size. Whatever may have been written at or above it goes: by a new generation, or by a trim.
+    /// Sets the size. Anything that may have been written at or above it is removed by a new generation or a trim.
     fn truncate(&mut self, inode: InodeId, row: &mut InodeRow, size: u64) -> Applied<()> {
         match row.kind {
             FileKind::File => {}
@@ -80,7 +80,7 @@ impl Op<'_, '_> {
             row.generation = row.generation.max(self.volume_row()?.generation_floor).next();
             row.trim = None;
             row.stale_bound = 0;
-            // Whoever truncates goes on to write: its bound now is one of the new generation.
+            // The truncating session will go on writing, so its reservation carries over to the new generation.
             let own = row.bound_of(self.session);
             for holder in row.bound_sessions() {
                 row.unbind(holder);
@@ -90,9 +90,9 @@ impl Op<'_, '_> {
                 self.bind(inode, row, own);
             }
         } else if size < end && !(size >= row.size && row.bounds.is_empty() && row.late.is_empty()) {
-            // With no bound held, all above `size` is either nothing or being trimmed already. A growing file keeps what a session
-            // that lives has written up to the new size; what one that is over may have left begins at the old size. Whoever
-            // truncates has nothing under way itself.
+            // Without reservations, everything above `size` is empty or already being trimmed. A growing file keeps a
+            // live session's writes up to the new size, whereas an ended session's leftovers begin at the old size. The
+            // truncating session has no writes in flight.
             let live = row.bounds.iter().any(|(_, bound)| *bound > row.size);
             let from = if row.stale_bound > row.size && !live { row.size.min(size) } else { size };
             self.release(inode, row);
@@ -104,7 +104,7 @@ impl Op<'_, '_> {
         Ok(())
     }
 
-    /// Bytes in `[from, to)` are to go; nobody may write there until they have.
+    /// Queues `[from, to)` for removal. No session may write there until the trim is done.
     pub(super) fn start_trim(&mut self, inode: InodeId, row: &mut InodeRow, from: u64, to: u64) {
         let from = row.trim.map_or(from, |(earlier, _)| earlier.min(from));
         row.trim = Some((from, to));

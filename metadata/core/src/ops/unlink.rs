@@ -1,4 +1,4 @@
-//! A name goes, and its inode with the last one unless somebody has it open.
+//! Unlink and rmdir. An inode is deleted with its last name unless it is open.
 
 use super::Op;
 use crate::error::{Applied, ensure};
@@ -38,7 +38,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Removed { attributes: self.attributes(entry.inode, &row), orphan })
     }
 
-    /// One name less of what is not a directory. Returns whether it is kept without a name.
+    /// Drops one link of a non-directory. Returns whether the inode is kept as an orphan.
     pub(super) fn lose_link(&mut self, inode: InodeId, row: &mut super::InodeRow, open_here: bool) -> Applied<bool> {
         ensure!(row.links > 0, "{}: {inode} has a name but counts none", self.volume);
         row.changed(self.stamp);

@@ -10,7 +10,7 @@ use holdfast_wire::acl;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, XattrMode};
 use holdfast_wire::open::XATTR_PREFIX;
 
-/// Refuses what is no attribute's name, or is an access list: those have a request of their own, which keeps them and the mode in step.
+/// Refuses invalid names and ACL names. ACLs have their own request, which keeps them consistent with the mode.
 fn check_plain(name: &Bytes) -> Applied<()> {
     check_name(name)?;
     if [acl::ACCESS, acl::DEFAULT].contains(&&name[..]) {
@@ -19,7 +19,7 @@ fn check_plain(name: &Bytes) -> Applied<()> {
     Ok(())
 }
 
-/// Refuses what is no attribute's name.
+/// Refuses an invalid attribute name.
 pub(super) fn check_name(name: &Bytes) -> Applied<()> {
     if name.len() > XATTR_NAME_BYTES_MAX {
         return Err(NamespaceError::NameTooLong.into());
@@ -76,7 +76,7 @@ impl Op<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// How a file is opened, or what is made in a directory. Without a value all of it is as the volume says again.
+    /// Sets the open policy of a file, or of a directory's new files. Without a value, the volume's policy applies.
     fn set_policy(
         &mut self,
         inode: InodeId,

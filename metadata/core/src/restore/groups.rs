@@ -1,16 +1,18 @@
-//! Who holds each group when a backup is restored: by the backup, by the newest map of a storage node, and by what the disks say.
+//! Chooses each group's members during a restore, from the backup, the storage nodes' newest map and the disks'
+//! reports.
 //!
 //! ```text
-//! newest map that a storage node has ──▶ its view counts                     everybody in sync there is
-//! nobody has a newer one, and no disk has a change of a later epoch ──▶ the backup's view counts
-//! a disk has one of a later epoch ──▶ the copy that was changed last, alone   the others are compared with it, and caught up
+//! a storage node has a newer map ──────────────▶ its view, with all its in-sync members
+//! no newer map, no operation of a later epoch ──▶ the backup's view
+//! a disk has an operation of a later epoch ─────▶ only the replica written last; the others resync from it
 //! ```
-//! * A change goes to every member in sync of its epoch. So where no disk has a change of a later epoch than a view's, the members of that
-//!   view hold whatever any later view acknowledged: nothing.
-//! * That a copy was in sync once, and that it has the last change, does not make it whole: it may have left, come back, and be on its way to
-//!   be caught up, and whoever is caught up is given current changes as well. It is *proven* where the changes are of the very next epoch, and
-//!   the disk is in the life in which it was in sync: no single change of a view takes a member out and back in. Any other is *unknown*.
-//! * No copy is given up for it: every disk that has something of a group that has changed is on the list of those that keep it.
+//! * An operation goes to every in-sync member of its epoch. If no disk has one from after a view's epoch, later views
+//!   acknowledged nothing, so that view's members are complete.
+//! * A replica that was once in sync and has the last operation may still be incomplete: it may have left and returned,
+//!   and a syncing member receives current operations too. It is *proven* if the operations are from the very next
+//!   epoch and the disk has the incarnation in which it was in sync, because no single view change removes a member and
+//!   adds it back. Any other replica is *unknown*.
+//! * No replica is discarded: every disk with data of a changed group is listed as a current or former home.
 
 use super::leap::Leap;
 use crate::cluster::placement::Place;
@@ -25,22 +27,22 @@ use std::collections::BTreeMap;
 pub(super) struct Known<'a> {
     /// The newest map, if it is newer than the backup.
     pub(super) newest: Option<&'a ClusterMap>,
-    /// Disks that have something of a group, and the number of the last change that each was given.
+    /// The disks with data of each group, and the number of each disk's last operation.
     pub(super) holders: BTreeMap<GroupId, Vec<(MemberId, OpNumber)>>,
     pub(super) leap: Leap,
     pub(super) replicas: usize,
 }
 
-/// A group as it goes on.
+/// A group after the restore.
 pub(super) struct Regrouped {
     pub(super) row: GroupRow,
-    /// It goes on with one copy.
+    /// Whether it restarts from a single replica.
     pub(super) compared: bool,
-    /// And it is not known whether that copy is whole.
+    /// Whether that replica may be incomplete.
     pub(super) unknown: bool,
 }
 
-/// Who has something of each group, by what the nodes say.
+/// The disks with data of each group, according to the nodes' reports.
 pub(super) fn holders(held: &BTreeMap<NodeId, HeldByNode>) -> BTreeMap<GroupId, Vec<(MemberId, OpNumber)>> {
     let mut holders: BTreeMap<GroupId, Vec<_>> = BTreeMap::new();
     for held in held.values().flat_map(|held| &held.groups) {
@@ -50,7 +52,7 @@ pub(super) fn holders(held: &BTreeMap<NodeId, HeldByNode>) -> BTreeMap<GroupId, 
 }
 
 impl Known<'_> {
-    /// A group as it goes on; `None` if epochs leap no further.
+    /// A group after the restore, or `None` if its epoch would overflow.
     pub(super) fn regroup(&self, group: GroupId, before: &GroupRow) -> Option<Regrouped> {
         let number = group.0 as usize;
         let newest = self.newest.and_then(|map| Some((map.views.get(number)?, map.homes.get(number)?)));
@@ -69,7 +71,7 @@ impl Known<'_> {
             let was_in_sync = |member: MemberId| view.in_sync.iter().any(|other| home(*other) == home(member));
             let proven = |member: MemberId| written == view.epoch.next() && view.in_sync.contains(&member);
             let latest = holders.iter().map(|(_, last)| *last).max()?;
-            // Of several that were changed last, the one of which most is known.
+            // Among the replicas with the last operation, prefer the best proven.
             let of_last = holders.iter().filter(|(_, last)| *last == latest).map(|(member, _)| *member);
             let only = &of_last.max_by_key(|member| (proven(*member), was_in_sync(*member)))?;
             unknown = !proven(*only);
@@ -84,7 +86,7 @@ impl Known<'_> {
         Some(Regrouped { row, compared, unknown })
     }
 
-    /// Where a group is at home, and which other disks keep it. Maps name both in one list.
+    /// Splits a map's single list of a group's disks into homes and former homes.
     fn homes(&self, before: &GroupRow, view: &View, kept: Vec<Place>) -> (Vec<Place>, Vec<Place>) {
         let same = |places: &[Place]| {
             let mut sorted = places.to_vec();
@@ -94,7 +96,7 @@ impl Known<'_> {
         if same(&kept) == same(&before.kept()) {
             return (before.homes.clone(), before.leaving.clone());
         }
-        // Those in sync first, their primary before the others: it is preferred from then on.
+        // In-sync members first, led by the primary, which becomes the preferred primary.
         let in_sync = |place: &Place| view.in_sync.iter().any(|member| home(*member) == *place);
         let mut ordered = kept;
         ordered.sort_by_key(|place| (*place != home(view.primary), !in_sync(place)));

@@ -1,25 +1,25 @@
-//! How far numbers leap that are given once: further than they can have been given out since the backup was made.
+//! Advances unique counters during a restore, beyond any value issued since the backup.
 //!
-//! Each leaps by a margin and by a rate for every second since. So a backup that is restored a second time leaps beyond what the first
-//! restoration has given out. What is assumed: nothing was given out faster than its rate over the whole time since the backup, the margin
-//! added, and the clocks of the host that made the backup and of the one that restores it are right within an hour.
+//! Each counter leaps by a margin plus a rate for every second since the backup. A second restore of the same backup
+//! therefore leaps beyond what the first one issued. This assumes that no counter outran its rate plus margin over that
+//! time, and that the clocks of the backup host and the restore host are correct to within an hour.
 
 use holdfast_types::Timestamp;
 
-/// Clocks may differ by so much.
+/// The tolerated clock error.
 const CLOCKS_SECONDS: u64 = 3600;
 
-/// How far one kind of number leaps. The rates are far above what a metadata service does in a second.
+/// How far one kind of counter leaps. The rates are far above what a metadata service can reach.
 #[derive(Clone, Copy)]
 struct Pace {
     margin: u64,
     per_second: u64,
-    /// The number has so many bits.
+    /// The counter's width.
     bits: u32,
 }
 
 const INDEX: Pace = Pace { margin: 1 << 32, per_second: 1 << 20, bits: 63 };
-/// The term of the volumes' shard is the upper half of 64 bits in the sequences of its chunk requests. Elections take half a second each.
+/// Shard 1's term is the upper 32 bits of its chunk requests' sequences. An election takes half a second.
 const TERM: Pace = Pace { margin: 1 << 12, per_second: 2, bits: 32 };
 const EPOCH: Pace = Pace { margin: 1 << 16, per_second: 1 << 10, bits: 63 };
 const SESSION: Pace = Pace { margin: 1 << 20, per_second: 1 << 16, bits: 63 };
@@ -27,14 +27,14 @@ const VOLUME: Pace = Pace { margin: 1 << 16, per_second: 1 << 10, bits: 63 };
 const INODE: Pace = Pace { margin: 1 << 32, per_second: 1 << 20, bits: 63 };
 const GENERATION: Pace = Pace { margin: 1 << 32, per_second: 1 << 20, bits: 63 };
 
-/// Leaps over a span of time.
+/// The leaps for a span of time.
 #[derive(Clone, Copy, Debug)]
 pub struct Leap {
     seconds: u64,
 }
 
 impl Leap {
-    /// Over the time between a backup and its restoration; `None` if the backup is of the future.
+    /// The leaps between a backup and its restore, or `None` if the backup is from the future.
     pub fn between(created: Timestamp, now: Timestamp) -> Option<Self> {
         let passed = i128::from(now.seconds) - i128::from(created.seconds);
         let seconds = u64::try_from(passed + i128::from(CLOCKS_SECONDS)).ok()?;
@@ -89,7 +89,7 @@ mod tests {
         let first = Leap::between(at(1000), at(1000 + day)).expect("later");
         let second = Leap::between(at(1000), at(1000 + 2 * day)).expect("later");
         let (before, after) = (first.inode(7).expect("leaps"), second.inode(7).expect("leaps"));
-        // A day of creations at the rate that is assumed.
+        // A day of creations at the assumed rate.
         assert!(before + (1 << 20) * day as u64 <= after);
     }
 

@@ -1,18 +1,18 @@
-//! A cluster begins anew from a backup: what its tables hold, made fit for one server that goes on from there alone.
+//! Restores a cluster from a backup, by rewriting its tables for one server that continues as the only voter.
 //!
 //! ```text
 //! backup ──row by row──▶ Survey ──what storage nodes know──▶ Restoration ──row by row──▶ tables of the only voter
 //! ```
-//! * Between the backup and now numbers were given out that nobody here knows of, and storage nodes, clients and chunks bear them. So
-//!   every number that is given once *leaps*: by a margin, and by what could have been given out at most in the time that has passed
-//!   ([`leap`]). A backup that is restored twice leaps further the second time.
-//! * Every session of before is over: shard 0 lists none, and shard 1 takes those that it knew apart as it always does.
-//! * Where the storage nodes know of newer views, those count ([`groups`]): the members of an old view may have missed writes since, and a
-//!   disk that the old view does not know may hold the only copy.
-//! * All other metadata servers of before are gone, for good; what they say is not listened to. Those that joined after the backup are known
-//!   from the maps of storage nodes.
+//! * Storage nodes, clients and chunks carry numbers that were issued after the backup. So every unique counter *leaps*
+//!   by a margin plus the most that could have been issued since ([`leap`]). A second restore of the same backup leaps
+//!   further.
+//! * Every earlier session ends: shard 0 lists none, and shard 1 releases those that it knew in the usual way.
+//! * Newer views on the storage nodes take precedence ([`groups`]): an old view's members may have missed writes, and a
+//!   disk outside that view may hold the only replica.
+//! * All other metadata servers are permanently removed, and their messages are ignored. The storage nodes' maps
+//!   identify those that joined after the backup.
 //!
-//! Pure, like all of this crate: bytes of rows go in and come out.
+//! Like the rest of this crate, the module is pure: it takes and returns encoded rows.
 
 mod groups;
 pub mod leap;
@@ -41,13 +41,13 @@ use holdfast_wire::namespace::VolumeRecord;
 use leap::Leap;
 use std::collections::BTreeMap;
 
-/// Why a session of before is over, for its user.
+/// The end reason shown to the users of earlier sessions.
 const ENDED: &str = "the metadata service was restored from a backup";
 
 /// Why a backup cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// Its rows are not what a backup has.
+    /// The backup's rows are invalid.
     #[error("the backup's rows are not what they should be: {0}")]
     Rows(String),
     /// It is from the future.
@@ -58,36 +58,36 @@ pub enum RestoreError {
     Clock {
         /// When the backup was made, in seconds since 1970.
         created: i64,
-        /// Now.
+        /// The current time, in seconds since 1970.
         now: i64,
     },
-    /// The server cannot be the first.
+    /// The server had been removed when the backup was made.
     #[error(
         "metadata server {id} had left the cluster when the backup was made: restore with the configuration of another one"
     )]
     Gone {
-        /// Which.
+        /// The server.
         id: ServerId,
     },
-    /// The server was taken out since, as far as anybody knows.
+    /// The storage nodes' maps show that the server was removed after the backup.
     #[error(
         "metadata server {id} is not among those that storage nodes have heard of since the backup ({listed}): it was removed, and an id is used \
          once. Restore with the configuration of one of those, or, if {id} never was a metadata server of this cluster, say --accept-unknown"
     )]
     Removed {
-        /// Which.
+        /// The server.
         id: ServerId,
-        /// Who is.
+        /// The servers that the newest map lists.
         listed: String,
     },
-    /// Nobody knows who holds some groups.
+    /// The members of some groups cannot be determined.
     #[error(
         "views of {} groups have changed since the backup, and no storage node that was asked knows to whom ({}). Start the storage nodes that \
          do not run and try again. If they are lost, --accept-unknown takes for each of these groups the copy that was written last, \
          which may lack data", .0.len(), few(.0)
     )]
     Unknown(Vec<GroupId>),
-    /// After too many restorations.
+    /// A counter would overflow, after too many restores.
     #[error("a number does not leap any further: {0}")]
     Exhausted(&'static str),
 }
@@ -98,18 +98,18 @@ impl From<StoreError> for RestoreError {
     }
 }
 
-/// The first of many, for a message.
+/// Formats the first few groups for a message.
 fn few(groups: &[GroupId]) -> String {
     let shown: Vec<String> = groups.iter().take(8).map(ToString::to_string).collect();
     let more = if groups.len() > shown.len() { ", …" } else { "" };
     format!("{}{more}", shown.join(", "))
 }
 
-/// What must be known of a backup before it can be restored: all of shard 0, and a few things of shard 1.
+/// What a restore must first read from a backup: all of shard 0, and a summary of shard 1.
 pub struct Survey {
     cluster: MemoryTable,
     applied: [AppliedRow; 2],
-    /// The greatest session that shard 1 knows.
+    /// The highest session id that shard 1 knows.
     session_newest: SessionId,
     /// Sessions that are attached.
     attached: u64,
@@ -130,7 +130,7 @@ impl Default for Survey {
     }
 }
 
-/// Who was there when the backup was made: to be asked before it is restored.
+/// The servers and nodes at the time of the backup, to be queried before the restore.
 #[derive(Clone, Debug, Default)]
 pub struct Before {
     /// The map's version.
@@ -141,27 +141,27 @@ pub struct Before {
     pub servers: BTreeMap<ServerId, String>,
 }
 
-/// How a server is to go on from a backup.
+/// The parameters of a restore.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Who goes on, as the only voter.
+    /// The server that continues as the only voter.
     pub server: ServerId,
     /// Where it listens.
     pub address: String,
-    /// The life of its new log.
+    /// The incarnation of its new log.
     pub life: u64,
     /// When the backup was made.
     pub created: Timestamp,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
     /// What each storage node that was asked knows and holds.
     pub held: BTreeMap<NodeId, HeldByNode>,
-    /// Take for a group whose members nobody knows the copy that was written last, and a server that nobody knows.
+    /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
     pub accept_unknown: bool,
 }
 
 impl Plan {
-    /// Whether the server may be the one that goes on: one that was removed since the backup may have a successor at its address.
+    /// Checks that the server was not removed after the backup, in which case a successor may run at its address.
     fn check_server(&self, version: MapVersion) -> Result<(), RestoreError> {
         let newest = self.held.values().map(|held| &held.map).max_by_key(|map| map.version);
         match newest {
@@ -175,23 +175,23 @@ impl Plan {
     }
 }
 
-/// What came of a restoration, for the one who asked for it.
+/// The result of a restore, for the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// The storage node whose map was newer than the backup, and the newest of all.
+    /// The storage node with the newest map, if that was newer than the backup.
     pub learned_from: Option<NodeId>,
-    /// Groups in all.
+    /// The total number of groups.
     pub groups: usize,
-    /// Groups whose views had changed since, without anybody knowing how: they go on with one copy, and the others are compared with it.
+    /// Groups whose views changed in an unknown way. Each restarts from one replica, and the others resync from it.
     pub compared: Vec<GroupId>,
-    /// Of these, those of which it is not known that the copy is whole.
+    /// Of those, the groups whose replica may be incomplete.
     pub unknown: Vec<GroupId>,
-    /// Sessions that are over.
+    /// The number of sessions ended.
     pub sessions: u64,
 }
 
 impl Survey {
-    /// Looks at a row.
+    /// Takes in one row of the backup.
     ///
     /// # Errors
     /// [`RestoreError::Rows`]
@@ -223,7 +223,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Who is to be asked before anything is decided.
+    /// The servers and nodes to query before planning.
     ///
     /// # Errors
     /// [`RestoreError::Rows`]
@@ -236,15 +236,15 @@ impl Survey {
         })
     }
 
-    /// Volumes, and inodes in all of them.
+    /// The number of volumes, and their total number of inodes.
     pub fn totals(&self) -> (usize, u64) {
         (self.volumes.len(), self.inodes)
     }
 
-    /// Decides all that is to be decided.
+    /// Makes all the decisions of the restore.
     ///
     /// # Errors
-    /// [`RestoreError`]; nothing was written anywhere.
+    /// [`RestoreError`]. Nothing has been written.
     pub fn plan(self, plan: &Plan) -> Result<Restoration, RestoreError> {
         if self.applied.iter().any(|row| row.index.0 == 0) {
             return Err(RestoreError::Rows("a shard has no applied index".into()));
@@ -260,7 +260,7 @@ impl Survey {
         let newer = |held: &&HeldByNode| held.map.version > machine.settings.version && held.map.views.len() == groups;
         let newest = plan.held.iter().filter(|(_, held)| newer(held)).max_by_key(|(_, held)| held.map.version);
         let maps = || plan.held.values().map(|held| &held.map);
-        // Numbers that storage nodes know count beside those of the backup.
+        // Leap from the highest value that the backup or any storage node knows.
         let known_version = maps().map(|map| map.version.0).max().unwrap_or(0);
         let known_session = maps().map(|map| map.session_newest).max().unwrap_or_default();
         let known_term = maps().map(|map| map.service_term).max().unwrap_or_default();
@@ -292,11 +292,11 @@ impl Survey {
     }
 }
 
-/// A backup made fit for the server that goes on from it.
+/// A planned restore, which produces the new server's rows.
 pub struct Restoration {
     /// Where each shard's log begins.
     pub at: [LogPosition; 2],
-    /// Every session up to here is over.
+    /// Every session up to this id has ended.
     sessions: SessionId,
     leap: Leap,
     applied: [AppliedRow; 2],
@@ -306,7 +306,7 @@ pub struct Restoration {
 }
 
 impl Restoration {
-    /// What came of it.
+    /// The result of the restore.
     pub fn outcome(&self) -> &Outcome {
         &self.outcome
     }
@@ -316,7 +316,7 @@ impl Restoration {
         self.cluster.clone()
     }
 
-    /// A row of shard 1 in the backup: what it is from now on.
+    /// Converts one of the backup's shard 1 rows and adds it to `batch`.
     ///
     /// # Errors
     /// [`RestoreError::Rows`]
@@ -345,14 +345,14 @@ impl Restoration {
         Ok(())
     }
 
-    /// What shard 1 has besides.
+    /// The remaining rows of shard 1, written after all converted ones.
     pub fn volumes_end(&self) -> Batch {
         let mut batch = self.own_rows(ShardId::VOLUMES);
         batch.put(session::ended_floor(), EndedFloorRow { floor: self.sessions }.encode());
         batch
     }
 
-    /// How far a shard is, and who votes in it.
+    /// A shard's applied position and membership rows.
     fn own_rows(&self, shard: ShardId) -> Batch {
         let (at, before) = (self.at[shard.0 as usize], self.applied[shard.0 as usize]);
         let mut batch = Batch::new();
@@ -361,7 +361,7 @@ impl Restoration {
         batch
     }
 
-    /// Rows of shard 0.
+    /// Builds the rows of shard 0.
     fn cluster(
         &mut self,
         survey: &Survey,
@@ -392,7 +392,7 @@ impl Restoration {
         let mut settings = machine.settings;
         settings.version = version;
         settings.session_newest = self.sessions;
-        // The upgrade may have been finalized after the backup was taken, and the disks then hold records of the higher level.
+        // The upgrade may have been finalized after the backup, and the disks then hold records of the higher level.
         let levels = plan.held.values().map(|held| held.map.feature_level).filter(|_| settings.groups > 0);
         settings.feature_level = levels.fold(settings.feature_level, u32::max);
         let newest_volume = settings.volume_newest.max(survey.volumes.keys().max().copied().unwrap_or_default());
@@ -429,7 +429,7 @@ impl Restoration {
     }
 }
 
-/// Storage nodes as the newest map has them: those that came since the backup, and without those that were taken out for good.
+/// The storage nodes according to the newest map: adds those that joined after the backup, and marks removed ones.
 fn nodes(machine: &Cluster, newest: Option<&ClusterMap>) -> BTreeMap<NodeId, NodeRow> {
     let mut nodes = machine.nodes.clone();
     let Some(map) = newest else { return nodes };
@@ -445,9 +445,9 @@ fn nodes(machine: &Cluster, newest: Option<&ClusterMap>) -> BTreeMap<NodeId, Nod
     nodes
 }
 
-/// Volumes, with those that shard 1 alone has rows of. Shard 0 gives the ids out in order: one up to its newest it knew and has forgotten, since
-/// it was deleted while the backup was made, and its rows are still to go. One above it has not heard of yet (a backup that no leader confirmed
-/// has the shards as they were, the first behind the second): that one is alive.
+/// The volumes, including those that only shard 1 has rows of. Shard 0 issues ids in order. An id up to its newest was
+/// deleted during the backup, and its rows have yet to be removed. A higher id is a live volume that shard 0 had not
+/// applied yet: in a backup that no leader confirmed, shard 0 may lag shard 1.
 fn volumes(machine: &Cluster, survey: &Survey) -> BTreeMap<VolumeId, VolumeEntryRow> {
     let mut entries = machine.volumes.clone();
     for (id, record) in &survey.volumes {
@@ -462,7 +462,7 @@ fn volumes(machine: &Cluster, survey: &Survey) -> BTreeMap<VolumeId, VolumeEntry
     entries
 }
 
-/// The one that goes on, and all others that the backup or a storage node has ever heard of, which are gone.
+/// The restored server as the only voter, and every other server known to the backup or a storage node as gone.
 fn servers(machine: &Cluster, plan: &Plan) -> BTreeMap<ServerId, ServerRow> {
     let mut servers = machine.servers.clone();
     for (id, address) in plan.held.values().flat_map(|held| &held.map.servers) {

@@ -1,4 +1,4 @@
-//! Who holds a group when a backup is restored.
+//! Tests of how a restore chooses a group's members.
 
 use super::groups::{Known, Regrouped, holders};
 use super::leap::Leap;
@@ -24,13 +24,13 @@ fn view(epoch: u64, in_sync: &[u64], syncing: &[u64]) -> View {
     View { epoch: Epoch(epoch), primary: member(in_sync[0], 1), in_sync: members(in_sync), syncing: members(syncing) }
 }
 
-/// The group of a backup: at home on 1, 2 and 3, its view of epoch 6.
+/// The group in the backup: homes on nodes 1, 2 and 3, and a view of epoch 6.
 fn before() -> GroupRow {
     let homes = [1, 2, 3].map(|node| (NodeId(node), DISK)).to_vec();
     GroupRow { view: view(6, &[1, 2, 3], &[]), changed: MapVersion(9), homes, leaving: Vec::new() }
 }
 
-/// Nodes that say how far they are with the group, and the life of their disk.
+/// Node reports, each given as the node, its disk's incarnation and its last operation.
 fn said(nodes: &[(u64, u64, (u64, u64))]) -> BTreeMap<NodeId, HeldByNode> {
     let said = nodes.iter().map(|(node, life, (epoch, count))| {
         let last = OpNumber { epoch: Epoch(*epoch), count: OpCount(*count) };
@@ -79,28 +79,28 @@ fn where_nothing_has_changed_the_view_of_the_backup_goes_on() {
 
 #[test]
 fn the_newest_map_of_a_storage_node_counts_more_than_the_backup() {
-    // The first has missed writes, and is being caught up.
+    // Node 1 has missed writes and is syncing.
     let regrouped = regroup(Some((view(9, &[2, 3], &[1]), &[1, 2, 3])), &said(&[(2, 1, (9, 4))]));
     assert_eq!(nodes(&regrouped.row.view.in_sync), [2, 3]);
     assert_eq!((nodes(&regrouped.row.view.syncing), regrouped.compared), (vec![1], false));
     assert_eq!((places(&regrouped.row.homes), regrouped.row.leaving), (vec![1, 2, 3], vec![]));
-    // The group has moved to the fourth.
+    // The group has moved to node 4.
     let regrouped = regroup(Some((view(9, &[4, 2, 3], &[]), &[2, 3, 4])), &said(&[]));
     assert_eq!((places(&regrouped.row.homes), regrouped.row.leaving), (vec![4, 2, 3], vec![]));
-    // It is moving there. The copy that was to go is at home again, and the new one is not given up before the others are whole.
+    // The move is in progress. The old disk is a home again, and the new one is kept until the homes are in sync.
     let regrouped = regroup(Some((view(9, &[1, 2, 3], &[4]), &[2, 3, 4, 1])), &said(&[]));
     assert_eq!((places(&regrouped.row.homes), places(&regrouped.row.leaving)), (vec![1, 2, 3], vec![4]));
 }
 
 #[test]
 fn where_nobody_remembers_a_change_of_the_view_the_last_written_copy_goes_on_alone() {
-    // The third was taken out, and the others went on.
+    // Node 3 was removed, and the others continued.
     let regrouped = regroup(None, &said(&[(1, 1, (7, 5)), (2, 1, (7, 7)), (3, 2, (6, 90))]));
     let only = member(2, 1);
     assert_eq!((regrouped.row.view.in_sync.as_slice(), regrouped.row.view.primary), (&[only][..], only));
     assert_eq!((regrouped.compared, regrouped.unknown), (true, false));
     assert_eq!(places(&regrouped.row.homes), [1, 2, 3]);
-    // A fourth has a copy as well, no newer: it is kept until those at home are whole.
+    // Node 4 also has a replica, no newer. It is kept until the homes are in sync.
     let regrouped = regroup(None, &said(&[(1, 1, (7, 7)), (4, 1, (7, 7))]));
     assert_eq!((nodes(&regrouped.row.view.in_sync), regrouped.unknown), (vec![1], false));
     assert_eq!(places(&regrouped.row.leaving), [4]);
@@ -108,7 +108,7 @@ fn where_nobody_remembers_a_change_of_the_view_the_last_written_copy_goes_on_alo
 
 #[test]
 fn a_copy_that_nobody_knows_to_be_whole_is_called_unknown() {
-    // The group has moved away from all three, or is on its way to the fourth: nobody can tell.
+    // The move to node 4 may be complete or still in progress.
     let regrouped = regroup(None, &said(&[(1, 2, (7, 5)), (2, 2, (6, 7)), (4, 1, (9, 1))]));
     assert_eq!((nodes(&regrouped.row.view.in_sync), regrouped.compared, regrouped.unknown), (vec![4], true, true));
     assert_eq!((places(&regrouped.row.homes), places(&regrouped.row.leaving)), (vec![1, 2, 3], vec![4]));
@@ -116,13 +116,13 @@ fn a_copy_that_nobody_knows_to_be_whole_is_called_unknown() {
 
 #[test]
 fn a_copy_that_may_be_half_caught_up_is_called_unknown_even_if_it_has_the_last_change() {
-    // One of them has left, come back, and is being caught up, which takes current changes as well: nobody can tell which.
+    // Any one of them may have left and returned as a syncing member, which also receives current operations.
     let regrouped = regroup(None, &said(&[(1, 1, (8, 7)), (2, 1, (8, 7)), (3, 1, (8, 7))]));
     assert_eq!((regrouped.row.view.in_sync.len(), regrouped.compared, regrouped.unknown), (1, true, true));
-    // A disk in another life may have come back empty with the very change that took it out.
+    // A disk with a new incarnation may have returned empty in the same view change that removed it.
     let regrouped = regroup(None, &said(&[(1, 2, (7, 7))]));
     assert!(regrouped.unknown);
-    // Beside one that is proven it is not taken.
+    // A proven replica is preferred to it.
     let regrouped = regroup(None, &said(&[(1, 1, (7, 7)), (2, 2, (7, 7)), (4, 1, (7, 7))]));
     assert_eq!((nodes(&regrouped.row.view.in_sync), regrouped.unknown), (vec![1], false));
 }

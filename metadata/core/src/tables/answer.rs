@@ -1,31 +1,31 @@
-//! First answers of mutations, kept until the session says that it has them.
+//! The reply cache: each mutation's first reply, kept until the session acknowledges it.
 
 use super::{Key, Row};
 use holdfast_types::{LogIndex, Sequence, SessionId};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 use serde::{Deserialize, Serialize};
 
-/// Answers.
+/// Cached replies.
 pub(crate) const ANSWER: u8 = 0x0e;
-/// What is kept of each session.
+/// Per-session summaries of the reply cache.
 pub(crate) const ANSWERS: u8 = 0x0f;
 
-/// An answer.
+/// A cached reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnswerRow {
-    /// Where the mutation was applied.
+    /// The index at which the mutation was applied.
     pub(crate) applied: LogIndex,
     pub(crate) result: Result<Outcome, NamespaceError>,
 }
 
 impl Row for AnswerRow {}
 
-/// A session's answers in all.
+/// The summary of a session's cached replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnswersRow {
-    /// Sequences below are answered for ever.
+    /// Requests below this sequence are stale.
     pub(crate) floor: Sequence,
-    /// Answers kept.
+    /// The number of cached replies.
     pub(crate) count: u32,
 }
 
@@ -37,17 +37,17 @@ impl Default for AnswersRow {
 
 impl Row for AnswersRow {}
 
-/// Key of an answer.
+/// Key of a cached reply.
 pub(crate) fn key(session: SessionId, sequence: Sequence) -> Vec<u8> {
     Key::of(ANSWER).number(session.0).number(sequence.0).done()
 }
 
-/// All answers of a session.
+/// Key prefix of a session's cached replies.
 pub(crate) fn of(session: SessionId) -> Vec<u8> {
     Key::of(ANSWER).number(session.0).done()
 }
 
-/// Key of what is kept of a session.
+/// Key of a session's summary.
 pub(crate) fn answers(session: SessionId) -> Vec<u8> {
     Key::of(ANSWERS).number(session.0).done()
 }

@@ -1,4 +1,4 @@
-//! How far a table is: committed with the rows of every run of commands.
+//! A table's applied position, committed with every batch of rows.
 
 use super::Row;
 use crate::api::LogPosition;
@@ -13,7 +13,7 @@ pub(crate) const APPLIED: u8 = 0x00;
 pub(crate) struct AppliedRow {
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
-    /// The latest stamp of any command so far: stamps never go back.
+    /// The latest stamp of any command so far. Stamps never decrease.
     pub(crate) stamp: Timestamp,
 }
 

@@ -10,7 +10,7 @@ use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use serde::{Deserialize, Serialize};
 
-/// What there is one of.
+/// Cluster-wide settings, in one row.
 pub(crate) const SETTINGS: u8 = 0x20;
 /// Storage nodes.
 pub(crate) const NODE: u8 = 0x21;
@@ -25,7 +25,7 @@ pub(crate) const SERVER: u8 = 0x25;
 /// Last writable views. Feature level 2.
 pub(crate) const LAST_WRITABLE: u8 = 0x26;
 
-/// What there is one of.
+/// Cluster-wide settings and counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SettingsRow {
     /// Version of the map.
@@ -35,11 +35,11 @@ pub(crate) struct SettingsRow {
     pub(crate) min_in_sync: u32,
     /// 0 until the pool is formed.
     pub(crate) groups: u32,
-    /// The greatest session id given.
+    /// The highest session id issued.
     pub(crate) session_newest: SessionId,
-    /// The greatest volume id given.
+    /// The highest volume id issued.
     pub(crate) volume_newest: VolumeId,
-    /// The newest term in which somebody leads the volumes and removes chunks.
+    /// The newest known term of shard 1's leader, which purges and trims chunks.
     pub(crate) service_term: Term,
 }
 
@@ -49,7 +49,7 @@ impl Row for SettingsRow {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeRow {
     pub(crate) record: NodeRecord,
-    /// Whether it is to be used. The row of one that is gone stays: its id is not given again.
+    /// The node's placement state. A removed node keeps its row, so that its id is never reused.
     pub(crate) place: StoragePlace,
 }
 
@@ -59,16 +59,16 @@ impl Row for NodeRow {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupRow {
     pub(crate) view: View,
-    /// The map version that made the view.
+    /// The map version at which the view last changed.
     pub(crate) changed: MapVersion,
-    /// Disks that the group is placed on: one that returns becomes a member again. The first is the preferred primary.
+    /// The disks that the group is placed on. A returning home rejoins the view. The first is the preferred primary.
     pub(crate) homes: Vec<(NodeId, DiskId)>,
-    /// Disks that it was placed on before, whose copies count until every home is in sync.
+    /// Former homes, whose replicas count until every home is in sync.
     pub(crate) leaving: Vec<(NodeId, DiskId)>,
 }
 
 impl GroupRow {
-    /// Every disk whose copy is not to be removed.
+    /// The disks whose replicas must be kept.
     pub(crate) fn kept(&self) -> Vec<(NodeId, DiskId)> {
         self.homes.iter().chain(&self.leaving).copied().collect()
     }
@@ -76,11 +76,12 @@ impl GroupRow {
 
 impl Row for GroupRow {}
 
-/// The last view of a group that had enough members in sync to take writes. The row exists only while the group has too few.
+/// A group's last view with enough in-sync members to accept writes. Exists only while the group has too few.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastWritableRow {
     pub(crate) epoch: Epoch,
-    /// Its members in sync: each held every acknowledged write. One that the group has restarted from since is named in that incarnation.
+    /// The in-sync members, each of which held every acknowledged write. A member that the group has since restarted
+    /// from is listed with that incarnation.
     pub(crate) members: Vec<MemberId>,
 }
 
@@ -91,11 +92,11 @@ impl Row for LastWritableRow {}
 pub(crate) struct LiveRow {
     pub(crate) grant: SessionGrant,
     pub(crate) client: ClientRecord,
-    /// Drawn by the client: a repetition of its request finds this session.
+    /// Chosen by the client, so that a retry of its request finds this session.
     pub(crate) nonce: u128,
     /// The map version that opened it.
     pub(crate) opened: MapVersion,
-    /// When that was.
+    /// When it was opened.
     pub(crate) since: Timestamp,
 }
 
@@ -105,22 +106,22 @@ impl Row for LiveRow {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeEntryRow {
     pub(crate) record: VolumeRecord,
-    /// Its name is free again, and what it held is being removed.
+    /// Whether the volume's contents are being removed. Its name is already free.
     pub(crate) deleting: bool,
-    /// How often the labels were changed.
+    /// The number of label changes.
     pub(crate) labels_version: u64,
-    /// What whoever manages volumes has noted down.
+    /// Labels set by the tool that manages the volume.
     pub(crate) labels: Labels,
 }
 
 impl Row for VolumeEntryRow {}
 
-/// A metadata server, once and for ever: an id is never given again.
+/// A metadata server. The row is permanent, so that its id is never reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerRow {
     /// `HOST:PORT` of its control transport.
     pub(crate) address: String,
-    /// The life of its log, drawn when that was made; 0 until it is heard for the first time.
+    /// The incarnation of its log, drawn when the log was created. 0 until first contact.
     pub(crate) life: u64,
     pub(crate) place: ServerPlace,
 }

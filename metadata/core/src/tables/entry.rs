@@ -1,4 +1,4 @@
-//! Entries of directories: by name, and by position for listings that go on where they stopped.
+//! Directory entries, indexed by name and by position so that a listing can resume.
 
 use super::{Key, Row};
 use holdfast_types::{FileName, InodeId, VolumeId};
@@ -12,7 +12,7 @@ pub(crate) const COOKIE: u8 = 0x03;
 /// The first position: 1 and 2 are `.` and `..`.
 pub(crate) const COOKIE_FIRST: u64 = 3;
 
-/// What a name names.
+/// An entry, keyed by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryRow {
     pub(crate) inode: InodeId,
@@ -22,7 +22,7 @@ pub(crate) struct EntryRow {
 
 impl Row for EntryRow {}
 
-/// The same, found by position.
+/// An entry, keyed by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CookieRow {
     pub(crate) name: FileName,
@@ -42,7 +42,7 @@ pub(crate) fn cookie_key(volume: VolumeId, parent: InodeId, cookie: u64) -> Vec<
     Key::of(COOKIE).number(volume.0).number(parent.0).number(cookie).number(0).done()
 }
 
-/// All entries of a directory by position.
+/// Key prefix of a directory's entries by position.
 pub(crate) fn cookie_prefix(volume: VolumeId, parent: InodeId) -> Vec<u8> {
     Key::of(COOKIE).number(volume.0).number(parent.0).done()
 }

@@ -1,4 +1,4 @@
-//! An inode: attributes, and what sessions may do beyond its size.
+//! An inode's attributes and size reservations. A reservation's *bound* is the offset that a session may write up to.
 
 use std::collections::BTreeSet;
 
@@ -27,24 +27,24 @@ pub(crate) struct InodeRow {
     pub(crate) ctime: Timestamp,
     pub(crate) btime: Timestamp,
     pub(crate) generation: Generation,
-    /// Of a directory; itself for the root.
+    /// A directory's parent. The root is its own parent.
     pub(crate) parent: InodeId,
-    /// Of a directory: the next entry's position. Never goes back, so a position is never used twice.
+    /// The position of a directory's next entry. It only rises, so positions are never reused.
     pub(crate) cookie_next: u64,
     /// Bytes in this range are being removed.
     pub(crate) trim: Option<(u64, u64)>,
-    /// How far sessions may write before they ask again. Sorted by session.
+    /// Size reservations: how far each session may write without asking again. Sorted by session.
     pub(crate) bounds: Vec<(SessionId, u64)>,
-    /// Bounds that were taken back while their sessions may have had writes under way: these may be made after the trim that was to remove
-    /// them. They reserve nothing. Sorted by session.
+    /// Reservations that were revoked while their sessions may have had writes in flight. Those writes can land after
+    /// the trim meant to remove them. These entries reserve no space. Sorted by session.
     pub(crate) late: Vec<(SessionId, u64)>,
-    /// How far sessions that are over may have written. Set only while others hold bounds above the size.
+    /// How far ended sessions may have written. Set only while other sessions hold reservations above the size.
     pub(crate) stale_bound: u64,
-    /// How often a file was truncated to less than its size.
+    /// The number of truncations that shrank the file.
     pub(crate) cuts: u64,
     /// See [`Attributes::sparse`].
     pub(crate) sparse: bool,
-    /// How it is opened, and what is made in it; `None`: as its volume says.
+    /// The open policy, which new children inherit. `None` means the volume's policy.
     pub(crate) open: Option<OpenPolicy>,
     /// See [`Attributes::xattrs`].
     pub(crate) xattrs: bool,
@@ -58,17 +58,17 @@ impl InodeRow {
         self.bounds.iter().find(|(holder, _)| *holder == session).map_or(0, |(_, bound)| *bound)
     }
 
-    /// Lets a session write up to a bound, if it may not write further already. Whether it had none before.
+    /// Raises a session's reservation to at least `bound`. Returns whether the reservation is new.
     pub(crate) fn bind(&mut self, session: SessionId, bound: u64) -> bool {
         raise(&mut self.bounds, session, bound)
     }
 
-    /// Whether a session may write beyond the size, or might still.
+    /// Whether a session holds a reservation, current or revoked.
     pub(crate) fn reaches(&self, session: SessionId) -> bool {
         self.bounds.iter().chain(&self.late).any(|(holder, _)| *holder == session)
     }
 
-    /// Takes away what a session may write beyond the size, or might still. How far that was; 0 for nothing.
+    /// Removes a session's current and revoked reservations. Returns the highest bound, or 0 if it had none.
     pub(crate) fn unbind(&mut self, session: SessionId) -> u64 {
         let mut reach = 0;
         for list in [&mut self.bounds, &mut self.late] {
@@ -79,14 +79,14 @@ impl InodeRow {
         reach
     }
 
-    /// Takes all bounds back from sessions that live on.
+    /// Revokes all reservations and records them in `late`.
     pub(crate) fn take_bounds_back(&mut self) {
         for (session, bound) in std::mem::take(&mut self.bounds) {
             raise(&mut self.late, session, bound);
         }
     }
 
-    /// Sessions that may write beyond the size, or might still; each once.
+    /// The sessions with a current or revoked reservation.
     pub(crate) fn bound_sessions(&self) -> BTreeSet<SessionId> {
         self.bounds.iter().chain(&self.late).map(|(session, _)| *session).collect()
     }
@@ -98,7 +98,7 @@ impl InodeRow {
         self.size.max(bounds).max(trim).max(self.stale_bound)
     }
 
-    /// As a session sees it.
+    /// The attributes as seen by `session`.
     pub(crate) fn attributes(&self, inode: InodeId, session: SessionId) -> Attributes {
         Attributes {
             inode,
@@ -139,7 +139,7 @@ impl InodeRow {
     }
 }
 
-/// Bytes that count against a volume's limit: what a file holds, and what may be written beyond.
+/// Bytes that count against a volume's limit: a file's size, and the space reserved beyond it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Charges {
     pub(crate) bytes: u64,
@@ -152,13 +152,13 @@ impl Charges {
     }
 }
 
-/// A length in whole blocks, in bytes.
+/// Rounds a byte length up to whole blocks.
 pub(crate) fn blocks(length: u64) -> u64 {
     use holdfast_types::limits::BLOCK_BYTES;
     length.div_ceil(BLOCK_BYTES) * BLOCK_BYTES
 }
 
-/// Raises a session's bound in a list that is sorted by session, or puts it there. Whether it is new.
+/// Raises or inserts a session's bound in a list sorted by session. Returns whether it was inserted.
 fn raise(bounds: &mut Vec<(SessionId, u64)>, session: SessionId, bound: u64) -> bool {
     let found = bounds.binary_search_by_key(&session, |(holder, _)| *holder);
     match found {

@@ -1,6 +1,6 @@
-//! Shard 1's copy of the feature level. `apply` may not read another shard, so the level is raised in this shard's log too.
+//! Shard 1's copy of the feature level. `apply` may not read another shard, so this shard's log raises the level too.
 //!
-//! The row is missing at level 1.
+//! The row is absent at level 1.
 
 use super::Row;
 use crate::error::{Applied, ensure};

@@ -1,7 +1,7 @@
-//! Advisory locks: a row for each, and how many a session holds on an inode.
+//! Advisory locks: one row per lock, and one count per session and inode.
 //!
-//! A lock's key ends in its *last* byte: an owner's locks do not overlap, so those that overlap a range, or touch it, are the first ones
-//! from its start on, and are found without reading the others.
+//! A lock's key ends with its *last* byte. An owner's locks do not overlap, so a scan from the start of a range finds
+//! those that overlap or adjoin it first, without reading the others.
 
 use super::{Key, Row, number_at};
 use holdfast_types::{InodeId, SessionId, Timestamp, VolumeId};
@@ -13,16 +13,16 @@ pub(crate) const LOCK: u8 = 0x18;
 /// Inodes that a session has locks on.
 pub(crate) const LOCK_BY_SESSION: u8 = 0x19;
 
-/// Where locks see each other.
+/// The scope within which locks can conflict.
 pub(crate) type Place = (VolumeId, InodeId, LockSpace);
 
-/// A lock; the rest of it is in its key.
+/// The fields of a lock that are not in its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LockRow {
     pub(crate) start: u64,
     pub(crate) exclusive: bool,
     pub(crate) pid: u32,
-    /// When it was granted, or what was left of it: locks that touch become one.
+    /// When the lock, or its remainder, was granted. Adjacent locks are merged.
     pub(crate) since: Timestamp,
 }
 
@@ -43,12 +43,12 @@ fn space_number(space: LockSpace) -> u64 {
     }
 }
 
-/// All locks of a volume.
+/// Key prefix of a volume's locks.
 pub(crate) fn of_volume(volume: VolumeId) -> Vec<u8> {
     Key::of(LOCK).number(volume.0).done()
 }
 
-/// All locks of an inode.
+/// Key prefix of an inode's locks.
 pub(crate) fn of_inode(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(LOCK).number(volume.0).number(inode.0).done()
 }
@@ -57,17 +57,17 @@ fn in_space((volume, inode, space): Place) -> Key {
     Key::of(LOCK).number(volume.0).number(inode.0).number(space_number(space))
 }
 
-/// All locks of an inode in one space.
+/// Key prefix of an inode's locks in one space.
 pub(crate) fn of_space(place: Place) -> Vec<u8> {
     in_space(place).done()
 }
 
-/// All locks of a session in one space of an inode.
+/// Key prefix of a session's locks in one space of an inode.
 pub(crate) fn of_session(place: Place, session: SessionId) -> Vec<u8> {
     in_space(place).number(session.0).done()
 }
 
-/// All locks of an owner.
+/// Key prefix of an owner's locks.
 pub(crate) fn of_owner(place: Place, session: SessionId, owner: u64) -> Vec<u8> {
     in_space(place).number(session.0).number(owner).done()
 }
@@ -77,7 +77,7 @@ pub(crate) fn key(place: Place, session: SessionId, owner: u64, end: u64) -> Vec
     in_space(place).number(session.0).number(owner).number(end).done()
 }
 
-/// Where a lock is, from its key.
+/// The scope in a lock's key.
 pub(crate) fn place(key: &[u8]) -> Place {
     let space = if number_at(key, 2) == space_number(LockSpace::Range) { LockSpace::Range } else { LockSpace::Whole };
     (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)), space)
@@ -100,7 +100,7 @@ pub(crate) fn by_session(session: SessionId, volume: VolumeId, inode: InodeId) -
     Key::of(LOCK_BY_SESSION).number(session.0).number(volume.0).number(inode.0).done()
 }
 
-/// All counts of a session.
+/// Key prefix of a session's lock counts.
 pub(crate) fn all_by_session(session: SessionId) -> Vec<u8> {
     Key::of(LOCK_BY_SESSION).number(session.0).done()
 }

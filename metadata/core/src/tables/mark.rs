@@ -1,4 +1,4 @@
-//! Rows that say all by being there, and rows of raw bytes: extended attributes, symlinks, openers, orphans, holders of bounds.
+//! Marker rows and rows of raw bytes: extended attributes, symlinks, openers, orphans and size reservations.
 
 use super::{Key, number_at};
 use bytes::Bytes;
@@ -9,21 +9,21 @@ use holdfast_wire::open::Access;
 pub(crate) const XATTR: u8 = 0x04;
 /// Targets of symlinks.
 pub(crate) const SYMLINK: u8 = 0x05;
-/// Sessions that have an inode open, by inode; the value says for what.
+/// Sessions that have an inode open, by inode. The value gives the access mode.
 pub(crate) const OPENER: u8 = 0x06;
-/// An opener's row says so: it has the inode open for writing. Else it is empty.
+/// The value of an opener that writes. A reader's value is empty.
 pub(crate) const WRITES: &[u8] = b"w";
-/// The same, and the inode is delegated to it, since an index that follows, and since when, in whole seconds.
+/// First byte of the value of a writer with a delegation. The grant's log index and time in seconds follow.
 const DELEGATED: u8 = b'd';
-/// The same by session, with when it was opened, in whole seconds.
+/// Openers by session. The value is the time of the open, in seconds.
 pub(crate) const OPENER_BY_SESSION: u8 = 0x07;
 /// Inodes without a name that are open.
 pub(crate) const ORPHAN: u8 = 0x08;
-/// An orphan's row says so: it never had a name, and may be given one.
+/// The value of an orphan that never had a name and may be linked.
 pub(crate) const MAY_BE_NAMED: &[u8] = b"n";
-/// Inodes a session holds a bound of.
+/// Size reservations, by session.
 pub(crate) const BOUND: u8 = 0x09;
-/// There while too few servers have room on their disks for what grows.
+/// Present while too few servers have disk space for the tables to grow.
 pub(crate) const SHORT_OF_ROOM: u8 = 0x14;
 
 /// Key of an extended attribute.
@@ -31,7 +31,7 @@ pub(crate) fn xattr(volume: VolumeId, inode: InodeId, name: &[u8]) -> Vec<u8> {
     Key::of(XATTR).number(volume.0).number(inode.0).name(name).number(0).done()
 }
 
-/// All extended attributes of an inode.
+/// Key prefix of an inode's extended attributes.
 pub(crate) fn xattrs(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(XATTR).number(volume.0).number(inode.0).done()
 }
@@ -51,33 +51,33 @@ pub(crate) fn opener(volume: VolumeId, inode: InodeId, session: SessionId) -> Ve
     Key::of(OPENER).number(volume.0).number(inode.0).number(session.0).done()
 }
 
-/// All openers of an inode.
+/// Key prefix of an inode's openers.
 pub(crate) fn openers(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(OPENER).number(volume.0).number(inode.0).done()
 }
 
-/// An opener's session, and what for, from its row.
+/// Decodes an opener's session and access mode.
 pub(crate) fn held(key: &[u8], value: &[u8]) -> (SessionId, Access) {
     (opener_in(key), if value.is_empty() { Access::Read } else { Access::Write })
 }
 
-/// An opener's row to which an inode is delegated.
+/// The value of an opener that holds a delegation.
 pub(crate) fn delegated(since: LogIndex, stamp: Timestamp) -> Bytes {
     std::iter::once(DELEGATED).chain(since.0.to_be_bytes()).chain(stamp.seconds.to_be_bytes()).collect()
 }
 
-/// Since when an inode is delegated to an opener, from its row.
+/// The index at which an opener's delegation was granted, if it holds one.
 pub(crate) fn delegated_since(value: &[u8]) -> Option<LogIndex> {
     let since = value.first_chunk::<9>().filter(|row| row[0] == DELEGATED)?.last_chunk::<8>()?;
     Some(LogIndex(u64::from_be_bytes(*since)))
 }
 
-/// What a row of an opener by session says.
+/// The value of a row in `OPENER_BY_SESSION`.
 pub(crate) fn opened_at(stamp: Timestamp) -> Bytes {
     Bytes::copy_from_slice(&stamp.seconds.to_be_bytes())
 }
 
-/// When it was, from the end of such a row, or of one that says that an inode is delegated.
+/// The time at the end of an `opened_at` or `delegated` value.
 pub(crate) fn stamp_of(value: &[u8]) -> Option<Timestamp> {
     let seconds = i64::from_be_bytes(*value.last_chunk::<8>()?);
     Some(Timestamp { seconds, nanos: 0 })
@@ -98,7 +98,7 @@ pub(crate) fn opened(session: SessionId, volume: VolumeId, inode: InodeId) -> Ve
     Key::of(OPENER_BY_SESSION).number(session.0).number(volume.0).number(inode.0).done()
 }
 
-/// All that a session has open.
+/// Key prefix of a session's open inodes.
 pub(crate) fn opened_by(session: SessionId) -> Vec<u8> {
     Key::of(OPENER_BY_SESSION).number(session.0).done()
 }
@@ -108,27 +108,27 @@ pub(crate) fn orphan(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(ORPHAN).number(volume.0).number(inode.0).done()
 }
 
-/// Key of a bound's holder.
+/// Key of a session's size reservation.
 pub(crate) fn bound(session: SessionId, volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(BOUND).number(session.0).number(volume.0).number(inode.0).done()
 }
 
-/// All bounds of a session.
+/// Key prefix of a session's size reservations.
 pub(crate) fn bounds_of(session: SessionId) -> Vec<u8> {
     Key::of(BOUND).number(session.0).done()
 }
 
-/// In a row of the service's: who was writing, and has ended.
+/// The value of a reservation that the service took over: the ended session that was writing.
 pub(crate) fn writer(session: SessionId) -> Bytes {
     Bytes::copy_from_slice(&session.0.to_be_bytes())
 }
 
-/// The same, from its row.
+/// Decodes a `writer` value.
 pub(crate) fn writer_of(value: &[u8]) -> SessionId {
     value.try_into().map_or(SessionId::NONE, |bytes| SessionId(u64::from_be_bytes(bytes)))
 }
 
-/// All bounds of a session within a volume.
+/// Key prefix of a session's size reservations in one volume.
 pub(crate) fn bounds_in(session: SessionId, volume: VolumeId) -> Vec<u8> {
     Key::of(BOUND).number(session.0).number(volume.0).done()
 }

@@ -1,6 +1,6 @@
-//! Who votes in a shard, and who only listens: raft's configuration as of the applied index, committed with the rows.
+//! A shard's voters and learners: the Raft configuration at the applied index, committed with the rows.
 //!
-//! A table without this row is of a server that was there when the cluster was made, and nothing has changed since.
+//! If the row is absent, the server is a founder and the membership has never changed.
 
 use super::Row;
 use raft::eraftpb::ConfState;
@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 /// The only key.
 pub(crate) const MEMBERS: u8 = 0x13;
 
-/// See the module.
+/// The Raft configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembersRow {
     pub(crate) voters: Vec<u64>,
     pub(crate) learners: Vec<u64>,
-    /// While two configurations hold: the voters of the older one.
+    /// During joint consensus, the voters of the old configuration.
     pub(crate) voters_outgoing: Vec<u64>,
-    /// Voters of the older one that only listen afterwards.
+    /// Outgoing voters that become learners.
     pub(crate) learners_next: Vec<u64>,
     pub(crate) auto_leave: bool,
 }
@@ -24,7 +24,7 @@ pub(crate) struct MembersRow {
 impl Row for MembersRow {}
 
 impl MembersRow {
-    /// Raft has them in no order of its own; rows are the same on every server.
+    /// Sorts Raft's unordered lists, so that the row is identical on every server.
     pub(crate) fn of(state: &ConfState) -> Self {
         let sorted = |list: &[u64]| {
             let mut list = list.to_vec();

@@ -1,20 +1,20 @@
-//! Rows and their keys, a file per record type.
+//! Rows and their keys, one file per record type.
 //!
-//! A key is the table's byte, then numbers big-endian (so that order of keys is order of numbers), then names; rows of the
-//! namespace end in a snapshot number, 0 today. A value is one version byte and postcard.
+//! A key is the table's byte, then big-endian numbers (so that keys sort numerically), then names. Namespace keys end
+//! with a snapshot number, currently always 0. A value is one version byte followed by postcard.
 //!
 //! | byte | shard | key after it | row |
 //! | --- | --- | --- | --- |
-//! | 0x00 | both | – | [`applied::AppliedRow`]: how far the table is |
+//! | 0x00 | both | – | [`applied::AppliedRow`]: the applied position |
 //! | 0x01 | 1 | volume, inode, snapshot | [`inode::InodeRow`] |
 //! | 0x02 | 1 | volume, parent, name, snapshot | [`entry::EntryRow`] |
 //! | 0x03 | 1 | volume, parent, cookie, snapshot | [`entry::CookieRow`] |
 //! | 0x04 | 1 | volume, inode, name, snapshot | extended attribute: raw bytes |
 //! | 0x05 | 1 | volume, inode, snapshot | symlink target: raw bytes |
-//! | 0x06 | 1 | volume, inode, session | opener: empty, or `w` if it writes, or `d`, an index and when, if the inode is delegated to it |
-//! | 0x07 | 1 | session, volume, inode | the same, by session: when it was opened |
+//! | 0x06 | 1 | volume, inode, session | opener: empty (reader), `w` (writer), or `d`, index and time (delegation) |
+//! | 0x07 | 1 | session, volume, inode | opener by session: the time of the open |
 //! | 0x08 | 1 | volume, inode | orphan: empty, or `n` if it may be given a name |
-//! | 0x09 | 1 | session, volume, inode | the session holds a bound on the inode: empty |
+//! | 0x09 | 1 | session, volume, inode | size reservation: empty |
 //! | 0x0a | 1 | volume, inode, generation | [`purge::PurgeRow`] |
 //! | 0x0b | 1 | volume, inode | [`purge::TrimRow`] |
 //! | 0x0c | 1 | volume | [`volume::VolumeRow`] (hot) |
@@ -25,7 +25,7 @@
 //! | 0x11 | 1 | – | [`session::EndedFloorRow`] (hot) |
 //! | 0x12 | 1 | volume | [`volume::DroppedRow`] (hot) |
 //! | 0x13 | both | – | [`members::MembersRow`]: the shard's raft configuration |
-//! | 0x14 | 1 | – | too few servers have room: empty (hot) |
+//! | 0x14 | 1 | – | too few servers have disk space: empty (hot) |
 //! | 0x15 | 1 | volume, instance | [`session::GenerationRow`] |
 //! | 0x16 | 1 | – | [`level::LevelRow`] (hot) |
 //! | 0x18 | 1 | volume, inode, space, session, owner, last byte | [`lock::LockRow`] |
@@ -70,7 +70,7 @@ pub(crate) fn is_hot(key: &[u8]) -> bool {
     key.first().is_some_and(|first| HOT.contains(first))
 }
 
-/// Why bytes are not the row that was expected.
+/// Why a row cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowError {
     /// Written by a newer release.
@@ -86,7 +86,7 @@ pub(crate) trait Row: Serialize + DeserializeOwned {
     /// Version written by this build; older ones are converted in `decode` when there are any.
     const VERSION: u8 = 1;
 
-    /// Its bytes.
+    /// Encodes the row.
     fn encode(&self) -> Bytes {
         let mut buffer = Vec::with_capacity(64);
         buffer.push(Self::VERSION);
@@ -94,7 +94,7 @@ pub(crate) trait Row: Serialize + DeserializeOwned {
         postcard::to_extend(self, buffer).expect("rows always encode").into()
     }
 
-    /// From its bytes.
+    /// Decodes a row.
     fn decode(bytes: &[u8]) -> Result<Self, RowError> {
         match bytes.split_first() {
             Some((&version, rest)) if version == Self::VERSION => Ok(postcard::from_bytes(rest)?),
@@ -108,26 +108,26 @@ pub(crate) trait Row: Serialize + DeserializeOwned {
 pub(crate) struct Key(Vec<u8>);
 
 impl Key {
-    /// Of a table.
+    /// Starts a key in `table`.
     pub(crate) fn of(table: u8) -> Self {
         let mut bytes = Vec::with_capacity(33);
         bytes.push(table);
         Self(bytes)
     }
 
-    /// One more number.
+    /// Appends a number.
     pub(crate) fn number(mut self, number: u64) -> Self {
         self.0.extend_from_slice(&number.to_be_bytes());
         self
     }
 
-    /// A name.
+    /// Appends a name.
     pub(crate) fn name(mut self, name: &[u8]) -> Self {
         self.0.extend_from_slice(name);
         self
     }
 
-    /// The bytes.
+    /// Returns the key's bytes.
     pub(crate) fn done(self) -> Vec<u8> {
         self.0
     }
@@ -141,7 +141,7 @@ pub(crate) fn number_at(key: &[u8], position: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// Asserts that a row comes back as it was, and that another version is refused.
+/// Asserts that a row survives a round trip, and that an unknown version is refused.
 #[cfg(test)]
 pub(crate) fn assert_round_trip<R: Row + PartialEq + std::fmt::Debug>(row: R) {
     let bytes = row.encode();

@@ -1,4 +1,4 @@
-//! Chunks that are to go: whole generations of inodes, and ends of files that were cut.
+//! The queues of chunks to remove: whole generations of inodes, and the tails of truncated files.
 
 use super::{Key, Row, number_at};
 use holdfast_types::{Generation, InodeId, VolumeId};
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 /// Generations to be purged.
 pub(crate) const PURGE: u8 = 0x0a;
-/// Files whose end is to be cut.
+/// Files to be trimmed.
 pub(crate) const TRIM: u8 = 0x0b;
 
-/// A generation of an inode that nobody uses any more.
+/// An inode generation that is no longer in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgeRow {
     /// No byte was written at or above it.
@@ -18,7 +18,7 @@ pub(crate) struct PurgeRow {
 
 impl Row for PurgeRow {}
 
-/// A range of a file that is to go; as in its inode.
+/// A byte range to remove from a file. Matches the inode's `trim`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrimRow {
     pub(crate) generation: Generation,
@@ -33,17 +33,17 @@ pub(crate) fn purge(volume: VolumeId, inode: InodeId, generation: Generation) ->
     Key::of(PURGE).number(volume.0).number(inode.0).number(generation.0).done()
 }
 
-/// What such a key names.
+/// Decodes a purge key.
 pub(crate) fn purge_of(key: &[u8]) -> (VolumeId, InodeId, Generation) {
     (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)), Generation(number_at(key, 2)))
 }
 
-/// Key of a file to be cut.
+/// Key of a file to be trimmed.
 pub(crate) fn trim(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(TRIM).number(volume.0).number(inode.0).done()
 }
 
-/// What such a key names.
+/// Decodes a trim key.
 pub(crate) fn trim_of(key: &[u8]) -> (VolumeId, InodeId) {
     (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))
 }

@@ -1,4 +1,4 @@
-//! Sessions attached to a volume, and those that are over.
+//! Attached and ended sessions.
 
 use super::{Key, Row};
 use holdfast_types::{InstanceGeneration, SessionId, Timestamp, VolumeId};
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 /// Attached sessions.
 pub(crate) const SESSION: u8 = 0x0d;
-/// Sessions that are over.
+/// Ended sessions.
 pub(crate) const ENDED: u8 = 0x10;
-/// Sessions at or below the floor that are not attached are over, too.
+/// Sessions at or below this floor have ended unless they are attached.
 pub(crate) const ENDED_FLOOR: u8 = 0x11;
 
-/// The least generation of an instance that is let in.
+/// The lowest admitted generation of each instance.
 pub(crate) const GENERATION: u8 = 0x15;
 
 /// Life of a session in this shard.
@@ -24,21 +24,21 @@ pub(crate) const GENERATION: u8 = 0x15;
 pub(crate) enum Phase {
     /// Alive.
     Attached,
-    /// Over for everybody, but storage nodes may not know it yet: what it held is given to nobody.
+    /// Ended, but storage nodes may not enforce the fence yet, so its resources are not released.
     Ending {
-        /// Why, for its user.
+        /// The reason, shown to the user.
         reason: String,
     },
 }
 
-/// The last thing a session was told to act upon. Older ones need not be kept: the last one says what to do now.
+/// The last event sent to a session. Each event supersedes the earlier ones, so only the last is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Told {
     /// Nothing yet.
     Nothing,
-    /// Stop caching; not answered while `caching` is set.
+    /// Release the volume lease. Unacknowledged while `caching` is set.
     Stop,
-    /// Start caching.
+    /// The volume lease is granted.
     Start,
 }
 
@@ -49,19 +49,19 @@ pub(crate) struct SessionRow {
     pub(crate) client: ClientRecord,
     pub(crate) read_only: bool,
     pub(crate) phase: Phase,
-    /// It may cache: it is alone, or has been told to stop and has not answered.
+    /// Whether it holds the volume lease, including while a recall is unacknowledged.
     pub(crate) caching: bool,
     /// Number of the last event.
     pub(crate) event: u64,
     /// What the last event was.
     pub(crate) told: Told,
-    /// Since when it counts as silent, if it does: it loses nothing until somebody wants what it holds, or a day has passed.
+    /// When the session was parked. It loses nothing until another session needs what it holds, or a day passes.
     pub(crate) parked: Option<Timestamp>,
 }
 
 impl Row for SessionRow {}
 
-/// A session that is over.
+/// An ended session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedRow {
     pub(crate) reason: String,
@@ -77,7 +77,7 @@ pub(crate) struct EndedFloorRow {
 
 impl Row for EndedFloorRow {}
 
-/// The least generation of an instance that is let in: the greatest that was ever let in or asked for.
+/// An instance's lowest admitted generation: the highest that was ever admitted or requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GenerationRow {
     pub(crate) least: InstanceGeneration,
@@ -92,7 +92,7 @@ pub(crate) fn generation(volume: VolumeId, instance: &str) -> Vec<u8> {
     Key::of(GENERATION).number(volume.0).name(instance.as_bytes()).done()
 }
 
-/// All instances of a volume.
+/// Key prefix of a volume's instances.
 pub(crate) fn generations(volume: VolumeId) -> Vec<u8> {
     Key::of(GENERATION).number(volume.0).done()
 }
@@ -102,7 +102,7 @@ pub(crate) fn key(session: SessionId) -> Vec<u8> {
     Key::of(SESSION).number(session.0).done()
 }
 
-/// Key of one that is over.
+/// Key of an ended session.
 pub(crate) fn ended(session: SessionId) -> Vec<u8> {
     Key::of(ENDED).number(session.0).done()
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Volumes that have a namespace here.
 pub(crate) const VOLUME: u8 = 0x0c;
-/// Volumes deleted, for ever: their ids are not reused.
+/// Deleted volumes. The rows are permanent, so that ids are not reused.
 pub(crate) const DROPPED: u8 = 0x12;
 
 /// A volume's namespace.
@@ -16,27 +16,27 @@ pub(crate) struct VolumeRow {
     pub(crate) record: VolumeRecord,
     /// The next inode's number.
     pub(crate) inode_next: InodeId,
-    /// Sum of `InodeRow::charges().bytes`. Wider than one file's: two of the longest files are more than 64 bits count.
+    /// Sum of `InodeRow::charges().bytes`. Two files of maximum size would overflow 64 bits.
     pub(crate) bytes_used: u128,
     /// Inodes, orphans too.
     pub(crate) inodes_used: u64,
     /// Sum of `InodeRow::charges().granted`.
     pub(crate) bytes_granted: u128,
-    /// No inode gets a new generation at or below it: storage nodes may hold chunks of such, which a backup that was restored knows
-    /// nothing of.
+    /// New generations are always above this floor. After a restore, storage nodes may hold chunks of lower generations
+    /// that the backup does not know.
     pub(crate) generation_floor: Generation,
 }
 
 impl Row for VolumeRow {}
 
-/// How far the deletion of a volume is.
+/// The progress of a volume's deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DroppedRow {
-    /// Its rows go, some at a time.
+    /// Its rows are being removed in batches.
     Rows,
-    /// Its chunks go.
+    /// Its chunks are being removed.
     Chunks,
-    /// All is gone.
+    /// The deletion is complete.
     Done,
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn key(volume: VolumeId) -> Vec<u8> {
     Key::of(VOLUME).number(volume.0).done()
 }
 
-/// Key of a dropped one.
+/// Key of a dropped volume.
 pub(crate) fn dropped(volume: VolumeId) -> Vec<u8> {
     Key::of(DROPPED).number(volume.0).done()
 }

@@ -1,9 +1,9 @@
-//! Exactly once: a retry gets the first answer.
+//! The reply cache, which makes mutations exactly-once: a retry gets the first reply.
 //!
-//! * The first answer of a sequence is kept until the session says that it has everything below some sequence above it.
-//! * A sequence below that floor is refused: it was answered, and its caller is gone.
-//! * A session that confirms nothing is held back before its answers grow without bound.
-//! * An aborted sequence has an answer like any other: a copy of its mutation that comes late changes nothing.
+//! * A sequence's first reply is kept until the session raises its floor above that sequence.
+//! * A sequence below the floor is refused: it was answered, and its caller is gone.
+//! * A session that acknowledges nothing gets backpressure, so that its cache stays bounded.
+//! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
@@ -37,7 +37,7 @@ fn ended_reason(txn: &Txn<'_>, session: SessionId) -> Applied<String> {
     Ok(row.map_or_else(|| format!("session {session} is not attached"), |row| row.reason))
 }
 
-/// Applies a mutation, or finds its first answer. `None`: it is aborted, unless it was applied before.
+/// Applies a mutation or returns its cached reply. `None` aborts the sequence unless it was already applied.
 pub(crate) fn mutate(
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
@@ -56,9 +56,9 @@ pub(crate) fn mutate(
         txn.put(answer::answers(session), &kept);
         return Ok(output(first, true));
     }
-    // The lowest one without an answer is always made: only when it is answered the session can say that it has the others.
+    // Always admit the lowest unanswered sequence: the session cannot raise its floor until it has that reply.
     if kept.count as usize >= answers_max(mutation) && sequence != kept.floor {
-        // One that others have overtaken may be the next lowest.
+        // A sequence that later ones have overtaken may be the next lowest.
         let later = KeyRange::between(key.clone(), answer::key(session, Sequence(u64::MAX)));
         if kept.count as usize >= 3 * ANSWERS_PER_SESSION_MAX || txn.range(later, 1)?.is_empty() {
             return Err(Fail::Unkept(MetadataError::Backpressure));
@@ -81,10 +81,10 @@ pub(crate) fn mutate(
     Ok(output(first, false))
 }
 
-/// Answers beyond which a mutation is held back.
+/// The number of cached replies at which a mutation gets backpressure.
 fn answers_max(mutation: Option<&Mutation>) -> usize {
     match mutation {
-        // What others wait for goes on when the session waits for others itself.
+        // Other sessions may wait for these, so they must proceed even while this session waits for others.
         Some(
             Mutation::Publish { .. }
             | Mutation::Reserve { .. }
@@ -92,19 +92,19 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::ReturnDelegation { .. },
         ) => 2 * ANSWERS_PER_SESSION_MAX,
         Some(_) => ANSWERS_PER_SESSION_MAX,
-        // The session may be waiting for nothing but this one before it says that it has the others.
+        // The session may need only this abort before it can raise its floor.
         None => 3 * ANSWERS_PER_SESSION_MAX,
     }
 }
 
-/// Applies a mutation that has no answer yet. What the namespace refuses has changed nothing.
+/// Applies a mutation that has no cached reply. A namespace error rolls back its changes.
 fn apply(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
     (session, row): (SessionId, &SessionRow),
     mutation: &Mutation,
 ) -> Applied<Result<Outcome, NamespaceError>> {
-    // What a read-only session may do leaves no trace in what others read.
+    // A read-only session may send only mutations that do not change what others read.
     let harmless = matches!(
         mutation,
         Mutation::Open { .. } | Mutation::Close { .. } | Mutation::SetLock { .. } | Mutation::ReturnDelegation { .. }
@@ -134,7 +134,7 @@ fn output(first: AnswerRow, repeated: bool) -> Output {
     Output { at: first.applied, result, repeated }
 }
 
-/// Drops the answers that the session has.
+/// Drops the replies that the session has acknowledged.
 fn forget(txn: &mut Txn<'_>, session: SessionId, kept: &mut AnswersRow, below: Sequence) -> Applied<()> {
     if below <= kept.floor {
         return Ok(());
@@ -148,7 +148,7 @@ fn forget(txn: &mut Txn<'_>, session: SessionId, kept: &mut AnswersRow, below: S
     Ok(())
 }
 
-/// The deliberate bug: answers go although nobody said that he has them.
+/// Injected bug: drops replies that the session has not acknowledged.
 fn purge_early(txn: &mut Txn<'_>, session: SessionId, kept: &mut AnswersRow, below: Sequence) -> Applied<()> {
     let range = KeyRange::between(answer::key(session, kept.floor), answer::key(session, below));
     for (key, _) in txn.range(range, usize::MAX)? {

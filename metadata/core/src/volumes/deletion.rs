@@ -1,4 +1,4 @@
-//! A deleted volume's rows go in bounded steps, then its chunks, and then shard 0 forgets it.
+//! Volume deletion: the rows are removed in bounded steps, then the chunks, and then shard 0 forgets the volume.
 //!
 //! ```text
 //! (in use) ──DropVolume──▶ Rows ──DropStep…──▶ Chunks ──Dropped──▶ Done

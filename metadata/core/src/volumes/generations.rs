@@ -1,8 +1,8 @@
-//! Generations of instances: the same container or pod, in its next life.
+//! Instance generations, which order the successive starts of one container or pod.
 //!
 //! ```text
-//! orchestrator: publish on B ──RaiseGeneration(g)──▶ row = g, sessions below g ending ──fenced──▶ Done: nobody of before changes a byte
-//! mount on B:   Attach(g) is let in; Attach(below g), of a host that wakes up late, is Superseded, whoever is attached then
+//! orchestrator: RaiseGeneration(g) ──▶ row = g, sessions below g end ──fenced──▶ Done: none of them can write
+//! mount:        Attach(g) is admitted; a late Attach(below g) is Superseded, even if no session is attached
 //! ```
 
 use super::takeovers::superseded;
@@ -15,17 +15,17 @@ use crate::txn::Txn;
 use holdfast_types::{InstanceGeneration, SessionId, VolumeId};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 
-/// Instances of a volume that are remembered. Beyond that the one that was raised longest ago, and is not attached, is forgotten: who
-/// names every life of a container anew needs no memory of the old names, for nobody comes with one again.
+/// Instances remembered per volume. Beyond that, the unattached one raised longest ago is forgotten. An orchestrator
+/// that gives each start of a container a new name never reuses the old names, so they need no record.
 const KEPT: usize = 4096;
 
-/// The least generation of an instance that is let in.
+/// An instance's lowest admitted generation.
 fn least(txn: &Txn<'_>, volume: VolumeId, instance: &str) -> Applied<InstanceGeneration> {
     let row: Option<GenerationRow> = txn.get(&session::generation(volume, instance))?;
     Ok(row.map_or(InstanceGeneration(0), |row| row.least))
 }
 
-/// Refuses a client whose instance lives on in a greater generation, or has.
+/// Refuses a client whose instance has reached a higher generation.
 pub(super) fn admits(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord) -> Applied<()> {
     if client.instance.is_empty() {
         return Ok(());
@@ -34,7 +34,7 @@ pub(super) fn admits(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord) -> 
     if by > client.instance_generation { Err(Fail::Unkept(MetadataError::Superseded { by })) } else { Ok(()) }
 }
 
-/// None below this generation is let in from now on.
+/// Refuses lower generations of the instance from now on.
 pub(super) fn raise(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
@@ -44,7 +44,7 @@ pub(super) fn raise(
 ) -> Applied<()> {
     let key = session::generation(id, instance);
     let known: Option<GenerationRow> = txn.get(&key)?;
-    // What is noted down of a volume goes with it, and is not noted down after that.
+    // A volume's generation rows are deleted with it, and must not be written afterwards.
     let gone = txn.get_raw(&volume::dropped(id))?.is_some();
     if gone || known.is_some_and(|row| row.least >= generation) || generation == InstanceGeneration(0) {
         return Ok(());
@@ -56,12 +56,12 @@ pub(super) fn raise(
     Ok(())
 }
 
-/// Whether a client is an earlier life of an instance.
+/// Whether a client is an earlier generation of an instance.
 pub(super) fn is_lesser(client: &ClientRecord, instance: &str, generation: InstanceGeneration) -> bool {
     client.instance == instance && client.instance_generation < generation
 }
 
-/// As asked for by an orchestrator: those that are attached are over as well.
+/// Raises the generation at an orchestrator's request, and ends the attached sessions of lower generations.
 pub(super) fn raise_and_end(
     txn: &mut Txn<'_>,
     context: &Context<'_>,

@@ -1,5 +1,5 @@
-//! Who has an inode open, in memory or locked, and who waits for that: for administrators. From the tables, which all servers have, and the
-//! leader's memory.
+//! Reports to administrators which sessions have an inode open, leased or locked, and which are waiting. Combines the
+//! replicated tables with the leader's in-memory state.
 
 use crate::api::TICK;
 use crate::core::MetadataCore;
@@ -17,7 +17,7 @@ use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::NamespaceError;
 use holdfast_wire::open::OpenPolicy;
 
-/// Inodes with locks that are told at once.
+/// Maximum locked inodes in one answer.
 const INODES_MAX: usize = 100;
 
 fn locked(space: LockSpace, lock: &HeldLock) -> Holding {
@@ -29,13 +29,13 @@ fn milliseconds(ticks: u64) -> u32 {
 }
 
 impl MetadataCore {
-    /// Of the inode that a path leads to.
+    /// The holders of the inode at `path`.
     pub(super) fn holders(&self, volume: VolumeId, path: &[FileName]) -> Result<Vec<Holders>, MetadataError> {
         self.look(|txn| {
             let alone = self.alone(volume);
             let mut inode = InodeId::ROOT;
             if txn.get_raw(&inode::key(volume, inode))?.is_none() {
-                // Nobody has ever mounted it.
+                // The volume was never mounted.
                 return Ok(Vec::new());
             }
             for name in path {
@@ -43,7 +43,7 @@ impl MetadataCore {
                 match (entry, alone) {
                     (Some(entry), _) => inode = entry.inode,
                     (None, None) => return Err(NamespaceError::NotFound.into()),
-                    // It may have been made there, and not be told yet.
+                    // The holder of the volume lease may have created it without committing it yet.
                     (None, Some(alone)) => {
                         let (inode, open, wanted) = (InodeId(0), OpenPolicy::default(), Vec::new());
                         return Ok(vec![Holders { inode, open, held: vec![alone], wanted }]);
@@ -63,7 +63,7 @@ impl MetadataCore {
         })
     }
 
-    /// Of all inodes that have any, after one of them.
+    /// The holders of the locked inodes that follow `after`.
     pub(super) fn locks(&self, volume: VolumeId, after: InodeId, limit: u32) -> Result<Vec<Holders>, MetadataError> {
         self.look(|txn| {
             let mut found: Vec<Holders> = Vec::new();
@@ -76,7 +76,7 @@ impl MetadataCore {
             }
             let told = |found: &[Holders]| found.iter().map(|one| one.held.len() + one.wanted.len()).sum::<usize>();
             while found.len() < (limit as usize).clamp(1, INODES_MAX) && told(&found) < HOLDERS_MAX {
-                // Longer than the key that all of the next inode's begin with, theirs come after it.
+                // The next inode's lock keys extend this prefix, so they sort after it.
                 let from = lock::of_inode(volume, InodeId(after.0.saturating_add(1)));
                 let next = txn.prefix_after(lock::of_volume(volume), from, 1)?;
                 let Some((key, _)) = next.first() else { break };
@@ -87,12 +87,12 @@ impl MetadataCore {
         })
     }
 
-    /// What a session has for as long as it lives.
+    /// Describes something that is held for as long as the session lives.
     fn held(&self, session: SessionId, what: Holding, since: Option<Timestamp>) -> Held {
         Held { session, what, since, left_ms: milliseconds(self.ticks_left(session)) }
     }
 
-    /// Who has an inode open, and to himself.
+    /// The sessions that have an inode open or delegated.
     fn openers(&self, txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Vec<Held>> {
         let mut held = Vec::new();
         for (key, value) in txn.prefix(mark::openers(volume, inode), HOLDERS_MAX)? {
@@ -106,7 +106,7 @@ impl MetadataCore {
         Ok(held)
     }
 
-    /// Who answers from memory what is said of an inode.
+    /// The sessions with a read lease on an inode.
     fn keepers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = Held> + '_ {
         let keepers = self.volumes_lead.leases.keepers((volume, inode), self.ticks).take(HOLDERS_MAX);
         let ago = |ticks: u64| {
@@ -121,14 +121,14 @@ impl MetadataCore {
         })
     }
 
-    /// Who has a volume alone, whether it says anything or not.
+    /// The holder of the volume lease, even if it is silent.
     fn alone(&self, volume: VolumeId) -> Option<Held> {
         let mut sessions = self.volumes.machine.sessions().iter();
         let alone = sessions.find(|(_, row)| row.volume == volume && row.caching).map(|(session, _)| *session);
         alone.map(|session| self.held(session, Holding::Alone, None))
     }
 
-    /// What is locked of an inode, and waited for.
+    /// An inode's held and awaited locks.
     fn lockers(&self, txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Holders> {
         let row = find_inode(txn, volume, inode)?;
         let mut held = Vec::new();

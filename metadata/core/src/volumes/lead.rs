@@ -1,6 +1,6 @@
-//! What shard 1's leader does beside applying: requests, reads, and what becomes of each.
+//! The work of shard 1's leader: requests, reads, and their completion.
 //!
-//! Everything here is in memory and begins afresh with every leader; what must survive is in the log.
+//! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
 use super::answers::live;
 use super::changes::{Asked, Delayed};
@@ -33,23 +33,23 @@ const SHARD: ShardId = ShardId::VOLUMES;
 /// What a proposed command is for.
 #[derive(Debug)]
 enum Purpose {
-    /// A mutation: all who asked for it are in `mutations`. `change`: what of it sessions might keep.
+    /// A mutation, whose waiters are in `mutations`. `change` is the part that sessions may have cached.
     Mutation { session: SessionId, sequence: Sequence, again: Option<Box<VolumesCommand>>, change: Option<Box<Change>> },
-    /// Its answer goes to somebody.
+    /// Its result answers a request.
     Answer(Asker),
     /// An attach, which may have to wait again.
     Attach(SessionId),
     /// A generation was raised.
     Raise(Waiter, Superseded),
-    /// The end of a session: it is waited for until all that it held is free.
+    /// The end of a session. The caller waits until its resources are released.
     End(Leaving),
-    /// A parked session is heard again, and renews.
+    /// Unparks a session that is renewing.
     Revive(Waiter, SessionId, u64, bool),
-    /// Of the leader's own making.
+    /// The leader's own work.
     Own(Work),
 }
 
-/// Commands of the leader's own, of which one of a kind is in flight at a time.
+/// The kinds of the leader's own commands. At most one of each kind is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Work {
     Recall(SessionId),
@@ -74,11 +74,11 @@ pub(super) enum ReadFor {
         seen: u64,
         wait: bool,
     },
-    /// What administrators ask of the tables, outside of any session.
+    /// An administrator's query of the tables, outside any session.
     Inspection(Waiter, Request),
 }
 
-/// A mutation that waits until bytes of a file are gone.
+/// A reservation that waits for a trim, or for another session's reservation to end.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) session: SessionId,
@@ -87,29 +87,29 @@ pub(super) struct Held {
     pub(super) since: Instant,
 }
 
-/// The leader's memory.
+/// The in-memory state of shard 1's leader.
 #[derive(Debug, Default)]
 pub(crate) struct VolumesLead {
     purposes: BTreeMap<Token, Purpose>,
     reads: BTreeMap<Token, ReadFor>,
-    /// Who waits for a mutation's answer; a retry joins.
+    /// The requests waiting for each mutation's answer. A retry joins them.
     pub(super) mutations: BTreeMap<(SessionId, Sequence), Vec<Waiter>>,
     pub(super) held: Vec<Held>,
     pub(super) held_reads: Vec<(Waiter, SessionId, InodeId)>,
     pub(super) leases: Leases,
     pub(super) delegations: Delegations,
-    /// Mutations that wait until others have forgotten what they change, in the order of asking.
+    /// Mutations that wait for a lease recall, in arrival order.
     pub(super) delayed: Vec<Delayed>,
-    /// Versions of limits that are known to hold here.
+    /// The version of each volume's limits that this shard has applied.
     limits: BTreeMap<VolumeId, u64>,
-    /// Who waits for a lock.
+    /// Requests waiting for a lock.
     pub(super) lock_waits: LockWaits,
-    /// Who waits until a file is not open elsewhere.
+    /// Requests waiting for a conflicting open to end.
     pub(super) open_waits: Vec<OpenWait>,
-    /// Whose locks somebody was refused for, who that was, and when last, in ticks.
+    /// For each lock holder that caused a refusal: the refused session, and the tick of the last refusal.
     pub(super) locks_wanted: BTreeMap<SessionId, (SessionId, u64)>,
     in_flight: BTreeSet<Work>,
-    /// Since when this server leads, in ticks; `None` while it does not.
+    /// The tick at which this server became leader, or `None` if it does not lead.
     pub(super) since: Option<u64>,
     pub(super) waiting: Waiting,
     pub(super) takeovers: Takeovers,
@@ -117,7 +117,7 @@ pub(crate) struct VolumesLead {
 }
 
 impl VolumesLead {
-    /// Whether a command of a kind is on its way.
+    /// Whether a command of this kind is in flight.
     pub(super) fn is_busy(&self, work: Work) -> bool {
         self.in_flight.contains(&work)
     }
@@ -147,7 +147,7 @@ impl MetadataCore {
             }
             Request::Query(query) => self.volumes_read(ReadFor::Query(waiter, session, query)),
             Request::Renew { seen, wait, recalled, unused } => {
-                // Who does not know this leader is to hear of it at once: others may wait for that.
+                // Answer at once if the session does not know this leader yet: other sessions may be waiting for that.
                 let wait = self.renew_leases(session, term, recalled, &unused) && wait;
                 let parked = self.volumes.machine.sessions().get(&session).is_some_and(|row| row.parked.is_some());
                 if parked {
@@ -172,11 +172,11 @@ impl MetadataCore {
         }
     }
 
-    /// An administrator's fence holds for names as well as for bytes once this is applied, whenever shard 0 is heard of here. It is answered when
-    /// others can have what the session held.
+    /// Ends a session for an administrator. Once applied, the fence covers the namespace as well as data, however far
+    /// this server's shard 0 lags. Answers when the session's resources are released.
     fn end_session(&mut self, waiter: Waiter, session: SessionId) {
         if session > self.cluster.machine.settings.session_newest {
-            // A later session must not be over before it begins.
+            // A future session must not be ended before it begins.
             let reason = format!("session {session} is not known here yet; ask again");
             return self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
         }
@@ -213,7 +213,7 @@ impl MetadataCore {
         self.change(asked);
     }
 
-    /// Nobody keeps what it changes.
+    /// Proposes a mutation. No other session may still cache what it changes.
     pub(super) fn propose_mutation(&mut self, asked: Asked, change: Option<Change>) {
         let Asked { session, sequence, command, .. } = asked;
         let may_wait = matches!(command, VolumesCommand::Mutate { mutation: Mutation::Reserve { .. }, .. });
@@ -225,7 +225,7 @@ impl MetadataCore {
         self.propose_volumes(Purpose::Mutation { session, sequence, again, change }, command);
     }
 
-    /// The deliberate bug: what the answer will probably be.
+    /// Injected bug: answers with the predicted result.
     fn answer_too_early(&mut self, key: (SessionId, Sequence), command: &VolumesCommand) {
         if let Some(output) = self.volumes.foresee(&Command::Volumes(command.clone()), &mut self.counters) {
             for waiter in self.volumes_lead.mutations.get(&key).cloned().unwrap_or_default() {
@@ -234,7 +234,7 @@ impl MetadataCore {
         }
     }
 
-    /// A read that needs no more than that.
+    /// Answers a read with `Done`.
     pub(super) fn answer_done(&mut self, waiter: Waiter) {
         self.answer(waiter.asker, SHARD, None, Ok(Response::Outcome(Output::Done)));
     }
@@ -251,7 +251,7 @@ impl MetadataCore {
         self.volumes.propose(token, Command::Volumes(command));
     }
 
-    /// Proposes something of the leader's own, unless one of the kind is on its way.
+    /// Proposes the leader's own work, unless a command of this kind is in flight.
     pub(crate) fn propose_own(&mut self, work: Work, command: VolumesCommand) {
         if self.volumes_lead.in_flight.insert(work) {
             self.propose_volumes(Purpose::Own(work), command);
@@ -262,9 +262,9 @@ impl MetadataCore {
         self.propose_volumes(Purpose::Attach(session), command);
     }
 
-    /// A mutation has waited for others for as long as its asker can. It is not left open: whoever asks may have to end what he has begun before
-    /// he does what the others wait for, as one does who goes on for a mount whose process has ended. An earlier leader may have proposed it, so
-    /// what became of it is for the log to say.
+    /// Aborts a mutation that has waited for other sessions until its caller's deadline. It must not stay pending: a
+    /// caller such as a recovering mount worker may have to finish it before doing what the other sessions wait for. An
+    /// earlier leader may have proposed it, so the log decides the outcome.
     pub(super) fn abort(&mut self, command: VolumesCommand) {
         let VolumesCommand::Mutate { session, sequence, answered_below, .. } = command else { return };
         self.counters.aborts += 1;
@@ -272,7 +272,7 @@ impl MetadataCore {
         self.propose_volumes(purpose, VolumesCommand::Abort { session, sequence, answered_below });
     }
 
-    /// Whether somebody who waits for a mutation must be answered, or nobody is left.
+    /// Whether a mutation has no waiter left, or one whose deadline is due.
     pub(super) fn is_due(&self, key: (SessionId, Sequence)) -> bool {
         let waiters = self.volumes_lead.mutations.get(&key).map_or(&[][..], Vec::as_slice);
         waiters.is_empty() || waiters.iter().any(|waiter| waiter.is_due(self.now))
@@ -285,7 +285,7 @@ impl MetadataCore {
         self.propose_volumes(Purpose::Mutation { session, sequence, again, change: None }, command);
     }
 
-    /// Looks again whether bytes of a file are gone.
+    /// Repeats a read that waits for a trim.
     pub(super) fn read_held(&mut self, waiter: Waiter, session: SessionId, inode: InodeId) {
         self.volumes_read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));
     }
@@ -344,7 +344,7 @@ impl MetadataCore {
                     let kept = (leased.clone(), delegated);
                     self.answer_leased(waiter.asker, SHARD, Some(output.at), output.result.clone(), kept);
                 }
-                // It may have given back what another waits for.
+                // The mutation may have released a reservation that another one waits for.
                 self.volumes_lead.cleaner.look |= !self.volumes_lead.held.is_empty();
             }
             (Purpose::Mutation { session, sequence, again: Some(command), .. }, Outcome::Wait) => {
@@ -464,7 +464,7 @@ impl MetadataCore {
         self.look(|txn| live(txn, session).map(|_| ()))
     }
 
-    /// Reads the table as applied here. What cannot be read is not available.
+    /// Reads the table as applied on this server. A read error becomes `Unavailable`.
     pub(super) fn look<T>(&self, look: impl FnOnce(&Txn<'_>) -> Applied<T>) -> Result<T, MetadataError> {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
@@ -475,7 +475,7 @@ impl MetadataCore {
         }
     }
 
-    /// Whether a session is known to be over.
+    /// Whether a session is known to have ended.
     pub(super) fn is_ended(&self, session: SessionId) -> bool {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
@@ -500,7 +500,7 @@ impl MetadataCore {
         for waiter in waiters {
             self.refuse(waiter.asker, SHARD, MetadataError::NotLeader { hint });
         }
-        // Commands and reads on their way are told one by one.
+        // Commands and reads in flight each get their own completion event.
         self.volumes_lead.mutations = lead.mutations.into_iter().filter(|(key, _)| !unproposed.contains(key)).collect();
         self.volumes_lead.purposes = lead.purposes;
         self.volumes_lead.reads = lead.reads;
@@ -523,7 +523,7 @@ impl MetadataCore {
         self.volumes_lead.waiting.look = true;
     }
 
-    /// Limits are set in the cluster's shard, which every server has: what is new there is made so here.
+    /// Copies changed volume limits from this server's replica of shard 0 into shard 1.
     fn tick_limits(&mut self) {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
@@ -533,9 +533,9 @@ impl MetadataCore {
             if known == Some(record.limits_version) {
                 continue;
             }
-            // A table that cannot be read is found out by whoever reads it next.
+            // The next reader of the table reports a read error.
             let row: Option<VolumeRow> = txn.get(&volume::key(record.id)).unwrap_or_default();
-            // One that nobody has attached to yet gets its limits with its root.
+            // A volume that was never attached gets its limits when its root is created.
             let Some(row) = row else { continue };
             newer.push((record.clone(), row.record.limits_version >= record.limits_version));
         }
@@ -553,7 +553,7 @@ impl MetadataCore {
         }
     }
 
-    /// Acts on what has changed: sessions, what is to be removed.
+    /// Advances session changes and chunk removal.
     pub(crate) fn drive_volumes(&mut self) {
         if self.volumes_lead.since.is_none() || !self.volumes.is_ready_to_lead() {
             return;

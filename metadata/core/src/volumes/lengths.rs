@@ -1,13 +1,14 @@
-//! How long the files are that a host had been writing when it ended.
+//! Recovers the length of files that a session was writing when it ended.
 //!
-//! Who has a volume alone has `fsync` return when the bytes are durable, and says how long the file is a while later. The bytes with which a
-//! file ends are written so that the chunk remembers it (`ChunkRequest::ends`). If the host is gone before it has said more:
+//! With the volume lease, `fsync` returns once the data is durable, and the size is committed later. The write at a
+//! file's end is marked, so that its chunk records the end (`ChunkRequest::ends`). If the session ends before the size
+//! commit:
 //! ```text
-//! the session is fenced, and taken apart ──▶ the service holds its bound ──the chunks say how far it had come──▶ size, and what lies beyond is trimmed
+//! session fenced ──▶ the service takes over its reservation ──chunks report the end──▶ size set, the rest trimmed
 //! ```
-//! * Until its length is known nobody is told anything of the file, and nobody changes it. Newcomers wait for that for a while before they
-//!   are let in; then the file is busy, and everything else can be used though a group is gone.
-//! * Only a session that has the volume alone leaves such files, so nobody else can be attached when they begin to be.
+//! * Until a file's length is known, no session sees its attributes or changes it. A new session waits a while for that
+//!   before it attaches. After that only the file is busy, so the rest of the volume is usable even if a group is down.
+//! * Only the holder of the volume lease leaves such files, so no other session is attached when they appear.
 
 use super::changes::Asked;
 use super::purge::groups_of;
@@ -27,10 +28,10 @@ use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a newcomer waits for the length of all files. Less than what its request may be held for.
+/// How long a new session waits for length recovery. Shorter than the time for which its request may be held.
 pub(super) const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(5));
 
-/// What to ask about a file, and which groups: those with chunks in which its host may have written beyond the size.
+/// The request for a file's end, and the groups to send it to: those of the reserved chunks above the size.
 pub(super) fn question(
     (volume, inode): (VolumeId, InodeId),
     row: &InodeRow,
@@ -43,16 +44,16 @@ pub(super) fn question(
     (asked, ChunkOp::End { volume, inode, generation, from: ChunkIndex(from), session })
 }
 
-/// A session is taken apart. If it had the volume alone, how far it has written is to be found out, unless that cannot matter.
+/// Passes an ended session's reservation to the service if it held the volume lease and the length may have grown.
 pub(super) fn hand_over(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, bound: u64) {
-    // Where a truncation is not finished nobody has written beyond it.
+    // No session can have written beyond an unfinished trim.
     if op.caching && row.links > 0 && row.trim.is_none() && bound > row.size {
         row.bind(SessionId::SERVICE, bound);
         op.txn.put_raw(mark::bound(SessionId::SERVICE, op.volume, inode), mark::writer(op.session));
     }
 }
 
-/// Lengths are known.
+/// Applies recovered lengths.
 pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) -> Applied<()> {
     for file in files {
         let (volume, inode, session) = (file.volume, file.inode, SessionId::SERVICE);
@@ -63,7 +64,7 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         let before = row.charges();
         let length = file.length.min(row.bound_of(session));
         if length > row.size {
-            // Nobody knows when it was written: not later than this.
+            // The time of the write is unknown, but no later than now.
             (row.size, row.mtime) = (length, row.mtime.max(stamp));
             row.changed(stamp);
         }
@@ -77,13 +78,13 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
 }
 
 impl MetadataCore {
-    /// Whether the length of a volume's files is being found out.
+    /// Whether any of a volume's files is in length recovery.
     pub(super) fn is_measuring(&self, volume: VolumeId) -> bool {
         let first = (volume, InodeId(0));
         self.volumes.machine.unmeasured().range(first..).next().is_some_and(|((of, _), _)| *of == volume)
     }
 
-    /// Refuses what is about a file whose length is not known.
+    /// Refuses a mutation that involves a file of unknown length.
     pub(super) fn concerns_measured(&self, asked: &Asked) -> Result<(), MetadataError> {
         let VolumesCommand::Mutate { session, mutation, .. } = &asked.command else { return Ok(()) };
         let volume = self.volumes.machine.sessions().get(session).map(|row| row.volume);
@@ -91,7 +92,7 @@ impl MetadataCore {
         self.files_of(volume, mutation).into_iter().flatten().try_for_each(|inode| self.is_measured((volume, inode)))
     }
 
-    /// The files that a mutation is about, or may say something of.
+    /// The files that a mutation changes or that its answer may describe.
     pub(super) fn files_of(&self, volume: VolumeId, mutation: &Mutation) -> [Option<InodeId>; 2] {
         let named = |parent: &InodeId, name: &FileName| self.named(volume, *parent, name);
         match mutation {
@@ -109,7 +110,7 @@ impl MetadataCore {
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetAcl { inode, .. }
             | Mutation::SetLock { inode, .. } => [Some(*inode), None],
-            // Early changes are about what the client knows.
+            // Asynchronous operations involve only files that the client already knows.
             Mutation::Early { .. }
             | Mutation::RemoveDirectory { .. }
             | Mutation::SetAccessTimes { .. }
@@ -131,8 +132,8 @@ impl MetadataCore {
         Err(MetadataError::Unavailable { reason })
     }
 
-    /// An answer shows no length that is not known: a listing goes without. Who looks a name up is told that the file is busy: the kernel holds
-    /// the directory meanwhile, and with it everybody who wants another file there. Everything else waits.
+    /// Keeps unknown lengths out of an answer. A listing omits those attributes. A lookup fails with `Busy`, because
+    /// the kernel locks the directory during a lookup, which would block its other files. All other queries wait.
     pub(super) fn hide_unmeasured(&self, volume: VolumeId, outcome: &mut Outcome) -> Applied<()> {
         if !self.is_measuring(volume) {
             return Ok(());
@@ -144,7 +145,7 @@ impl MetadataCore {
             return Ok(());
         }
         if let Outcome::Usage(usage) = outcome {
-            // What is used is about to grow by who knows how much: nothing can be promised.
+            // Usage is about to grow by an unknown amount, so promise no space.
             usage.pool_share = 0;
         }
         let mut shown = outcome.attributes().map(|attributes| attributes.inode);

@@ -1,9 +1,9 @@
-//! Who waits for a lock: in the leader's memory, for a new leader is asked again.
+//! Lock waits. They are kept in the leader's memory, because clients repeat them to a new leader.
 //!
-//! * A wait is a read: it holds no sequence, so a lock that is held for hours holds up nothing but its waiter.
-//! * A silent session whose locks somebody wants is fenced, and they end with it; nobody waits for a day.
-//! * A wait that would close a circle of owners waiting for each other is refused, whichever hosts they are on. Whole-file locks are
-//!   left out, as on Linux.
+//! * A wait is a read and uses no sequence, so a lock held for hours delays only its waiter.
+//! * A silent session whose locks are wanted is fenced, which releases them without waiting for the one-day timeout.
+//! * A wait that would complete a cycle of owners, on any hosts, is refused as a deadlock. Whole-file locks are exempt,
+//!   as on Linux.
 
 use super::lead::ReadFor;
 use super::takeovers::Claim;
@@ -22,13 +22,13 @@ use holdfast_wire::namespace::{NamespaceError, Query};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// For how long somebody who was refused a lock counts as wanting it: longer than a session may be silent.
+/// How long a refused lock request counts as wanting the lock. Longer than a session may be silent.
 const WANTED_TICKS: u64 = 2 * ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
 
-/// How long somebody who was told that nothing is in the way has to ask again before the next one is told. By eye.
+/// How long a woken waiter has to take the lock before the next one is woken. Chosen by eye.
 const COMES_TICKS: u64 = ticks(Duration::from_secs(1));
 
-/// Somebody waits for a lock.
+/// A request waiting for a lock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LockWait {
     pub(super) waiter: Waiter,
@@ -39,11 +39,11 @@ pub(super) struct LockWait {
     since: Instant,
 }
 
-/// Who waits, by place and in the order of asking.
+/// The waiting requests, by lock scope and in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct LockWaits {
     waits: BTreeMap<Place, Vec<LockWait>>,
-    /// Where some were not told that nothing is in the way, since others before them were; and when they are, should those not come.
+    /// Scopes with unblocked waiters queued behind a woken one, and the tick at which to wake them if it fails to lock.
     look_again: BTreeMap<Place, u64>,
 }
 
@@ -52,7 +52,7 @@ impl LockWaits {
         self.waits.values().flatten()
     }
 
-    /// Who waits for locks of an inode.
+    /// The waits for an inode's locks.
     pub(super) fn of(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = (SessionId, Lock)> + '_ {
         let spaces = [LockSpace::Range, LockSpace::Whole].into_iter();
         let waits = spaces.filter_map(move |space| self.waits.get(&(volume, inode, space))).flatten();
@@ -65,7 +65,7 @@ impl LockWaits {
 }
 
 impl LockWait {
-    /// Whether it will be in the way of another one once it has what it waits for.
+    /// Whether this waiter's lock, once granted, would conflict with the other's.
     fn comes_before(&self, other: &Self) -> bool {
         self.owner() != other.owner() && self.lock.held_by(self.session).is_some_and(|held| held.excludes(&other.lock))
     }
@@ -80,7 +80,7 @@ impl LockWait {
 }
 
 impl MetadataCore {
-    /// Something is in the way of a lock: its asker waits, unless that could never end.
+    /// Queues a conflicting lock request, unless waiting would deadlock.
     pub(super) fn await_lock(&mut self, waiter: Waiter, session: SessionId, inode: InodeId, lock: Lock) {
         let Some(volume) = self.volumes.machine.sessions().get(&session).map(|row| row.volume) else { return };
         let wait = LockWait { waiter, session, volume, inode, lock, since: self.now };
@@ -95,7 +95,7 @@ impl MetadataCore {
         }
     }
 
-    /// Whether the owners it would wait for wait, directly or not, for its own.
+    /// Whether the owners that block `wait` are themselves waiting for its owner, directly or indirectly.
     fn would_wait_for_itself(&self, wait: &LockWait) -> Applied<bool> {
         if wait.lock.space == LockSpace::Whole {
             return Ok(false);
@@ -110,8 +110,8 @@ impl MetadataCore {
         closes_circle(*wait, wait.owner(), in_the_way, waits)
     }
 
-    /// Locks were set or given back in these places: those for whom nothing is in the way now look again. (Their read is repeated, as its
-    /// first one is long over.) Of those who exclude each other only the first, or all of them would ask and all but one in vain.
+    /// Wakes the waiters that a lock change in `places` has unblocked. Their reads are repeated, because the first ones
+    /// are stale. Among conflicting waiters only the first is woken, since only one could succeed.
     pub(super) fn wake_lock_waits(&mut self, places: BTreeSet<Place>) {
         let mut ready: Vec<LockWait> = Vec::new();
         for place in places {
@@ -138,17 +138,17 @@ impl MetadataCore {
     fn is_free(&self, wait: &LockWait) -> bool {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        // A table that cannot be read is found out by the read.
+        // The repeated read reports a table error.
         first_conflict(&txn, wait.place(), wait.owner(), &wait.lock).map_or(true, |conflict| conflict.is_none())
     }
 
-    /// Sessions whose locks others want, by waiting or by having been refused not long ago.
+    /// The sessions that hold locks which another session is waiting for or was recently refused.
     pub(super) fn holders_wanted(&mut self) -> BTreeMap<SessionId, Claim> {
         let now = self.ticks;
         self.volumes_lead.locks_wanted.retain(|_, (_, at)| now < *at + WANTED_TICKS);
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        // What processes of one host want of each other is no reason to end their session.
+        // Contention between processes of one session is no reason to end it.
         let holders = |wait: &LockWait| {
             let owners = owners_in_the_way(&txn, wait.place(), wait.owner(), &wait.lock).unwrap_or_default();
             let claim = (wait.session, wait.since);
@@ -163,7 +163,7 @@ impl MetadataCore {
         refused.chain(waited_for).collect()
     }
 
-    /// Waits that nobody waits any more.
+    /// Drops the waits whose requests are no longer open.
     fn forget_lock_waits(&mut self) {
         let mut all = std::mem::take(&mut self.volumes_lead.lock_waits);
         all.waits.retain(|_, waits| {
@@ -173,7 +173,7 @@ impl MetadataCore {
         self.volumes_lead.lock_waits = all;
     }
 
-    /// Those who must be answered are told to ask again; those of sessions that are over are told so.
+    /// Tells waiters at their deadline to retry, and refuses those whose session has ended.
     pub(super) fn tick_lock_waits(&mut self) {
         self.forget_lock_waits();
         let LockWaits { waits, look_again } = std::mem::take(&mut self.volumes_lead.lock_waits);

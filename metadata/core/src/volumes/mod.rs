@@ -1,10 +1,10 @@
-//! Shard 1: the volumes' namespaces and the sessions attached to them.
+//! Shard 1's state machine: the volumes' namespaces and the sessions attached to them.
 //!
 //! Invariants:
-//! * At most one session of a volume caches, and none does while another one is attached, but for one that was told to stop.
-//! * What an ending session held is given to nobody before every storage node refuses it.
-//! * No session is let in with a lesser generation than one of the same instance that was let in before, attached or not.
-//! * A mutation of one `(session, sequence)` takes effect once; its first answer is kept until the session has it.
+//! * At most one session holds a volume's lease. While another session is attached, it can be held only under recall.
+//! * An ending session's resources are not released until every storage node refuses the session.
+//! * A session is never admitted with a lower generation than one admitted earlier for its instance, attached or not.
+//! * A mutation takes effect once per `(session, sequence)`. Its first reply is kept until the session acknowledges it.
 
 pub(crate) mod answers;
 mod changes;
@@ -43,16 +43,16 @@ use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The machine. Its state is the table; a few rows are held decoded for the leader's many looks at them.
+/// Shard 1's state machine. Its state is the table, and it caches the decoded rows that the leader reads often.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes {
     sessions: BTreeMap<SessionId, SessionRow>,
     dropped: BTreeMap<VolumeId, DroppedRow>,
     short_of_room: bool,
     level: Option<Level>,
-    /// Files whose length is being found out, and who was writing them.
+    /// Files in length recovery, with the session that was writing each.
     unmeasured: BTreeMap<(VolumeId, InodeId), SessionId>,
-    /// Files that one session has to itself beside others, and since when.
+    /// Delegated files, with the holder and the index of the grant.
     delegated: BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)>,
     changed: Changed,
 }
@@ -62,11 +62,11 @@ pub(crate) struct Volumes {
 pub(crate) struct Changed {
     /// Sessions.
     pub(crate) sessions: bool,
-    /// What is to be removed.
+    /// The purge, trim or length recovery queues.
     pub(crate) queues: bool,
-    /// Who has what open.
+    /// Open records.
     pub(crate) openers: bool,
-    /// Where locks were set or given back.
+    /// The scopes in which locks were set or released.
     pub(crate) locks: BTreeSet<lock::Place>,
 }
 
@@ -86,17 +86,17 @@ impl Volumes {
         &self.dropped
     }
 
-    /// Files whose length is being found out, and who was writing them.
+    /// Files in length recovery, with the session that was writing each.
     pub(crate) fn unmeasured(&self) -> &BTreeMap<(VolumeId, InodeId), SessionId> {
         &self.unmeasured
     }
 
-    /// Files that one session has to itself beside others, and since when.
+    /// Delegated files, with the holder and the index of the grant.
     pub(crate) fn delegated(&self) -> &BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)> {
         &self.delegated
     }
 
-    /// Whether what grows is refused for want of room on the servers' disks.
+    /// Whether growth is refused because the servers are short of disk space.
     pub(crate) fn is_short_of_room(&self) -> bool {
         self.short_of_room
     }
@@ -232,7 +232,7 @@ impl Machine for Volumes {
     }
 }
 
-/// A volume's limits and policy are these from now on, unless newer ones are known.
+/// Sets a volume's limits and open policy, unless a newer version is already applied.
 fn limit(txn: &mut Txn<'_>, id: VolumeId, version: u64, (limits, open): (Limits, OpenPolicy)) -> Applied<Response> {
     let row: Option<VolumeRow> = txn.get(&volume::key(id))?;
     if let Some(mut row) = row.filter(|row| row.record.limits_version < version) {
@@ -245,7 +245,7 @@ fn limit(txn: &mut Txn<'_>, id: VolumeId, version: u64, (limits, open): (Limits,
     Ok(Response::Done)
 }
 
-/// Chunks are gone: purges leave the queue, and trims that are still the same end.
+/// Dequeues completed purges, and completed trims that have not changed since they started.
 fn cleaned(txn: &mut Txn<'_>, purged: &[(VolumeId, InodeId, Generation)], trimmed: &[Trimmed]) -> Applied<Response> {
     for (volume, inode, generation) in purged {
         txn.remove(queue::purge(*volume, *inode, *generation));

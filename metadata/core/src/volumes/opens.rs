@@ -1,12 +1,12 @@
-//! Who waits until a file is not open elsewhere: in the leader's memory, for a new leader is asked again.
+//! Waits for conflicting opens. They are kept in the leader's memory, because clients repeat them to a new leader.
 //!
 //! ```text
 //! Open ──OpenElsewhere──▶ AwaitOpen ──closed, or its holder fenced──▶ Done: Open again
-//!                             └──a holder has said something since, and the policy's time is over──▶ Busy
+//!                             └──a holder has proved alive, and the policy's wait is over──▶ Busy
 //! ```
-//! * A holder that lives is asked for a sign of it: its pending renewal is answered at once, and it renews. So who lives costs the asker
-//!   two round trips, and who does not is known to be silent when its time has run out, and is fenced then.
-//! * As for locks a wait is a read: it holds no sequence, however long it takes.
+//! * The leader probes each holder by answering its pending renewal at once, so that it renews. A live holder therefore
+//!   costs the opener two round trips. A dead one is fenced when its session times out.
+//! * As with locks, a wait is a read and uses no sequence, however long it takes.
 
 use super::lead::ReadFor;
 use super::takeovers::Claim;
@@ -23,7 +23,7 @@ use holdfast_wire::open::Access;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Somebody waits until a file can be opened.
+/// A request waiting until a file can be opened.
 #[derive(Clone, Debug)]
 pub(super) struct OpenWait {
     pub(super) waiter: Waiter,
@@ -32,21 +32,21 @@ pub(super) struct OpenWait {
     inode: InodeId,
     access: Access,
     since: Instant,
-    /// Until then it waits for sessions that live, in ticks.
+    /// The tick until which it waits for live holders.
     until: u64,
-    /// Sessions that have said something since it waits.
+    /// The sessions heard from since the wait began.
     heard: BTreeSet<SessionId>,
 }
 
 impl OpenWait {
-    /// Who waits, if it is for this inode, and for what.
+    /// The waiting session and its access mode, if it waits for this inode.
     pub(super) fn is_for(&self, volume: VolumeId, inode: InodeId) -> Option<(SessionId, Access)> {
         ((self.volume, self.inode) == (volume, inode)).then_some((self.session, self.access))
     }
 }
 
 impl MetadataCore {
-    /// Others have the file open: its asker waits.
+    /// Queues a request whose open conflicts with other sessions.
     pub(super) fn await_open(
         &mut self,
         waiter: Waiter,
@@ -57,7 +57,7 @@ impl MetadataCore {
         let Some(volume) = self.volumes.machine.sessions().get(&session).map(|row| row.volume) else { return };
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        // A table that cannot be read is found out by the next read of it.
+        // The next read reports a table error.
         let patience = find_inode(&txn, volume, inode).and_then(|row| policy(&txn, volume, &row));
         let patience = Duration::from_secs(patience.map_or(0, |policy| u64::from(policy.wait)));
         let until = self.ticks + ticks(patience.saturating_sub(waited));
@@ -74,7 +74,7 @@ impl MetadataCore {
         in_the_way_of_opening(&txn, (wait.volume, wait.inode), wait.session, wait.access)
     }
 
-    /// Sessions that have open what others wait to open.
+    /// The sessions whose opens block a waiting request.
     pub(super) fn openers_wanted(&self) -> BTreeMap<SessionId, Claim> {
         let holders = |wait: &OpenWait| {
             let claim = (wait.session, wait.since);
@@ -83,14 +83,14 @@ impl MetadataCore {
         self.volumes_lead.open_waits.iter().flat_map(holders).collect()
     }
 
-    /// Whether somebody waits for a session to show that it lives, which it has not done since.
+    /// Whether a waiting open still needs proof that this session is alive.
     pub(super) fn is_sign_wanted(&self, session: SessionId) -> bool {
         let unheard = |wait: &&OpenWait| !wait.heard.contains(&session);
         let holds = |wait: &OpenWait| self.holders_of(wait).is_ok_and(|holders| holders.contains(&session));
         self.volumes_lead.open_waits.iter().filter(unheard).any(holds)
     }
 
-    /// A session has said something.
+    /// Records that a session is alive.
     pub(super) fn heard_of_opener(&mut self, session: SessionId) {
         if self.volumes_lead.open_waits.is_empty() {
             return;
@@ -104,7 +104,7 @@ impl MetadataCore {
         }
     }
 
-    /// Answers those for whom nobody is in the way any more, or who have waited for long enough.
+    /// Answers the waits that are unblocked or have timed out.
     pub(super) fn decide_open_waits(&mut self) {
         let rows = self.volumes.machine.sessions();
         let lives = |wait: &OpenWait, holder: &SessionId| {
@@ -119,7 +119,7 @@ impl MetadataCore {
                     let over = self.ticks >= wait.until && holders.iter().any(|holder| lives(wait, holder));
                     if over { refused.push(wait.waiter) } else { kept.push(wait.clone()) }
                 }
-                // What cannot be read, or is gone, is said by the read.
+                // The repeated read reports a table error or a deleted file.
                 _ => free.push(wait.clone()),
             }
         }
@@ -133,7 +133,7 @@ impl MetadataCore {
         }
     }
 
-    /// Those who must be answered are told to open again, which says anew who is in the way.
+    /// Tells waiters at their deadline to open again, which reports the current conflict.
     pub(super) fn tick_open_waits(&mut self) {
         if self.volumes_lead.open_waits.is_empty() {
             return;
@@ -142,7 +142,7 @@ impl MetadataCore {
             if let Err(error) = self.session_state(wait.session) {
                 self.refuse(wait.waiter.asker, ShardId::VOLUMES, error);
             } else if !self.is_open(wait.waiter.asker) {
-                // Nobody waits any more.
+                // The caller has cancelled.
             } else if wait.waiter.is_due(self.now) {
                 self.answer_done(wait.waiter);
             } else {

@@ -1,16 +1,17 @@
-//! Removing chunks: of inodes that are gone, of ends of files that were cut, of volumes that were deleted. And asking for the length of files
-//! whose host has ended (`lengths.rs`), before their ends are cut.
+//! Removes the chunks of deleted inodes, truncated tails and deleted volumes. Also asks for the length of an ended
+//! session's files (`lengths.rs`) before their tails are trimmed.
 //!
-//! The queue is replicated; who leads works it off, and a later leader does again what was not committed as done.
-//! * Deleting a generation that nobody uses can be repeated at any time.
-//! * Cutting a file that lives can not: a copy of the request that comes late would remove new bytes. So a group has at most
-//!   one request of ours in flight, each carries a floor that refuses every earlier one, sequences rise from leader to
-//!   leader, and a request that changes nothing comes last: after its answer no earlier copy is taken any more.
-//! * A leader that was deposed and does not know it must not cut either what its successor has cut and others have written anew. So
-//!   the map says who leads (`service_term`), and a leader sends nothing before a map says it of him: every request names that map
-//!   or a newer one, so whoever serves the group from then on refuses the others.
-//! * Nobody waits for a purge: purges are sent and reported in bursts, once a tick, so that disks sync once for many of them and are
-//!   left to those who wait. Trims are waited for, and go at once.
+//! The queues are replicated. The leader works through them, and a later leader repeats whatever was not committed as
+//! done.
+//! * Deleting an unused generation is safe to repeat at any time.
+//! * Trimming a live file is not: a late copy of the request would remove new data. So each group has at most one
+//!   request in flight, each request's floor refuses all earlier ones, and sequences rise from leader to leader. A trim
+//!   ends with a no-op request, after whose answer no earlier copy is accepted.
+//! * A deposed leader that does not know it yet must not trim a range that its successor has trimmed and clients have
+//!   rewritten. So the map records the leader's term (`service_term`), and a leader sends nothing until it does. Every
+//!   request names that map or a newer one, so the group's members refuse earlier leaders from then on.
+//! * No client waits for a purge. Purges are sent and reported in one burst per tick, so that one disk sync covers many
+//!   and foreground requests are not delayed. Clients wait for trims, so those are sent at once.
 
 use super::lead::{Held, Work};
 use super::lengths;
@@ -34,7 +35,7 @@ use holdfast_wire::metadata::MetadataError;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// How long a group is left alone after it did not do what was asked.
+/// The delay before retrying a group after a failed request.
 const RETRY_TICKS: u64 = ticks(Duration::from_millis(250));
 /// Ticks after which a request without any answer from the shell counts as failed.
 const LOST_TICKS: u64 = ticks(Duration::from_secs(30));
@@ -43,7 +44,7 @@ const JOBS_MAX: usize = 64;
 /// A generation that no file ever has: deleting it changes nothing.
 const NO_GENERATION: Generation = Generation(u64::MAX);
 
-/// What is to be removed.
+/// The subject of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     Length(VolumeId, InodeId),
@@ -53,7 +54,7 @@ enum Target {
 }
 
 impl Target {
-    /// Whether somebody may be waiting until it is done.
+    /// Whether a client may be waiting for the job.
     fn is_waited_for(self) -> bool {
         matches!(self, Self::Length(..) | Self::Trim(..))
     }
@@ -66,7 +67,7 @@ struct Job {
     result: Finding,
 }
 
-/// What there is to say when a job is done, beside that.
+/// The result to commit when a job is done.
 #[derive(Clone, Copy, Debug)]
 enum Finding {
     Nothing,
@@ -81,7 +82,7 @@ struct InFlight {
     sent: u64,
 }
 
-/// The leader's memory of what is being removed.
+/// The leader's state of chunk removal.
 #[derive(Debug, Default)]
 pub(crate) struct Cleaner {
     jobs: BTreeMap<Target, Job>,
@@ -89,24 +90,24 @@ pub(crate) struct Cleaner {
     busy: BTreeSet<GroupId>,
     rest_until: BTreeMap<GroupId, u64>,
     done: BTreeMap<Target, Finding>,
-    /// Of the command on its way.
+    /// The targets of the `Cleaned` command in flight.
     reported: BTreeSet<Target>,
     sequence: u32,
-    /// The tick has come at which purges go on.
+    /// Whether a tick has passed, so that the next burst of purges may go.
     pub(super) ticked: bool,
     /// There may be something to do.
     pub(super) look: bool,
-    /// There may be rows of the queues that are not known here.
+    /// Whether the queues may have rows that have no job yet.
     pub(super) found_new: bool,
 }
 
 impl Cleaner {
-    /// Whether a job waits for nothing but groups that do not answer.
+    /// Whether a job waits only for unresponsive groups.
     fn is_stuck(&self, job: &Job) -> bool {
         job.left.keys().all(|group| self.rest_until.contains_key(group))
     }
 
-    /// A leadership begins: what is in the queues is taken up.
+    /// Resumes the queues when this server becomes leader.
     pub(super) fn begin(&mut self) {
         (self.look, self.found_new) = (true, true);
     }
@@ -122,7 +123,7 @@ impl MetadataCore {
         self.drive_dropping();
         self.forget_lost();
         if !self.volumes_lead.is_busy(Work::Cleaned) {
-            // Before the queues are looked at: a target that came back while it was reported is new work.
+            // Clear before scanning the queues: a target that was queued again during its report is new work.
             self.volumes_lead.cleaner.reported.clear();
         }
         if self.cluster.machine.settings.groups > 0 {
@@ -138,13 +139,13 @@ impl MetadataCore {
         self.report_done(ticked);
     }
 
-    /// Takes up rows of the queues that nobody works on.
+    /// Starts jobs for the queue rows that have none.
     fn find_jobs(&mut self) {
-        // What waits for groups that do not answer is in nobody's way.
+        // Jobs stuck on unresponsive groups do not count towards the limit.
         let cleaner = &self.volumes_lead.cleaner;
         let stuck = cleaner.jobs.values().filter(|job| cleaner.is_stuck(job)).count();
         let room = (JOBS_MAX + stuck).saturating_sub(cleaner.jobs.len());
-        // Half of them at a time: each look costs a scan.
+        // Refill only when half of the slots are free, because each refill costs a scan.
         if room < JOBS_MAX / 2 || !std::mem::take(&mut self.volumes_lead.cleaner.found_new) {
             return;
         }
@@ -176,10 +177,10 @@ impl MetadataCore {
                 && !cleaner.done.contains_key(target)
                 && !cleaner.reported.contains(target)
         };
-        // Of what waits for a group that does not answer one is enough to ask it again.
+        // One stuck job is enough to keep retrying an unresponsive group.
         let is_due = |(target, job): &(Target, Job)| is_new(target) && !cleaner.is_stuck(job);
         let found: Vec<_> = lengths.chain(trims).chain(purges).chain(volumes).filter(is_due).take(room).collect();
-        // There may be more than was looked at.
+        // The scan may have stopped before the end of the queues.
         self.volumes_lead.cleaner.found_new = found.len() == room;
         self.volumes_lead.cleaner.jobs.extend(found);
     }
@@ -220,7 +221,7 @@ impl MetadataCore {
         };
         let Some(row) = self.cluster.machine.groups.get(group.0 as usize) else { return };
         let member = row.view.primary;
-        // Of the map as a whole: it holds the view, and says that we lead.
+        // Require the current map version, which includes both the view and this leader's term.
         let (epoch, map_min) = (row.view.epoch, self.cluster.machine.version());
         let Some(node) = self.cluster.machine.nodes.get(&member.node) else { return };
         let address = node.record.address.clone();
@@ -249,7 +250,7 @@ impl MetadataCore {
         self.out.push(Effect::Chunk { job, group, member, address, request });
     }
 
-    /// A storage node has answered, or not.
+    /// Handles a storage node's answer, or the request's failure.
     pub(crate) fn chunk_done(&mut self, job: u64, result: Result<ChunkAnswer, ChunkFailure>) {
         let rest = self.ticks + RETRY_TICKS;
         let cleaner = &mut self.volumes_lead.cleaner;
@@ -286,7 +287,7 @@ impl MetadataCore {
         }
     }
 
-    /// The shell answers every request; this is for the case that it does not.
+    /// Expires requests in case the shell fails to answer them, which it should never do.
     fn forget_lost(&mut self) {
         let now = self.ticks;
         let cleaner = &mut self.volumes_lead.cleaner;
@@ -328,7 +329,7 @@ impl MetadataCore {
         self.propose_own(Work::Cleaned, VolumesCommand::Cleaned { purged, trimmed, measured });
     }
 
-    /// Those who wait for bytes to go, or for another's turn at the end of a file to be over, look again.
+    /// Retries the requests whose trim has finished or whose conflicting reservation has ended.
     fn wake_held(&mut self) {
         if self.volumes_lead.held.is_empty() && self.volumes_lead.held_reads.is_empty() {
             return;
@@ -357,7 +358,7 @@ impl MetadataCore {
         reads.into_iter().for_each(|(waiter, session, inode)| self.read_held(waiter, session, inode));
     }
 
-    /// Those who wait for bytes to go or for their turn, and must be answered.
+    /// Refuses held reads and aborts held mutations that have reached their deadline.
     pub(super) fn tick_held(&mut self) {
         let now = self.now;
         let (due, kept): (Vec<_>, Vec<_>) =
@@ -374,7 +375,7 @@ impl MetadataCore {
         late.into_iter().for_each(|held| self.abort(held.command));
     }
 
-    /// Sessions that others wait for at the end of a file.
+    /// The sessions whose reservations block another session's.
     pub(super) fn at_ends_of_files(&self) -> BTreeMap<SessionId, Claim> {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
@@ -388,7 +389,7 @@ impl MetadataCore {
         self.volumes_lead.held.iter().filter_map(waited_for).flatten().collect()
     }
 
-    /// Volumes that shard 0 has deleted lose their rows here.
+    /// Removes the rows of volumes that shard 0 has deleted.
     fn drive_dropping(&mut self) {
         let rows = self.config.limits.rows_per_command as u32;
         let deleting = self.cluster.machine.volumes.iter().filter(|(_, row)| row.deleting).map(|(volume, _)| *volume);
@@ -431,7 +432,7 @@ fn purge_job((volume, inode, generation): (VolumeId, InodeId, Generation), row: 
     ask_each(touched, &op, Finding::Nothing)
 }
 
-/// The same of several groups.
+/// A job that sends the same request to each group.
 fn ask_each(groups: impl IntoIterator<Item = GroupId>, op: &ChunkOp, result: Finding) -> Job {
     Job { left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(), result }
 }

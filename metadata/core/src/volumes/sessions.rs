@@ -1,4 +1,4 @@
-//! Sessions of a volume: who may cache, who is told what, and what becomes of those that end.
+//! Applies session commands: attaching, the volume lease, parking and ending.
 
 use super::answers::live;
 use super::{generations, lengths, rows};
@@ -19,7 +19,7 @@ use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, VolumeRecord};
 use holdfast_wire::open::Access;
 
-/// Sessions that are over and still known one by one; older ones are known by the floor.
+/// The number of ended sessions recorded individually. The floor covers older ones.
 const ENDED_KEPT: usize = 1024;
 
 /// Attached and ending sessions of a volume.
@@ -55,7 +55,7 @@ pub(super) fn attach(
     if let Some(by) = others.iter().filter_map(|(_, row)| superseding(&row.client, client)).max() {
         return Err(Fail::Unkept(MetadataError::Superseded { by }));
     }
-    // One that is exclusive caches for as long as it is there.
+    // An exclusive session holds the volume lease for as long as it is attached.
     let in_the_way = |row: &SessionRow| {
         client.exclusive || row.caching || row.phase != Phase::Attached || superseding(client, &row.client).is_some()
     };
@@ -82,7 +82,7 @@ pub(super) fn attach(
     attached(txn, context, session, &row)
 }
 
-/// The generation of `newer` if it takes the place of `older`: another life of the same instance.
+/// The generation of `newer` if it supersedes `older` as a later generation of the same instance.
 pub(crate) fn superseding(newer: &ClientRecord, older: &ClientRecord) -> Option<holdfast_types::InstanceGeneration> {
     let same = !newer.instance.is_empty() && newer.instance == older.instance;
     (same && newer.instance_generation > older.instance_generation).then_some(newer.instance_generation)
@@ -91,7 +91,7 @@ pub(crate) fn superseding(newer: &ClientRecord, older: &ClientRecord) -> Option<
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {
     let root: Option<InodeRow> = txn.get(&inode::key(row.volume, InodeId::ROOT))?;
     let root = root.ok_or_else(|| Fail::Broken(format!("{} has no root", row.volume)))?;
-    // What was told and not yet answered is not history.
+    // An unacknowledged recall must be delivered again.
     let pending = row.caching && row.told == Told::Stop;
     Ok(Response::Attached {
         root: root.attributes(InodeId::ROOT, session),
@@ -179,8 +179,8 @@ pub(super) fn start_caching(txn: &mut Txn<'_>, session: SessionId) -> Applied<Re
     row.told = Told::Start;
     row.event += 1;
     txn.put(session::key(session), &row);
-    // From now on the session itself says what is open when it removes a name. What is recorded stays until it says that it has
-    // closed it: an unlink that it sent before it heard of this does not name what it knows to be recorded.
+    // From now on the session reports which file is open when it removes a name. Existing open records stay until it
+    // closes them, because an unlink sent before it learned of the lease relies on them.
     Ok(Response::Done)
 }
 
@@ -205,7 +205,7 @@ pub(super) fn end(txn: &mut Txn<'_>, sessions: &[(SessionId, String)]) -> Applie
     Ok(Response::Done)
 }
 
-/// The deliberate bug: what sessions have open is closed when they end, and not when they are fenced.
+/// Injected bug: closes a session's files when it ends, before it is fenced.
 pub(super) fn give_too_early(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
@@ -221,7 +221,7 @@ pub(super) fn give_too_early(
     Ok(())
 }
 
-/// Gives back some of what a fenced session held; the last step forgets the session.
+/// Releases some of a fenced session's resources. The last step removes the session.
 pub(super) fn end_step(
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
@@ -233,7 +233,7 @@ pub(super) fn end_step(
         return Err(Fail::Broken(format!("session {session} is taken apart but lives")));
     };
     let mut left = limit.max(1);
-    // Locks before openers: a file that goes with its last opener has none left.
+    // Release locks before openers, so that a file deleted with its last opener has no locks left.
     while left > 0 {
         let Some((key, _)) = txn.prefix(lock::all_by_session(session), 1)?.into_iter().next() else { break };
         let (volume, inode) = mark::volume_and_inode(&key);
@@ -265,7 +265,7 @@ pub(super) fn end_step(
     Ok(Response::Done)
 }
 
-/// A session's bound becomes one that nobody holds, or the service does until it knows what lies below.
+/// Turns an ended session's reservation into a stale bound, or passes it to the service for length recovery.
 fn make_stale(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
@@ -293,7 +293,7 @@ fn forget_oldest(txn: &mut Txn<'_>) -> Applied<()> {
     let ended = txn.prefix(Key::of(session::ENDED).done(), ENDED_KEPT + 2)?;
     if ended.len() > ENDED_KEPT {
         let (key, _) = &ended[0];
-        // A restored backup has put it far above the sessions that it ended.
+        // A restore may have set the floor far above these sessions.
         let before: EndedFloorRow = txn.get(&session::ended_floor())?.unwrap_or_default();
         let floor = before.floor.max(SessionId(number_at(key, 0)));
         txn.put(session::ended_floor(), &EndedFloorRow { floor });

@@ -1,8 +1,8 @@
-//! Sessions that are ended because of others, followed from the wish to the grant.
+//! Tracks takeovers for reporting, from the first request until the ended session's resources are released.
 //!
-//! * Why a session is over is in the log, in its row. Who wanted that, and since when, is in the leader's memory: a later leader tells of the
-//!   takeover without it.
-//! * Each takeover is told once, by whoever leads when the last of what the session held is free.
+//! * The reason for a session's end is replicated in its row. The requester and the start time are only in the leader's
+//!   memory, so a later leader reports the takeover without them.
+//! * Each takeover is reported once, by the server that leads when the last resource is released.
 
 use crate::api::{Effect, ticks};
 use crate::core::MetadataCore;
@@ -13,21 +13,21 @@ use holdfast_wire::metadata::ClientRecord;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// In the reason of a session's end: it was silent, and this is why that mattered.
+/// Marks the end reason of a silent session whose resources were wanted.
 pub(super) const WANTED: &str = "while another session wanted";
-/// The reason of an administrator.
+/// The end reason for an administrator's fence.
 pub(super) const FENCED: &str = "fenced by an administrator";
 const SUPERSEDED: &str = "superseded by generation";
 
-/// Whoever waits may have to ask again; a wish that has not been there for so long is another one. By eye.
+/// How long a wish survives without being repeated, which allows for a waiter's retries. Chosen by eye.
 const WISH_TICKS: u64 = ticks(Duration::from_secs(5));
 
-/// The reason of a greater generation.
+/// The end reason for a higher generation.
 pub(super) fn superseded(by: InstanceGeneration) -> String {
     format!("{SUPERSEDED} {by}")
 }
 
-/// Why a session was ended by others; `None`: it was not.
+/// The cause of a takeover, or `None` if the reason is not a takeover.
 fn cause(reason: &str) -> Option<Cause> {
     if reason == FENCED {
         Some(Cause::Fence)
@@ -38,19 +38,19 @@ fn cause(reason: &str) -> Option<Cause> {
     }
 }
 
-/// Who wants something, and since when.
+/// A waiting session, and when its wait began.
 pub(super) type Claim = (SessionId, Instant);
 
-/// Somebody wants a session to be over, or will if it stays silent.
+/// A request to end a session, either now or if it stays silent.
 #[derive(Debug)]
 struct Wish {
     by: Option<(SessionId, ClientRecord)>,
     since: Instant,
-    /// When it was there last, in ticks.
+    /// The tick at which it was last repeated.
     seen: u64,
 }
 
-/// A session that is being taken apart.
+/// A session whose resources are being released.
 #[derive(Debug)]
 struct Ending {
     volume: VolumeId,
@@ -60,7 +60,7 @@ struct Ending {
     since: Instant,
 }
 
-/// The leader's memory.
+/// The leader's record of takeovers in progress.
 #[derive(Debug, Default)]
 pub(super) struct Takeovers {
     wishes: BTreeMap<SessionId, Wish>,
@@ -68,7 +68,7 @@ pub(super) struct Takeovers {
 }
 
 impl MetadataCore {
-    /// Somebody wants what a session holds, or that it is over. `by`: the session that does, if it is one.
+    /// Records that a session's resources, or its end, are wanted. `by` is the requesting session, if any.
     pub(super) fn wish(&mut self, session: SessionId, by: Option<SessionId>, since: Instant) {
         let seen = self.ticks;
         if let Some(wish) = self.volumes_lead.takeovers.wishes.get_mut(&session) {
@@ -81,13 +81,13 @@ impl MetadataCore {
         self.volumes_lead.takeovers.wishes.insert(session, Wish { by, since, seen });
     }
 
-    /// What nobody wants any more is forgotten.
+    /// Drops the wishes that were not repeated in time.
     pub(super) fn forget_wishes(&mut self) {
         let now = self.ticks;
         self.volumes_lead.takeovers.wishes.retain(|_, wish| now <= wish.seen + WISH_TICKS);
     }
 
-    /// Sessions have changed: those that end are followed, and when one is gone others have what it held.
+    /// After a session change, tracks the newly ending sessions and reports those that are gone.
     pub(super) fn follow_takeovers(&mut self) {
         if self.volumes_lead.since.is_none() {
             return;

@@ -1,4 +1,4 @@
-//! Sessions as the leader sees them in time: who is silent, who waits for whom, who is told what.
+//! Session liveness on the leader: silence, parking, ending, and event delivery.
 //!
 //! The volume-grain rule of caching:
 //! ```text
@@ -9,7 +9,7 @@
 //! ```
 //! * A holder that renews is never fenced, however long it takes.
 //! * A new leader starts every timer afresh.
-//! * A silent session that nobody waits for is parked: it loses nothing until somebody does, or a day has passed.
+//! * A silent session is parked. It loses nothing until another session needs what it holds, or a day has passed.
 
 mod attaching;
 
@@ -28,28 +28,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const SHARD: ShardId = ShardId::VOLUMES;
-/// A session silent for longer is over even if nobody wants what it holds.
+/// A session that is parked for longer ends even if its resources are not wanted.
 const PARKED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Whoever is the only one heard on a volume for so long wants it for itself. Longer than a network is cut by an accident that somebody
-/// is there to mend: nobody else has replaced those who are silent.
+/// How long a volume's only active session waits before the parked ones are ended. Longer than a network outage that an
+/// operator is there to repair, because no other host has replaced the silent ones.
 const ALONE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
-/// A session that was opened but not attached for this long is over.
+/// A session that was opened but has not attached within this time is ended.
 const UNATTACHED_TICKS_MAX: u64 = ticks(Duration::from_secs(60));
-/// A session that has said nothing for longer lives no more, by any clock.
+/// A session that is silent for longer has expired by every clock.
 const SILENT_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
-/// How often such sessions are looked for.
+/// Ticks between scans for such sessions.
 const LOOK_TICKS: u64 = 20;
 
-/// Somebody waits until a session is over, and all that it held is free.
+/// A request waiting until a session has ended and its resources are released.
 #[derive(Debug)]
 pub(super) struct Leaving {
     pub(super) waiter: Waiter,
     pub(super) session: SessionId,
-    /// By an administrator, who is told when it is so and not before. A session that leaves of its own accord has nothing to wait for.
+    /// Whether an administrator ended it, who is told of success only after the release. A detach need not wait for it.
     pub(super) forced: bool,
 }
 
-/// Sessions that somebody wants to be over: those of an instance with a lesser generation.
+/// Selects the sessions of an instance with a lower generation.
 #[derive(Clone, Debug)]
 pub(super) struct Superseded {
     pub(super) volume: VolumeId,
@@ -58,7 +58,7 @@ pub(super) struct Superseded {
 }
 
 impl Superseded {
-    /// Whether it has such a session in mind.
+    /// Whether it selects this session.
     fn is(&self, row: &SessionRow) -> bool {
         row.volume == self.volume && generations::is_lesser(&row.client, &self.instance, self.generation)
     }
@@ -72,39 +72,39 @@ struct Renewing {
     seen: u64,
 }
 
-/// The leader's memory of sessions.
+/// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
     /// Something has happened that sessions may depend on.
     pub(super) look: bool,
-    /// When a session was last heard, in ticks.
+    /// The tick of each session's last request.
     pub(super) heard: BTreeMap<SessionId, u64>,
     attaching: BTreeMap<SessionId, Attaching>,
     leaving: Vec<Leaving>,
-    /// Who waits until sessions of lesser generations are fenced.
+    /// Requests waiting until the sessions of lower generations are fenced.
     raising: Vec<(Waiter, Superseded)>,
     renewing: Vec<Renewing>,
-    /// Sessions that every storage node refuses by now.
+    /// Sessions that every storage node now refuses.
     fenced: BTreeSet<SessionId>,
-    /// Sessions known to shard 0 and not attached here, and since when.
+    /// Sessions that are live in shard 0 but not attached here, with the tick at which that was first seen.
     unattached: BTreeMap<SessionId, u64>,
-    /// Volumes all of whose sessions but one are silent, and since when.
+    /// Volumes with all sessions but one parked, with the tick at which that began.
     alone: BTreeMap<VolumeId, u64>,
     to_end: BTreeMap<SessionId, String>,
-    /// As above, but for nothing else than their silence: a word from one of them, and it stays.
+    /// Like `to_end`, but ended only for silence: any request from the session removes it from this list.
     to_end_silent: BTreeMap<SessionId, String>,
     to_park: Vec<(SessionId, bool)>,
 }
 
 impl Waiting {
-    /// A leadership begins: every timer starts afresh.
+    /// Restarts every timer when this server becomes leader.
     pub(super) fn begin(&mut self) {
         self.heard.clear();
         self.alone.clear();
         self.look = true;
     }
 
-    /// All who wait for an answer.
+    /// All waiting requests.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
         let attaching =
             self.attaching.values().filter(|attaching| !attaching.proposed).map(|attaching| attaching.waiter);
@@ -115,20 +115,20 @@ impl Waiting {
 }
 
 impl MetadataCore {
-    /// A session has said something: it lives.
+    /// Records that a session is alive.
     pub(super) fn heard_session(&mut self, session: SessionId) {
         self.volumes_lead.waiting.heard.insert(session, self.ticks);
         self.volumes_lead.waiting.to_end_silent.remove(&session);
         self.heard_of_opener(session);
     }
 
-    /// Whether a session has said something to this leader within its TTL.
+    /// Whether a session has sent this leader a request within its TTL.
     fn is_heard_lately(&self, session: SessionId) -> bool {
         let heard = self.volumes_lead.waiting.heard.get(&session);
         heard.is_some_and(|heard| self.ticks < heard + ticks(SESSION_TTL))
     }
 
-    /// For how long a session has said nothing, in ticks; counted anew by every leader.
+    /// The ticks since a session's last request, or since this server became leader.
     fn unheard_for(&self, session: SessionId) -> u64 {
         let since = self.volumes_lead.since.unwrap_or(self.ticks);
         let heard = self.volumes_lead.waiting.heard.get(&session).map_or(since, |heard| (*heard).max(since));
@@ -137,41 +137,41 @@ impl MetadataCore {
 
     /// Whether a session was silent for so long that its lease has run out by any clock.
     pub(super) fn is_session_silent(&self, session: SessionId, row: &SessionRow) -> bool {
-        // One that is parked and has said something since is on its way back.
+        // A parked session that has sent a request since is being unparked.
         let parked = row.parked.is_some() && !self.is_heard_lately(session);
         parked || self.unheard_for(session) + self.hasty_ticks() > SILENT_TICKS
     }
 
-    /// After how many ticks others can have what a session holds, if it says nothing more.
+    /// The ticks until a session can be taken over if it stays silent.
     pub(super) fn ticks_left(&self, session: SessionId) -> u64 {
         let row = self.volumes.machine.sessions().get(&session).filter(|row| !self.is_session_silent(session, row));
         row.map_or(0, |_| SILENT_TICKS.saturating_sub(self.unheard_for(session)))
     }
 
-    /// The deliberate bug: so much of the margin is missing.
+    /// Injected bug: the ticks missing from the drift margin.
     pub(super) fn hasty_ticks(&self) -> u64 {
         if self.config.mutations.margin_forgotten { ticks(DRIFT_MARGIN) } else { 0 }
     }
 
-    /// A session is over; one that was before may have nothing left.
+    /// Waits for an ended session's release, which may already be complete.
     pub(super) fn end_applied(&mut self, leaving: Leaving) {
         self.volumes_lead.waiting.leaving.push(leaving);
         self.tell_sessions();
     }
 
-    /// Sessions of an instance with a lesser generation.
+    /// The sessions of an instance with a lower generation.
     pub(super) fn lesser_than(&self, by: &Superseded) -> Vec<SessionId> {
         let rows = self.volumes.machine.sessions().iter();
         rows.filter(|(_, row)| by.is(row)).map(|(session, _)| *session).collect()
     }
 
-    /// No lesser generation is let in any more; those that were have still to be fenced.
+    /// Waits for the admitted sessions of lower generations to be fenced. New ones are already refused.
     pub(super) fn raise_applied(&mut self, waiter: Waiter, by: Superseded) {
         self.volumes_lead.waiting.raising.push((waiter, by));
         self.tell_sessions();
     }
 
-    /// A confirmed renewal: its events now, or when there is one.
+    /// Answers a renewal after leadership is confirmed: now if there are events, otherwise when one occurs.
     pub(super) fn renewal(&mut self, waiter: Waiter, session: SessionId, seen: u64, wait: bool) {
         if let Err(error) = self.session_state(session) {
             return self.refuse(waiter.asker, SHARD, error);
@@ -200,7 +200,7 @@ impl MetadataCore {
         self.answer(asker, SHARD, None, Ok(response));
     }
 
-    /// Sessions are to show that they live: their renewals that wait are answered, and they renew.
+    /// Probes sessions for liveness by answering their pending renewals, so that they renew.
     pub(super) fn ask_for_a_sign(&mut self, sessions: &[SessionId]) {
         let (asked, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.volumes_lead.waiting.renewing)
             .into_iter()
@@ -209,7 +209,7 @@ impl MetadataCore {
         asked.iter().for_each(|renewing| self.answer_renewal(renewing));
     }
 
-    /// Renewals that wait are answered as soon as there is something to tell.
+    /// Answers the pending renewals, ends and generation raises that now have a result.
     pub(super) fn tell_sessions(&mut self) {
         let sessions = self.volumes.machine.sessions();
         let nothing = |renewing: &Renewing| {
@@ -252,7 +252,7 @@ impl MetadataCore {
                 let reason = "the session is over, but what it held is not free yet".into();
                 self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
             } else {
-                // Its end is committed: every later leader sees to the rest.
+                // The end is committed, so any later leader completes the release.
                 self.answer(waiter.asker, SHARD, None, Ok(Response::Done));
             }
         }
@@ -270,7 +270,7 @@ impl MetadataCore {
         }
     }
 
-    /// Parks who is silent, and ends who was for a day.
+    /// Parks silent sessions, and ends those parked for a day.
     fn look_at_silence(&mut self) {
         let stamp = self.stamp().as_nanos();
         let over =
@@ -289,7 +289,7 @@ impl MetadataCore {
         self.volumes_lead.waiting.heard.retain(|session, _| rows.contains_key(session));
     }
 
-    /// Ends those who are silent and hold what others want.
+    /// Ends the silent sessions whose resources are wanted.
     fn look_who_is_wanted(&mut self) {
         let wanted = [
             (self.at_ends_of_files(), "the end of a file"),
@@ -309,15 +309,15 @@ impl MetadataCore {
         self.forget_wishes();
     }
 
-    /// Shard 0 has changed here. Whoever was fenced by an administrator is over at once: somebody waits for it.
+    /// Handles a change in shard 0. A session fenced by an administrator ends at once, because a caller is waiting.
     pub(crate) fn sessions_changed(&mut self) {
         if self.volumes.is_ready_to_lead() {
             self.look_at_shard_0();
         }
     }
 
-    /// Sessions that shard 0 knows and this shard does not, and the other way round. What is applied here of shard 0 may be
-    /// old, but a session that is over stays over.
+    /// Reconciles the sessions that only one of the two shards knows. This server's shard 0 may be stale, but an ended
+    /// session stays ended.
     fn look_at_shard_0(&mut self) {
         let cluster = &self.cluster.machine;
         let rows = self.volumes.machine.sessions();
@@ -346,7 +346,7 @@ impl MetadataCore {
         self.volumes_lead.waiting.to_end.extend(fenced);
     }
 
-    /// Moves attaching, recalling, ending on as far as it goes now.
+    /// Advances attaching, recalling and ending as far as currently possible.
     pub(super) fn drive_sessions(&mut self) {
         if !std::mem::take(&mut self.volumes_lead.waiting.look) {
             return;
@@ -382,7 +382,7 @@ impl MetadataCore {
         self.drive_lists();
     }
 
-    /// Where all but one are silent for long, that one wants to cache: it does not wait a day for those who may never come back.
+    /// Ends long-parked sessions if one active session remains, so that it need not wait a day for the volume lease.
     fn end_parked(&mut self, volume: VolumeId, rows: &[(SessionId, SessionRow)]) {
         let (parked, heard): (Vec<_>, Vec<_>) =
             rows.iter().filter(|(_, row)| row.phase == Phase::Attached).partition(|(_, row)| row.parked.is_some());
@@ -421,7 +421,7 @@ impl MetadataCore {
         }
     }
 
-    /// An ending session is fenced, and then gives back what it held.
+    /// Fences an ending session, and then releases its resources.
     fn drive_ending(&mut self, session: SessionId) {
         if self.volumes_lead.waiting.fenced.contains(&session) {
             let rows = self.config.limits.rows_per_command as u32;
@@ -431,12 +431,12 @@ impl MetadataCore {
         }
     }
 
-    /// Shard 0 says that a session is over everywhere.
+    /// Records shard 0's confirmation that all storage nodes enforce a session's fence.
     pub(crate) fn session_fenced(&mut self, session: SessionId) {
         let waiting = &mut self.volumes_lead.waiting;
         waiting.fenced.insert(session);
         waiting.look = true;
-        // Of those not here any more nothing needs to be remembered.
+        // Forget the sessions that are already gone.
         let rows = self.volumes.machine.sessions();
         waiting.fenced.retain(|session| rows.contains_key(session));
     }

@@ -1,4 +1,4 @@
-//! Where all groups live when the pool is formed.
+//! The initial placement of all groups when the pool is formed.
 
 use super::{Disk, Place, Topology, noise};
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ impl Queue {
         queue
     }
 
-    /// Who is least full for its share comes first; the noise, up to one home, makes every disk the partner of every other.
+    /// Orders disks by load relative to their share. Noise of up to one home makes every disk partner every other.
     fn put(&mut self, topology: &Topology, disk: usize, seed: u64) {
         let place = topology.disks[disk].place;
         let load = self.loads[disk];
@@ -36,7 +36,7 @@ impl Queue {
         self.put(topology, disk, seed);
     }
 
-    /// The first disk that leaves the group as widely spread as can be.
+    /// The first disk that spreads the group over failure domains as widely as possible.
     fn best(&self, topology: &Topology, others: &[usize]) -> Option<usize> {
         let mut best: Option<(u32, usize)> = None;
         for (_, disk) in &self.order {

@@ -1,10 +1,10 @@
-//! Groups to disks: where each group is to live, and the next steps towards it. Nothing here knows a clock, a log or a socket.
+//! Places groups on disks and plans the moves between them. Uses no clock, log or socket.
 //!
-//! * Members of a group are on different nodes, always; in different hosts, racks and zones as far as there are enough of them.
-//! * Every disk has a *share* of all homes in proportion to its capacity, within what failure domains allow ([`shares`]).
-//! * A move is proposed only because a disk is lost or is to be emptied, because a group is not spread as it could be, or because it
-//!   brings a disk nearer to its share; so what comes back, or comes new, moves no more than it must.
-//! * The same question gets the same answer.
+//! * A group's members are always on different nodes, and on different hosts, racks and zones if there are enough.
+//! * Every disk has a *share* of all homes, proportional to its capacity as far as failure domains allow ([`shares`]).
+//! * A move is proposed only to replace a lost or draining disk, to spread a group over more failure domains, or to
+//!   bring a disk closer to its share. A new or returning disk therefore causes no more moves than necessary.
+//! * Placement is deterministic.
 
 pub(crate) mod first;
 pub(crate) mod moves;
@@ -15,25 +15,25 @@ mod tests;
 use holdfast_types::{DiskId, NodeId};
 use std::collections::BTreeMap;
 
-/// A disk of a node, apart from its life.
+/// A node and disk, without the incarnation.
 pub(crate) type Place = (NodeId, DiskId);
 
-/// Failure domains that labels name, from the narrowest to the widest. Nodes without a label are one domain together, but that each is a
-/// host of its own.
+/// The labels that name failure domains, narrowest first. Unlabelled nodes share one domain, except that each is its
+/// own host.
 const LABELS: [&str; 3] = ["host", "rack", "zone"];
-/// Kinds of failure domains.
+/// The number of failure domain levels.
 pub(crate) const LEVELS: usize = LABELS.len();
 
-/// What a disk is good for.
+/// A disk's placement state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stand {
-    /// It keeps its groups, and takes more.
+    /// It keeps its groups and accepts more.
     In,
-    /// It keeps its groups and takes none now: it is silent for a while, or nearly full.
+    /// It keeps its groups but accepts none for now, for example because it is briefly silent or nearly full.
     Keeps,
-    /// It is to be emptied, and serves until then.
+    /// It is being drained, and serves until it is empty.
     Draining,
-    /// It is given up.
+    /// It is considered lost.
     Out,
 }
 
@@ -41,23 +41,23 @@ pub(crate) enum Stand {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
     pub(crate) place: Place,
-    /// Bytes in all.
+    /// Total bytes.
     pub(crate) capacity: u64,
     pub(crate) stand: Stand,
     /// The node's labels.
     pub(crate) labels: Vec<(String, String)>,
-    /// The node that is to have its homes, if it is being replaced by one.
+    /// The replacement node that should receive its homes, if any.
     pub(crate) heir: Option<NodeId>,
 }
 
-/// Disks, and in which failure domains they are, by number.
+/// The disks and their numbered failure domains.
 #[derive(Debug)]
 pub(crate) struct Topology {
-    /// By place.
+    /// Sorted by `place`.
     pub(crate) disks: Vec<Disk>,
-    /// For each disk its domain of each kind.
+    /// Each disk's domain at each level.
     domains: Vec<[u32; LEVELS]>,
-    /// Members of one group that a domain of each kind may hold.
+    /// For each level, the most members of one group that a domain may hold.
     pub(crate) caps: [u32; LEVELS],
     /// How many homes each disk should have.
     pub(crate) shares: Vec<f64>,
@@ -90,12 +90,12 @@ impl Topology {
         Self { disks, domains, caps, shares }
     }
 
-    /// A disk's number.
+    /// A disk's index in `disks`.
     pub(crate) fn find(&self, place: Place) -> Option<usize> {
         self.disks.binary_search_by_key(&place, |disk| disk.place).ok()
     }
 
-    /// Whether some of a group's homes would better be elsewhere, if there is room.
+    /// Whether any failure domain holds more of these homes than its cap.
     pub(crate) fn is_crowded(&self, homes: &[usize]) -> bool {
         (0..LEVELS).any(|level| {
             let domain = |home: &usize| self.domains[*home][level];
@@ -104,7 +104,7 @@ impl Topology {
         })
     }
 
-    /// How badly a group with these homes would be spread with one more: the widest kind of domain weighs most.
+    /// The penalty for adding `disk` to a group with the homes `others`. Wider domains weigh more.
     pub(crate) fn crowding(&self, others: &[usize], disk: usize) -> u32 {
         let mut sum = 0;
         for level in 0..LEVELS {
@@ -118,7 +118,7 @@ impl Topology {
     }
 }
 
-/// Whether a disk has a share: it is not to be empty.
+/// Whether a disk gets a share of the homes.
 pub(crate) fn counts(disk: &Disk) -> bool {
     matches!(disk.stand, Stand::In | Stand::Keeps) && disk.capacity > 0
 }
@@ -131,12 +131,12 @@ fn domain(disk: &Disk, level: usize) -> Vec<String> {
     })
 }
 
-/// The failure domain of a kind that a node's labels name. `None`: they name none.
+/// The failure domain that a node's labels name at `level`, if any.
 pub(crate) fn named_domain(labels: &[(String, String)], level: usize) -> Option<Vec<String>> {
     label(labels, LABELS[level]).map(|own| within_wider(own.to_owned(), labels, level))
 }
 
-/// A domain with all wider ones, for racks of two zones may have the same name.
+/// Qualifies a domain with all wider ones, because racks in two zones may have the same name.
 fn within_wider(own: String, labels: &[(String, String)], level: usize) -> Vec<String> {
     let wider = LABELS[level + 1..].iter().map(|key| label(labels, key).unwrap_or_default().to_owned());
     std::iter::once(own).chain(wider).collect()
@@ -146,7 +146,7 @@ fn label<'a>(labels: &'a [(String, String)], key: &str) -> Option<&'a str> {
     labels.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
 }
 
-/// A number in 0..1 drawn from others: spreads what would else be equal.
+/// A deterministic pseudo-random number in 0..1, used to break ties.
 pub(crate) fn noise(seed: u64, more: u64) -> f64 {
     use holdfast_types::prng::mix;
     (mix(seed ^ mix(more)) >> 11) as f64 / (1u64 << 53) as f64

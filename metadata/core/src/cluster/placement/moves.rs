@@ -1,8 +1,8 @@
-//! The next moves of homes: what was lost first, then what is to be emptied, then what is not spread as it could be, then balance.
+//! Plans the next moves of homes. In order of priority: lost disks, draining disks, failure domains, balance.
 //!
-//! * A group has one move at a time, unless what it moved to is lost as well.
-//! * A node takes in, and gives from, a bounded number of groups at a time, so that recovery does not cause the next failure.
-//! * Balance waits until nothing else is left to do.
+//! * A group has one move at a time, unless the target of that move is lost too.
+//! * A node receives and sends a bounded number of groups at a time, so that recovery does not cause the next failure.
+//! * Balancing waits until nothing else is left to do.
 
 use super::{Place, Stand, Topology, counts, noise};
 use crate::command::{Move, home};
@@ -11,13 +11,13 @@ use holdfast_wire::map::View;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-/// A disk this much off its share, in parts of it, is worth moving groups for; below it all is at rest.
+/// The fraction by which a disk may deviate from its share before groups are moved.
 const TOLERANCE: f64 = 0.03;
-/// Disks that a group is being moved away from, at the most: beyond, something else is wrong.
+/// Maximum former homes of a group. More would indicate another problem.
 pub(crate) const LEAVING_MAX: usize = 4;
-/// Times that one answer looks at all disks: it is given from the leader's loop, and what is left comes with the next.
+/// Maximum scans of all disks per plan. Planning runs in the leader's loop, and the next plan does the rest.
 const LOOKS_MAX: u32 = 500;
-/// Groups of one disk that are looked at for a move that suits it.
+/// Maximum groups tried per disk when looking for a balancing move.
 const TRIED_MAX: usize = 64;
 
 /// A group as it is placed now.
@@ -33,20 +33,20 @@ impl Placed<'_> {
         self.view.in_sync.iter().any(|member| home(*member) == place)
     }
 
-    /// Whether every home holds all.
+    /// Whether every home is in sync.
     pub(crate) fn is_at_home(&self) -> bool {
         self.homes.iter().all(|place| self.is_in_sync(*place))
     }
 
-    /// Whether that is so, and nobody else holds anything.
+    /// Whether every home is in sync and no former home remains.
     pub(crate) fn is_settled(&self) -> bool {
         self.leaving.is_empty() && self.is_at_home()
     }
 
-    /// Whether a home may move from one disk to another: no node holds a group twice, at no time.
+    /// Whether a home may move between two disks. A node must never hold a group twice.
     pub(crate) fn may_move(&self, from: Place, to: Place) -> bool {
         let others = self.homes.iter().filter(|place| **place != from);
-        // What is left behind on a disk that is no member serves nobody, and comes back after the homes if at all.
+        // A former home that is not a member serves nothing, and could rejoin only after the homes.
         let member = |place: &Place| self.view.members().any(|member| home(member) == *place);
         let still = self.leaving.iter().filter(|place| **place != to);
         let kept = still.clone().count();
@@ -59,36 +59,36 @@ impl Placed<'_> {
     }
 }
 
-/// How much may be under way.
+/// Limits on concurrent moves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
-    /// Groups that a node takes in at a time, and groups that it gives from.
+    /// Maximum concurrent moves into a node, and out of it.
     pub(crate) per_node: u32,
-    /// Moves of one answer.
+    /// Maximum moves per plan.
     pub(crate) at_once: usize,
 }
 
-/// What is to be done.
+/// The next moves, and the work that remains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// To be done now.
+    /// The moves to start now.
     pub(crate) moves: Vec<Move>,
-    /// Homes on disks that are given up.
+    /// Homes on lost disks.
     pub(crate) lost: u32,
-    /// Homes on disks that are to be emptied.
+    /// Homes on draining disks.
     pub(crate) draining: u32,
-    /// Homes that are where others of their group are, though there is a better place.
+    /// Homes that share a failure domain with another of their group, although a better disk exists.
     pub(crate) crowded: u32,
-    /// Homes above shares, where that is worth moving them.
+    /// Homes in excess of their disks' shares, where moving them is worthwhile.
     pub(crate) uneven: u32,
-    /// Homes that are being made, and groups that have yet to leave an old one. No home counts twice: one that is lost is not under way.
+    /// Homes being filled, and groups that have yet to leave a former home. Lost homes are not counted again here.
     pub(crate) under_way: u32,
-    /// The homes that are being made, by their disks.
+    /// The number of homes being filled, per disk.
     pub(crate) filling: BTreeMap<Place, u32>,
 }
 
 impl Plan {
-    /// Homes that are still to begin.
+    /// The number of moves not yet started.
     pub(crate) fn waiting(&self) -> u32 {
         self.lost + self.draining + self.crowded + self.uneven
     }
@@ -103,13 +103,13 @@ struct Search<'a> {
     taking: BTreeMap<NodeId, u32>,
     giving: BTreeMap<NodeId, u32>,
     plan: Plan,
-    /// Groups that have a move in this answer.
+    /// Groups that already have a move in this plan.
     moved: Vec<u32>,
-    /// Times that all disks may still be looked at.
+    /// The remaining budget of scans of all disks.
     looks: Cell<u32>,
 }
 
-/// What to do next about groups. `calm`: nothing is missing that may come back, so that finer things may be looked after.
+/// Plans the next moves. `calm` means that no disk is temporarily absent, which permits spreading and balancing.
 pub(crate) fn plan(topology: &Topology, groups: &[Placed<'_>], pace: Pace, calm: bool) -> Plan {
     let mut search = Search {
         topology,
@@ -132,7 +132,7 @@ pub(crate) fn plan(topology: &Topology, groups: &[Placed<'_>], pace: Pace, calm:
 }
 
 impl Search<'_> {
-    /// Counts what there is. Returns homes that must go: how many of their group are lost, the group, the disk.
+    /// Counts loads and moves in flight. Returns the homes that must move, as (homes its group has lost, group, disk).
     fn look(&mut self) -> Vec<(u32, u32, Place)> {
         let mut wanted = Vec::new();
         for (number, group) in self.groups.iter().enumerate() {
@@ -157,7 +157,7 @@ impl Search<'_> {
                     Stand::In | Stand::Keeps => {}
                 }
                 let here = group.is_in_sync(*place);
-                // Who is only silent for a while takes nothing from anybody: that must not hold up what is lost, and nothing is to be copied yet.
+                // A briefly silent disk receives no data yet, so it must not use up the moves needed for lost homes.
                 let copied = stand == Stand::In || group.view.syncing.iter().any(|member| home(*member) == *place);
                 if !here && copied && matches!(stand, Stand::In | Stand::Keeps) {
                     *self.taking.entry(place.0).or_default() += 1;
@@ -169,12 +169,12 @@ impl Search<'_> {
             self.plan.under_way += filling.max(u32::from(lost == 0 && !group.leaving.is_empty()));
             wanted[first..].iter_mut().for_each(|home| home.0 = lost);
         }
-        // Whoever has lost most is served first.
+        // Groups that have lost the most homes come first.
         wanted.sort_by_key(|(lost, group, _)| (std::cmp::Reverse(*lost), *group));
         wanted
     }
 
-    /// Homes of lost and draining disks go elsewhere.
+    /// Moves homes off lost and draining disks.
     fn replace(&mut self, wanted: Vec<(u32, u32, Place)>) {
         for (_, number, from) in wanted {
             if self.plan.moves.len() >= self.pace.at_once {
@@ -191,7 +191,7 @@ impl Search<'_> {
         }
     }
 
-    /// The best disk for a home that moves: the group as spread as can be, a disk that has it already, the least full.
+    /// The best target for a move: the widest spread first, then a disk that already has the data, then the emptiest.
     fn target(&self, number: u32, from: Place, suits: impl Fn(usize, u32) -> bool) -> Option<usize> {
         let group = &self.groups[number as usize];
         if self.moved.contains(&number) || self.is_busy(&self.giving, group.view.primary.node) {
@@ -200,8 +200,8 @@ impl Search<'_> {
         self.looks.set(self.looks.get().checked_sub(1)?);
         let others: Vec<usize> =
             group.homes.iter().filter(|place| **place != from).filter_map(|place| self.topology.find(*place)).collect();
-        // A successor that is busy is waited for as well, as long as it has less than its share: others would only pass the home on to it. But a
-        // group with one copy left waits for nobody.
+        // Wait for a busy successor while it is below its share, because another disk would only pass the home on to
+        // it. A group with one replica left does not wait.
         let heir = self.topology.find(from).and_then(|disk| self.topology.disks[disk].heir);
         let heir = heir.filter(|_| group.view.in_sync.len() > 1);
         let mut best: Option<(u32, bool, f64, usize)> = None;
@@ -214,7 +214,7 @@ impl Search<'_> {
                 continue;
             }
             let crowding = self.topology.crowding(&others, disk);
-            // Who is busy is waited for, rather than that a group is crowded for its sake.
+            // Wait for a busy node instead of accepting a worse spread.
             least = least.min(crowding);
             let busy = self.is_busy(&self.taking, candidate.place.0);
             if busy && heir == Some(candidate.place.0) && self.excess(disk) <= -1.0 {
@@ -250,7 +250,7 @@ impl Search<'_> {
         *self.giving.entry(self.groups[number as usize].view.primary.node).or_default() += 1;
     }
 
-    /// Homes that are in one domain with others of their group, though there are enough domains.
+    /// Moves homes out of a failure domain that they share with their group, if there are enough domains.
     fn spread(&mut self) {
         let mut places: Vec<usize> = Vec::new();
         for number in 0..self.groups.len() as u32 {
@@ -282,7 +282,7 @@ impl Search<'_> {
         self.loads[disk] - self.topology.shares[disk]
     }
 
-    /// Homes go from disks above their share to disks below it.
+    /// Moves homes from disks above their share to disks below it.
     fn balance(&mut self) {
         let shares = &self.topology.shares;
         let disks: Vec<usize> = (0..shares.len()).filter(|disk| counts(&self.topology.disks[*disk])).collect();
@@ -312,13 +312,13 @@ impl Search<'_> {
             self.lighten(disk, list);
         }
         if self.plan.moves.is_empty() && self.taking.is_empty() && self.looks.get() > 0 {
-            // Nobody is waited for, and no move would help: it stays as it is.
+            // No move is in flight and none would help, so the imbalance stays.
             self.plan.uneven = 0;
         }
     }
 
-    /// Moves one home away from a disk, if one suits: not to where it would be more crowded, and so that both are nearer to their
-    /// shares, one of them from further off than is tolerated.
+    /// Moves one home off a disk if possible. The move must not worsen the spread and must bring both disks closer to
+    /// their shares, and one of them must be outside the tolerance.
     fn lighten(&mut self, disk: usize, held: &[u32]) {
         let from = self.topology.disks[disk].place;
         let shares = &self.topology.shares;

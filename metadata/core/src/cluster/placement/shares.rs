@@ -1,17 +1,17 @@
-//! How many homes each disk should have: in proportion to its capacity, as far as failure domains allow.
+//! Computes how many homes each disk should have: proportional to its capacity, as far as failure domains allow.
 //!
-//! A zone that may hold one member of each group cannot hold more homes than there are groups, whatever its disks could take; what it
-//! cannot have is for the others. The same goes for racks within a zone, hosts within a rack and nodes within a host.
+//! A zone that may hold one member per group cannot hold more homes than there are groups, whatever its capacity. The
+//! excess goes to the other zones. The same applies to racks in a zone, hosts in a rack and nodes in a host.
 
 use super::{Disk, LEVELS, counts};
 use std::collections::BTreeMap;
 
-/// A domain with those within it.
+/// A failure domain and its subdomains.
 struct Tree {
     /// Disk, at the leaves.
     disk: Option<usize>,
     weight: f64,
-    /// What it can hold.
+    /// The most homes that it can hold.
     room: f64,
     within: Vec<Tree>,
 }
@@ -31,7 +31,7 @@ pub(super) fn shares(
     shares
 }
 
-/// The tree of some disks from a kind of domain on; below `host` are nodes, and below these disks.
+/// Builds the tree of the disks in `some` from `level` down. Below hosts are nodes, and below nodes are disks.
 fn grow(
     disks: &[Disk],
     domains: &[[u32; LEVELS]],
@@ -71,7 +71,7 @@ fn summed(within: Vec<Tree>) -> Tree {
     Tree { disk: None, weight, room, within }
 }
 
-/// Hands an amount out within a domain.
+/// Distributes `amount` homes within a domain.
 fn pour(tree: &Tree, amount: f64, shares: &mut [f64]) {
     if let Some(disk) = tree.disk {
         shares[disk] = amount;
@@ -79,7 +79,7 @@ fn pour(tree: &Tree, amount: f64, shares: &mut [f64]) {
     }
     let mut given = vec![None; tree.within.len()];
     let mut left = amount;
-    // Whoever is full has what it can hold; the others share the rest, which may fill more of them.
+    // Full subdomains get their maximum. The others share the rest, which may fill more of them.
     loop {
         let open = || tree.within.iter().zip(&given).filter(|(_, given)| given.is_none());
         let weight: f64 = open().map(|(part, _)| part.weight).sum();

@@ -1,4 +1,4 @@
-//! What placement promises: balance, failure domains, least movement, and speed at a thousand nodes.
+//! Tests of placement: balance, failure domains, minimal movement, and speed at a thousand nodes.
 
 use super::first::first_homes;
 use super::moves::{Pace, Placed, Plan, plan};
@@ -10,7 +10,7 @@ use holdfast_wire::map::{ClusterMap, DiskRecord, NodeRecord, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// For figures that people read.
+/// The clock, only for printed timings.
 #[expect(clippy::disallowed_methods, reason = "placement knows no time; what it takes is printed")]
 fn now() -> Instant {
     Instant::now()
@@ -24,7 +24,7 @@ fn disk(node: u64, disk: u32, capacity: u64, labels: &[(&str, String)]) -> Disk 
     Disk { place: (NodeId(node), DiskId(disk)), capacity, stand: Stand::In, labels, heir: None }
 }
 
-/// Nodes of one disk each, in racks of a number of nodes and zones of a number of racks.
+/// Single-disk nodes, with `per_rack` nodes in a rack and `per_zone` racks in a zone.
 fn racks(nodes: std::ops::RangeInclusive<u64>, per_rack: u64, per_zone: u64) -> Vec<Disk> {
     let in_rack = |node: u64| {
         let rack = (node - 1) / per_rack;
@@ -33,7 +33,7 @@ fn racks(nodes: std::ops::RangeInclusive<u64>, per_rack: u64, per_zone: u64) -> 
     nodes.map(in_rack).collect()
 }
 
-/// Groups and where they are; moves happen at once.
+/// A model pool in which moves complete instantly.
 struct Pool {
     disks: Vec<Disk>,
     homes: Vec<Vec<Place>>,
@@ -64,7 +64,7 @@ impl Pool {
         plan(&self.topology(), &placed, PACE, true)
     }
 
-    /// Until nothing is left to do. Returns how many homes have moved.
+    /// Applies plans until no move remains. Returns the number of homes moved.
     fn settle(&mut self) -> usize {
         let before = self.moves;
         loop {
@@ -98,7 +98,7 @@ impl Pool {
         self.homes.iter().flatten().filter(|place| places.contains(place)).count()
     }
 
-    /// The greatest distance from a share, in parts of it.
+    /// The largest relative deviation of a disk from its share.
     fn unevenness(&self) -> f64 {
         let topology = self.topology();
         let mut loads = vec![0.0; topology.disks.len()];
@@ -107,7 +107,7 @@ impl Pool {
         loads.iter().zip(&topology.shares).map(off).fold(0.0, f64::max)
     }
 
-    /// Whether every group is spread as its topology allows.
+    /// Asserts that every group is spread as widely as the topology allows.
     fn check_spread(&self) {
         let topology = self.topology();
         for (group, homes) in self.homes.iter().enumerate() {
@@ -156,7 +156,7 @@ fn capacity_counts() {
     pool.disks[0].capacity *= 2;
     assert!(pool.settle() > 0);
     assert!(pool.unevenness() < 0.1, "{}", pool.unevenness());
-    // One that is greater than all others together cannot hold a group twice.
+    // A disk larger than all others together still cannot hold a group twice.
     let all = [1, 1, 100].iter().zip(1..).map(|(size, node)| disk(node, 1, size * GIB, &[])).collect();
     let pool = Pool::new(all, 128, 2);
     assert!(pool.unevenness() < 0.05, "{}", pool.unevenness());
@@ -291,7 +291,7 @@ fn a_node_that_is_silent_does_not_hold_up_what_another_has_lost() {
     assert!(plan.lost > 100 && plan.moves.len() >= 3 * PACE.per_node as usize, "{plan:?}");
 }
 
-/// What the map weighs as it travels.
+/// Prints the encoded size of the map.
 fn print_map(pool: &Pool) {
     let node = |disk: &Disk| {
         let disks = vec![DiskRecord { id: disk.place.1, incarnation: Incarnation(40), capacity: disk.capacity }];

@@ -38,7 +38,7 @@ fn evidence(disk: Disk) -> DiskEvidence {
     DiskEvidence { disk: DiskId(0), earlier, groups: groups.into_iter().collect() }
 }
 
-/// In words. `former`: the other members of the last writable view, which had epoch 4.
+/// The verdict as text. `former` lists the other members of the last writable view, which had epoch 4.
 fn verdict(in_sync: &[u64], former: &[u64], disks: [Disk; 3]) -> String {
     let members = |nodes: &[u64]| nodes.iter().map(|node| member(*node, 10)).collect::<Vec<_>>();
     let view = View { epoch: Epoch(6), primary: member(in_sync[0], 10), in_sync: members(in_sync), syncing: vec![] };

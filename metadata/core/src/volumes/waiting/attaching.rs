@@ -1,12 +1,12 @@
-//! Who waits to be let into a volume, and what becomes of those in the way.
+//! Sessions waiting to attach, and what happens to the sessions that block them.
 //!
-//! | the other one | lives | is silent for TTL and margin |
+//! | the other session | is alive | is silent for TTL and margin |
 //! | --- | --- | --- |
-//! | is an earlier life of the same instance | ended | ended |
+//! | is an earlier generation of the same instance | ended | ended |
 //! | is exclusive, or the newcomer is | the newcomer is refused | ended |
-//! | caches | told to stop | ended |
+//! | holds the volume lease | recalled | ended |
 //!
-//! `apply` looks again: nothing here is trusted with keeping two sessions apart.
+//! `apply` checks again, so mutual exclusion does not depend on this module.
 
 use super::SHARD;
 use crate::api::ticks;
@@ -27,21 +27,21 @@ use holdfast_wire::metadata::{ClientRecord, MetadataError};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a newcomer waits for a session that excludes it and lives: umount(8) returns before its mount has flushed and left. With the
-/// time between two renewals it is less than a client lets its request be held.
+/// How long a newcomer waits for a live session that excludes it, because umount(8) returns before the mount has
+/// flushed and detached. Added to the renewal interval, it is less than a client lets its request be held.
 const LEAVING_TICKS: u64 = ticks(Duration::from_secs(3));
 
-/// Somebody waits to be attached.
+/// A session waiting to attach.
 #[derive(Debug)]
 pub(super) struct Attaching {
     pub(super) waiter: Waiter,
     command: VolumesCommand,
     pub(super) volume: VolumeId,
     client: ClientRecord,
-    /// Since when no other session is in its way, in ticks.
+    /// The tick since which no other session has blocked it.
     since: u64,
     asked: Instant,
-    /// Whoever excludes it, and is heard from this tick on, is there to stay.
+    /// It is refused if an excluding session is heard from at or after this tick.
     refused_from: u64,
     pub(super) proposed: bool,
 }
@@ -65,7 +65,7 @@ impl MetadataCore {
         match outcome {
             Outcome::Applied(output) => {
                 self.volumes_lead.waiting.attaching.remove(&session);
-                // It could say nothing while it waited: the next one that waits must not take it for silent.
+                // It sent nothing while it waited, and the next newcomer must not consider it silent.
                 self.volumes_lead.waiting.heard.insert(session, self.ticks);
                 self.answer(asker, SHARD, Some(output.at), output.result);
             }
@@ -81,7 +81,7 @@ impl MetadataCore {
         }
     }
 
-    /// Those who cannot be kept waiting any longer are told to ask again.
+    /// Tells the requests at their deadline to retry.
     pub(super) fn tick_attaching(&mut self) {
         let now = self.now;
         let late: Vec<SessionId> = self
@@ -102,7 +102,7 @@ impl MetadataCore {
         }
     }
 
-    /// Lets a session in, or sees to those that are in its way.
+    /// Attaches a session, or deals with the sessions that block it.
     pub(super) fn drive_attaching(
         &mut self,
         session: SessionId,
@@ -118,7 +118,7 @@ impl MetadataCore {
         let client = attaching.client.clone();
         let (volume, since, asked) = (attaching.volume, attaching.since, attaching.asked);
         let mut clear = true;
-        // One whose instance lives on in a greater generation takes nothing from anybody: `apply` refuses it.
+        // A superseded newcomer must not disturb other sessions: `apply` refuses it.
         let is_superseded = self.is_superseded(attaching.volume, &client);
         let others = if is_attached || is_superseded { &none } else { others };
         if let Some(error) = others.iter().find_map(|(other, row)| self.excluded_by(*other, row, attaching)) {
@@ -130,7 +130,7 @@ impl MetadataCore {
         let may_stay =
             |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !self.is_session_silent(*other, row);
         if others.iter().any(may_stay) {
-            // Nobody is ended for a newcomer that may still be refused.
+            // End no session for a newcomer that may still be refused.
             self.volumes_lead.waiting.attaching.entry(session).and_modify(|attaching| attaching.since = self.ticks);
             return;
         }
@@ -141,7 +141,7 @@ impl MetadataCore {
             }
         }
         let now = self.ticks;
-        // What has to be asked of groups that do not answer is waited for by those who want it.
+        // Wait only briefly for length recovery. After that, only users of the affected files wait.
         let measuring = !is_attached && now < since + PATIENCE_TICKS && self.is_measuring(volume);
         let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
         if !clear {
@@ -153,7 +153,7 @@ impl MetadataCore {
         }
     }
 
-    /// Why a newcomer is refused, if this session is why.
+    /// The error for a newcomer that this session excludes.
     fn excluded_by(&self, session: SessionId, row: &SessionRow, newcomer: &Attaching) -> Option<MetadataError> {
         let ClientRecord { host, mount_point, exclusive, .. } = &row.client;
         let heard = self.volumes_lead.waiting.heard.get(&session).is_some_and(|heard| *heard >= newcomer.refused_from);
@@ -178,7 +178,7 @@ impl MetadataCore {
         (by, newcomer, asked): (SessionId, &ClientRecord, Instant),
     ) -> bool {
         if superseding(&row.client, newcomer).is_some() {
-            // The newcomer is the one to go; `apply` says so.
+            // The newcomer is superseded, and `apply` refuses it.
             return true;
         }
         let greater = superseding(newcomer, &row.client);
