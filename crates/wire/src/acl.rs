@@ -1,8 +1,8 @@
-//! POSIX access control lists: the bytes of Linux's `system.posix_acl_*` attributes, and what they do to modes.
+//! POSIX access control lists: the format of Linux's `system.posix_acl_*` attributes, and their effect on modes.
 //!
-//! The kernel checks permissions by them; what is left to a file system is to keep a list and the mode of its file in step, and to
-//! let a directory's default list become the lists of what is made in it. Service and client share this, so that a client that
-//! caches knows what a change did.
+//! The kernel checks permissions. The file system only keeps a file's ACL and mode consistent, and applies a
+//! directory's default ACL to new inodes. The metadata service and the client share this code, so that a caching client
+//! can predict the result of a change.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -11,7 +11,7 @@ pub const ACCESS: &[u8] = b"system.posix_acl_access";
 /// Attribute that holds a directory's default list.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
-/// Attribute that holds one of the two.
+/// The name of the attribute for the default ACL or the access ACL.
 pub fn attribute(default: bool) -> &'static [u8] {
     if default { DEFAULT } else { ACCESS }
 }
@@ -20,10 +20,10 @@ pub fn attribute(default: bool) -> &'static [u8] {
 const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const ENTRY_BYTES: usize = 8;
-/// Entries at the most: what fits the largest attribute.
+/// The number of entries that fit into the largest attribute.
 const ENTRIES_MAX: usize = (holdfast_types::limits::XATTR_VALUE_BYTES_MAX - HEADER_BYTES) / ENTRY_BYTES;
 
-/// Whom an entry is about.
+/// The user or group class that an entry applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Tag {
     UserObj,
@@ -56,12 +56,12 @@ struct Entry {
     id: u32,
 }
 
-/// A list that is well-formed.
+/// A well-formed ACL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
 impl Acl {
-    /// From an attribute's bytes; `None` if they are no list, or one that contradicts itself.
+    /// Parses an attribute's value. `None` if it is malformed or not a valid ACL.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (header, entries) = bytes.split_at_checked(HEADER_BYTES)?;
         if header != VERSION.to_le_bytes() || !entries.len().is_multiple_of(ENTRY_BYTES) {
@@ -81,7 +81,7 @@ impl Acl {
         acl.is_valid().then_some(acl)
     }
 
-    /// In order of tags, one owner, one owning group, one other, and a mask where somebody is named.
+    /// Requires entries sorted by tag, one each for owner, owning group and other, and a mask if any entry is named.
     fn is_valid(&self) -> bool {
         let count = |tag: Tag| self.0.iter().filter(|entry| entry.tag == tag).count();
         let named = count(Tag::User) + count(Tag::Group) > 0;
@@ -104,7 +104,7 @@ impl Acl {
         bytes.freeze()
     }
 
-    /// Whether it says no more than a mode does.
+    /// Whether the ACL is equivalent to a plain mode.
     pub fn is_minimal(&self) -> bool {
         self.0.len() == 3
     }
@@ -114,7 +114,7 @@ impl Acl {
         if self.0.iter().any(|entry| entry.tag == Tag::Mask) { Tag::Mask } else { Tag::GroupObj }
     }
 
-    /// The nine permission bits of the mode that goes with it.
+    /// The nine permission bits of the corresponding mode.
     pub fn mode(&self) -> u16 {
         let group = self.group_class();
         self.0.iter().fold(0, |mode, entry| match entry.tag {
@@ -125,7 +125,7 @@ impl Acl {
         })
     }
 
-    /// After `chmod(2)`.
+    /// The ACL after `chmod(2)` to `mode`.
     #[must_use]
     pub fn with_mode(mut self, mode: u16) -> Self {
         let group = self.group_class();
@@ -140,9 +140,9 @@ impl Acl {
         self
     }
 
-    /// As the default list of a directory in which something is made with `mode`: the access list of what is made, and its mode.
+    /// Applies this default ACL to an inode created with `mode`. Returns the inode's access ACL and mode.
     pub fn inherited(self, mode: u16) -> (Self, u16) {
-        // Neither the list nor the mode grants what the other does not.
+        // Grant only what both the ACL and the mode grant.
         let both = self.mode() & mode;
         let acl = self.with_mode(both);
         (acl, mode & !0o777 | both)

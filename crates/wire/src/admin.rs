@@ -1,4 +1,4 @@
-//! What administrators ask and see.
+//! Admin requests, their answers, and the status records that `holdfast admin` shows.
 
 use crate::group::{KeyRange, ScrubResult};
 use crate::lock::{LockKind, LockSpace};
@@ -11,71 +11,71 @@ use holdfast_types::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Asked of one server about itself; needs no leader.
+/// A request to one server about its own state. It needs no leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// A metadata server's own state. Answer: `Server`.
     ServerStatus,
-    /// A metadata server checks its own tables, as of now, in the background. Answer: `Check`. One at a time.
+    /// Starts a background check of a snapshot of a metadata server's tables, one at a time. Answer: `Check`.
     CheckBegin,
-    /// How far that check is; who does not ask for 30 s has it dropped. Answer: `Check`.
+    /// Polls the check, which is dropped if it is not polled for 30 s. Answer: `Check`.
     CheckPoll {
-        /// Which check, as `CheckBegin` answered.
+        /// The id that `CheckBegin` returned.
         check: u64,
     },
-    /// Chunks of a group as one member, a disk of the storage node that is asked, holds them. Answer: `Chunks`.
+    /// Lists a group's chunks on one of the storage node's disks. Answer: `Chunks`.
     ListChunks {
-        /// The member, in the life that is meant.
+        /// The member, including its incarnation.
         member: MemberId,
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// Which keys.
+        /// The keys to list.
         range: KeyRange,
-        /// Chunks wanted at the most (1 to 1,000).
+        /// Maximum number of chunks (1 to 1,000).
         limit: u32,
-        /// Read every block and compare it with its sum.
+        /// Read every block and verify its checksum.
         verify: bool,
     },
-    /// A storage node's scrubs. Answer: `Scrubs`.
+    /// The status of a storage node's scrubs. Answer: `Scrubs`.
     ScrubStatus,
-    /// A storage node scrubs every group that it is primary of, one after the other, from now on. Answer: `Scrubs`.
+    /// Makes a storage node scrub every group that it is primary of, one after another. Answer: `Scrubs`.
     ScrubNow,
-    /// A metadata server holds on to its volumes' table as it is, for a backup, once it has applied `at_least`. Answer: `Held`, or
-    /// `Behind`. One backup at a time; who does not ask for 30 s has it dropped.
+    /// Makes a metadata server hold a snapshot of the volumes' table, if it has applied `at_least`. There is one backup
+    /// at a time, which is dropped after 30 s without a request. Answer: `Held` or `Behind`.
     BackupBegin {
-        /// What a confirmed leader had applied.
+        /// The applied index of a confirmed leader.
         at_least: LogIndex,
     },
-    /// It holds on to the cluster's table as well. Asked after the volumes' were held and a leader of shard 0 was confirmed after that,
-    /// so that the cluster knows everything that the volumes rest on. Answer: `Held`, or `Behind`.
+    /// Adds a snapshot of the cluster's table. The caller confirms shard 0's leader after `BackupBegin`, so that this
+    /// snapshot contains everything that the volumes depend on. Answer: `Held` or `Behind`.
     BackupJoin {
-        /// Which backup, as `BackupBegin` answered.
+        /// The id that `BackupBegin` returned.
         backup: u64,
-        /// What a confirmed leader had applied.
+        /// The applied index of a confirmed leader.
         at_least: LogIndex,
     },
-    /// The next rows of a table that is held. Answer: `Rows`.
+    /// Fetches the next rows of a held table. Answer: `Rows`.
     BackupRows {
-        /// Which backup.
+        /// The backup's id.
         backup: u64,
-        /// Which table.
+        /// The shard whose table is read.
         shard: ShardId,
-        /// The last key of the rows before; empty: from the start.
+        /// The last key of the previous page; empty for the first page.
         after: Bytes,
     },
-    /// The tables are not needed any more. Answer: `Held`, of what was.
+    /// Releases the snapshots. Answer: `Held`, describing what was held.
     BackupEnd {
-        /// Which backup.
+        /// The backup's id.
         backup: u64,
     },
-    /// A metadata server names files that have no holes, from its own table as it is. Answer: `Files`.
+    /// Lists the files without holes in a metadata server's local table. Answer: `Files`.
     ListFiles {
-        /// Those after this one, in the order of volumes and inodes.
+        /// Start after this volume and inode.
         after: (VolumeId, InodeId),
-        /// Inodes looked at, at the most (1 to 10,000).
+        /// Maximum number of inodes to scan (1 to 10,000).
         limit: u32,
     },
-    /// A storage node says which map it has, and how far its disks are with each group. Answer: `Node`.
+    /// A storage node's map, and the last operation of each group on its disks. Answer: `Node`.
     HeldMap,
 
     // ---- protocol level 2 ----
@@ -85,7 +85,7 @@ pub enum AdminRequest {
     ReportMount(crate::extensions::Extensions),
     /// Whether a metadata server waits for its peers before it votes. Answer: `Admission`.
     Admission,
-    /// A metadata server that waits for its peers goes on without some. Answer: `Noted`.
+    /// Makes a waiting metadata server continue without some of its peers. Answer: `Noted`.
     Proceed {
         /// The servers that the operator declares lost.
         without: Vec<ServerId>,
@@ -97,36 +97,36 @@ pub enum AdminRequest {
 pub enum AdminAnswer {
     /// A server's own state.
     Server(ServerStatus),
-    /// Not understood or not allowed.
+    /// The request is unknown or not allowed.
     Refused(String),
-    /// A check of tables.
+    /// The progress of a table check.
     Check(TableCheck),
-    /// Chunks, in key order; fewer than wanted only if the range holds no more.
+    /// Chunks in key order. Fewer than the limit only if the range has no more.
     Chunks(Vec<ChunkFacts>),
     /// The groups that the storage node is primary of.
     Scrubs(Vec<GroupScrub>),
-    /// A table is held as it is, for a backup.
+    /// A snapshot of a table is held for a backup.
     Held(HeldTable),
-    /// The server has not applied yet what was asked for.
+    /// The server has not yet applied the requested index.
     Behind {
-        /// What it has applied.
+        /// Its applied index.
         applied: LogIndex,
     },
     /// Rows of a table, in key order.
     Rows {
         /// Keys and values.
         rows: Vec<(Bytes, Bytes)>,
-        /// There are no more.
+        /// This is the last page.
         last: bool,
     },
-    /// Files.
+    /// A page of files without holes.
     Files {
-        /// Some of them.
+        /// The files.
         files: Vec<WholeFile>,
-        /// Where to go on; `None`: there are no more.
+        /// The `after` for the next page; `None` if this is the last.
         next: Option<(VolumeId, InodeId)>,
     },
-    /// What a storage node knows and holds.
+    /// A storage node's map and replicas.
     Node(Box<HeldByNode>),
 
     // ---- protocol level 2 ----
@@ -134,292 +134,294 @@ pub enum AdminAnswer {
     Upgrade(crate::upgrade::ServerUpgrade),
     /// A report was received.
     Noted,
-    /// Whether a metadata server takes part in full.
+    /// Whether a metadata server is admitted to vote.
     Admission {
         /// If not: what it waits for, and what the operator can do.
         waiting: Option<String>,
     },
 }
 
-/// How it stands with the scrub of a group, at its primary.
+/// The scrub status of a group, from its primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupScrub {
-    /// Which.
+    /// The group.
     pub group: GroupId,
-    /// The last one that ended: seconds since then, and what it found.
+    /// The last completed scrub: its age in seconds, and its result.
     pub last: Option<(u64, ScrubResult)>,
-    /// The one under way, and what it has found so far.
+    /// The result so far of the running scrub.
     pub running: Option<ScrubResult>,
-    /// Seconds until the next one is due; 0: it waits for its turn.
+    /// Seconds until the next scrub is due; 0 if it is queued.
     pub due: u64,
 }
 
-/// A file of which every byte was written.
+/// A file without holes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WholeFile {
-    /// Of which volume.
+    /// The volume.
     pub volume: VolumeId,
-    /// Which.
+    /// The inode.
     pub inode: InodeId,
-    /// Its present content.
+    /// The current generation.
     pub generation: Generation,
-    /// Bytes; more than 0.
+    /// The size in bytes; never 0.
     pub size: u64,
 }
 
-/// A table that a metadata server holds on to.
+/// A snapshot of a table that a metadata server holds for a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldTable {
-    /// Names the backup.
+    /// The backup's id.
     pub backup: u64,
-    /// The last entry whose changes it holds.
+    /// The last log entry that the snapshot includes.
     pub index: LogIndex,
     /// Term of that entry.
     pub term: Term,
-    /// About how many bytes it takes.
+    /// Its approximate size in bytes.
     pub bytes: u64,
 }
 
-/// What a storage node knows and holds: what a metadata service that is restored must not contradict.
+/// A storage node's map and replicas, which a restored metadata service must not contradict.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldByNode {
-    /// The newest map it had. Version 0: none since it was started, and none was kept.
+    /// The node's newest map. Version 0 if it has neither stored one nor received one since it started.
     pub map: ClusterMap,
-    /// Groups that its disks hold something of.
+    /// The groups that its disks have data of.
     pub groups: Vec<HeldGroup>,
 }
 
-/// How far a disk is with a group.
+/// A disk's progress in one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldGroup {
-    /// Which group.
+    /// The group.
     pub group: GroupId,
-    /// The disk, in its present life.
+    /// The disk, with its current incarnation.
     pub member: MemberId,
-    /// Number of the last change that it was given.
+    /// The number of the last operation that the disk received.
     pub last: OpNumber,
 }
 
-/// How far a metadata server's check of its own tables is, and what it has found.
+/// The progress and findings of a metadata server's check of its own tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableCheck {
-    /// Names the check.
+    /// The check's id.
     pub check: u64,
-    /// Inodes looked at so far, and how many there are by the volumes' totals.
+    /// Inodes checked so far, and the expected number according to the volumes' totals.
     pub inodes: (u64, u64),
-    /// Entries of directories looked at so far.
+    /// Directory entries checked so far.
     pub entries: u64,
-    /// What is wrong; the first thousand.
+    /// The first thousand findings.
     pub findings: Vec<String>,
-    /// How many findings there are in all.
+    /// The total number of findings.
     pub findings_total: u64,
-    /// It has ended.
+    /// Whether the check has ended.
     pub done: bool,
-    /// Why it could not look at everything.
+    /// Why the check is incomplete, if it is.
     pub failed: Option<String>,
 }
 
-/// A chunk as a member holds it.
+/// One member's replica of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkFacts {
-    /// Which.
+    /// The chunk.
     pub chunk: ChunkKey,
-    /// Its written bytes, counted from the start.
+    /// Its length in bytes.
     pub length: u32,
-    /// CRC-32 of its block sums: equal contents have equal ones.
+    /// CRC-32 of its block checksums. Equal contents have equal digests.
     pub digest: u32,
-    /// Asked to verify, a block did not have its sum, or could not be read.
+    /// Verification found a block that is unreadable or fails its checksum.
     pub damaged: bool,
 }
 
-/// An inode as the check of chunks needs it.
+/// What the chunk check needs to know about an inode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeFacts {
-    /// Its generation, and the end of everything that may have been written under it. `None`: there is no such inode.
+    /// The generation, and the highest offset that may have been written in it. `None` if the inode does not exist.
     pub content: Option<(Generation, u64)>,
     /// Generations whose chunks are being removed.
     pub purging: Vec<Generation>,
     /// The whole volume is being removed.
     pub volume_gone: bool,
-    /// Bytes, from the first, all of which were written. 0: it is empty, no file, or may have holes.
+    /// The length of the fully written prefix. 0 if the inode is empty, is not a file, or may have holes.
     pub whole: u64,
 }
 
-/// What a session has of an inode, or waits for.
+/// What a session holds on an inode, or waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Holding {
-    /// It has the inode open.
+    /// The session has the inode open.
     Open(Access),
-    /// It answers from memory what is said of the inode, until it is asked to forget that, or its time has run out.
+    /// A read lease: the session caches the inode's metadata until the lease is recalled or expires.
     Kept {
-        /// The file's bytes, too.
+        /// The lease also covers the file's data.
         bytes: bool,
     },
-    /// It has an advisory lock.
+    /// An advisory lock.
     Locked {
-        /// Among which.
+        /// `fcntl` or `flock`.
         space: LockSpace,
-        /// What it excludes.
+        /// Shared or exclusive.
         kind: LockKind,
         /// First and last byte.
         range: (u64, u64),
         /// The process, on the session's host.
         pid: u32,
     },
-    /// It has the whole volume alone: what is made, open and locked in it is known there first, or only there.
+    /// The volume lease. The mount learns of creates, opens and locks before the service does, if the service does at
+    /// all.
     Alone,
-    /// It has the file to itself beside others, who wait until it is returned.
+    /// A delegation on a shared volume. Other sessions wait until it is returned.
     Delegated,
-    /// Of one that waits: it is to change the inode or a name of it, when others have forgotten what they keep of it, or have returned it.
+    /// For waiters only: the session will change the inode or one of its names once leases and delegations are
+    /// recalled.
     Change,
 }
 
-/// A session that has something of an inode.
+/// One holder of an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// Which.
+    /// The session.
     pub session: SessionId,
-    /// What.
+    /// What it holds.
     pub what: Holding,
-    /// Since when the service knows of it; `None`: that is not noted down.
+    /// When the service learned of it; `None` if that is not recorded.
     pub since: Option<Timestamp>,
-    /// If the session says nothing more others can have it after so long, in milliseconds. It renews every few seconds.
+    /// Milliseconds until it expires if the session stops renewing. A session renews every few seconds.
     pub left_ms: u32,
 }
 
-/// Who has something of an inode.
+/// The holders and waiters of an inode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holders {
-    /// Which; 0: none that the service knows of, and a session has the volume alone.
+    /// The inode. 0 if the service does not know the name and a session has the volume lease.
     pub inode: InodeId,
-    /// Who may have it open at the same time.
+    /// The inode's open policy.
     pub open: OpenPolicy,
-    /// What sessions have of it; of each kind the first [`HOLDERS_MAX`].
+    /// The holders: the first [`HOLDERS_MAX`] of each kind.
     pub held: Vec<Held>,
-    /// What sessions wait for.
+    /// The waiters.
     pub wanted: Vec<(SessionId, Holding)>,
 }
 
-/// What is told of one inode, of each kind (open, in memory, fcntl, flock), at the most.
+/// Maximum number of holders reported per inode and kind (open, lease, fcntl, flock).
 pub const HOLDERS_MAX: usize = 1000;
 
-/// A metadata server about itself.
+/// A metadata server's own status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
-    /// Which.
+    /// The server.
     pub id: ServerId,
     /// Its process id.
     pub pid: u32,
-    /// Per shard: whether it leads, its term, applied and last index.
+    /// The Raft state of each shard.
     pub shards: Vec<ShardStatus>,
-    /// It has stopped applying, and why.
+    /// Why the server has stopped applying entries, if it has.
     pub halted: Option<String>,
 }
 
 /// One shard on one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardStatus {
-    /// Who this server believes leads.
+    /// The leader, as far as this server knows.
     pub leader: Option<ServerId>,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// Applied so far.
+    /// The applied index.
     pub applied: LogIndex,
-    /// Last entry of its log.
+    /// The index of the last log entry.
     pub last: LogIndex,
 }
 
 /// The cluster as shard 0's leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// Which cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// Map version.
     pub version: MapVersion,
-    /// Copies that a group should have.
+    /// The target number of replicas per group.
     pub replicas: u32,
-    /// Groups in all; 0 until the pool is formed.
+    /// The number of groups; 0 until the pool is formed.
     pub groups_total: u32,
     /// Groups with fewer members in sync than `replicas`.
     pub groups_degraded: u32,
     /// Groups with fewer than `min_in_sync`: their writes wait.
     pub groups_waiting: u32,
-    /// Some of the degraded groups, for the details.
+    /// A sample of the degraded groups.
     pub degraded: Vec<GroupId>,
-    /// Metadata servers on record, those that are gone included.
+    /// All metadata servers, including removed ones.
     pub metadata: Vec<ServerRecord>,
     /// Storage nodes.
     pub storage: Vec<StorageStatus>,
-    /// Ids of storage nodes that are gone: they are not given again.
+    /// The ids of removed storage nodes, which are never reused.
     pub storage_gone: Vec<NodeId>,
-    /// What moves between them.
+    /// The data that is moving between storage nodes.
     pub rebuild: RebuildStatus,
     /// Live sessions.
     pub sessions: Vec<SessionStatus>,
 }
 
-/// Where a metadata server stands.
+/// A metadata server's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerPlace {
-    /// It votes, in both shards or on its way to it since the cluster was made.
+    /// A voter in both shards, or a founding server that is about to become one.
     Voter,
-    /// It is being caught up, and votes when it is; then the one that it replaces leaves.
+    /// Catching up. It then becomes a voter, and the server that it replaces leaves.
     Joining {
-        /// Who leaves in the same step.
+        /// The server that leaves in the same membership change.
         replaces: Option<ServerId>,
     },
-    /// It is being taken out.
+    /// Being removed.
     Leaving,
-    /// It is out. Its id is not given again.
+    /// Removed. Its id is never reused.
     Gone,
 }
 
-/// A metadata server as shard 0 has it on record.
+/// Shard 0's record of a metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRecord {
-    /// Which.
+    /// The server.
     pub id: ServerId,
     /// `HOST:PORT`.
     pub address: String,
-    /// Where it stands.
+    /// Its membership state.
     pub place: ServerPlace,
 }
 
-/// Whether a storage node is to be used.
+/// A storage node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoragePlace {
-    /// It has its share of the groups.
+    /// In use, with its share of the groups.
     In,
-    /// Its groups move to others; it serves them until they are whole there, and goes on being a part of the pool.
+    /// Its groups are moving to other nodes. It serves each until the copy is complete, and stays in the pool.
     Draining,
-    /// As `Draining`, and when nothing is left on it, it is gone.
+    /// Like `Draining`, but the node is removed once it is empty.
     Leaving {
-        /// It stays as it is until this one has come.
+        /// Draining starts only after this replacement has joined.
         successor: Option<NodeId>,
     },
-    /// It is out. Its id is not given again.
+    /// Removed. Its id is never reused.
     Gone,
 }
 
-/// What moves between storage nodes, and how long that takes. Each copy that is to be made counts in one place.
+/// The progress of rebuilding and rebalancing. Each pending replica is counted in exactly one field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebuildStatus {
-    /// Homes of groups on disks that are given up: they have a copy less than they should until it is made elsewhere.
+    /// Replicas on disks that were given up. Their groups are degraded until these are rebuilt elsewhere.
     pub lost: u32,
-    /// Homes on disks that are to be emptied.
+    /// Replicas on disks that are being drained.
     pub draining: u32,
-    /// Homes that move for failure domains and for balance.
+    /// Replicas that move for failure domains or for balance.
     pub moving: u32,
-    /// Copies that are being made just now, and groups that have yet to leave a disk.
+    /// Replicas being copied now, and groups that have yet to leave a disk.
     pub under_way: u32,
-    /// About how many bytes are to be copied.
+    /// Estimated bytes left to copy.
     pub bytes_left: u64,
-    /// About how long it takes, in seconds; `None` while nothing is known of the speed.
+    /// Estimated seconds left; `None` until the speed is known.
     pub seconds_left: Option<u64>,
 }
 
 impl RebuildStatus {
-    /// All copies of groups that are to be made, those under way among them. 0: everything is where it should be, as far as it can be.
+    /// The replicas still to be made, including those in progress. 0: placement is as good as it can be.
     pub fn copies_left(&self) -> u64 {
         [self.lost, self.draining, self.moving, self.under_way].into_iter().map(u64::from).sum()
     }
@@ -428,27 +430,27 @@ impl RebuildStatus {
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorageStatus {
-    /// Which.
+    /// The node.
     pub id: NodeId,
     /// `HOST:PORT`.
     pub address: String,
     /// Its process id.
     pub pid: u32,
-    /// It is heard.
+    /// Whether its heartbeats arrive.
     pub alive: bool,
-    /// Groups whose primary it is.
+    /// The number of groups that it is primary of.
     pub primary_of: u32,
-    /// Groups it is in sync for.
+    /// The number of groups in which it is in sync.
     pub in_sync_of: u32,
-    /// Groups it is catching up.
+    /// The number of groups that it is resyncing.
     pub syncing_of: u32,
-    /// Whether it is to be used.
+    /// Its membership state.
     pub place: StoragePlace,
-    /// Groups that are placed on it, and groups that leave it.
+    /// The number of groups placed on it, including those that are moving off it.
     pub home_of: u32,
-    /// Of these, those that are still to leave it.
+    /// How many of those are still to move off it.
     pub leaving_of: u32,
-    /// It has been away for so long that its groups are placed on others.
+    /// It has been unreachable for so long that its groups are placed on other nodes.
     pub given_up: bool,
     /// Its failure domains.
     pub labels: Vec<(String, String)>,
@@ -459,87 +461,87 @@ pub struct StorageStatus {
 /// A disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStatus {
-    /// Which.
+    /// The disk.
     pub id: DiskId,
-    /// Its present life.
+    /// Its current incarnation.
     pub incarnation: Incarnation,
-    /// Bytes in all.
+    /// Total bytes.
     pub capacity: u64,
     /// Bytes free.
     pub free: u64,
-    /// It failed.
+    /// Whether it has failed.
     pub failed: bool,
-    /// It is slower than its peers, and somebody else leads its groups.
+    /// Set if it is slower than its peers. Other members are then primary of its groups.
     pub slow: Option<Slowness>,
 }
 
-/// In what a disk is slower than its peers.
+/// The respect in which a disk is slower than its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlowIn {
-    /// Reads of it.
+    /// Reads.
     Reads,
-    /// Making changes durable on it.
+    /// Making writes durable.
     Writes,
-    /// Its node: what it is asked and answers is late.
+    /// Its node's round trips.
     Answers,
 }
 
 /// A disk that is slower than its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slowness {
-    /// In what.
+    /// What is slow.
     pub what: SlowIn,
-    /// How long that takes of late, in microseconds.
+    /// Its recent latency, in microseconds.
     pub takes_us: u32,
-    /// How long it takes its peers.
+    /// Its peers' latency, in microseconds.
     pub peers_us: u32,
-    /// It is out of the views of groups that can spare it, until it is fast again.
+    /// It is left out of the views of groups that can spare it, until it is fast again.
     pub out: bool,
-    /// It is fast again, and used as before when it has stayed so for a while.
+    /// It is fast again, and returns to normal use if it stays fast for a while.
     pub on_probation: bool,
 }
 
 /// A session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionStatus {
-    /// Which.
+    /// The session.
     pub id: SessionId,
-    /// Of which volume.
+    /// Its volume.
     pub volume: VolumeId,
-    /// On which host.
+    /// The mount's host.
     pub host: String,
     /// Process id of the mount.
     pub pid: u32,
-    /// Where it is mounted.
+    /// The mount point.
     pub mount_point: String,
-    /// Name that an orchestrator gave to what uses the mount. Empty: none.
+    /// The orchestrator's name for the mount's user, such as a container. Empty if there is none.
     pub instance: String,
     /// Generation of that instance.
     pub instance_generation: InstanceGeneration,
-    /// How it stands with the volumes' leader, as the answering server has heard.
+    /// Its state in shard 1, as far as the answering server knows.
     pub state: SessionState,
     /// When it was opened.
     pub since: Timestamp,
 }
 
-/// How a session stands.
+/// A session's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionState {
-    /// It is opened and waits to be let in.
+    /// Opened, and waiting to be attached.
     Attaching,
-    /// It is attached. It alone may cache what the volume holds, or works through the servers.
+    /// Attached to its volume.
     Attached {
-        /// It may cache.
+        /// It has the volume lease. Otherwise it shares the volume and works through the servers.
         caching: bool,
     },
-    /// It was not heard of for its time to live: whoever wants what it holds gets it.
+    /// Parked: it has not renewed within its TTL, and loses what it holds as soon as another session needs it.
     Silent {
-        /// When that was found out.
+        /// When the leader noticed.
         since: Timestamp,
     },
-    /// It is over, and storage nodes are being told.
+    /// Ended, and its fence is being sent to the storage nodes.
     Ending {
-        /// Why.
+        /// Why it ended.
         reason: String,
     },
 }

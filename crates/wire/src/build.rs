@@ -1,7 +1,7 @@
-//! Which build a process runs and which protocol levels it speaks: the version handshake.
+//! The version handshake: which build a process runs and which protocol levels it speaks.
 //!
-//! Release 0.1.0 refuses a hello that has a message, but ignores the header's request and trace fields and sends zeros in them. So the
-//! build travels there, and the handshake costs no round trip:
+//! Release 0.1.0 refuses a hello that has a message, but ignores the header's request and trace fields and sends zeros
+//! in them. The build is therefore sent in those fields, and the handshake costs no round trip:
 //!
 //! ```text
 //! request id   lowest level (low 32 bits), highest level (high 32 bits)

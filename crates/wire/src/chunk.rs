@@ -1,6 +1,6 @@
-//! Requests from clients to storage nodes. Bytes travel as the frame's payload, their block sums in the message.
+//! Requests from clients to storage nodes. Data is sent as the frame's payload, and its checksums in the message.
 //!
-//! Sums are CRC-32 over the pieces of the range cut at multiples of 4 KiB of the chunk (`types::checksum::piece_sums`).
+//! The range is split at the chunk's 4 KiB boundaries, and each piece has a CRC-32 (`types::checksum::piece_sums`).
 
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
@@ -11,37 +11,41 @@ use serde::{Deserialize, Serialize};
 /// A request to a group's primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRequest {
-    /// On whose behalf.
+    /// The requesting session.
     pub session: SessionId,
-    /// Number of a change within its session, from 1; 0 for reads. A retry keeps it.
+    /// The change's sequence number in its session, from 1; 0 for reads. A retry keeps it.
     pub sequence: Sequence,
-    /// Every change of the session *to this group* below this was answered, or will never be sent again: a late copy is refused.
+    /// All of the session's changes *to this group* below this number were answered or abandoned. A late duplicate is
+    /// refused.
     pub floor: Sequence,
-    /// Least map version that the server must have.
+    /// The minimum map version that the server must have.
     pub map_min: MapVersion,
-    /// Of a session that reads: not 0 if nobody else can have changed these bytes since another read of the file confirmed this epoch of the
-    /// group (docs/design.md, "Reads"); it is the term of the lease, which is for people who look. 0: the other members are to confirm it first. Of the
-    /// service itself: the term in which the sender leads the volumes; one below the map's `service_term` is refused.
+    /// In a session's read, a nonzero term lets the primary skip confirming its epoch with the other members. The
+    /// client sets it if its lease has excluded other writers since an earlier read of the file confirmed this epoch
+    /// (docs/design.md, "Reads"). The value is the lease's term, for diagnosis only.
+    ///
+    /// In a request of the metadata service, it is the term in which the sender leads shard 1. A term below the map's
+    /// `service_term` is refused.
     pub term: Term,
     /// Snapshot number of the volume.
     pub snapshot: SnapshotNumber,
-    /// Which group.
+    /// The group.
     pub group: GroupId,
     /// Epoch of the view that the client knows.
     pub epoch: Epoch,
-    /// Other sessions may change the same chunk: the chunk remembers the sequence, so that a repetition never undoes what another session
-    /// wrote meanwhile. A session has one such change of a chunk under way at a time.
+    /// Other sessions may change the same chunk. The chunk then records the sequence number, so that a retry never
+    /// undoes another session's later write. A session has at most one such change in flight per chunk.
     pub contended: bool,
-    /// Of a write by a session that has the volume alone: once it is durable, so is the file up to its end. The chunk remembers that, until the
-    /// session says it itself or is over (docs/design.md, "File sizes").
+    /// For a write under the volume lease: once this write is durable, so is the file up to the write's end. The chunk
+    /// records that position until the session commits the size or ends (docs/design.md, "File sizes").
     pub ends: bool,
-    /// It was sent before, and may have been done.
+    /// This is a retry, and an earlier attempt may have been applied.
     pub repeated: bool,
-    /// What to do.
+    /// The operation.
     pub op: ChunkOp,
 }
 
-/// What to do.
+/// An operation on a group's chunks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum ChunkOp {
@@ -51,7 +55,7 @@ pub enum ChunkOp {
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
-        /// Sums of the payload's pieces.
+        /// Checksums of the payload's pieces.
         sums: Vec<u32>,
     },
     /// Makes a range read as zeros; bytes beyond the chunk's length stay absent. Answer: `Done`.
@@ -60,14 +64,14 @@ pub enum ChunkOp {
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         length: u32,
     },
     /// Removes bytes at or above `length`. Answer: `Done`.
     Cut {
         /// Which chunk.
         chunk: ChunkKey,
-        /// What remains at the most.
+        /// The chunk's maximum length afterwards.
         length: u32,
     },
     /// Deletes every chunk of one generation of an inode, at or above an index, that this group holds. Answer: `Done`.
@@ -78,7 +82,7 @@ pub enum ChunkOp {
         inode: InodeId,
         /// Generation.
         generation: Generation,
-        /// First index to go.
+        /// The first chunk index to delete.
         from: ChunkIndex,
     },
     /// Deletes every chunk of a volume that this group holds. Answer: `Done`.
@@ -86,7 +90,7 @@ pub enum ChunkOp {
         /// Volume.
         volume: VolumeId,
     },
-    /// Reads. Answer: `Data`.
+    /// Reads a range of a chunk. Answer: `Data`.
     Read {
         /// Which chunk.
         chunk: ChunkKey,
@@ -95,14 +99,14 @@ pub enum ChunkOp {
         /// Bytes wanted.
         length: u32,
     },
-    /// Whether a contended change of this session was made after the last cut of the chunk. Answer: `Made`.
+    /// Asks whether a contended change of this session was applied after the chunk's last cut. Answer: `Made`.
     Made {
         /// Which chunk.
         chunk: ChunkKey,
-        /// Which change.
+        /// The change's sequence number.
         sequence: Sequence,
     },
-    /// The highest chunk, at or above an index, of one generation of an inode that this group holds. Answer: `Highest`.
+    /// Finds this group's highest chunk of an inode's generation, at or above an index. Answer: `Highest`.
     Highest {
         /// Volume.
         volume: VolumeId,
@@ -110,10 +114,10 @@ pub enum ChunkOp {
         inode: InodeId,
         /// Generation.
         generation: Generation,
-        /// From which index.
+        /// The first chunk index to consider.
         from: ChunkIndex,
     },
-    /// Where one generation of an inode has bytes that were ever written, in the chunks that this group holds. Answer: `Allocated`.
+    /// Lists the written ranges of an inode's generation in this group's chunks. Answer: `Allocated`.
     Allocated {
         /// Volume.
         volume: VolumeId,
@@ -121,13 +125,13 @@ pub enum ChunkOp {
         inode: InodeId,
         /// Generation.
         generation: Generation,
-        /// From which index.
+        /// The first chunk index to consider.
         from: ChunkIndex,
-        /// Up to and including which index.
+        /// The last chunk index to consider.
         upto: ChunkIndex,
     },
-    /// Up to where a session that had the volume alone made a file durable, as far as chunks of this group at or above an index know. Answer:
-    /// `End`.
+    /// Asks how far a session made a file durable under the volume lease, according to this group's chunks at or above
+    /// an index. Answer: `End`.
     End {
         /// Volume.
         volume: VolumeId,
@@ -135,15 +139,15 @@ pub enum ChunkOp {
         inode: InodeId,
         /// Generation.
         generation: Generation,
-        /// From which index.
+        /// The first chunk index to consider.
         from: ChunkIndex,
-        /// Whose writes.
+        /// The session that wrote.
         session: SessionId,
     },
 }
 
-/// An `Allocated` answer ends with the chunk that brings it to so many ranges. A chunk has at most half as many as it has blocks.
-/// By eye: some milliseconds of work for a disk.
+/// An `Allocated` answer ends with the chunk that brings it to this many ranges. A chunk has at most half as many
+/// ranges as blocks. Estimated to be a few milliseconds of work for a disk.
 pub const ALLOCATED_RANGES_MAX: usize = 256;
 
 /// A range of bytes of a file. Not empty.
@@ -156,7 +160,7 @@ pub struct ByteRange {
 }
 
 impl ChunkOp {
-    /// The one chunk that it is about, if it is one.
+    /// The chunk, if the operation is on a single one.
     pub fn chunk(&self) -> Option<ChunkKey> {
         match self {
             Self::Write { chunk, .. }
@@ -172,7 +176,7 @@ impl ChunkOp {
         }
     }
 
-    /// Whether it changes anything, and so is numbered, replicated and exactly-once.
+    /// Whether the operation modifies data, and is therefore numbered, replicated and applied exactly once.
     pub fn is_change(&self) -> bool {
         match self {
             Self::Write { .. }
@@ -205,7 +209,7 @@ impl ChunkOp {
     }
 }
 
-/// The answer.
+/// The answer to a [`ChunkRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkAnswer {
     /// Durable on every member in sync.
@@ -213,9 +217,9 @@ pub enum ChunkAnswer {
         /// The operation's number.
         number: OpNumber,
     },
-    /// Bytes, as payload: as many as were asked for, or fewer, and then the rest are zeros.
+    /// The data is the payload. If it is shorter than requested, the rest reads as zeros.
     Data {
-        /// Sums of the payload's pieces.
+        /// Checksums of the payload's pieces.
         sums: Vec<u32>,
     },
     /// The highest chunk and its length in bytes, if there is any.
@@ -223,66 +227,66 @@ pub enum ChunkAnswer {
         /// Index and length.
         found: Option<(ChunkIndex, u32)>,
     },
-    /// Where bytes are, in whole blocks cut at each chunk's length, in order and apart. All of the file between two of them in chunks of
-    /// this group reads as zeros.
+    /// The written ranges: sorted, disjoint, and in whole blocks clipped to each chunk's length. Within this group's
+    /// chunks, the gaps between them read as zeros.
     Allocated {
         /// The ranges.
         ranges: Vec<ByteRange>,
-        /// The answer covers the group's chunks up to this index; at least the first that was asked for.
+        /// The answer covers the group's chunks up to this index, which is at least the first one requested.
         through: ChunkIndex,
     },
-    /// Whether the change stands: it was made, and the chunk was not cut since.
+    /// The answer to `Made`.
     Made {
-        /// See there.
+        /// The change was applied, and the chunk has not been cut since.
         stands: bool,
     },
-    /// Not done.
+    /// The request was refused.
     Refused(Refusal),
-    /// Up to where; 0: nothing is known, or it was cut.
+    /// The answer to `End`.
     End {
-        /// Within the file.
+        /// The file offset up to which the data is durable. 0 if none is recorded, or the record was cut.
         end: u64,
     },
 }
 
-/// Why not. Nothing of a refused change has been, or will be, done on account of this message.
+/// Why a request was refused. A refused message has had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The client's view is not the server's: read the map (at least this version) and ask again.
+    /// The client's view differs from the server's. Fetch a map of at least this version, and retry.
     #[error("epoch {asked} is not the group's; the server is at {current}, map {version}")]
     WrongEpoch {
-        /// What the client said.
+        /// The client's epoch.
         asked: Epoch,
-        /// What the server serves; 0 if it is no member.
+        /// The server's epoch; 0 if it is not a member.
         current: Epoch,
-        /// The server's map.
+        /// The server's map version.
         version: MapVersion,
     },
     /// Ask the primary.
     #[error("not the group's primary")]
     NotPrimary,
-    /// The server's map is older than `map_min`; it is reading it. Ask again.
+    /// The server's map is older than `map_min`, and it is fetching a newer one. Retry.
     #[error("the server's map {have} is older than the request wants")]
     OldMap {
-        /// What it has.
+        /// The server's map version.
         have: MapVersion,
     },
-    /// The session is over, for ever.
+    /// The session has ended permanently.
     #[error("the session is over")]
     SessionEnded,
-    /// It may have been done or not, and nobody knows any more: too many sessions have changed the chunk since.
+    /// Whether the change was applied is no longer known: too many sessions have changed the chunk since.
     #[error("whether it was done is not known any more")]
     Unknown,
-    /// Below the floor: answered long ago. Or of the service itself, by a leader that was deposed.
+    /// The sequence number is below the floor, or the request came from a deposed metadata leader.
     #[error("stale sequence")]
     StaleSequence,
     /// The session may not do this.
     #[error("not allowed for this session")]
     Forbidden,
-    /// The payload does not have the sums that the message says: it was damaged on the way. Send it again.
+    /// The payload does not match its checksums: it was damaged in transit. Send it again.
     #[error("payload and sums differ")]
     Damaged,
-    /// The range or message makes no sense.
+    /// The range or message is invalid.
     #[error("malformed request")]
     Malformed,
     /// The disk is full. Deletes and cuts still work.
@@ -291,13 +295,13 @@ pub enum Refusal {
     /// A stored block is bad here; read another member, or wait for its repair.
     #[error("stored data is damaged")]
     BadBlock,
-    /// Not now: reconciling after a view change, or too few members in sync. Ask again.
+    /// The group is reconciling after a view change, or has too few members in sync. Retry.
     #[error("group not serving: {reason}")]
     NotServing {
         /// Why, for status and log.
         reason: String,
     },
-    /// The disk failed. It leaves its views; ask again with a newer map.
+    /// The disk has failed and is leaving its views. Retry with a newer map.
     #[error("disk failure")]
     Io,
 }

@@ -7,19 +7,19 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Message version written by this build.
 pub const VERSION: u8 = 1;
 
-/// Why bytes are not the message that was expected.
+/// Why a message cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// A peer of another release.
+    /// The peer runs a release with another message version.
     #[error("message version {found} is not known here (this build speaks {VERSION})")]
     Version {
-        /// What the first byte says.
+        /// The version in the first byte.
         found: u8,
     },
-    /// Too long to be one of ours.
+    /// The message exceeds the size limit.
     #[error("message of {bytes} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")]
     TooLong {
-        /// How long it is.
+        /// Its length.
         bytes: usize,
     },
     /// Not decodable, or with bytes left over.
@@ -38,10 +38,10 @@ pub fn encode<T: Serialize + ?Sized>(message: &T) -> Bytes {
     Bytes::from(buffer)
 }
 
-/// Decodes a message and demands that nothing is left over.
+/// Decodes a message, and refuses trailing bytes.
 ///
 /// # Errors
-/// [`CodecError`]; never panics, whatever the bytes are, and allocates at most in proportion to their length.
+/// [`CodecError`]. No input makes it panic, and it allocates at most in proportion to the input's length.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     if bytes.len() as u64 > MESSAGE_BYTES_MAX {
         return Err(CodecError::TooLong { bytes: bytes.len() });

@@ -1,4 +1,5 @@
-//! Talking to release 0.1.0, which speaks protocol level 1 only. This module goes when [`Build::THIS`] stops speaking that level.
+//! Compatibility with release 0.1.0, which speaks only protocol level 1. Needed while [`Build::THIS`] speaks that
+//! level.
 
 use crate::admin::ClusterStatus;
 use crate::build::Build;

@@ -1,10 +1,13 @@
-//! Early changes: what a session that has its volume alone has answered itself, and the service makes afterwards.
+//! Asynchronous directory operations ("early changes"): namespace changes that a mount with the volume lease answers
+//! locally, and that the service commits afterwards.
 //!
-//! * The session sends them in the order in which it has answered them, some at a time, and the next ones when these are made: what there is
-//!   after a crash is what there was at some moment.
-//! * Each brings all that its effect depends on: its time, and the number of the inode that it makes, of those that the session was given.
-//! * Whatever the service could refuse was asked for ahead: numbers are given only while the volume's limits and the servers' disks have
-//!   room for so many inodes more. So what a caller was told holds, unless the session is over first.
+//! * The mount sends them in the order in which it answered them, one batch at a time. The state after a crash is
+//!   therefore one that existed at some moment.
+//! * Each change carries everything that its effect depends on: its timestamp and, for a create, an inode number from a
+//!   range granted to the session.
+//! * Anything that the service could refuse is reserved in advance. Numbers are granted only while the volume's limits
+//!   and the servers' disks have room for that many inodes. An answered change thus commits unless the session ends
+//!   first.
 
 use crate::level::Level;
 use crate::namespace::{Attributes, FileKind, Mutation, NewNode};
@@ -12,36 +15,38 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Changes in one `Mutation::Early`, at the most. By eye: they are made in some milliseconds, for which others wait.
+/// Maximum changes in one `Mutation::Early`. Estimated to apply in a few milliseconds, during which other requests
+/// wait.
 pub const EARLY_CHANGES_MAX: usize = 256;
-/// Numbers given at once, at the most.
+/// Maximum inode numbers in one grant.
 pub const NUMBERS_MAX: u32 = 1024;
-/// Early changes that a session has answered and not sent, at the most.
+/// Maximum early changes that a session has answered but not yet sent.
 pub const EARLY_LEFT_MAX: usize = 4096;
-/// A volume so near its limit of inodes gives no numbers away: who asks for them may still have some, and have used as many, and creates
-/// files in the ordinary way from then on.
+/// A volume this close to its inode limit grants no numbers, because the requester may still have unused numbers and
+/// unsent creates. The session creates files synchronously from then on.
 pub const NUMBERS_MARGIN: u64 = EARLY_LEFT_MAX as u64 + 2 * NUMBERS_MAX as u64;
-/// How far a session may write into a file that it has just created, in bytes. One chunk: when the file goes before the bound was given
-/// back, every group that may hold a part of it is told to delete, and most files are small.
+/// The size reservation of a newly created file, in bytes. It is one chunk because most files are small, and deleting a
+/// file that still has a reservation sends a delete to every group that the reservation may reach.
 pub const BOUND_FIRST: u64 = CHUNK_BYTES;
 
 const PERMISSIONS: u16 = 0o777;
 const SET_GROUP_ID: u16 = 0o2000;
 
-/// A change that a session has answered itself.
+/// A change that the mount has already answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EarlyChange {
-    /// When: the time that it sets.
+    /// The timestamp that the change sets.
     pub stamp: Timestamp,
-    /// Number of the inode that `Create` makes; 0 for anything else.
+    /// The new inode's number for a `Create`; otherwise 0.
     pub inode: InodeId,
-    /// What. A `Create` with `open` lets the session write the first [`BOUND_FIRST`] bytes.
+    /// The change. A `Create` with `open` lets the session write the first [`BOUND_FIRST`] bytes.
     pub mutation: Mutation,
 }
 
 impl EarlyChange {
-    /// Whether it is one that may be made early: names, attributes but for the size, and from feature level 2 on the reservation for writes
-    /// that were acknowledged before the volume's limit was lowered.
+    /// Whether this change may be asynchronous. That applies to changes of names, and of attributes other than the
+    /// size. From feature level 2 it also applies to the reservation for writes acknowledged before the volume's limit
+    /// was lowered.
     pub fn is_possible(&self, level: Level) -> bool {
         match &self.mutation {
             Mutation::Reserve { .. } => level >= Level::V2,
@@ -53,8 +58,8 @@ impl EarlyChange {
     }
 }
 
-/// What mode and group a new inode has of its directory's, whose mode and group are given: a set-group-id directory passes on its group, and
-/// the bit to directories. The mask is taken off elsewhere.
+/// The mode and group of a new inode, given its directory's and those requested. A set-group-id directory passes on its
+/// group, and passes the bit to subdirectories. The umask is applied separately.
 pub fn of_directory((mode, gid): (u16, u32), kind: FileKind, asked: (u16, u32)) -> (u16, u32) {
     let inherits = mode & SET_GROUP_ID != 0;
     let bit = if inherits && kind == FileKind::Directory { SET_GROUP_ID } else { 0 };
@@ -62,12 +67,12 @@ pub fn of_directory((mode, gid): (u16, u32), kind: FileKind, asked: (u16, u32)) 
     (own | bit, if inherits { gid } else { asked.1 })
 }
 
-/// A mode without the bits that a mask takes: of an inode that is made in a directory without a default access list.
+/// Applies the umask, for an inode created in a directory without a default ACL.
 pub fn masked(kind: FileKind, mode: u16, umask: u16) -> u16 {
     if kind == FileKind::Symlink { mode } else { mode & !(umask & PERMISSIONS) }
 }
 
-/// What kind of inode a new one is, its device number and its length.
+/// A new inode's kind, device number and size.
 pub fn kind_of(node: &NewNode) -> (FileKind, u32, u64) {
     match node {
         NewNode::File => (FileKind::File, 0, 0),
@@ -80,7 +85,7 @@ pub fn kind_of(node: &NewNode) -> (FileKind, u32, u64) {
     }
 }
 
-/// What an early `Create` makes, as its session sees it before anything is written. `None`: it makes none.
+/// The attributes of the inode that an early `Create` makes, before any write. `None` for any other change.
 pub fn created(directory: &Attributes, change: &EarlyChange) -> Option<Attributes> {
     let Mutation::Create { node, mode, umask, uid, gid, .. } = &change.mutation else { return None };
     let (kind, rdev, size) = kind_of(node);

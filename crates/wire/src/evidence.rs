@@ -1,7 +1,9 @@
-//! What storage disks can prove about their contents, and what the leader reports when that is not enough to restart a group.
+//! What storage disks can prove about their contents, and what the leader reports when that is not enough to restart a
+//! group.
 //!
-//! A disk's directory may have been restored from an older copy, so its name proves nothing. Two facts travel in heartbeats instead:
-//! the incarnations that this directory has been through, which never repeat, and the last operation that it holds of each group.
+//! A disk's directory may have been restored from an older copy, so its name proves nothing. Heartbeats carry two facts
+//! instead: the incarnations that this directory has been through, which never repeat, and the last operation that it
+//! holds of each group.
 
 use crate::extensions::{Extension, tag};
 use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, NodeId, OpNumber};
@@ -21,10 +23,10 @@ pub struct Life {
 pub struct DiskEvidence {
     /// The disk.
     pub disk: DiskId,
-    /// Earlier incarnations of this directory, ascending: the recent ones, and each one that the node's map still names.
+    /// Earlier incarnations of this directory, ascending: the recent ones, and any that the node's map still names.
     pub earlier: Vec<Life>,
-    /// The last operation of each group that is kept on this disk and does not list its current incarnation in sync, ascending by group.
-    /// Empty until the node has a map.
+    /// The last operation of each group that is kept on this disk and does not list its current incarnation in sync,
+    /// ascending by group. Empty until the node has a map.
     pub groups: Vec<(GroupId, OpNumber)>,
 }
 
@@ -64,7 +66,8 @@ impl Extension for NodeEvidence {
 /// How much risk an operator accepts to restart groups that wait for members. Ordered by risk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Risk {
-    /// Trust a member's history without a second member to compare it with. Loses data only if that disk was restored from a copy.
+    /// Trust a member's history without a second member to compare it with. Loses data only if that disk was restored
+    /// from a copy.
     Unconfirmed,
     /// Use the newest copy that is reachable, although it is not known to hold every acknowledged write.
     DataLoss,

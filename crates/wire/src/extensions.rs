@@ -1,10 +1,12 @@
 //! Tagged extensions: how a record grows without a new layout.
 //!
-//! Postcard is positional, so a released struct cannot gain a field. A record that may grow ends in [`Extensions`] instead: a count, then
-//! pairs of a tag and length-prefixed bytes, in the order of the tags. Without extensions that is one byte.
+//! Postcard is positional, so a released struct cannot gain a field. A record that may grow ends in [`Extensions`]
+//! instead: a count, then pairs of a tag and length-prefixed bytes, in the order of the tags. Without extensions that
+//! is one byte.
 //!
 //! Invariants:
-//! * A build that does not know a tag skips its bytes, and writes them back unchanged when it stores or forwards the record.
+//! * A build that does not know a tag skips its bytes, and writes them back unchanged when it stores or forwards the
+//!   record.
 //! * A tag is never reused, and its type never changes after a release.
 
 use crate::codec::{self, CodecError};

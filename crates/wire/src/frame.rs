@@ -1,28 +1,28 @@
-//! Frames: a fixed header, a message, then raw payload bytes that are never copied to be encoded. Pure.
+//! Frames: a fixed header, a message, then raw payload bytes, which encoding never copies. No I/O.
 //!
 //! ```text
 //!        0               4       6       8               (all numbers little-endian, no padding)
-//!      0 │ magic "HFRM"  │version│ kind  │   read first: a stranger is known before anything else is believed
-//!      8 │method │ flags │message length │   lengths, in bytes; the payload's is at 80
-//!     16 │ cluster id                    │   two clusters never mix,
+//!      0 │ magic "HFRM"  │version│ kind  │   checked first, so a foreign protocol is rejected at once
+//!      8 │method │ flags │message length │   in bytes; the payload's length is at 80
+//!     16 │ cluster id                    │   keeps clusters apart
 //!     24 │                        (u128) │
-//!     32 │ sender id                     │   nor two peers
-//!     40 │ request id                    │   names the request on its connection; 0 for kinds that are not answered
+//!     32 │ sender id                     │   keeps peers apart
+//!     40 │ request id                    │   identifies the request on its connection; 0 for unanswered kinds
 //!     48 │ deadline, µs left             │   counted from when the frame was sent; 0 is "none"
 //!     56 │ trace id                      │   all zero: not traced
 //!     64 │                        (u128) │
 //!     72 │ span id                       │
-//!     80 │payload length │ message crc   │   sums last: the header's own covers all before it
+//!     80 │payload length │ message crc   │   checksums last: the header's covers everything before it
 //!     88 │ payload crc   │ header crc    │
 //!     96 │ message … │ payload …
 //! ```
 //!
 //! Invariants:
-//! * No length is believed before the header's own sum was checked, and none is above [`limits::MESSAGE_BYTES_MAX`] or
+//! * No length is trusted before the header's checksum is verified, and none exceeds [`limits::MESSAGE_BYTES_MAX`] or
 //!   [`limits::PAYLOAD_BYTES_MAX`], so a reader never allocates more than that.
-//! * A message is always summed. A payload is summed unless [`Flags::PAYLOAD_UNSUMMED`] says that something else covers it: the
-//!   tag of a TLS record, in which the frame travelled, or block checksums in the message.
-//! * The first eight bytes keep their meaning in every version, so an unknown version is refused by its number.
+//! * A message always has a checksum. So does a payload, unless [`Flags::PAYLOAD_UNSUMMED`] says that something else
+//!   covers it: the tag of the enclosing TLS record, or block checksums in the message.
+//! * The first eight bytes mean the same in every version, so an unknown version is refused by its number.
 
 use holdfast_types::{ClusterId, checksum::crc32, limits};
 use zerocopy::little_endian::{U16, U32, U64, U128};
@@ -42,20 +42,20 @@ const MAGIC: [u8; 4] = *b"HFRM";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum FrameKind {
-    /// First frame of either side: who speaks (`method` is the role, `sender` the id) and which [`crate::build::Build`] it runs. No message,
-    /// no payload.
+    /// The first frame from either side. Identifies the peer (`method` is its role, `sender` its id) and its
+    /// [`crate::build::Build`]. Has no message and no payload.
     Hello = 1,
-    /// Wants a [`FrameKind::Response`] or a [`FrameKind::Failure`] with its request id.
+    /// Expects a [`FrameKind::Response`] or a [`FrameKind::Failure`] with its request id.
     Request = 2,
     /// The answer to a request.
     Response = 3,
-    /// The transport's word about a request that gets no answer: `method` is the reason.
+    /// The transport reports that a request will get no response. `method` is the reason.
     Failure = 4,
-    /// Wants no answer.
+    /// Expects no response.
     OneWay = 5,
-    /// The caller of `request` gave up.
+    /// The caller has cancelled `request`.
     Cancel = 6,
-    /// Nothing to say, but alive.
+    /// A keep-alive.
     Alive = 7,
 }
 
@@ -79,9 +79,9 @@ impl FrameKind {
 pub struct Flags(u16);
 
 impl Flags {
-    /// No bit.
+    /// No flags.
     pub const NONE: Self = Self(0);
-    /// The payload's sum is not set: see the module's invariants.
+    /// The payload has no checksum: see the module's invariants.
     pub const PAYLOAD_UNSUMMED: Self = Self(1);
 
     /// Whether all bits of `other` are set.
@@ -104,15 +104,15 @@ pub struct TraceContext {
 pub struct Header {
     /// What the frame is for.
     pub kind: FrameKind,
-    /// Which message it holds; the meaning is the layer's above, see [`crate::kind::Kind`].
+    /// The type of the message, which the layer above interprets: see [`crate::kind::Kind`].
     pub method: u16,
-    /// How to read it.
+    /// The frame's flags.
     pub flags: Flags,
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// The sender's id within its role.
     pub sender: u64,
-    /// The request's name on its connection; 0 for kinds that are not answered.
+    /// The request's id on its connection; 0 for kinds that are not answered.
     pub request: u64,
     /// Microseconds left to answer when the frame was sent; 0 is "no deadline".
     pub deadline_us: u64,
@@ -128,24 +128,24 @@ pub struct Header {
     pub payload_sum: u32,
 }
 
-/// Why bytes are not a frame of ours.
+/// Why a frame cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Not our protocol at all.
+    /// The bytes are not the Holdfast protocol.
     #[error("not a Holdfast frame: it begins with {0:02x?}")]
     Magic([u8; 4]),
     /// A protocol version of another release.
     #[error("protocol version {theirs} is unknown here; this build speaks version {PROTOCOL_VERSION}")]
     Version {
-        /// What the frame names.
+        /// The frame's version.
         theirs: u16,
     },
     /// The header was damaged.
     #[error("frame header is damaged: sum {found:08x}, expected {expected:08x}")]
     HeaderSum {
-        /// The sum computed.
+        /// The computed checksum.
         found: u32,
-        /// The sum carried.
+        /// The checksum in the header.
         expected: u32,
     },
     /// A kind of frame that this build does not know.
@@ -190,11 +190,11 @@ struct Raw {
 }
 
 const _: () = assert!(size_of::<Raw>() == HEADER_BYTES);
-/// Bytes covered by the header's own sum.
+/// Bytes covered by the header's checksum.
 const SUMMED_BYTES: usize = HEADER_BYTES - size_of::<u32>();
 
 impl Header {
-    /// A header of a kind, with nothing in it.
+    /// A header for an empty frame.
     pub const fn new(kind: FrameKind, cluster: ClusterId, sender: u64) -> Self {
         Self {
             kind,
@@ -212,7 +212,7 @@ impl Header {
         }
     }
 
-    /// Sets lengths and sums for a message and a payload; `covered` says that the payload needs no sum of the frame.
+    /// Sets the lengths and checksums for a message and a payload. If `covered`, the payload gets no checksum.
     ///
     /// # Errors
     /// [`FrameError::MessageTooLong`], [`FrameError::PayloadTooLong`].
@@ -251,10 +251,10 @@ impl Header {
         zerocopy::transmute!(raw)
     }
 
-    /// Reads a header.
+    /// Decodes a header. The lengths in a returned header are within the limits.
     ///
     /// # Errors
-    /// Every [`FrameError`] but those about the bodies; the lengths of a header that is returned are within the limits.
+    /// Any [`FrameError`] except those about the bodies' checksums.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let raw: &Raw = zerocopy::transmute_ref!(bytes);
         if raw.magic != MAGIC {

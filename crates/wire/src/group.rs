@@ -1,19 +1,20 @@
-//! Messages between the members of a group: one way, on one ordered stream per pair of nodes.
+//! One-way messages between the members of a group, sent on one ordered stream per pair of nodes.
 //!
 //! ```text
-//! member ── Here ───────────────────────────────────────────▶ primary      I entered this epoch; send what I lack
+//! member ── Here ───────────────────────────────────────────▶ primary      the member has entered this epoch
 //! member ◀─ Query ─── primary      member ── Report ────────▶ primary      view change: what may differ
-//! member ◀─ Compare ─ primary      member ── Differences ───▶ primary      reconciling and resync
+//! member ◀─ Compare ─ primary      member ── Differences ───▶ primary      reconciliation and resync
 //! member ◀─ Operation, Idle ─ …    member ── Persisted ─────▶ primary      the stream of operations
-//! member ◀─ Confirm ─ primary      member ── Confirmed ─────▶ primary      a read is about to be answered
-//! member ◀─ Check, Scrubbed ─ …    member ── Checked ───────▶ primary      a scrub: read all of it, and say what it is
-//! anybody ── Fetch ──▶ anybody     anybody ── Fetched ──────▶ anybody      blocks in the place of damaged ones
-//! anybody ── Stale ──▶ whoever speaks in an older epoch                    read the map
+//! member ◀─ Confirm ─ primary      member ── Confirmed ─────▶ primary      epoch check before a read
+//! member ◀─ Check, Scrubbed ─ …    member ── Checked ───────▶ primary      scrub
+//! member ── Fetch ──▶ member       member ── Fetched ───────▶ member       repair of damaged blocks
+//! member ── Stale ──▶ a sender in an older epoch                           fetch a newer map
 //! ```
 //!
-//! A stream belongs to one (epoch, primary, member, `stream`); its positions start at 1 and have no gap. Besides the numbered
-//! operations of the group it carries copies for this member alone (repairs), which bear the number of the last operation before
-//! them: that is what "in the primary's number order" means. Messages may be lost with a connection; nothing else is assumed.
+//! A stream belongs to one (epoch, primary, member, `stream`). Its positions start at 1 and have no gaps. It carries
+//! the group's numbered operations, and copies (repairs) for this member only. A copy has the number of the preceding
+//! operation, which places it in the primary's order. Messages may be lost when a connection breaks; the protocol
+//! assumes nothing else.
 
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, MemberId, OpNumber, Sequence, SessionId,
@@ -24,53 +25,53 @@ use serde::{Deserialize, Serialize};
 /// A message from one member of a group to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupMessage {
-    /// Which group.
+    /// The group.
     pub group: GroupId,
-    /// Epoch of the sender's view. A receiver in another one takes nothing from the message but `map`.
+    /// The epoch of the sender's view. A receiver in another epoch ignores everything but `map`.
     pub epoch: Epoch,
-    /// Who speaks, in which life.
+    /// The sender, including its incarnation.
     pub from: MemberId,
-    /// Who is meant, in which life.
+    /// The receiver, including its incarnation.
     pub to: MemberId,
     /// Version of the sender's map.
     pub map: MapVersion,
-    /// The greatest number that the sender knows to be held durably by every member in sync, with all before it.
+    /// The sender knows that all operations up to this number are durable on every in-sync member.
     pub settled: OpNumber,
-    /// What it says.
+    /// The content.
     pub body: GroupBody,
 }
 
 /// Where a change comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// Whose it is; `SessionId::NONE` for what members do among themselves.
+    /// The session; `SessionId::NONE` for a change that the members make themselves.
     pub session: SessionId,
-    /// Its number within the session.
+    /// The change's sequence number in the session.
     pub sequence: Sequence,
-    /// The chunk is to remember it; see [`crate::chunk::ChunkRequest::contended`].
+    /// The chunk must record the sequence number; see [`crate::chunk::ChunkRequest::contended`].
     pub contended: bool,
-    /// The chunk is to remember where it ends; see [`crate::chunk::ChunkRequest::ends`].
+    /// The chunk must record where the write ends; see [`crate::chunk::ChunkRequest::ends`].
     pub ends: bool,
 }
 
 impl Origin {
-    /// What members do among themselves.
+    /// The origin of changes that the members make themselves.
     pub const MEMBERS: Self = Self { session: SessionId::NONE, sequence: Sequence(0), contended: false, ends: false };
 
-    /// What a repetition has in common with the first.
+    /// The key that identifies a change and its retries.
     pub fn key(self) -> (SessionId, Sequence) {
         (self.session, self.sequence)
     }
 }
 
-/// What a message says.
+/// The content of a [`GroupMessage`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupBody {
-    /// To the primary: I am in this epoch and connected.
+    /// To the primary: the sender is in this epoch and connected, so the primary can send what it lacks.
     Here,
-    /// Your epoch is older than mine: read the map, at least the version of this message.
+    /// The receiver's epoch is outdated. It must fetch a map of at least this message's version.
     Stale,
-    /// The next item of the stream. Bytes of a write are the payload.
+    /// The next item of the stream. A write's data is the payload.
     Operation {
         /// Which stream.
         stream: u64,
@@ -78,54 +79,54 @@ pub enum GroupBody {
         position: u64,
         /// Number of the operation; for a copy, of the last operation before it.
         number: OpNumber,
-        /// Where it came from.
+        /// The change's origin.
         origin: Origin,
-        /// What changes.
+        /// The change.
         change: GroupChange,
     },
-    /// Nothing new: tells `settled`, and asks for `Persisted`.
+    /// Carries `settled` while there are no new operations, and requests a `Persisted`.
     Idle {
         /// Which stream.
         stream: u64,
         /// The last position sent.
         position: u64,
     },
-    /// To the primary: how far the stream has come here.
+    /// To the primary: the member's progress in the stream.
     Persisted {
         /// Which stream.
         stream: u64,
-        /// Every position up to here is durable here.
+        /// All positions up to this one are durable on the member.
         durable: u64,
-        /// Every position up to here has arrived.
+        /// All positions up to this one have arrived.
         received: u64,
-        /// A later position has arrived, or is known to have been sent: send again what follows `received`.
+        /// A later position has arrived or is known to have been sent. The primary must resend from `received` + 1.
         gap: bool,
-        /// This disk is nearly full: number nothing more that grows.
+        /// The disk is nearly full. The primary must not accept operations that use more space.
         low: bool,
-        /// This member cannot go on in this epoch (full, or a damaged block): it must leave the view and be caught up.
+        /// The member cannot continue in this epoch (disk full, or a damaged block). It must leave the view and resync.
         stuck: bool,
     },
-    /// From a new primary: stop everything older than `stream`, finish what was given to the disk, and report.
+    /// From a new primary: stop all older streams, finish the pending disk writes, and send a `Report`.
     Query {
-        /// Streams below this one are over.
+        /// Streams below this one have ended.
         stream: u64,
     },
     /// Answer to `Query`.
     Report {
         /// As in the query.
         stream: u64,
-        /// The end of this member's unbroken run.
+        /// The last operation of the member's gapless sequence.
         last: OpNumber,
-        /// The greatest number it knows to be settled.
+        /// The highest operation that the member knows to be settled.
         settled: OpNumber,
-        /// What was changed here above `settled`: at most [`CHANGED_RANGES_MAX`] ranges, coarser if there were more.
+        /// The keys changed above `settled`, coarsened to at most [`CHANGED_RANGES_MAX`] ranges.
         changed: Vec<KeyRange>,
     },
-    /// The chunks that the primary holds in a range of keys: which differ?
+    /// Lists the primary's chunks in a key range, and asks which of the member's differ.
     Compare {
-        /// The stream that copies will travel on.
+        /// The stream that will carry the copies.
         stream: u64,
-        /// Names this question.
+        /// The request's id.
         id: u64,
         /// The range. A chunk in it that is not listed is absent at the primary.
         range: KeyRange,
@@ -134,83 +135,83 @@ pub enum GroupBody {
     },
     /// Answer to `Compare`.
     Differences {
-        /// As asked.
+        /// As in the request.
         stream: u64,
-        /// As asked.
+        /// As in the request.
         id: u64,
         /// The answer covers keys up to this one; the primary asks again for the rest of the range.
         through: ChunkKey,
-        /// Chunks that differ, also those that only the member has.
+        /// The chunks that differ, including those that only the member has.
         chunks: Vec<Difference>,
     },
-    /// Are you still in this epoch?
+    /// Asks whether the member is still in this epoch.
     Confirm {
-        /// Names this question.
+        /// The confirmation round.
         round: u64,
     },
-    /// Yes.
+    /// Answer to `Confirm`: the member is still in this epoch.
     Confirmed {
-        /// As asked.
+        /// As in the request.
         round: u64,
     },
-    /// To any member: these blocks are damaged here; what are they there?
+    /// To any member: requests good copies of blocks that are damaged on the sender.
     Fetch {
-        /// Names this question.
+        /// The request's id.
         id: u64,
         /// Which chunk.
         chunk: ChunkKey,
         /// At most [`FETCH_BLOCKS_MAX`].
         blocks: Vec<u32>,
     },
-    /// Answer to `Fetch`: the payload is these blocks, 4096 bytes each, zeros beyond the chunk's length. Whoever asked compares them with
-    /// its own sums.
+    /// Answer to `Fetch`. The payload is the blocks, 4096 bytes each and zero-padded beyond the chunk's length. The
+    /// requester verifies them against its own checksums.
     Fetched {
-        /// As asked.
+        /// As in the request.
         id: u64,
-        /// As asked.
+        /// As in the request.
         chunk: ChunkKey,
-        /// Those of the blocks asked for that are there and have their sums.
+        /// The requested blocks that exist and pass their checksums.
         blocks: Vec<u32>,
     },
-    /// To a member in sync: read the first [`CHECK_CHUNKS_MAX`] chunks of a range, repair what is damaged, say what they are.
+    /// To an in-sync member: read, repair and report the first [`CHECK_CHUNKS_MAX`] chunks of a range.
     Check {
-        /// Names this question. A newer one takes the place of an older one.
+        /// The request's id. A newer request replaces an older one.
         id: u64,
-        /// Which keys.
+        /// The keys to check.
         range: KeyRange,
     },
     /// Answer to `Check`.
     Checked {
-        /// As asked.
+        /// As in the request.
         id: u64,
         /// The answer covers keys up to this one.
         through: ChunkKey,
-        /// In order.
+        /// The chunks, in key order.
         chunks: Vec<CheckedChunk>,
     },
     /// To members in sync: a scrub of the group has ended.
     Scrubbed(ScrubResult),
 }
 
-/// Most blocks asked for at once.
+/// Maximum blocks in one `Fetch`.
 pub const FETCH_BLOCKS_MAX: usize = 64;
-/// Most chunks read for one `Check`: 64 MiB. By eye: a few seconds at the rate of a scrub.
+/// Maximum chunks read for one `Check`: 64 MiB, or roughly a few seconds at the scrub rate.
 pub const CHECK_CHUNKS_MAX: usize = 16;
 
-/// A chunk that was read whole.
+/// The result of reading a whole chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckedChunk {
-    /// Which.
+    /// The chunk.
     pub chunk: ChunkKey,
-    /// Written bytes.
+    /// Its length in bytes.
     pub length: u32,
     /// As in [`ChunkDigest`].
     pub digest: u32,
-    /// BLAKE3 of its content: of each block that is not all zeros, its number and its bytes.
+    /// BLAKE3 over the number and bytes of each block that is not all zeros.
     pub hash: [u8; 32],
     /// Blocks that were damaged.
     pub bad: u32,
-    /// Blocks among them that still are.
+    /// How many of those could not be repaired.
     pub left: u32,
     /// Bytes read.
     pub bytes: u64,
@@ -223,26 +224,27 @@ pub struct ScrubResult {
     pub chunks: u64,
     /// Bytes read, on all members.
     pub bytes: u64,
-    /// Blocks that did not have their sums.
+    /// Blocks that failed their checksums.
     pub bad: u64,
-    /// Those among them that were replaced by another member's.
+    /// How many of those were repaired from another member.
     pub repaired: u64,
-    /// Chunks that were not the same on all members, and stayed so while nobody changed them.
+    /// Chunks that differed between members, and still did after a period without writes.
     pub different: u64,
-    /// Those among them that were made equal.
+    /// How many of those were made identical.
     pub equalized: u64,
 }
 
 impl ScrubResult {
-    /// Whether something is still wrong.
+    /// Whether everything found was repaired.
     pub fn is_clean(&self) -> bool {
         self.bad == self.repaired && self.different == self.equalized
     }
 }
 
-/// Most ranges in a `Report`.
+/// Maximum ranges in a `Report`.
 pub const CHANGED_RANGES_MAX: usize = 4096;
-/// Most chunks in a `Compare`; an answer holds at most twice as many. By eye: block sums of that many whole chunks are 256 KiB.
+/// Maximum chunks in a `Compare`; an answer has at most twice as many. The block checksums of this many full chunks
+/// take 256 KiB.
 pub const COMPARE_CHUNKS_MAX: usize = 64;
 
 /// An inclusive range of chunk keys in their order.
@@ -318,83 +320,84 @@ fn successor(chunk: ChunkKey) -> Option<ChunkKey> {
     None
 }
 
-/// A chunk as the primary holds it, in few bytes.
+/// A summary of the primary's replica of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkDigest {
-    /// Which.
+    /// The chunk.
     pub chunk: ChunkKey,
-    /// Written bytes.
+    /// Its length in bytes.
     pub length: u32,
-    /// CRC-32 of the block sums, and of the contenders if there are any.
+    /// CRC-32 of the block checksums, and of the contenders if there are any.
     pub digest: u32,
 }
 
-/// A chunk that differs, as the member holds it.
+/// The member's replica of a chunk that differs from the primary's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
-    /// Which.
+    /// The chunk.
     pub chunk: ChunkKey,
-    /// Written bytes; 0: it is absent.
+    /// Its length in bytes; 0 if it is absent.
     pub length: u32,
-    /// Sums of its blocks, each over 4096 bytes with zeros beyond the length.
+    /// The checksum of each 4096-byte block, zero-padded beyond the length.
     pub sums: Vec<u32>,
     /// Last contended change of each session, in the order in which they were made.
     pub contenders: Vec<Contender>,
 }
 
-/// What a chunk knows of one session: its last contended change, or how far it has come alone.
+/// A chunk's record of one session: its last contended change, or the file end that it wrote under the volume lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contender {
-    /// Whose.
+    /// The session.
     pub session: SessionId,
-    /// Which; 0: it never contended.
+    /// Its last contended change; 0 if it has made none.
     pub last: Sequence,
-    /// Its last one before the chunk was last cut.
+    /// Its last contended change before the chunk's latest cut.
     pub cut: Sequence,
-    /// Up to here it has made the file durable alone, within the chunk; 0: it did not, or others have had the file alone since.
+    /// The offset in the chunk up to which it made the file durable under the volume lease. 0 if it did not, or if
+    /// another session has done so since.
     pub end: u32,
 }
 
-/// Where bytes of a copy go.
+/// One contiguous range of a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyRun {
     /// First byte within the chunk.
     pub offset: u32,
-    /// Bytes.
+    /// Length in bytes.
     pub length: u32,
-    /// Sums of their pieces.
+    /// Checksums of the range's pieces.
     pub sums: Vec<u32>,
 }
 
-/// A change as it travels between members.
+/// A change, as replicated between members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupChange {
-    /// The payload at an offset.
+    /// Writes the payload at an offset.
     Write {
         /// Which chunk.
         chunk: ChunkKey,
         /// First byte within the chunk.
         offset: u32,
-        /// Sums of the payload's pieces.
+        /// Checksums of the payload's pieces.
         sums: Vec<u32>,
     },
-    /// A range reads as zeros.
+    /// Makes a range read as zeros.
     Zero {
         /// Which chunk.
         chunk: ChunkKey,
         /// First byte.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         length: u32,
     },
-    /// Bytes at or above `length` are gone.
+    /// Removes the bytes at or above `length`.
     Cut {
         /// Which chunk.
         chunk: ChunkKey,
-        /// What remains at the most.
+        /// The chunk's maximum length afterwards.
         length: u32,
     },
-    /// Chunks of a generation from an index on are gone.
+    /// Deletes a generation's chunks at or above an index.
     Delete {
         /// Volume.
         volume: VolumeId,
@@ -402,30 +405,30 @@ pub enum GroupChange {
         inode: InodeId,
         /// Generation.
         generation: Generation,
-        /// From which index.
+        /// The first chunk index to delete.
         from: ChunkIndex,
     },
-    /// One chunk is gone.
+    /// Deletes one chunk.
     DeleteChunk {
-        /// Which.
+        /// The chunk.
         chunk: ChunkKey,
     },
-    /// All chunks of a volume are gone.
+    /// Deletes all chunks of a volume.
     DeleteVolume {
-        /// Which.
+        /// The volume.
         volume: VolumeId,
     },
-    /// A chunk is made equal to the sender's, bytes and contended changes at once (copies for one member). The payload is that of the runs.
+    /// Atomically makes one member's replica equal to the sender's, in data and contenders. The payload holds the runs.
     Copy {
         /// Which chunk.
         chunk: ChunkKey,
         /// Its length.
         length: u32,
-        /// What differs below the length, in order and apart.
+        /// The differing ranges below the length, sorted and disjoint.
         runs: Vec<CopyRun>,
         /// The last contended changes, in the order in which they were made.
         contenders: Vec<Contender>,
     },
-    /// Nothing.
+    /// A no-op.
     Mark,
 }

@@ -1,4 +1,5 @@
-//! What metadata servers tell each other about their data directories, so that a directory that was rolled back is exposed before it votes.
+//! What metadata servers tell each other about their data directories, so that a directory that was rolled back is
+//! exposed before it votes.
 //!
 //! Protocol level 2. The rules are in `metadata/core/src/admission`.
 
@@ -15,7 +16,7 @@ pub struct Run {
     pub nonce: u64,
 }
 
-/// A point in a server's history that its directory holds durably, and therefore never falls behind unless it is rolled back.
+/// A point in a server's history that is durable in its directory. Only a rollback puts the directory behind it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The newest run.
@@ -66,7 +67,8 @@ pub struct HistoryReport {
     pub to_life: u64,
     /// The nonce of the sender's process.
     pub nonce: u64,
-    /// The last nonce that the sender received from the receiver. It proves that the report was made after the receiver started.
+    /// The last nonce that the sender received from the receiver. It proves that the report was made after the receiver
+    /// started.
     pub echo: u64,
     /// The sender has no report with its own nonce from the receiver yet, and asks for one.
     pub asks: bool,

@@ -1,18 +1,18 @@
 //! Which message a frame holds.
 
-/// Kinds of request and one-way messages, as they travel. Numbers are never reused.
+/// The type of a request or one-way message on the wire. Numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum Kind {
     /// [`crate::metadata::Envelope`], answered by [`crate::metadata::Answer`]. Control transport.
     Metadata = 1,
-    /// [`crate::chunk::ChunkRequest`] with payload, answered by [`crate::chunk::ChunkAnswer`] with payload. Data transport.
+    /// [`crate::chunk::ChunkRequest`], answered by [`crate::chunk::ChunkAnswer`], both with a payload. Data transport.
     Chunk = 2,
     /// [`crate::group::GroupMessage`] with payload, one way, ordered. Data transport, storage node to storage node.
     Group = 3,
     /// [`crate::peer::PeerMessage`], one way. Control transport, metadata server to metadata server.
     Peer = 4,
-    /// [`crate::admin::AdminRequest`], answered by [`crate::admin::AdminAnswer`]: asked of one server about itself.
+    /// [`crate::admin::AdminRequest`], answered by [`crate::admin::AdminAnswer`]: a server's own state.
     Admin = 5,
 }
 

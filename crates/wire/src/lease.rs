@@ -1,60 +1,62 @@
-//! Shared leases: the right to keep in memory what the service has said of names and attributes, while several sessions have the volume.
+//! Read leases: the right to cache names and attributes while several sessions share a volume.
 //!
 //! ```text
-//! client                                leader of the volumes
-//!   Renew { term, recalled } ───────────▶ counts the session's time afresh; what was called back up to `recalled` is given up
-//!   ◀──────────── Renewed { recalls }     held until there is something to tell
+//! client                                leader of shard 1
+//!   Renew { term, recalled } ───────────▶ restarts the session's TTL; recalls up to `recalled` are acknowledged
+//!   ◀──────────── Renewed { recalls }     held until there is something to report
 //!   Query, Mutate ──────────────────────▶
-//!   ◀──────────── Answer { leased }       what it says may be kept
+//!   ◀──────────── Answer { leased }       the answer may be cached
 //! ```
-//! * A lease covers an inode: its attributes, access lists and extended attributes, and of a directory its entries, present and absent. Of a
-//!   file that is *quiet*, which no other session has open for writing, it covers the bytes as well: it is called back before somebody opens
-//!   the file for writing.
-//! * It holds while the session has renewed within [`holdfast_types::limits::LEASE_TTL`], counted from when the renewal was sent, and with a
-//!   leader of the same term.
-//! * Whatever is called back is given up before the change that needs it is proposed.
-//! * A session gives back what it has used least recently by asking for its recall. So a lease ends in one way only, and a grant that crosses
-//!   the request is not struck from the leader's record while it is believed.
-//! * A file that one session alone has open, for writing, is *delegated* to it ([`crate::metadata::Answer::delegated`]): that is in the log, and
-//!   others wait until it is returned.
+//! * A lease covers one inode: its attributes, ACLs and extended attributes and, for a directory, its positive and
+//!   negative entries. For a *quiet* file, which no other session has open for writing, it also covers the data. The
+//!   leader recalls it before another session opens the file for writing.
+//! * A lease is valid for [`holdfast_types::limits::LEASE_TTL`] from when the session sent its last answered renewal,
+//!   and only within the leader's term.
+//! * Conflicting leases are recalled and released before the leader proposes a change.
+//! * A session releases its least recently used leases by asking for their recall. A lease thus ends in only one way,
+//!   and the leader never forgets a grant that crossed the request while the client still relies on it.
+//! * A file that only one session has open, for writing, is *delegated* to it ([`crate::metadata::Answer::delegated`]).
+//!   The delegation is in the log, and other sessions wait until it is returned.
 
 use holdfast_types::{FileName, InodeId};
 use serde::{Deserialize, Serialize};
 
-/// Leases given back with one renewal, at the most: a quarter of the recalls that a session may owe.
+/// Maximum leases released in one renewal: a quarter of the unacknowledged recalls that a session may have.
 pub const UNUSED_MAX: usize = 1024;
 
-/// What of an answer may be kept.
+/// Which parts of an answer may be cached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leased {
-    /// All that it says, but for what it says of these inodes.
+    /// Everything may be cached except what concerns these inodes.
     pub but: Vec<InodeId>,
-    /// A file that nobody else has open for writing: its bytes may be kept, too, for as long as what is said of it; and meanwhile it may be
-    /// opened for reading without a word. When it is called back it is to be on record as open before it is given up.
+    /// A file that no other session has open for writing. While the lease lasts, the client may also cache its data and
+    /// open it for reading locally. On a recall, the client must record that open with the leader before it releases
+    /// the lease.
     pub quiet: Option<InodeId>,
 }
 
-/// Something that a session must not serve from memory any more.
+/// The leader's request to stop serving something from the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recall {
-    /// Its number: rises within the term of a leader, from 1.
+    /// The recall's number, counted from 1 in each term.
     pub number: u64,
-    /// What.
+    /// What is recalled.
     pub what: Recalled,
 }
 
-/// What is called back.
+/// The scope of a recall.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Recalled {
-    /// One entry of a directory, whether it is complete, and its attributes. Its other entries stay.
+    /// One entry of a directory, the directory's attributes, and the knowledge that its cached listing is complete. Its
+    /// other entries stay cached.
     Entry {
         /// The directory.
         directory: InodeId,
         /// The name in it.
         name: FileName,
     },
-    /// All that is known of an inode.
+    /// Everything cached about an inode.
     Inode(InodeId),
-    /// All that is known of the volume: the session keeps more than it may.
+    /// Everything cached about the volume, because the session has exceeded its limit.
     Everything,
 }

@@ -1,10 +1,11 @@
-//! What travels: messages, their framing and their encoding. Pure.
+//! The wire protocol: messages, their framing and their encoding. No I/O.
 //!
-//! A frame is a fixed header ([`frame`]), a message ([`codec`]: one version byte, then postcard) and raw payload bytes that are
-//! never copied to be encoded. Which message a frame holds is its [`kind::Kind`].
+//! A frame is a fixed header ([`frame`]), a message ([`codec`]: one version byte, then postcard) and raw payload bytes,
+//! which encoding never copies. Its [`kind::Kind`] gives the type of the message.
 //!
-//! Compatibility: a released type never changes. Enums grow at their end, and a new variant is sent only to a peer whose [`build::Build`]
-//! speaks its [`level::Level`]. Records that grow end in [`extensions::Extensions`]. The golden tests hold the bytes of every release.
+//! Compatibility: a released type never changes. Enums grow at their end, and a new variant is sent only to a peer
+//! whose [`build::Build`] speaks its [`level::Level`]. Records that grow end in [`extensions::Extensions`]. The golden
+//! tests hold the bytes of every release.
 
 pub mod acl;
 pub mod admin;

@@ -1,13 +1,14 @@
-//! Advisory locks as messages see them, and what two locks mean to each other.
+//! Advisory locks: their wire types, and the rules for conflicts, merging and deadlocks.
 //!
-//! There are two spaces that do not see each other, as on Linux: byte ranges (`fcntl`, by process, and open-file-description
-//! locks), and whole files (`flock`, by open file). An owner is named by its session and a number that its kernel chose.
+//! As on Linux there are two independent lock spaces: byte ranges (`fcntl` locks, owned by a process or an open file
+//! description) and whole files (`flock`, owned by an open file). An owner is identified by its session and a number
+//! that its kernel chose.
 
 use holdfast_types::SessionId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Which locks see each other.
+/// A lock space. Only locks in the same space conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockSpace {
     /// `fcntl(2)`: byte ranges.
@@ -16,46 +17,46 @@ pub enum LockSpace {
     Whole,
 }
 
-/// What a lock excludes.
+/// A lock's mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LockKind {
-    /// Exclusive ones.
+    /// Conflicts with exclusive locks.
     Shared,
-    /// All others.
+    /// Conflicts with all locks.
     Exclusive,
 }
 
-/// A lock that is asked for, tested for, or (with no kind) given back.
+/// A request to take, test or release a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Lock {
-    /// Among which.
+    /// The lock space.
     pub space: LockSpace,
-    /// Whose, within its session.
+    /// The owner within the session.
     pub owner: u64,
     /// The process, for `F_GETLK` on the same host.
     pub pid: u32,
     /// First byte.
     pub start: u64,
-    /// Last byte; `i64::MAX` means: to the end, wherever that will be.
+    /// Last byte. `i64::MAX` means the end of the file, however it grows.
     pub end: u64,
     /// `None`: unlock.
     pub kind: Option<LockKind>,
 }
 
 impl Lock {
-    /// As it is held once it is granted; nothing for one that is given back.
+    /// The lock that results if this request is granted. `None` for an unlock.
     pub fn held_by(&self, session: SessionId) -> Option<HeldLock> {
         let Self { owner, pid, start, end, .. } = *self;
         self.kind.map(|kind| HeldLock { session, owner, pid, start, end, kind })
     }
 }
 
-/// A lock that somebody holds.
+/// A granted lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HeldLock {
-    /// Whose.
+    /// The owner's session.
     pub session: SessionId,
-    /// Whose within it.
+    /// The owner within the session.
     pub owner: u64,
     /// The process, on the session's host.
     pub pid: u32,
@@ -63,12 +64,12 @@ pub struct HeldLock {
     pub start: u64,
     /// Last byte.
     pub end: u64,
-    /// What it excludes.
+    /// Shared or exclusive.
     pub kind: LockKind,
 }
 
 impl HeldLock {
-    /// Whether there is a byte that both are about.
+    /// Whether the two ranges have a byte in common.
     pub fn overlaps(&self, asked: &Lock) -> bool {
         self.start <= asked.end && asked.start <= self.end
     }
@@ -80,8 +81,8 @@ impl HeldLock {
     }
 }
 
-/// What an owner's ranges become when it sets (or gives back) another: `own` are those that overlap or touch it, in any order; what
-/// it covers is replaced, what sticks out stays, and touching ranges of one kind become one.
+/// An owner's ranges after it sets or releases `lock`. `own` are its ranges that overlap or touch `lock`, in any order.
+/// Covered parts are replaced, the rest stays, and adjacent ranges of the same kind merge.
 pub fn replaced(own: &[HeldLock], session: SessionId, lock: &Lock) -> Vec<HeldLock> {
     let mut after = Vec::with_capacity(own.len() + 2);
     let mut new = lock.held_by(session);
@@ -104,11 +105,11 @@ pub fn replaced(own: &[HeldLock], session: SessionId, lock: &Lock) -> Vec<HeldLo
     after
 }
 
-/// Whether a wait would close a circle of owners who wait for each other: whether those in its way (`in_the_way`) wait, by any of
-/// their own waits (`waits_of`), directly or not, for its owner.
+/// Whether `wait` would deadlock: whether an owner that blocks it (`in_the_way`) waits for `owner`, directly or
+/// indirectly, through any of its own waits (`waits_of`).
 ///
 /// # Errors
-/// What `in_the_way` says.
+/// Any error from `in_the_way`.
 pub fn closes_circle<W: Copy, O: Copy + Ord, E>(
     wait: W,
     owner: O,
@@ -167,7 +168,7 @@ mod tests {
         }
     }
 
-    /// Byte by byte, whatever the order of requests, an owner holds what it asked for last.
+    /// After any sequence of requests, the owner holds each byte as it last requested.
     #[test]
     fn every_byte_is_held_as_it_was_asked_for_last() {
         let mut random = holdfast_types::prng::Prng::new(5);
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_circle_is_found_however_long_it_is() {
-        // Who waits for whom: 1 -> 2 -> 3 -> 4, and 3 -> 5.
+        // The wait-for graph: 1 -> 2 -> 3 -> 4, and 3 -> 5.
         let waits = [(1, 2), (2, 3), (3, 4), (3, 5)];
         let of = |owner: u8| waits.iter().copied().filter(move |(waiter, _)| *waiter == owner).collect::<Vec<_>>();
         let circle = |wait: (u8, u8)| closes_circle(wait, wait.0, |wait| Ok::<_, ()>(vec![wait.1]), of);

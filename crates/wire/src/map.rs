@@ -1,9 +1,9 @@
-//! The cluster map: nodes, views, live sessions. Its version is an index of shard 0.
+//! The cluster map: nodes, views and live sessions. Its version is a log index of shard 0.
 //!
 //! Invariants of every map that shard 0 publishes:
 //! * `primary` is one of `in_sync`; `in_sync` is never empty; no disk of a node appears twice in a view.
-//! * An epoch rises by every change of its view.
-//! * A session id at or below `session_newest` that is not in `sessions` is over, for ever.
+//! * A view's epoch rises with every change.
+//! * A session id at or below `session_newest` that is not in `sessions` has ended permanently.
 
 use crate::level::Level;
 use holdfast_types::{
@@ -12,7 +12,7 @@ use holdfast_types::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Who serves a group.
+/// The members that serve a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// Rises with every change.
@@ -21,12 +21,12 @@ pub struct View {
     pub primary: MemberId,
     /// Members that hold every acknowledged operation durably. Sorted.
     pub in_sync: Vec<MemberId>,
-    /// Members that receive operations and are being caught up. Sorted.
+    /// Members that receive operations and are being resynced. Sorted.
     pub syncing: Vec<MemberId>,
 }
 
 impl View {
-    /// Whether this disk, in this life, is in the view at all.
+    /// Whether the member, with this incarnation, is in the view.
     pub fn has(&self, member: MemberId) -> bool {
         self.in_sync.contains(&member) || self.syncing.contains(&member)
     }
@@ -42,16 +42,16 @@ impl View {
 pub struct DiskRecord {
     /// Unique within the node.
     pub id: DiskId,
-    /// Its present life.
+    /// Its current incarnation.
     pub incarnation: Incarnation,
-    /// Bytes in all.
+    /// Total bytes.
     pub capacity: u64,
 }
 
 /// A storage node as the cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// Who.
+    /// The node.
     pub id: NodeId,
     /// `HOST:PORT` of the data transport.
     pub address: String,
@@ -64,7 +64,7 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// Its disks, each in the life it was last heard in.
+    /// Its disks, each with its last reported incarnation.
     pub fn lives(&self) -> impl Iterator<Item = (DiskId, Incarnation)> + '_ {
         self.disks.iter().map(|disk| (disk.id, disk.incarnation))
     }
@@ -75,35 +75,35 @@ impl NodeRecord {
 pub struct SessionGrant {
     /// The only volume whose chunks it may touch.
     pub volume: VolumeId,
-    /// It may not change anything.
+    /// The session may only read.
     pub read_only: bool,
 }
 
-/// Everything a node or client needs to route and to refuse.
+/// Everything a node or client needs to route and to validate requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterMap {
-    /// Index of shard 0 that last changed it. 0: no map yet.
+    /// The log index of shard 0 that last changed the map. 0: no map yet.
     pub version: MapVersion,
     /// Feature level activated in the whole cluster.
     pub feature_level: u32,
-    /// Copies that a group should have.
+    /// The target number of replicas per group.
     pub replicas: u32,
-    /// Members in sync below which writes wait: half the replicas, rounded down, plus one.
+    /// Writes wait if fewer members are in sync. Half the replicas, rounded down, plus one.
     pub min_in_sync: u32,
     /// Nodes by id.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
-    /// Views by group; the length is the pool's number of groups, a power of two. Empty until enough nodes registered.
+    /// Views by group. The length is the number of groups, a power of two. Empty until enough nodes have registered.
     pub views: Vec<View>,
-    /// Disks whose copies of a group are to be kept, by group: where it is placed, and where it was placed before until it is whole. A disk
-    /// that is neither here nor in the view may remove its copy.
+    /// For each group, the disks that must keep their replicas: its placement and, until a move is complete, its
+    /// previous placement. A disk that is neither here nor in the view may delete its replica.
     pub homes: Vec<Vec<(NodeId, DiskId)>>,
     /// Live sessions.
     pub sessions: BTreeMap<SessionId, SessionGrant>,
-    /// The greatest session id ever given.
+    /// The highest session id assigned so far.
     pub session_newest: SessionId,
-    /// Term of the newest leader of the volumes that said it would remove chunks: whoever led before removes none any more.
+    /// The term of the newest shard 1 leader that has announced chunk removals. It fences earlier leaders' removals.
     pub service_term: Term,
-    /// Metadata servers, and where each listens (`HOST:PORT`). Empty before the first leader has written them down.
+    /// The metadata servers with their `HOST:PORT`. Empty until the first leader has recorded them.
     pub servers: BTreeMap<ServerId, String>,
 }
 
@@ -118,15 +118,15 @@ impl ClusterMap {
         self.views.get(group.0 as usize)
     }
 
-    /// What a session may do, if it is alive as far as this map knows. `None` for one that is over.
-    /// A session newer than this map is not known here either: compare with `session_newest` first.
+    /// A live session's grant. `None` if the session has ended, but also if it is newer than this map, so compare with
+    /// `session_newest` first.
     pub fn session(&self, session: SessionId) -> Option<SessionGrant> {
         self.sessions.get(&session).copied()
     }
 
-    /// Applies a delta that starts at this map's version or below it; one that starts above is left alone.
+    /// Applies a delta that starts at or below this map's version, and ignores one that starts above it.
     ///
-    /// Returns whether the map is now at the delta's end.
+    /// Returns whether the map has now reached the delta's end.
     pub fn apply(&mut self, delta: &MapDelta) -> bool {
         if delta.from > self.version {
             return false;
@@ -161,7 +161,7 @@ impl ClusterMap {
     }
 }
 
-/// What changed between two versions of the map. A change of the other fields travels as a whole map.
+/// The changes between two versions of the map. A change to any other field is sent as a full map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapDelta {
     /// Applies to maps of this version or newer.
@@ -174,25 +174,25 @@ pub struct MapDelta {
     pub nodes_removed: Vec<NodeId>,
     /// Views that changed, each with a higher epoch.
     pub views: Vec<(GroupId, View)>,
-    /// Groups that are to be kept elsewhere than before.
+    /// Groups whose homes changed.
     pub homes: Vec<(GroupId, Vec<(NodeId, DiskId)>)>,
     /// Sessions opened and still alive at `to`.
     pub sessions_opened: Vec<(SessionId, SessionGrant)>,
     /// Sessions ended.
     pub sessions_ended: Vec<SessionId>,
-    /// The greatest session id given by then.
+    /// The highest session id assigned by `to`.
     pub session_newest: SessionId,
-    /// As in the map, by then.
+    /// The map's `service_term` at `to`.
     pub service_term: Term,
 }
 
-/// How a newer map travels.
+/// The answer to a request for the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapUpdate {
-    /// The asker has the newest there is.
+    /// The requester's map is current.
     Unchanged,
-    /// All of it.
+    /// The full map.
     Full(Box<ClusterMap>),
-    /// Changes since what the asker has.
+    /// The changes since the requester's version.
     Delta(Box<MapDelta>),
 }

@@ -2,10 +2,10 @@
 //!
 //! | shard | requests |
 //! | --- | --- |
-//! | 0, the cluster | sessions' ids, fences, nodes, views, the map, volumes |
+//! | 0, the cluster | session ids, fences, nodes, views, the map, volumes |
 //! | 1, the volumes | attaching, renewals, events, names and attributes |
 //!
-//! A request is sent to the server believed to lead the shard; another one answers [`MetadataError::NotLeader`] with a hint.
+//! A client sends a request to the presumed leader. Any other server answers [`MetadataError::NotLeader`] with a hint.
 
 use crate::admin::{ServerPlace, StoragePlace};
 use crate::extensions::Extensions;
@@ -22,22 +22,22 @@ use holdfast_types::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A request, with what is needed to answer it exactly once.
+/// A request, with the fields needed to execute it exactly once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// Who is to answer.
+    /// The shard that must answer.
     pub shard: ShardId,
-    /// On whose behalf; `NONE` outside a session.
+    /// The requesting session; `NONE` outside a session.
     pub session: SessionId,
-    /// Number of a mutation within its session, from 1; 0 for anything else.
+    /// A mutation's sequence number in its session, from 1; otherwise 0.
     pub sequence: Sequence,
-    /// The session has every answer below this sequence: they need not be kept, and a request below it is stale.
+    /// The floor: the session has all answers below it, so the reply cache may drop them and such requests are stale.
     pub answered_below: Sequence,
-    /// Term of the leader that the session's leases are from; 0: it has none. A mutation that names one is not applied in another.
+    /// The term that granted the session's leases, or 0. A mutation that names a term is applied only in that term.
     pub term: Term,
-    /// Inodes of which the session serves nothing from memory until this mutation is answered: it need not be told to forget them.
+    /// Inodes that the session does not serve from its cache until this mutation is answered, so they need no recall.
     pub aside: Vec<InodeId>,
-    /// What is asked.
+    /// The request.
     pub request: Request,
 }
 
@@ -56,129 +56,131 @@ impl Envelope {
     }
 }
 
-/// What is asked.
+/// A request to the metadata service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum Request {
     // ---- shard 0 ----
-    /// Opens a session. `nonce` makes a repetition find the first one. Answer: `SessionOpened`.
+    /// Opens a session. A retry with the same `nonce` returns the same session. Answer: `SessionOpened`.
     OpenSession {
         /// Name of the volume.
         volume: String,
-        /// Who asks.
+        /// The client's identity.
         client: ClientRecord,
-        /// Nothing will be changed.
+        /// The session may only read.
         read_only: bool,
-        /// Drawn by the client for this session.
+        /// A random number that the client chose for this session.
         nonce: u128,
     },
-    /// Ends a session and waits until every storage node refuses it. Answer: `Fenced`. Asked by shard 1's leader and by administrators.
+    /// Ends a session and waits until every storage node refuses it. Answer: `Fenced`. Sent by shard 1's leader and by
+    /// administrators.
     FenceSession {
-        /// Which.
+        /// The session.
         session: SessionId,
     },
-    /// The map, if newer than what the asker has; waits for a change if `wait`. Answer: `Map`.
+    /// Fetches the map if it is newer than `have`. Answer: `Map`.
     GetMap {
-        /// What the asker has.
+        /// The requester's map version.
         have: MapVersion,
-        /// Hold the answer until there is a newer one (or the deadline is near: then `Unchanged`).
+        /// Hold the answer until there is a newer map, or answer `Unchanged` shortly before the deadline.
         wait: bool,
     },
-    /// A storage node says that it lives, which disks in which incarnations it serves, and which map it has. Answer: `Heard`.
+    /// A storage node reports that it is alive, its disks' incarnations, and its map version. Answer: `Heard`.
     Heartbeat(Heartbeat),
-    /// A primary asks that a syncing member, which now holds every settled operation durably, counts as in sync. Answer: `View`.
+    /// A primary asks to mark a syncing member in sync, as it has every settled operation durably. Answer: `View`.
     Promote {
-        /// Of which group.
+        /// The group.
         group: GroupId,
         /// Epoch of the primary's view.
         epoch: Epoch,
         /// The member.
         member: MemberId,
     },
-    /// A member asks that another, which does not answer, is taken out of the view. Answer: `View`.
+    /// A member asks to remove an unresponsive member from the view. Answer: `View`.
     Evict {
-        /// Of which group.
+        /// The group.
         group: GroupId,
-        /// Epoch of the asker's view.
+        /// Epoch of the reporter's view.
         epoch: Epoch,
-        /// Who is to go.
+        /// The member to remove.
         member: MemberId,
-        /// Who asks.
+        /// The member that sends the request.
         reporter: MemberId,
-        /// Other members in sync that owe a primary an answer for a while: if too few are left, it is the primary that is out of reach.
+        /// Other in-sync members that are slow to answer the primary. If too few remain, the primary is the isolated
+        /// one.
         silent: Vec<MemberId>,
     },
-    /// A storage node finds nobody listening where another was: that process has ended. Two of them are believed at once, one if the node
-    /// has missed a heartbeat as well. Answer: `Done`.
+    /// A storage node found a peer's port closed, so that process has exited. The leader acts on two such reports, or
+    /// on one if the node has also missed a heartbeat. Answer: `Done`.
     ReportGone {
-        /// Which node.
+        /// The node that has exited.
         node: NodeId,
-        /// Its disks in the lives that are over.
+        /// Its disks, with the incarnations that have ended.
         lives: Vec<(DiskId, Incarnation)>,
-        /// Who says so.
+        /// The node that sends the report.
         reporter: NodeId,
     },
-    /// A planned stop: takes a node out of its views first, as far as that leaves somebody in sync. Answer: `Done`.
+    /// Before a planned stop, removes a node from each view that has another in-sync member. Answer: `Done`.
     LeaveViews {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
-    /// The leader of the volumes in a term is about to remove chunks: nobody of an earlier term may, from the map on that says so.
-    /// Asked by metadata servers. Answer: `Done`.
+    /// Shard 1's leader is about to remove chunks. From the map that records its term, leaders of earlier terms may
+    /// not. Sent by metadata servers. Answer: `Done`.
     LeadVolumes {
-        /// Its term.
+        /// The leader's term.
         term: Term,
     },
-    /// The members of the volumes' log are as a server's place on record wants them: its leader says so, who alone knows it for certain.
-    /// Asked by metadata servers. Answer: `Done`.
+    /// Shard 1's Raft membership now matches a server's recorded state. Sent by shard 1's leader, because only it knows
+    /// that for certain. Answer: `Done`.
     ServerArrived {
-        /// Which server.
+        /// The server.
         server: ServerId,
-        /// Its place as it was read from the record.
+        /// The recorded state that the sender acted on.
         place: ServerPlace,
     },
-    /// A new metadata server, which has an empty log, is to be caught up and to vote; in the step in which it begins to vote, another
-    /// one may leave. One change at a time. Answer: `Done` when that is on record; `Status` tells how far it is. Asked by administrators.
+    /// Adds a metadata server with an empty log, which votes once it has caught up. Only one membership change runs at
+    /// a time. Answer: `Done` once it is recorded; `Status` shows the progress. Sent by administrators.
     AddServer {
         /// Its id, never used before.
         server: ServerId,
         /// `HOST:PORT` of its control transport.
         address: String,
-        /// Who leaves.
+        /// A server that leaves in the same step in which the new one becomes a voter.
         replaces: Option<ServerId>,
     },
-    /// A metadata server is to leave for good. Answer and progress as for `AddServer`. Asked by administrators.
+    /// Removes a metadata server permanently. Answer and progress as for `AddServer`. Sent by administrators.
     RemoveServer {
-        /// Which.
+        /// The server.
         server: ServerId,
     },
-    /// A storage node is to be used, or emptied, or to leave for good (`Gone` is not asked for: it comes of itself). Answer: `Done` when
-    /// that is on record; `Status` tells how far it is. Asked by administrators.
+    /// Puts a storage node into use, drains it or removes it. `Gone` cannot be requested: it follows `Leaving`. Answer:
+    /// `Done` once it is recorded; `Status` shows the progress. Sent by administrators.
     PlaceStorage {
-        /// Which.
+        /// The node.
         node: NodeId,
-        /// What is to become of it.
+        /// Its new membership state.
         place: StoragePlace,
     },
     /// Creates a volume. Answer: `Volume`.
     CreateVolume {
         /// Its name.
         name: String,
-        /// What it may hold at the most.
+        /// Its limits.
         limits: Limits,
-        /// How files are opened for which nothing else is set.
+        /// Its default open policy.
         open: OpenPolicy,
-        /// Its first labels.
+        /// Its initial labels.
         labels: Labels,
     },
-    /// Gives a volume other labels, all of them, if they are still those of `version`; else nothing is changed. Answer: `VolumeFacts` of
-    /// what holds then: the version says whether it was changed. Asked by administrators and orchestrators.
+    /// Replaces all of a volume's labels if they are still at `version` (compare-and-swap). Answer: the resulting
+    /// `VolumeFacts`, whose version shows whether they changed. Sent by administrators and orchestrators.
     LabelVolume {
-        /// Which: by its id, since there may be another one of its name by now.
+        /// The volume's id, since its name may have been reused.
         volume: VolumeId,
-        /// The labels that the asker has seen.
+        /// The version of the labels that the requester has seen.
         version: u64,
-        /// The new ones.
+        /// The new labels.
         labels: Labels,
     },
     /// A volume and its labels. Answer: `VolumeFacts` of one, or `NoVolume`.
@@ -186,35 +188,35 @@ pub enum Request {
         /// Its name.
         name: String,
     },
-    /// Volumes and their labels, in the order of names. Answer: `VolumeFacts`, at least one unless there are no more.
+    /// Lists volumes and their labels by name. Answer: `VolumeFacts`, which is empty only if there are no more.
     DescribeVolumes {
-        /// Those after this name; empty: from the first.
+        /// Start after this name; empty for the first page.
         after: String,
-        /// Volumes wanted at the most (1 to 1,000).
+        /// Maximum number of volumes (1 to 1,000).
         limit: u32,
     },
-    /// Sets what a volume may hold at the most; what it holds already stays. It takes effect within a second. Answer: `Volume`.
-    /// Asked by administrators.
+    /// Sets a volume's limits, which take effect within a second. Existing data stays. Answer: `Volume`. Sent by
+    /// administrators.
     LimitVolume {
         /// Its name.
         name: String,
-        /// Both of them: what is not given is no limit any more.
+        /// Replaces both limits: an omitted one is removed.
         limits: Limits,
     },
-    /// Sets how a volume's files are opened for which nothing else is set; it counts for who opens one from then on. It takes effect
-    /// within a second. Answer: `Volume`. Asked by administrators and orchestrators.
+    /// Sets a volume's default open policy, which applies to later opens within a second. Answer: `Volume`. Sent by
+    /// administrators and orchestrators.
     SetOpenPolicy {
         /// Its name.
         name: String,
         /// The policy.
         open: OpenPolicy,
     },
-    /// Deletes a volume that nobody has mounted and, in the background, all it holds. Answer: `Done`; or, if it was to be as somebody had
-    /// seen it and is not, `VolumeFacts` of what it is, and nothing is changed.
+    /// Deletes an unmounted volume, and its contents in the background. Answer: `Done`. If `seen` does not match,
+    /// nothing changes and the answer is the current `VolumeFacts`.
     DeleteVolume {
         /// Its name.
         name: String,
-        /// Only this one, and only while its labels are those of this version: what was concluded from them holds at that moment.
+        /// Delete only if the id and labels version match, so that a decision based on the labels still holds.
         seen: Option<(VolumeId, u64)>,
     },
     /// Lists volumes. Answer: `Volumes`.
@@ -223,74 +225,75 @@ pub enum Request {
     Status,
 
     // ---- shard 1 ----
-    /// A session that shard 0 has fenced changes nothing in its volume from now on. Answer: `Done`, when that is committed.
+    /// Makes shard 1 refuse all changes from a session that shard 0 has fenced. Answer: `Done`, once committed.
     EndSession {
-        /// Which one.
+        /// The session.
         session: SessionId,
     },
-    /// Sessions of an instance with a lesser generation are over, and none is let in again. Answer: `Done`, when every storage node
-    /// refuses them. The same again is done at once. Asked by administrators and orchestrators.
+    /// Ends an instance's sessions of lower generations, and refuses new ones. Idempotent. Answer: `Done`, once every
+    /// storage node refuses them. Sent by administrators and orchestrators.
     RaiseGeneration {
-        /// On which volume.
+        /// The volume.
         volume: VolumeId,
-        /// Whose (1 to 255 bytes).
+        /// The instance's name (1 to 255 bytes).
         instance: String,
-        /// The least that is let in.
+        /// The lowest generation that may still attach.
         generation: InstanceGeneration,
     },
-    /// Attaches a session to its volume's namespace; waits until another session has stopped caching, or has ended. Answer: `Attached`.
+    /// Attaches a session to its volume, once any holder of the volume lease has released it or ended. Answer:
+    /// `Attached`.
     Attach {
         /// The volume (as `OpenSession` answered it).
         volume: VolumeRecord,
-        /// Who attaches.
+        /// The client's identity.
         client: ClientRecord,
-        /// Nothing will be changed.
+        /// The session may only read.
         read_only: bool,
     },
-    /// Clean end: the session has flushed everything. Ends and fences it. Answer: `Done`.
+    /// Ends and fences a session that has flushed everything. Answer: `Done`.
     Detach,
-    /// The session lives. Answer: `Renewed`.
+    /// Renews the session. Answer: `Renewed`.
     Renew {
         /// Highest event already seen.
         seen: u64,
-        /// Hold the answer until there is an event above `seen` or something to call back, or the deadline is near.
+        /// Hold the answer until there is an event above `seen` or a recall, or the deadline is near.
         wait: bool,
-        /// Everything that was called back up to this number, in the envelope's term, is forgotten.
+        /// Acknowledges all recalls up to this number, in the envelope's term.
         recalled: u64,
-        /// Inodes of which the session keeps nothing any more, [`crate::lease::UNUSED_MAX`] at the most: the leader is to call them back.
+        /// Up to [`crate::lease::UNUSED_MAX`] inodes that the session no longer caches, for the leader to recall.
         unused: Vec<InodeId>,
     },
-    /// Answer to `Event::StopCaching`: everything is flushed, nothing is cached from now on. Answer: `Done`.
+    /// Releases the volume lease after `Event::StopCaching`: all is flushed and caching has stopped. Answer: `Done`.
     StoppedCaching {
         /// The event that is answered.
         event: u64,
-        /// Inodes open on the session, and for what: recorded as if by `Open`, whoever else has them open.
+        /// The session's open inodes and their access modes. Recorded as by `Open`, regardless of other openers.
         open: Vec<(InodeId, Access)>,
     },
-    /// Reads.
+    /// Reads the namespace.
     Query(Query),
-    /// Changes.
+    /// Changes the namespace.
     Mutate(Mutation),
-    /// What a check of chunks needs to know of some inodes (up to 1,000), outside of any session. Answer: `Inodes`, in their order.
+    /// Describes up to 1,000 inodes for the chunk check; needs no session. Answer: `Inodes`, in the same order.
     InspectInodes {
-        /// Which.
+        /// The inodes.
         inodes: Vec<(VolumeId, InodeId)>,
     },
-    /// Who has an inode open, in memory or locked, and who waits to open or lock it; outside of any session. Answer: `Holders` of one.
+    /// Lists an inode's opens, leases and locks, and their waiters; needs no session. Answer: `Holders` of one inode.
     ListHolders {
-        /// In which volume.
+        /// The volume.
         volume: VolumeId,
-        /// The names that lead to it from the root.
+        /// The path's components, from the root.
         path: Vec<FileName>,
     },
-    /// Inodes with advisory locks, and what is locked and waited for of them; outside of any session. A session that has the volume alone
-    /// is named with the root. Answer: `Holders`, in the order of inodes; none if there are no more.
+    /// Lists locked inodes with their holders and waiters; needs no session. The holder of the volume lease is listed
+    /// under the root. Answer: `Holders` in inode order, empty if there are no more.
     ListLocks {
-        /// In which volume.
+        /// The volume.
         volume: VolumeId,
-        /// Those after this one; 0: from the first.
+        /// Start after this inode; 0 for the first page.
         after: InodeId,
-        /// Inodes wanted at the most (1 to 100).
+        /// Maximum number of inodes (1 to 100).
         limit: u32,
     },
 
@@ -304,39 +307,39 @@ pub enum Request {
     },
     /// `Status` with the feature level, builds and extensions. Answer: `StatusV2`.
     StatusV2,
-    /// Raises the feature level, unless a server is older or unreachable. Answer: `Done`. Asked by administrators.
+    /// Raises the feature level, unless a server is older or unreachable. Answer: `Done`. Sent by administrators.
     RaiseLevel {
         /// The new level.
         to: Level,
     },
-    /// Restarts the groups that wait for members and need no more than this risk. Answer: `Done`. Asked by administrators.
+    /// Restarts the waiting groups that need no more than this risk. Answer: `Done`. Sent by administrators.
     RecoverGroups {
         /// What the operator accepts.
         risk: crate::evidence::Risk,
     },
 }
 
-/// A client as administrators know it.
+/// A client's identity, as administrators see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientRecord {
     /// Its host's name.
     pub host: String,
     /// Process id of the mount.
     pub pid: u32,
-    /// Where it is mounted.
+    /// The mount point.
     pub mount_point: String,
-    /// Name that an orchestrator gave to what uses the mount. Empty: none.
+    /// The orchestrator's name for the mount's user, such as a container. Empty if there is none.
     pub instance: String,
     /// Generation of that instance.
     pub instance_generation: InstanceGeneration,
-    /// It has the volume's lease for as long as it lives: it is attached beside nobody, and nobody beside it.
+    /// The session keeps the volume lease until it ends. It never shares the volume with another session.
     pub exclusive: bool,
 }
 
-/// A storage node's sign of life.
+/// A storage node's heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Who.
+    /// The node.
     pub node: NodeId,
     /// `HOST:PORT` of its data transport.
     pub address: String,
@@ -346,59 +349,59 @@ pub struct Heartbeat {
     pub pid: u32,
     /// Its disks.
     pub disks: Vec<DiskState>,
-    /// The node holds this map, and every operation of sessions ended by it is settled or handed to a newer view.
+    /// The node has this map, and every operation of the sessions that it ends is settled or handed to a newer view.
     pub acknowledged: MapVersion,
-    /// It is stopping on purpose.
+    /// The node is making a planned stop.
     pub leaving: bool,
-    /// How long the leader's answers to its heartbeats take of late, in microseconds; `None`: not known yet.
+    /// The recent round-trip time of its heartbeats, in microseconds; `None` if not yet known.
     pub round_trip_us: Option<u32>,
 }
 
 /// A disk's state within a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskState {
-    /// Which disk.
+    /// The disk.
     pub id: DiskId,
-    /// Its present life.
+    /// Its current incarnation.
     pub incarnation: Incarnation,
-    /// Bytes in all.
+    /// Total bytes.
     pub capacity: u64,
     /// Bytes free.
     pub free: u64,
-    /// Bytes that are to stay free: with less, what grows is refused.
+    /// Bytes that must stay free. Below this, operations that use more space are refused.
     pub reserve: u64,
     /// Age of the oldest unfinished operation, in milliseconds.
     pub oldest_operation_ms: u64,
-    /// It failed: it is to leave its views.
+    /// The disk has failed and must leave its views.
     pub failed: bool,
-    /// How long a read that waits for the disk takes of late, in microseconds; `None`: not known yet.
+    /// The recent latency of reads that reach the disk, in microseconds; `None` if not yet known.
     pub read_us: Option<u32>,
-    /// How long changes take of late to become durable, without what their bytes explain; `None`: not known yet.
+    /// The recent latency of making a write durable, less the time due to its size; `None` if not yet known.
     pub write_us: Option<u32>,
-    /// Bytes that copies of groups take on it. What else is on its file system is not among them.
+    /// Bytes used by replicas, excluding anything else on the disk's file system.
     pub stored: u64,
 }
 
-/// What a session must act upon.
+/// An event that a session must act on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// Somebody else wants to attach: flush, drop what is cached, cache no more, then answer `StoppedCaching`.
+    /// Recalls the volume lease for another session: flush, drop the cache, stop caching, then send `StoppedCaching`.
     StopCaching,
-    /// The session is alone: it may cache from now on.
+    /// Grants the volume lease to the volume's only session.
     StartCaching,
-    /// The session is over.
+    /// The session has ended.
     Ended {
         /// Why, for the user.
         reason: String,
     },
 }
 
-/// What was asked for.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// Done.
     Done,
-    /// A session.
+    /// The session is open.
     SessionOpened {
         /// Its id.
         session: SessionId,
@@ -407,23 +410,23 @@ pub enum Response {
         /// `map_min` of its data requests.
         map_min: MapVersion,
     },
-    /// A session is over: no storage node takes anything from it any more.
+    /// The session is fenced: every storage node refuses it.
     Fenced {
-        /// The map version from which it is so.
+        /// The map version that contains the fence.
         version: MapVersion,
     },
     /// The map.
     Map(MapUpdate),
-    /// A heartbeat was heard.
+    /// Acknowledges a heartbeat.
     Heard {
-        /// Newest map.
+        /// The newest map version.
         version: MapVersion,
-        /// The leader's clock, for the record.
+        /// The leader's clock, for information.
         now: Timestamp,
     },
     /// The view as it is now, whether or not it was changed.
     View {
-        /// Of which group.
+        /// The group.
         group: GroupId,
         /// The view.
         view: crate::map::View,
@@ -438,27 +441,27 @@ pub enum Response {
     VolumeFacts(Vec<VolumeFacts>),
     /// The cluster's state.
     Status(Box<crate::admin::ClusterStatus>),
-    /// Attached.
+    /// The session is attached.
     Attached {
-        /// The root.
+        /// The root directory's attributes.
         root: Attributes,
-        /// It may cache.
+        /// The session has the volume lease.
         caching: bool,
         /// The leader's clock.
         now: Timestamp,
-        /// Events up to this number are history.
+        /// Events up to this number predate the attachment.
         event: u64,
     },
-    /// The session lives for another TTL, counted from when it sent the renewal. So do its leases, if they are of the answer's term; all
-    /// others are void.
+    /// The session is valid for another TTL, counted from when it sent the renewal. So are its leases from the answer's
+    /// term; all others are void.
     Renewed {
         /// Events above `seen`, in order, with their numbers.
         events: Vec<(u64, Event)>,
-        /// What is to be forgotten, above `recalled`.
+        /// The recalls above `recalled`.
         recalls: Vec<Recall>,
-        /// Delegated files that others wait for, and since when they are delegated: to be returned. Each answer names all.
+        /// Recalled delegations, each with the index of its grant. Every answer lists all that are outstanding.
         wanted: Vec<(InodeId, LogIndex)>,
-        /// It may cache.
+        /// The session has the volume lease.
         caching: bool,
         /// The leader's clock.
         now: Timestamp,
@@ -467,13 +470,13 @@ pub enum Response {
     Outcome(Outcome),
     /// Inodes, in the order they were asked for.
     Inodes(Vec<crate::admin::InodeFacts>),
-    /// Who has something of inodes.
+    /// The holders and waiters of inodes.
     Holders(Vec<crate::admin::Holders>),
 
     // ---- protocol level 2 ----
-    /// A `HeartbeatV2` was heard.
+    /// Acknowledges a `HeartbeatV2`.
     HeardV2 {
-        /// Newest map.
+        /// The newest map version.
         version: MapVersion,
         /// The leader's clock.
         now: Timestamp,
@@ -486,16 +489,16 @@ pub enum Response {
     StatusV2(Box<crate::upgrade::ClusterStatusV2>),
 }
 
-/// Why there is no such answer.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum MetadataError {
-    /// Ask somebody else. The request was not, and will not be, executed by this server on account of this message.
+    /// Try another server. This one has not executed the message and never will.
     #[error("not the leader of the shard")]
     NotLeader {
-        /// Who probably leads.
+        /// The probable leader.
         hint: Option<ServerId>,
     },
-    /// Not now; the request may or may not take effect. Ask again, with the same sequence.
+    /// The request may or may not take effect. Retry with the same sequence number.
     #[error("not available: {reason}")]
     Unavailable {
         /// Why, for the log.
@@ -504,10 +507,10 @@ pub enum MetadataError {
     /// The sequence is below the session's floor: it was answered long ago.
     #[error("stale sequence")]
     StaleSequence,
-    /// Too many answers are unacknowledged; confirm some first.
+    /// The session has too many unacknowledged answers, and must raise its floor first.
     #[error("too many unanswered requests")]
     Backpressure,
-    /// The session is over.
+    /// The session has ended.
     #[error("session is over: {reason}")]
     SessionEnded {
         /// Why, for the user.
@@ -542,44 +545,44 @@ pub enum MetadataError {
     Busy {
         /// The volume.
         name: String,
-        /// By how many.
+        /// The number of sessions that have it mounted.
         sessions: u32,
     },
-    /// The namespace refuses.
+    /// The namespace operation failed.
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
     /// The certificate does not allow this.
     #[error("not allowed for this peer")]
     Forbidden,
-    /// Another session of the volume lives, and that one or the asker is exclusive.
+    /// The volume has another live session, and either that one or the requester is exclusive.
     #[error(
         "it is mounted at {at} (session {session}), and {} mount is exclusive; unmount it there, or end it with `holdfast admin fence {}`",
         if *.exclusive { "that" } else { "this" },
         .session.0
     )]
     MountedElsewhere {
-        /// The other one.
+        /// The other session.
         session: SessionId,
         /// `HOST:DIRECTORY` of its mount.
         at: String,
-        /// Whether it is exclusive itself.
+        /// Whether the other session is exclusive.
         exclusive: bool,
     },
 }
 
-/// An answer.
+/// A server's answer to an [`Envelope`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// Term of the server that answers.
     pub term: Term,
-    /// Index of the shard's log at which the answer holds: where a mutation was applied, or what a read has seen.
+    /// The log index at which the answer holds: where a mutation was applied, or up to which a read has seen.
     pub applied: LogIndex,
-    /// The answer.
+    /// The response or error.
     pub result: Result<Response, MetadataError>,
-    /// What of the answer may be kept. `None`: nothing.
+    /// Which parts of the answer may be cached. `None`: nothing.
     pub leased: Option<Leased>,
-    /// To a mutation: the file that it is about is delegated to the session, since this index. Nobody else has it open, and until it is returned
-    /// nobody is told anything of it or changes it. To a query: the file is delegated to another session, which is silent or does not come to an
-    /// end; this is what it has published.
+    /// For a mutation: its file has been delegated to the session since this index. No other session has it open, and
+    /// none can inspect or change it until it is returned. For a query: the file is delegated to another session, which
+    /// is silent or does not finish flushing, and the answer is the state that it last committed.
     pub delegated: Option<LogIndex>,
 }

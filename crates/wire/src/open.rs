@@ -1,7 +1,8 @@
-//! Implicit locks: who may have a file open at the same time, on which hosts.
+//! Open policies: implicit locks that decide which hosts may have a file open at the same time.
 //!
-//! The rule is a property of the file, taken from its directory when it is made, or of its whole volume. It is enforced by `open(2)`, so
-//! that programs which know nothing of it are kept apart all the same. Processes of one session (one mount on one host) share.
+//! The policy is set for a whole volume or for a file, which inherits it from its directory at creation. `open(2)`
+//! enforces it, so it also separates programs that know nothing of it. Processes of the same session (one mount on one
+//! host) never exclude each other.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -9,9 +10,9 @@ use std::str::FromStr;
 
 /// Extended attribute that holds a file's or directory's [`OpenRule`].
 pub const OPEN_XATTR: &[u8] = b"holdfast.open";
-/// Extended attribute that holds for how many seconds an `open(2)` waits for a session that lives.
+/// Extended attribute that holds how many seconds `open(2)` waits for a live session to close the file.
 pub const OPEN_WAIT_XATTR: &[u8] = b"holdfast.open_wait";
-/// What names of attributes that are not stored as such begin with. They are not listed: nobody copies them by accident.
+/// The prefix of virtual attributes. They are not listed, so that tools do not copy them by accident.
 pub const XATTR_PREFIX: &[u8] = b"holdfast.";
 
 /// Longest wait, in seconds: an hour.
@@ -26,10 +27,10 @@ pub enum Access {
     Write,
 }
 
-/// Who may have a file open at the same time.
+/// Which sessions may have a file open at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpenRule {
-    /// Anybody.
+    /// Any number of sessions.
     #[default]
     Shared,
     /// One session for writing; any for reading.
@@ -39,10 +40,10 @@ pub enum OpenRule {
 }
 
 impl OpenRule {
-    /// All of them, as they are written.
+    /// The rules' names, as users write them.
     pub const NAMES: [&str; 3] = ["shared", "single-writer", "exclusive"];
 
-    /// Whether a session that has the file open for `held` is in the way of another that wants it for `wanted`.
+    /// Whether one session's open for `held` blocks another session's open for `wanted`.
     pub fn excludes(self, held: Access, wanted: Access) -> bool {
         match self {
             Self::Shared => false,
@@ -75,18 +76,18 @@ impl FromStr for OpenRule {
     }
 }
 
-/// How files are opened.
+/// An open rule and its timeout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenPolicy {
-    /// Who may have one open at the same time.
+    /// Which sessions may have a file open at the same time.
     pub rule: OpenRule,
-    /// Seconds that an `open(2)` waits for a session that lives and has it open, before it fails with `EBUSY`. 0: not at all. One that
-    /// does not live is waited for in any case until it is fenced, and then the file is open.
+    /// Seconds that `open(2)` waits for a live session to close the file before it fails with `EBUSY`; 0 fails at once.
+    /// If the holder is dead, the open always waits until it is fenced, and then succeeds.
     pub wait: u16,
 }
 
 impl OpenPolicy {
-    /// The value of one of the attributes; `None` if it is another one.
+    /// The value of one of the two policy attributes; `None` for any other name.
     pub fn attribute(&self, name: &[u8]) -> Option<String> {
         match name {
             OPEN_XATTR => Some(self.rule.to_string()),
@@ -95,10 +96,10 @@ impl OpenPolicy {
         }
     }
 
-    /// Takes the value of one of the attributes. A line feed at its end, as `echo` leaves, is no part of it.
+    /// Sets one of the two policy attributes. Ignores a trailing newline, such as `echo` adds.
     ///
     /// # Errors
-    /// It is another attribute, or no such value.
+    /// If the name is not a policy attribute, or the value is invalid.
     pub fn set_attribute(&mut self, name: &[u8], value: &[u8]) -> Result<(), String> {
         let text = std::str::from_utf8(value).map_err(|error| error.to_string())?.trim_end_matches('\n');
         match name {

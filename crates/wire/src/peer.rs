@@ -1,13 +1,14 @@
-//! Messages between metadata servers: one way, possibly lost, repeated or out of order; whoever needs an answer asks again.
+//! One-way messages between metadata servers. They may be lost, duplicated or reordered, so a sender that needs an
+//! answer retries.
 
 use crate::metadata::{Answer, Envelope};
 use bytes::Bytes;
 use holdfast_types::{LogIndex, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
-/// Most bytes of rows in one [`SnapshotPart`], unless a single row is larger.
+/// Maximum bytes of rows in one [`SnapshotPart`], unless a single row is larger.
 pub const SNAPSHOT_PART_BYTES_MAX: usize = 1 << 20;
-/// Longest encoded raft message that is decoded; checked before the protobuf decoder sees a byte.
+/// Maximum size of an encoded Raft message. Checked before the protobuf decoder runs.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 8 << 20;
 
 /// A message from one metadata server to another.
@@ -15,10 +16,11 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 8 << 20;
 pub enum PeerMessage {
     /// A message of the raft crate, in its protobuf encoding, at most [`RAFT_MESSAGE_BYTES_MAX`] bytes.
     ///
-    /// A log's life is a number drawn when it was made. A server that has lost its log, and with it what it voted and acknowledged,
-    /// has another life: it is not taken for the one it was. 0: not known (in `to`), not said (in `from`).
+    /// A log's *life* is a random number chosen when the log is created. A server that has lost its log, and with it
+    /// its votes and acknowledgements, has a new life, so its peers do not mistake it for its former self. 0 means
+    /// unknown in `to_life` and unstated in `from_life`.
     Raft {
-        /// Which log.
+        /// The shard.
         shard: ShardId,
         /// Life of the sender's log.
         from_life: u64,
@@ -27,21 +29,21 @@ pub enum PeerMessage {
         /// The message.
         bytes: Bytes,
     },
-    /// To one who speaks with a log that is not the one its id is known by, or who has left the cluster: nobody listens to it any more.
+    /// Tells a server that its peers ignore it: its log is not the one recorded for its id, or it has been removed.
     Stranger {
-        /// The life that is meant; 0 if the server has left.
+        /// The rejected life; 0 if the server has been removed.
         life: u64,
     },
-    /// A request of the service itself to the leader of another shard. Asked again until it is answered.
+    /// An internal request to the leader of another shard. Retried until it is answered.
     Forward {
-        /// Chosen by the asker; repeated in the answer.
+        /// Chosen by the requester, and echoed in the answer.
         id: u64,
         /// The request; its session is `NONE`.
         envelope: Envelope,
     },
     /// Answer to [`PeerMessage::Forward`].
     Forwarded {
-        /// As in the question.
+        /// As in the request.
         id: u64,
         /// The answer.
         answer: Answer,
@@ -50,44 +52,44 @@ pub enum PeerMessage {
     Snapshot(SnapshotPart),
     /// Answer to [`PeerMessage::Snapshot`].
     SnapshotSeen {
-        /// Which log.
+        /// The shard.
         shard: ShardId,
-        /// Which transfer.
+        /// The transfer's number.
         transfer: u64,
         /// Parts below this have arrived.
         next: u32,
-        /// The receiver has, or needs, no such snapshot any more: the transfer ends.
+        /// The receiver no longer has or needs this snapshot, so the transfer ends.
         done: bool,
     },
-    /// The sender's disk is nearly full. Said again every second while it is so.
+    /// The sender's disk is nearly full. Repeated every second while that lasts.
     LittleRoom,
-    /// From the leader of shard 0 to that of the volumes, every second: how much room the pool has.
+    /// The pool's space, sent every second from shard 0's leader to shard 1's.
     Space(PoolSpace),
 
     // ---- protocol level 2 ----
-    /// How far the sender's directory is, and how far it has seen the receiver's.
+    /// The state of the sender's data directory, and the newest state that it has seen of the receiver's.
     History(Box<crate::history::HistoryReport>),
 }
 
-/// Room in a pool, in bytes of files: what its disks have, divided by the copies.
+/// A pool's space in bytes of file data: its disks' bytes divided by the number of replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolSpace {
-    /// What all disks hold.
+    /// The capacity of all disks.
     pub total: u64,
-    /// What is free on those that serve.
+    /// The free space on the disks in service.
     pub free: u64,
-    /// What can be written before a disk is full and refuses: less than `free` where disks are not equally full.
+    /// What can be written before the first disk is full. Less than `free` if the disks are filled unevenly.
     pub available: u64,
 }
 
-/// Some rows of a snapshot. Parts are taken in order only; what was not confirmed is sent again.
+/// Some rows of a snapshot. The receiver accepts parts only in order, and the sender resends unacknowledged ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotPart {
-    /// Which log.
+    /// The shard.
     pub shard: ShardId,
     /// Number of the transfer, unique for its sender's term.
     pub transfer: u64,
-    /// Raft term of the sender, who leads in it.
+    /// The Raft term in which the sender is leader.
     pub term: Term,
     /// The rows are the state after this entry was applied.
     pub index: LogIndex,
@@ -97,6 +99,6 @@ pub struct SnapshotPart {
     pub part: u32,
     /// Keys and values in order.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// Nothing comes after this.
+    /// This is the last part.
     pub last: bool,
 }

@@ -1,4 +1,4 @@
-//! What administrators see of builds and levels. All of it is of protocol level 2.
+//! Reports on builds and levels for administrators. All of these belong to protocol level 2.
 
 use crate::admin::ClusterStatus;
 use crate::build::Build;

@@ -61,7 +61,7 @@ fn a_covered_payload_is_not_summed_again() {
     assert_eq!(header.check(b"other", payload), Err(FrameError::MessageSum));
 }
 
-/// Sums a header anew after a change, so that only the checks behind the sum are left.
+/// Recomputes the checksum of a modified header, so that the later checks are reached.
 fn resummed(mut bytes: [u8; HEADER_BYTES]) -> [u8; HEADER_BYTES] {
     let sum = crc32(&bytes[..SUMMED_BYTES]);
     bytes[SUMMED_BYTES..].copy_from_slice(&sum.to_le_bytes());
@@ -122,7 +122,7 @@ fn random_bytes_are_refused_or_within_the_limits() {
         let mut bytes = [0; HEADER_BYTES];
         prng.fill(&mut bytes);
         if round % 2 == 0 {
-            // Halfway plausible: right beginning, right sum.
+            // Make the header plausible: a valid prefix and checksum.
             bytes[..8].copy_from_slice(&[b'H', b'F', b'R', b'M', 1, 0, prng.below(9) as u8, 0]);
             bytes[10] = prng.below(2) as u8;
             bytes[11] = 0;
