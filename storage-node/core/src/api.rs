@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out: the whole of its contact with the world.
+//! The core's interface: its configuration, inputs and effects.
 
 use crate::lineage::Lineage;
 use crate::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
@@ -12,84 +12,85 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::ops::AddAssign;
 use std::time::Duration;
 
-/// What a core is made with.
+/// Configuration of a storage core.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This node.
     pub node: NodeId,
-    /// Its disks, in the lives they have now.
+    /// The node's disks and their current incarnations.
     pub disks: Vec<(DiskId, Incarnation)>,
     /// What its disks record of earlier processes.
     pub lineage: Lineage,
-    /// For jitter.
+    /// Random seed for jitter.
     pub seed: u64,
-    /// Deliberate bugs, for tests of the tests. `Mutations::default()` has none.
+    /// Injected bugs that test the checkers. `Mutations::default()` has none.
     pub mutations: Mutations,
-    /// Bounds.
+    /// Resource limits and timeouts.
     pub limits: Limits,
-    /// What was kept of [`Effect::ScrubNoted`] before the start.
+    /// Scrub records that earlier processes stored on [`Effect::ScrubNoted`].
     pub scrubbed: Vec<Scrubbed>,
 }
 
 /// When a group was last scrubbed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// The disk that it is on.
+    /// The disk that holds the group.
     pub disk: DiskId,
     /// Which group.
     pub group: GroupId,
-    /// How long ago.
+    /// Time since the scrub.
     pub age: Duration,
-    /// What was found; none: it never was, and is due as if that had been its last time.
+    /// The result. `None` if the group was never scrubbed; `age` then only schedules its first scrub.
     pub result: Option<ScrubResult>,
 }
 
-/// Deliberate bugs that a simulator must find. Never set outside tests.
+/// Injected bugs that the simulator must find. Never set outside tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mutations {
     /// A backup acknowledges what it has received but not made durable.
     pub acknowledge_before_durable: bool,
-    /// A backup takes operations of an epoch that is over.
+    /// A backup accepts operations from an old epoch.
     pub old_epoch_accepted: bool,
-    /// A disk serves, and is spoken to, as a member in whatever life.
+    /// A disk serves, and is addressed, as a member regardless of its incarnation.
     pub other_incarnation_accepted: bool,
     /// A primary that asked for a promotion does not wait for that member until the map lists it.
     pub promotion_not_counted: bool,
     /// A new primary counts on from its own settled number, and counts are compared without their epoch.
     pub counts_reused: bool,
-    /// What a scrub finds, or a read, counts as put right when another member has it, and stays as it is.
+    /// Damage found by a scrub or read counts as repaired if another member has the data, but is not repaired.
     pub repair_dropped: bool,
-    /// Changes of a chunk are numbered while a copy of it is taken, so that old bytes come after new ones.
+    /// A chunk is not held while it is copied, so old bytes can follow new ones on the stream.
     pub copy_not_held: bool,
-    /// A copy of a chunk is taken while this disk's own changes of it are under way: old bytes land on newer ones.
+    /// A chunk is copied while local changes to it are in flight, so old bytes overwrite newer ones.
     pub copy_too_early: bool,
-    /// Changes are not sent to a member that is being caught up, and count as if they had been.
+    /// Changes are not sent to a syncing member, but count as acknowledged by it.
     pub syncing_forgotten: bool,
-    /// What was deleted while a member was away stays there.
+    /// Resync keeps chunks that were deleted while the member was away.
     pub deleted_kept: bool,
-    /// A member's promotion is asked for as soon as it has joined the stream.
+    /// The primary requests a member's promotion as soon as it joins the stream.
     pub promoted_early: bool,
-    /// Whether a session lives is judged by the map that is here, however old: neither does it count which map the session was opened
-    /// under (`map_min`), nor that it is newer than all that the map knows. Each of the two alone makes up for the other.
+    /// Session liveness is judged by the local map, however old. Two checks are skipped, either of which would suffice:
+    /// the map version that the session was opened under (`map_min`), and whether the session is newer than all
+    /// sessions in the map.
     pub map_min_forgotten: bool,
 }
 
-/// What has happened in a core's life.
+/// Event counts since the core started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Reconciliations that this node, as primary, has ended.
+    /// Reconciliations that this node completed as primary.
     pub reconciliations: u64,
-    /// Copies that these sent to members in sync, because what they had differed.
+    /// Copies that those reconciliations sent to in-sync members whose chunks differed.
     pub reconciled_copies: u64,
-    /// Members being caught up that went, or were dropped, before they had everything.
+    /// Resyncs cut short because the member left or was dropped.
     pub resyncs_interrupted: u64,
-    /// Promotions asked for.
+    /// Promotions requested.
     pub promotions: u64,
     /// Changes numbered while the outcome of a promotion was not known.
     pub changes_while_promoting: u64,
-    /// Chunks deleted on a member because it had missed that.
+    /// Chunks deleted on a member that had missed the deletion.
     pub deletions_caught_up: u64,
-    /// Messages in a group's name that were meant for another epoch, or another life of a disk, and were not taken.
+    /// Group messages dropped because they were meant for another epoch or incarnation.
     pub strange_messages: u64,
 }
 
@@ -105,7 +106,7 @@ impl AddAssign for Counters {
     }
 }
 
-/// Bounds of one core. The defaults are by eye.
+/// Limits of one core. The defaults are estimates, not measurements.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Unsettled operations of a group.
@@ -116,34 +117,35 @@ pub struct Limits {
     pub waiting_requests: usize,
     /// Bytes of all waiting requests and unsettled operations of the node; beyond it changes are refused.
     pub node_bytes: usize,
-    /// Items held back behind a gap, per group.
+    /// Out-of-order stream items buffered per group.
     pub held_items: usize,
-    /// Groups that catch up a syncing member at the same time. Those with too few members in sync to take writes are not among them: so many
-    /// more may catch up one on each node.
+    /// Groups that may resync at the same time. Groups with too few in-sync members to take writes are counted
+    /// separately, with the same limit per target node.
     pub resyncs: usize,
     /// Chunks being copied to one member at the same time.
     pub copies: usize,
-    /// Bytes of copies on their way to one node, of all groups together, beyond which no further one starts.
+    /// Bytes of copies in flight to one node, across all groups, above which no new copy starts.
     pub copy_bytes: usize,
-    /// Bytes of operations on their way to one syncing member beyond which it is dropped and starts again.
+    /// Bytes of operations in flight to one syncing member, above which it is dropped and its resync restarts.
     pub syncing_bytes: usize,
-    /// Longest wait of a request before it is told why.
+    /// How long a request may wait before it is refused with a reason.
     pub request_wait: Duration,
-    /// A member silent for so long while something waits for it is to leave the view.
+    /// How long a member may owe a reply before the primary requests its eviction.
     pub member_patience: Duration,
     /// Unanswered messages are sent again after this.
     pub resend: Duration,
     /// Requests to the metadata service are repeated after this.
     pub ask_again: Duration,
-    /// A primary alone in its view stops when its last heartbeat that was answered was sent longer ago.
+    /// A primary without peers stops serving once its last answered heartbeat was sent this long ago.
     pub leader_ttl: Duration,
-    /// Every group is scrubbed so often.
+    /// Interval between scrubs of a group.
     pub scrub_every: Duration,
-    /// Bytes per second that a disk is read at the most for scrubs.
+    /// Maximum scrub read rate per disk, in bytes per second.
     pub scrub_rate: u64,
-    /// Bytes per second that are copied at the most to members that lack them.
+    /// Maximum rate of copies to other members, in bytes per second.
     pub rebuild_rate: u64,
-    /// Percent of that rate, and of the time, that copies have while clients always wait for this node. The less they do, the more it is.
+    /// Percentage of that rate, and of the time, that copies get under constant client load. It grows as the load
+    /// falls.
     pub rebuild_share: u32,
 }
 
@@ -172,25 +174,26 @@ impl Default for Limits {
     }
 }
 
-/// What happened.
+/// An event for the core to handle.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time passed. Wanted about every 50 ms.
+    /// Time passed. Expected about every 50 ms.
     Tick,
-    /// A map, or what changed in it, from a *confirmed* leader. Older ones are ignored.
+    /// A full map or a delta from a *confirmed* leader. Older versions are ignored.
     Map(MapUpdate),
-    /// A client asks. Every id gets exactly one [`Effect::Answer`], unless it is cancelled first or its operation's fate stays open for ever.
+    /// A client request. Each id gets exactly one [`Effect::Answer`], unless it is cancelled first or its operation is
+    /// never decided.
     Request {
-        /// Names the request; drawn by the shell, never reused.
+        /// Identifies the request. Chosen by the shell and never reused.
         id: u64,
-        /// What is asked.
+        /// The request.
         request: ChunkRequest,
         /// Bytes of a write.
         payload: Bytes,
         /// When the client gives up.
         deadline: Instant,
     },
-    /// The client no longer waits. What has a number goes on.
+    /// The client stopped waiting. An operation that already has a number continues.
     Cancelled {
         /// Which request.
         id: u64,
@@ -204,31 +207,31 @@ pub enum Input {
         /// Its payload.
         payload: Bytes,
     },
-    /// A stream to the node is open: what is sent from now on arrives in order or is lost with the connection.
+    /// A stream to the node is open. Messages sent from now on arrive in order or are lost with the connection.
     PeerConnected {
         /// Which node.
         node: NodeId,
     },
-    /// The stream to a node is gone, with what was under way.
+    /// The stream to the node broke, and messages in flight are lost.
     PeerLost {
         /// Which node.
         node: NodeId,
     },
-    /// Nobody listens where the node was: its process has ended. Said after each attempt at a stream that finds it so.
+    /// The node refused a connection, so its process has exited. Reported after each refused attempt.
     PeerRefused {
         /// Which node.
         node: NodeId,
     },
     /// A command given by [`Effect::Local`] is done.
     LocalDone {
-        /// Which.
+        /// The command's ticket.
         ticket: Ticket,
-        /// How it went.
+        /// The command's result.
         result: Result<LocalOutcome, LocalError>,
     },
-    /// The answer to [`Effect::AskView`], or why there is none. The shell need not repeat: the core does.
+    /// The reply to [`Effect::AskView`], or its error. The core retries, so the shell need not.
     ViewAnswer {
-        /// Which question.
+        /// The request's token.
         token: u64,
         /// `Response::View`, or a failure.
         result: Result<Response, MetadataError>,
@@ -238,18 +241,18 @@ pub enum Input {
         /// When that heartbeat was *sent*.
         sent_at: Instant,
     },
-    /// Every group that this node is primary of is to be scrubbed, one after the other, beginning now.
+    /// Scrub every group that this node is primary of, one at a time, starting now.
     ScrubNow,
-    /// A disk's space, whenever it crosses the mark.
+    /// A disk crossed the low-space threshold, in either direction.
     Space {
         /// Which disk.
         disk: DiskId,
-        /// Nearly full: refuse what grows.
+        /// The disk is nearly full, so writes are refused.
         low: bool,
     },
 }
 
-/// What is to be done, started in this order.
+/// An action for the shell. Effects must start in the order given.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// A command for a disk's store. `Apply`s of one group stay in this order.
@@ -261,10 +264,10 @@ pub enum Effect {
         /// What to do.
         command: LocalCommand,
     },
-    /// A message to another node, in order with those before; dropped if there is no connection (then one is opened, and
-    /// [`Input::PeerConnected`] said).
+    /// A message to another node, sent in order. Without a connection the shell drops it, connects, and reports
+    /// [`Input::PeerConnected`].
     SendPeer {
-        /// To whom.
+        /// The destination.
         to: NodeId,
         /// The message.
         message: GroupMessage,
@@ -273,33 +276,33 @@ pub enum Effect {
     },
     /// The answer to a request.
     Answer {
-        /// Which.
+        /// The request's id.
         id: u64,
         /// The answer.
         answer: ChunkAnswer,
         /// Bytes of a read.
         payload: Bytes,
     },
-    /// A request for the metadata leader (`Promote`, `Evict` or `ReportGone`); the answer comes back as [`Input::ViewAnswer`].
+    /// A `Promote`, `Evict` or `ReportGone` request for the metadata leader. The reply is an [`Input::ViewAnswer`].
     AskView {
-        /// Names the question.
+        /// Identifies the request.
         token: u64,
-        /// What is asked.
+        /// The request.
         request: Request,
     },
     /// Get the map (`GetMap { have: core.map_version() }`) from a confirmed leader; it comes back as [`Input::Map`].
     FetchMap {
-        /// It is known that there is such a version.
+        /// A version that is known to exist.
         at_least: MapVersion,
     },
-    /// Every operation of sessions ended by this map or an older one, that this node sequenced, is settled or handed to a newer view.
-    /// Heartbeats carry the greatest one told.
+    /// Every operation that this node sequenced for sessions ended by this map or an older one is settled or handed to
+    /// a newer view. Heartbeats carry the highest such version.
     Acknowledged(MapVersion),
-    /// Keep this, and give it to the next life of the core: see [`Config::scrubbed`]. Not urgent.
+    /// Store this record for the next start, as [`Config::scrubbed`]. Not urgent.
     ScrubNoted(Scrubbed),
-    /// The session is over: drop its connections.
+    /// The session ended: drop its connections.
     SessionEnded(SessionId),
-    /// The disk failed and must leave its views: heartbeats say so.
+    /// The disk failed and must leave its views. Heartbeats report it.
     DiskFailed {
         /// Which disk.
         disk: DiskId,

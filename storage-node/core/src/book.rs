@@ -1,4 +1,4 @@
-//! What all groups of a node share while a step is taken: time, map, effects, tickets, bounds.
+//! State that all groups of a node share during a step: time, map, effects, tickets and limits.
 
 use crate::api::{Config, Counters, Effect};
 use crate::catch_up::Spells;
@@ -12,44 +12,44 @@ use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The node's own books.
+/// Node-wide bookkeeping.
 #[derive(Debug, Default)]
 pub(crate) struct Book {
     next_ticket: u64,
     next_token: u64,
-    /// Whose command it is, and on which disk.
+    /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
-    /// Requests that have no answer yet, and whether a client waits for it.
+    /// Unanswered requests: the group, and whether a client sent it.
     requests: BTreeMap<u64, (GroupId, bool)>,
     /// Bytes of changes that wait or are unsettled.
     pub(crate) bytes: usize,
     /// Groups that want ticks.
     pub(crate) active: BTreeSet<GroupId>,
-    /// Groups that hold a resync slot: one of those for all, or, where clients wait for it, one of a node's that is caught up.
+    /// Groups that hold a resync slot: a general one (`None`) or, if clients are blocked, one of the target node's.
     pub(crate) resyncs: BTreeMap<GroupId, Option<NodeId>>,
     pub(crate) counters: Counters,
-    /// Bytes of chunks put on streams so that members have what the primary has.
+    /// Bytes of chunk copies sent to other members.
     pub(crate) copied_bytes: u64,
-    /// How fast that goes, and what is said of it.
+    /// Rate limit of those copies.
     pub(crate) pace: Pace,
     pub(crate) spells: Spells,
-    /// Groups whose copies here are being removed.
+    /// Groups whose local replicas are being discarded.
     pub(crate) discarding: BTreeSet<GroupId>,
-    /// Chunks removed so.
+    /// Chunks discarded so far.
     pub(crate) discarded: u64,
-    /// When groups are scrubbed, and how fast.
+    /// Scrub schedule and rate limit.
     pub(crate) scrubs: Scrubs,
     /// Disks that are nearly full.
     pub(crate) low: BTreeSet<DiskId>,
     /// Nodes whose stream is gone, and since when.
     pub(crate) lost: BTreeMap<NodeId, Instant>,
-    /// Nodes where nobody listened, and when that was last told.
+    /// Nodes that refused a connection, and when that was last reported to the leader.
     pub(crate) refused: BTreeMap<NodeId, Instant>,
     /// When the last heartbeat that was answered was sent.
     pub(crate) leader_heard: Option<Instant>,
-    /// Versions with operations of ended sessions that are not settled yet, and in how many groups.
+    /// Map versions whose ended sessions still have unsettled operations, and in how many groups.
     pub(crate) fences: BTreeMap<MapVersion, usize>,
-    /// A map known to exist, and when it was last asked for.
+    /// The newest map version known to exist. `map_asked` is when it was last requested.
     map_wanted: MapVersion,
     map_asked: Option<Instant>,
 }
@@ -59,7 +59,7 @@ impl Book {
         Self { scrubs, ..Self::default() }
     }
 
-    /// A request came, which is owed one answer.
+    /// Registers a request, which is owed one answer.
     pub(crate) fn asked(&mut self, id: u64, group: GroupId, by_client: bool) {
         self.requests.insert(id, (group, by_client));
         if by_client {
@@ -67,7 +67,7 @@ impl Book {
         }
     }
 
-    /// Nobody waits for an answer any longer. Returns whose request it was, unless that was so before.
+    /// Unregisters a request. Returns its group, or `None` if it was already answered or cancelled.
     pub(crate) fn answered(&mut self, id: u64) -> Option<GroupId> {
         let (group, by_client) = self.requests.remove(&id)?;
         if by_client {
@@ -77,7 +77,7 @@ impl Book {
     }
 }
 
-/// One step's surroundings.
+/// The context of one step.
 pub(crate) struct Ctx<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a Config,
@@ -103,7 +103,6 @@ impl Ctx<'_> {
         }
     }
 
-    /// Refuses a request.
     pub(crate) fn refuse(&mut self, id: u64, refusal: Refusal) {
         self.answer(id, ChunkAnswer::Refused(refusal), Bytes::new());
     }
@@ -114,7 +113,7 @@ impl Ctx<'_> {
         self.effects.push(Effect::AskView { token: self.book.next_token, request });
     }
 
-    /// There is a map of this version: get it, but do not ask for the same one over and over.
+    /// Fetches a map version that is known to exist. Repeated requests for one version are rate-limited.
     pub(crate) fn want_map(&mut self, version: MapVersion) {
         if version <= self.map.version {
             return;
@@ -136,12 +135,12 @@ impl Ctx<'_> {
         }
     }
 
-    /// The metadata leader was heard recently enough for a primary without peers to go on.
+    /// Whether the metadata leader was heard recently enough for a primary without peers to serve.
     pub(crate) fn leader_near(&self) -> bool {
         self.book.leader_heard.is_some_and(|sent| self.now.since(sent) < self.config.limits.leader_ttl)
     }
 
-    /// One group has no more operations that the fence of this version waits for.
+    /// Records that one group has no operations left that this version's fence waits for.
     pub(crate) fn fence_passed(&mut self, version: MapVersion) {
         if let Some(groups) = self.book.fences.get_mut(&version) {
             *groups -= 1;

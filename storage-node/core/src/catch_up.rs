@@ -1,48 +1,49 @@
-//! What is said of catching up other nodes: a line when much begins to move, one a minute while it does, one at the end.
+//! Resync progress for the log: one line when a large resync begins, one per minute, and one at the end.
 //!
-//! A spell lasts from the first byte that a node lacked until, for a while, no group that is led here has a member on it to catch up. Groups come a
-//! few at a time, so one line for each would say less. A spell in which little moves is not worth a line.
+//! Progress is tracked per target node (`Spell`), because groups resync a few at a time and a line for each would say
+//! less. A resync lasts from the first byte copied until, for a while, no group led here has a syncing member on that
+//! node. Small resyncs are not logged.
 
 use holdfast_types::{Instant, NodeId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A spell is said to have begun when so many bytes were copied. By eye: fewer have arrived before anybody looks.
+/// A resync is first reported after this many bytes. Smaller ones end before an operator would look.
 const MUCH: u64 = 64 << 20;
-/// One that goes on, however little it copies, is spoken of so often.
+/// Interval between reports, however little is copied.
 const EVERY: Duration = Duration::from_secs(60);
-/// With no group left for so long it is over. By eye: when groups move to a node the next ones are handed out within seconds.
+/// A resync ends after this long with no group left. When groups move, the next ones are assigned within seconds.
 const QUIET: Duration = Duration::from_secs(10);
-/// How often it is looked at what is left.
+/// How often the remaining groups are counted.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Where a spell is.
+/// The stage of a resync that a report describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// It is worth a line now.
+    /// The resync has become large or long enough to log.
     Begun,
     /// Another minute has passed.
     GoesOn,
-    /// Nothing is left, or the node has gone.
+    /// No group is left, or the node is gone.
     Ended,
 }
 
-/// How it stands with a node that this one catches up, in groups of which it is the primary.
+/// Resync progress of one target node, across the groups that this node is primary of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CatchUp {
     /// Which node.
     pub node: NodeId,
-    /// Why this is said.
+    /// The reason for this report.
     pub moment: Moment,
     /// Bytes copied since the beginning.
     pub bytes: u64,
-    /// Groups that have everything since then.
+    /// Groups completed since the beginning.
     pub groups: u64,
-    /// Groups that have not, as far as the map names them.
+    /// Groups that the map still lists as syncing.
     pub groups_left: u64,
-    /// Since the first copy; at the end, until nothing was left.
+    /// Time since the first copy. In the final report, time until no group was left.
     pub took: Duration,
-    /// About how many bytes these need, and for how long at this speed: as the others did. Not known before there are others.
+    /// Estimated bytes and time remaining, extrapolated from the completed groups. `None` until one has completed.
     pub left: Option<(u64, Duration)>,
 }
 
@@ -51,13 +52,13 @@ struct Spell {
     began: Instant,
     bytes: u64,
     groups: u64,
-    /// When there was last a group left.
+    /// The last time at which a group was still syncing.
     seen: Instant,
-    /// When it was last spoken of.
+    /// When it was last reported.
     said: Option<Instant>,
 }
 
-/// See the module.
+/// Resync progress by target node.
 #[derive(Debug, Default)]
 pub(crate) struct Spells {
     nodes: BTreeMap<NodeId, Spell>,
@@ -65,20 +66,20 @@ pub(crate) struct Spells {
 }
 
 impl Spells {
-    /// Bytes leave for a member that lacks them.
+    /// Counts bytes sent to a syncing member.
     pub(crate) fn copied(&mut self, node: NodeId, bytes: u64, now: Instant) {
         let new = Spell { began: now, bytes: 0, groups: 0, seen: now, said: None };
         self.nodes.entry(node).or_insert(new).bytes += bytes;
     }
 
-    /// A member has everything.
+    /// Counts a group whose member has caught up.
     pub(crate) fn caught_up(&mut self, node: NodeId) {
         if let Some(spell) = self.nodes.get_mut(&node) {
             spell.groups += 1;
         }
     }
 
-    /// What is to be said now. `left`: groups that are led here and have a member on that node to catch up.
+    /// Returns the reports that are due. `left` counts the groups led here that have a syncing member on a node.
     pub(crate) fn look(&mut self, now: Instant, left: impl Fn(NodeId) -> u64) -> Vec<CatchUp> {
         let mut news = Vec::new();
         if self.nodes.is_empty() || now.since(self.looked) < LOOK {

@@ -1,4 +1,4 @@
-//! A change in its three shapes: as a client asks for it, as it travels between members, as the store takes it.
+//! Converts a change between its three forms: client request, replication message and store command.
 
 use crate::contenders::Contenders;
 use crate::local::{Change, Run};
@@ -13,10 +13,10 @@ pub(crate) fn within_chunk(offset: u32, length: u64) -> bool {
     u64::from(offset) + length <= CHUNK_BYTES
 }
 
-/// Checks a client's change and its bytes.
+/// Validates a client's change and its payload.
 ///
 /// # Errors
-/// `Malformed` when the range makes no sense, `Damaged` when the bytes do not have their sums.
+/// `Malformed` if the range is invalid, `Damaged` if the payload does not match its checksums.
 pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refusal> {
     let change = match *op {
         ChunkOp::Write { chunk, offset, ref sums } => {
@@ -51,7 +51,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
     if payload.is_empty() { Ok(change) } else { Err(Refusal::Malformed) }
 }
 
-/// The travelling shape and its payload.
+/// Converts a change to its wire form and payload.
 pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
     let wire = match *change {
         Change::Write { chunk, offset, ref sums, ref bytes } => {
@@ -77,7 +77,7 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
     (wire, Bytes::new())
 }
 
-/// The runs of a copy; none when they are out of order or bounds, or bytes and sums do not agree.
+/// Decodes the runs of a copy. `None` if they are out of order or bounds, or fail their checksums.
 fn runs_from_wire(length: u32, runs: Vec<CopyRun>, mut payload: Bytes) -> Option<Vec<Run>> {
     if !within_chunk(0, u64::from(length)) {
         return None;
@@ -94,13 +94,13 @@ fn runs_from_wire(length: u32, runs: Vec<CopyRun>, mut payload: Bytes) -> Option
             return None;
         }
         out.push(Run { offset, sums, bytes });
-        // The next one begins in another block.
+        // The next run must begin in a later block.
         from = end.next_multiple_of(BLOCK_BYTES as u32);
     }
     payload.is_empty().then_some(out)
 }
 
-/// Back from the travelling shape. `None` when bytes and sums or bounds do not agree: it was damaged on the way.
+/// Decodes the wire form. `None` if it was damaged in transit: its checksums or bounds do not match.
 pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
     Some(match change {
         GroupChange::Write { chunk, offset, sums } => {

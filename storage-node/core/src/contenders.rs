@@ -1,41 +1,40 @@
-//! The last contended change of each session on a chunk.
+//! The last contended change that each session made to a chunk.
 //!
-//! A session that shares a file has one change of a chunk under way at a time. When its answer is lost and the view changes, the new
-//! primary finds here whether it was made: made again it would undo what others wrote since. The list is part of the chunk: it is
-//! written in the same record as the bytes and travels with every copy.
+//! The list is part of the chunk: it is written in the same record as the data and travels with every copy. It answers
+//! three questions:
 //!
+//! * Was a retried change already applied? A session that shares a file has one change per chunk in flight. If the
+//!   reply is lost and the view changes, applying the retry again would undo other sessions' later writes.
+//! * Was a change applied before or after the chunk was last cut? A truncate does not wait for other sessions' writes
+//!   in flight, so those sessions must find out whether their bytes survived.
+//! * How long is a file whose sole writer ended before it committed the size? A file has one sole writer at a time, so
+//!   at most one entry records this.
 //!
-//! It also tells whether a change was made before or after the chunk was last cut: whoever truncates a file does not wait for what other
-//! sessions have under way, and these want to know on which side of the cut their bytes ended up.
-//!
-//! And it tells how long a file is that a session was writing alone when it ended, before it had said so: one session at a time can be alone,
-//! so at most one entry says that.
-//!
-//! * No session is listed twice. Bounded by `CONTENDERS_MAX`: the session whose last change is oldest is forgotten.
+//! No session is listed twice. Beyond `CONTENDERS_MAX` entries, the session with the oldest last change is dropped.
 
 use holdfast_types::limits::CONTENDERS_MAX;
 use holdfast_types::{Sequence, SessionId};
 use holdfast_wire::group::{Contender, Origin};
 
-/// See the module.
+/// A chunk's contender list. See the [module documentation](self).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contenders(Vec<Contender>);
 
-/// What a chunk knows of a contended change.
+/// Whether a contended change was applied to a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Made {
-    /// It was made, and the chunk was not cut since.
+    /// Applied, and the chunk has not been cut since.
     Stands,
-    /// It was made, and the chunk was cut since.
+    /// Applied, and the chunk has been cut since.
     Cut,
-    /// It was not made.
+    /// Not applied.
     No,
-    /// It may have been; the chunk has forgotten.
+    /// The list is full and may have dropped the session's entry.
     Unknown,
 }
 
 impl Contenders {
-    /// From what was stored or sent; none when it is too long or names a session twice.
+    /// Validates a stored or received list. `None` if it is too long or names a session twice.
     pub fn from_list(list: Vec<Contender>) -> Option<Self> {
         let mut sessions: Vec<SessionId> = list.iter().map(|contender| contender.session).collect();
         sessions.sort_unstable();
@@ -43,18 +42,18 @@ impl Contenders {
         (list.len() <= CONTENDERS_MAX && sessions.len() == list.len()).then_some(Self(list))
     }
 
-    /// The one that changed the chunk last at the end.
+    /// The entries, with the most recent writer last.
     pub fn list(&self) -> &[Contender] {
         &self.0
     }
 
-    /// Nobody contended so far.
+    /// Whether the list has no entries.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A change is made; what it wrote ends at `end`, 0 if it wrote nothing. Noting one again, with all that followed it and the cuts between,
-    /// leaves the same list and the same answers.
+    /// Records a change whose data ends at `end` (0 if it wrote nothing). Replaying a change with all later changes and
+    /// cuts yields the same list and the same answers.
     pub fn note(&mut self, origin: Origin, end: u32) {
         if origin.ends {
             self.came_to(origin.session, end);
@@ -71,7 +70,8 @@ impl Contenders {
         self.push(contender);
     }
 
-    /// A session that is alone has made the file durable up to here. Whoever was before it is over, or has said how far it had come.
+    /// Records that the sole writer made the file durable up to `end`. Any earlier sole writer has ended or has
+    /// committed its size.
     fn came_to(&mut self, session: SessionId, end: u32) {
         self.0.iter_mut().filter(|known| known.session != session).for_each(|known| known.end = 0);
         self.0.retain(|known| known.last.0 > 0 || known.session == session);
@@ -87,7 +87,7 @@ impl Contenders {
         self.0.push(contender);
     }
 
-    /// The chunk is cut to a length.
+    /// Records that the chunk was cut to `length`.
     pub fn cut(&mut self, length: u32) {
         for contender in &mut self.0 {
             contender.cut = contender.last;
@@ -96,12 +96,12 @@ impl Contenders {
         self.0.retain(|known| known.last.0 > 0 || known.end > 0);
     }
 
-    /// Up to where a session has made the file durable alone.
+    /// The offset up to which the session made the file durable as its sole writer.
     pub fn end(&self, session: SessionId) -> u32 {
         self.0.iter().find(|known| known.session == session).map_or(0, |known| known.end)
     }
 
-    /// Whether a change was made.
+    /// Whether a change was applied.
     pub fn made(&self, session: SessionId, sequence: Sequence) -> Made {
         match self.0.iter().find(|known| known.session == session) {
             Some(known) if known.last < sequence => Made::No,
@@ -112,8 +112,8 @@ impl Contenders {
         }
     }
 
-    /// Bytes to be summed with the chunk's block sums. Not what was cut: among members that were given the same changes, some of them
-    /// twice, it may differ in sequences that nobody used. A cut that one member lacks shows in its bytes.
+    /// The bytes that go into the chunk's digest after its block checksums. They omit `cut`: members that applied the
+    /// same changes, some of them twice, may differ there by unused sequence numbers. A missed cut shows in the data.
     pub fn summed(&self) -> impl Iterator<Item = u8> + '_ {
         let words = |known: &Contender| [known.session.0, known.last.0, known.end.into()];
         self.0.iter().flat_map(words).flat_map(u64::to_le_bytes)

@@ -1,6 +1,6 @@
-//! What must hold: within one core after every step ([`check`]), and between the members of a group ([`replicas_equal`]).
+//! Invariant checks for simulators and tests: within a core ([`check`]) and across a group ([`replicas_equal`]).
 //!
-//! For simulators and tests; the first costs time in proportion to all that is open.
+//! The cost of [`check`] is proportional to the pending work.
 
 use crate::group::member::Member;
 use crate::group::primary::Primary;
@@ -9,10 +9,10 @@ use crate::node::StorageCore;
 use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, OpNumber};
 use std::collections::BTreeMap;
 
-/// Asserts what must hold within one core between two steps.
+/// Asserts the invariants of one core between two steps.
 ///
 /// # Panics
-/// When it does not: a mistake of ours.
+/// If an invariant is broken, which is a bug.
 pub fn check(core: &StorageCore) {
     let mut bytes = 0;
     for (id, group) in &core.groups {
@@ -61,7 +61,7 @@ fn check_primary(id: GroupId, group: &Group, primary: &Primary) -> usize {
     window + primary.waiting_bytes()
 }
 
-/// What a core says of one group, for checkers of a whole cluster.
+/// A core's state of one group, for cluster-wide checkers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observed {
     /// Which group.
@@ -107,7 +107,8 @@ pub fn one_primary<'a>(cores: impl Iterator<Item = &'a StorageCore>) -> Result<(
     Ok(())
 }
 
-/// The members hold the same chunks with the same bytes. Give what each durably holds, empty chunks left out, when nothing is open.
+/// Checks that all members hold the same chunks and bytes. Call it with no operation pending, and pass each member's
+/// durable chunks without the empty ones.
 ///
 /// # Errors
 /// Names the first difference.

@@ -1,39 +1,37 @@
-//! How long operations of a disk, or answers of the leader, take of late: what a heartbeat says of it, so that the leader can tell who is
-//! slower than its peers.
+//! Recent latency of a disk's operations or the leader's replies, which heartbeats report to reveal slow peers.
 //!
-//! * Every window of time counts the same, however many operations it had: an idle disk's rare ones, or a spike, weigh as little as
-//!   they should, and a slow disk is found out although it gets little done.
-//! * What has not ended for long has taken at least so long as it is under way.
-//! * Whoever is out of use is asked again ([`Gauge::wants_probe`]) as long as its last word was not good. A disk that was fast when it was
-//!   last used is left alone.
+//! * Every time window has equal weight, whatever its number of operations. Rare operations on an idle disk and spikes
+//!   therefore do not dominate, and a slow disk is detected although it completes little.
+//! * A long-running operation counts with the time that it has been in flight.
+//! * An idle disk is probed ([`Gauge::wants_probe`]) while its last reading is slow. One that was fast is left alone.
 
 use holdfast_types::Instant;
 use std::time::Duration;
 
-/// Operations of so long are one window: two in a heartbeat.
+/// Length of a window: half a heartbeat interval.
 const WINDOW: Duration = Duration::from_millis(250);
-/// A disk whose last word was above this is asked again. By eye: below what any leader calls slow, above what a sound disk takes.
+/// An idle disk slower than this is probed. Below any leader's threshold for slow, and above a healthy disk's latency.
 const PROBE_ABOVE: Duration = Duration::from_millis(10);
-/// How long nothing was measured before it is.
+/// Idle time before a probe.
 const PROBE_AFTER: Duration = Duration::from_millis(400);
-/// An operation that is under way for longer is no large one, whose bytes explain it.
+/// An operation in flight for longer is considered hung, whatever its size.
 const HANGS: Duration = Duration::from_millis(500);
-/// Longer ones count as this: as slow as can be, and perhaps this process was stopped meanwhile, which is to be forgotten soon.
+/// Cap on one sample. A longer one may come from a pause of this process, and should be forgotten soon.
 const TAKES_MAX: Duration = Duration::from_secs(1);
-/// Bytes that a sound disk moves in a second, at the least: time that they explain says nothing about the disk. By eye: a rotating one.
+/// Minimum throughput of a healthy disk, estimated for a rotating one. Transfer time at this rate is not latency.
 const BYTES_PER_SECOND: u64 = 100 << 20;
 
-/// One kind of operation of one disk.
+/// Smoothed latency of one kind of operation on one disk.
 #[derive(Clone, Debug, Default)]
 pub struct Gauge {
     smoothed: Option<Duration>,
-    /// When the window under way began, the sum and the number of what it has.
+    /// The current window: its start, and the sum and count of its samples.
     window: Option<(Instant, Duration, u32)>,
     measured: Option<Instant>,
 }
 
 impl Gauge {
-    /// An operation took so long.
+    /// Records the duration of an operation.
     pub fn add(&mut self, now: Instant, took: Duration) {
         self.close(now);
         let (_, sum, count) = self.window.get_or_insert((now, Duration::ZERO, 0));
@@ -42,20 +40,20 @@ impl Gauge {
         self.measured = Some(now);
     }
 
-    /// The same for one that moved so many bytes.
+    /// Records the duration of an operation, less the transfer time of `bytes`.
     pub fn add_sized(&mut self, now: Instant, took: Duration, bytes: usize) {
         let explained = Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND);
         self.add(now, took.saturating_sub(explained));
     }
 
-    /// How long they take; `None` before the first window is over. `oldest`: how long the oldest one that has not ended is under way.
+    /// The latency, or `None` before the first window ends. `oldest` is the age of the oldest operation in flight.
     pub fn reading(&mut self, now: Instant, oldest: Duration) -> Option<Duration> {
         self.close(now);
         let hangs = (oldest >= HANGS).then_some(oldest);
         self.smoothed.max(hangs)
     }
 
-    /// Whether to find out how the disk is, because nobody uses it, and it was not good when it was last used, or never was.
+    /// Whether to probe the disk: it is idle, and was slow when last used or has never been measured.
     pub fn wants_probe(&self, now: Instant) -> bool {
         let idle = self.measured.is_none_or(|at| now.since(at) >= PROBE_AFTER);
         idle && self.smoothed.is_none_or(|last| last > PROBE_ABOVE)
@@ -69,7 +67,7 @@ impl Gauge {
     }
 }
 
-/// As a heartbeat carries it.
+/// Converts a duration to the microseconds that a heartbeat carries.
 pub fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }

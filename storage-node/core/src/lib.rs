@@ -1,7 +1,7 @@
-//! The storage node's decisions: views, sequencing, acknowledgement, reconciliation, resync. Pure.
+//! The storage node's pure core: views, sequencing, acknowledgement, reconciliation and resync.
 //!
-//! One [`StorageCore`] per node. Inputs and time are arguments, effects are return values ([`api`]); what is asked of the disk is in
-//! [`local`]. Inside, one state machine per group ([`StorageCore`] → `group` → `primary` or `member`).
+//! Each node has one [`StorageCore`]. Inputs and time are arguments, and effects are return values ([`api`]). [`local`]
+//! defines the disk commands. Each group has its own state machine (`group`), in the role of `primary` or `member`.
 
 pub mod api;
 mod book;

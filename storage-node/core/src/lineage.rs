@@ -1,13 +1,14 @@
-//! The part of a node's past that heartbeats report: earlier incarnations of its disks, and the newest map that it has held.
+//! The node history that heartbeats report: earlier incarnations of its disks, and the newest map that it held.
 //!
-//! The metadata leader restarts a group from this evidence, so it is never more than the disks' own files say.
+//! The metadata leader restarts a group from this evidence, so it never claims more than the disks' own files record.
 
 use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, MemberId, NodeId, OpNumber};
 use holdfast_wire::evidence::{DiskEvidence, Life, NodeEvidence};
 use holdfast_wire::map::ClusterMap;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Earlier incarnations that are reported although the map does not name them. The leader also asks about members that left a view last.
+/// Earlier incarnations reported even if the map does not name them. The leader also asks about members that were the
+/// last to leave a view.
 const RECENT_LIVES: usize = 32;
 
 /// What a node's disk directories record of earlier processes.

@@ -1,36 +1,37 @@
-//! What the core asks of the local store, and what it is told.
+//! The contract between the core and the local chunk store (in `storage-node/server`).
 //!
-//! The core decides; the store (in `storage-node/server`) makes it so. A change is durable when the store says so, and not before.
-//! * Changes of one group are given to the store in number order, and the store keeps that order.
-//! * A change either happened entirely or not at all, also across a crash (the write-ahead rule).
+//! A change is durable only when the store reports it so.
+//! * The core submits a group's changes in number order, and the store keeps that order.
+//! * A change is atomic, also across a crash (the write-ahead rule).
 //!
-//! ## How the core and the store talk
-//! `Effect::Local { disk, ticket, command }` goes out, `Input::LocalDone { ticket, result }` comes back, exactly once for each.
-//! * Many commands of a group may be under way. `Apply`s of one group take effect in the order given. Other commands may run at any
-//!   time between, but each sees every `Apply` whose completion was reported before the command was given.
-//! * `Apply` is reported when it is durable. Positional: applying the same change again leaves the same content.
-//! * A `LocalOp` may bear the *same* number as the one before it (repairs sent to this member alone do), never a smaller one.
-//! * A failed `Apply` (`NoSpace`, `BadBlock`) changed nothing; later `Apply`s of the group that were already given may still succeed.
-//!   The core stops using the member or repairs it: the store need not stop.
-//! * Nearly full: the shell says `Input::Space { low: true }` while enough is left for all that is under way (by eye: 5 % of the disk and
-//!   at least 1 GiB, less on tiny disks); the core then numbers nothing that grows. `NoSpace` is for when even that is used up.
+//! ## Commands
+//! Each `Effect::Local { disk, ticket, command }` gets exactly one `Input::LocalDone { ticket, result }`.
+//! * Many commands of a group may be in flight. Its `Apply`s take effect in submission order. Other commands may run at
+//!   any point between them, but each sees every `Apply` that was reported done before its submission.
+//! * `Apply` is reported once it is durable. Changes are positional: applying one again leaves the same content.
+//! * A `LocalOp` may have the *same* number as its predecessor (repairs for one member do), but never a smaller one.
+//! * A failed `Apply` (`NoSpace`, `BadBlock`) changed nothing. Later `Apply`s that were already submitted may still
+//!   succeed. The core stops using the member or repairs it, so the store need not stop.
+//! * The shell reports `Input::Space { low: true }` while there is still room for everything in flight (an estimated 5
+//!   % of the disk and at least 1 GiB, less on tiny disks). The core then numbers no more writes. `NoSpace` means that
+//!   this reserve is used up too.
 //!
 //! ## What the store must keep
 //! Durably, per group, in the same records as the changes:
-//! * `last` and `settled`: of the last applied `LocalOp` (`settled` never goes back: keep the greatest).
-//! * the *unsettled list*: for each applied change whose number is above `settled`, its number and the keys it touched
-//!   ([`Change::keys`]). A delete leaves no chunk row, so this list is the only witness of it. An entry may go when a later
-//!   `LocalOp` brings a `settled` at or above its number, not before. Entries for the same keys may be merged under the greater number;
-//!   beyond 65,536 entries they may be merged into `KeyRange::ALL`. `ChangesAbove` answers from it. Usually it has fewer than 1,000 entries.
-//! * Chunks as [`ChunkSummary`] and their block sums. Sums are canonical: a block's sum covers 4096 bytes, zeros beyond the length and
-//!   in holes, so that equal content has equal sums whatever the way it came about. `digest` is `crc32` over the sums, little-endian, and
-//!   the chunk's contenders.
-//! * A block found damaged is remembered until it is overwritten whole: its sum is then *reported* (`BlockSums`, `digest`) as its
-//!   complement, so that the next comparison with another member repairs it.
+//! * `last` and `settled` of the last applied `LocalOp`. `settled` never decreases: keep the greatest.
+//! * The *unsettled list*: the number and keys ([`Change::keys`]) of each applied change above `settled`. A delete
+//!   leaves no chunk row, so this list is its only trace. An entry may be dropped only once a later `LocalOp` brings a
+//!   `settled` at or above its number. Entries for the same keys may be merged under the greater number, and beyond
+//!   65,536 entries into `KeyRange::ALL`. `ChangesAbove` reads this list, which usually has under 1,000 entries.
+//! * Each chunk's [`ChunkSummary`] and block checksums. Checksums are canonical: each covers 4096 bytes, with zeros in
+//!   holes and beyond the length, so equal content has equal checksums whatever its history. `digest` is `crc32` over
+//!   the little-endian checksums and the chunk's contenders.
+//! * Blocks found damaged, until they are fully overwritten. Their checksums are *reported* (`BlockSums`, `digest`) as
+//!   the complement, so that the next comparison with another member repairs them.
 //!
-//! An empty chunk (`Cut` to 0) and an absent chunk are the same to every reader: `List`, `BlockSums` and `Highest` leave empty ones out,
-//! but for the first two when it has contenders. `Cut` and `Zero` of an absent chunk change nothing but numbers and contenders. `GroupState.complete` is not used by the core (shard 0's `in_sync`
-//! decides who is complete): always say true.
+//! Readers cannot tell an empty chunk (`Cut` to 0) from an absent one. `Highest` omits empty chunks, and so do `List`
+//! and `BlockSums` unless the chunk has contenders. `Cut` and `Zero` of an absent chunk change only numbers and
+//! contenders. The core does not use `GroupState.complete` (shard 0's `in_sync` decides that): always report true.
 
 pub use crate::contenders::{Contenders, Made};
 use bytes::Bytes;
@@ -56,7 +57,7 @@ pub struct LocalOp {
 /// A change of the local store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Bytes at an offset; the chunk becomes at least that long. `sums` as `types::checksum::piece_sums`, already verified.
+    /// Writes bytes at an offset, extending the chunk if needed. `sums` are verified `types::checksum::piece_sums`.
     Write {
         /// Which chunk.
         chunk: ChunkKey,
@@ -76,15 +77,15 @@ pub enum Change {
         /// Bytes.
         length: u32,
     },
-    /// Bytes at or above `length` are gone, and the contenders are told; length 0 leaves an empty chunk record.
+    /// Truncates the chunk and records the cut in its contenders. Length 0 leaves an empty chunk record.
     Cut {
         /// Which chunk.
         chunk: ChunkKey,
-        /// What remains at the most.
+        /// The maximum remaining length.
         length: u32,
     },
-    /// Chunks of a generation at or above an index are gone. From an index above 0 (the file goes on), those with contenders stay as empty
-    /// ones that were cut.
+    /// Deletes a generation's chunks at or above an index. If the index is above 0 the file still exists, so chunks
+    /// with contenders are cut to length 0 instead.
     Delete {
         /// Volume.
         volume: VolumeId,
@@ -95,38 +96,38 @@ pub enum Change {
         /// From which index.
         from: ChunkIndex,
     },
-    /// One chunk is gone (resync).
+    /// Deletes one chunk (resync).
     DeleteChunk {
-        /// Which.
+        /// Which chunk.
         chunk: ChunkKey,
     },
-    /// All chunks of a volume are gone.
+    /// Deletes all chunks of a volume.
     DeleteVolume {
-        /// Which.
+        /// Which volume.
         volume: VolumeId,
     },
-    /// The chunk has this length, these bytes and these contended changes, all at once (copies): half of it would be a chunk that
-    /// remembers a change and has not its bytes, or the other way round, and a client that repeats the change would be told wrong.
+    /// Sets a chunk's length, bytes and contenders atomically. A partial copy could record a change without its bytes,
+    /// or the reverse, and a client that retries the change would get a wrong answer.
     Copy {
         /// Which chunk.
         chunk: ChunkKey,
-        /// Its length: what is beyond goes, and no contender is told of a cut.
+        /// The new length. Bytes beyond it are dropped without recording a cut in the contenders.
         length: u32,
-        /// Bytes below the length that are to be replaced, in order and apart.
+        /// The ranges to replace: below the length, sorted and disjoint.
         runs: Vec<Run>,
-        /// What it remembers.
+        /// The new contender list.
         contenders: Contenders,
     },
-    /// Damaged blocks of this disk are put right. Never travels. A block is written only if the sum that the store has for it *now* is that
-    /// of the bytes: they are then exactly what was written there last, and no other bytes can land. Others are left alone. No length,
-    /// number or sum of the chunk changes.
+    /// Repairs damaged local blocks. Never replicated. A block is written only if it matches the store's *current*
+    /// checksum for it, so only the bytes last written there can land. The chunk's length, number and checksums do not
+    /// change.
     Mend {
         /// Which chunk.
         chunk: ChunkKey,
         /// Which blocks, 4096 bytes each, in order.
         blocks: Vec<(u32, Bytes)>,
     },
-    /// Nothing but the number, and the settled number, change.
+    /// Changes only the last and settled numbers.
     Mark,
 }
 
@@ -173,14 +174,14 @@ impl Change {
     }
 }
 
-/// Names one command until it is reported done. Rises; never reused in a life of the core.
+/// Identifies a command until it is reported done. Increasing, and never reused by one core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// What the core asks for. The outcome of the same name comes back.
+/// A command for the store. Each variant names its [`LocalOutcome`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalCommand {
-    /// Make it so, durably. Outcome: `Applied`.
+    /// Applies a change durably. Outcome: `Applied`.
     Apply(LocalOp),
     /// Bytes `offset .. offset + length`, cut at the chunk's length; each stored block is verified. Outcome: `Data`.
     Read {
@@ -199,7 +200,7 @@ pub enum LocalCommand {
         group: GroupId,
         /// Which keys.
         range: KeyRange,
-        /// At most so many. The answer has fewer only if the range holds no more.
+        /// Most chunks to return. The result is shorter only if the range holds no more.
         limit: u32,
     },
     /// Length and block sums of one chunk, from the index. Outcome: `Sums`.
@@ -209,18 +210,18 @@ pub enum LocalCommand {
         /// Which chunk.
         chunk: ChunkKey,
     },
-    /// Whether a contended change of a chunk was made. Outcome: `Contended`.
+    /// Whether a contended change was applied to a chunk. Outcome: `Contended`.
     Contended {
         /// Which group.
         group: GroupId,
         /// Which chunk.
         chunk: ChunkKey,
-        /// Whose change.
+        /// The session that sent the change.
         session: SessionId,
-        /// Which.
+        /// The change's sequence number.
         sequence: Sequence,
     },
-    /// Up to where a session has made a file durable alone, as far as chunks at or above an index know. Outcome: `End`.
+    /// How far a session made a file durable as its sole writer, in chunks at or above an index. Outcome: `End`.
     End {
         /// Which group.
         group: GroupId,
@@ -232,7 +233,7 @@ pub enum LocalCommand {
         generation: Generation,
         /// From which index.
         from: ChunkIndex,
-        /// Whose writes.
+        /// The writing session.
         session: SessionId,
     },
     /// The highest chunk of a generation at or above an index. Outcome: `Highest`.
@@ -248,7 +249,7 @@ pub enum LocalCommand {
         /// From which index.
         from: ChunkIndex,
     },
-    /// Where a generation has blocks that were written, in chunks from an index up to another. Outcome: `Allocated`.
+    /// The written ranges of a generation within a range of chunks. Outcome: `Allocated`.
     Allocated {
         /// Which group.
         group: GroupId,
@@ -263,8 +264,8 @@ pub enum LocalCommand {
         /// Up to and including which index.
         upto: ChunkIndex,
     },
-    /// Every block of a chunk that was written is read, from the disk itself where that can be, and compared with its sum. Of no haste:
-    /// whoever has readers waits less. Outcome: `Checked`.
+    /// Verifies every written block of a chunk, bypassing the page cache where possible. It has lower priority than
+    /// client reads. Outcome: `Checked`.
     Check {
         /// Which group.
         group: GroupId,
@@ -280,17 +281,17 @@ pub enum LocalCommand {
         /// Which blocks.
         blocks: Vec<u32>,
     },
-    /// What was changed by numbers above this one: from the unsettled list. Given only while no `Apply` of the group is under way.
-    /// Outcome: `Changes`.
+    /// The keys changed above a number, from the unsettled list. Submitted only while the group has no `Apply` in
+    /// flight. Outcome: `Changes`.
     ChangesAbove {
         /// Which group.
         group: GroupId,
-        /// Changes at or below are not wanted (they may be named all the same).
+        /// Changes at or below this number are not needed, but may be included.
         number: OpNumber,
     },
 }
 
-/// What came of a command.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalOutcome {
     /// The change is durable.
@@ -307,19 +308,19 @@ pub enum LocalOutcome {
         /// As listed.
         chunks: Vec<ChunkSummary>,
     },
-    /// What a chunk is like, if it is there and neither empty nor contended.
+    /// A chunk's length, checksums and contenders.
     Sums {
-        /// See there.
+        /// `None` if the chunk is absent, or empty without contenders.
         found: Option<ChunkSums>,
     },
-    /// Whether a contended change was made.
+    /// Whether a contended change was applied.
     Contended {
-        /// See there.
+        /// The answer from the chunk's contender list.
         made: Made,
     },
-    /// Up to where; 0 if nothing is known.
+    /// The end of a sole writer's durable data.
     End {
-        /// Within the file.
+        /// Offset within the file, or 0 if unknown.
         end: u64,
     },
     /// The highest chunk and its length.
@@ -329,17 +330,17 @@ pub enum LocalOutcome {
     },
     /// As [`holdfast_wire::chunk::ChunkAnswer::Allocated`].
     Allocated {
-        /// See there.
+        /// The written ranges.
         ranges: Vec<ByteRange>,
-        /// See there.
+        /// The last chunk that the answer covers.
         through: ChunkIndex,
     },
-    /// What a chunk was found to be; none if it is absent or empty.
+    /// The result of verifying a chunk.
     Checked {
-        /// See there.
+        /// `None` if the chunk is absent or empty.
         found: Option<Checked>,
     },
-    /// Those of the blocks that are there and have their sums, 4096 bytes each.
+    /// The requested blocks that exist and match their checksums, 4096 bytes each.
     Blocks {
         /// In the order asked for.
         blocks: Vec<(u32, Bytes)>,
@@ -351,7 +352,7 @@ pub enum LocalOutcome {
     },
 }
 
-/// What the store knows of a group, told to the core at start.
+/// The stored state of a group, passed to the core at start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
     /// Which group.
@@ -360,7 +361,7 @@ pub struct GroupState {
     pub last: OpNumber,
     /// A lower bound of what was settled.
     pub settled: OpNumber,
-    /// This disk is known to hold everything up to `last` (false while it was being caught up when it stopped).
+    /// Whether this disk holds everything up to `last`. Unused by the core: see the module documentation.
     pub complete: bool,
 }
 
@@ -382,7 +383,7 @@ pub struct Checked {
     pub length: u32,
     /// As in [`ChunkSummary`].
     pub digest: u32,
-    /// BLAKE3 of each block that is not all zeros: its number, little-endian in 4 bytes, and its bytes. Of no use with `bad` blocks.
+    /// BLAKE3 over each non-zero block's number (4 bytes, little-endian) and bytes. Meaningless if a block is `bad`.
     pub hash: [u8; 32],
     /// Damaged blocks, and the sums that they should have.
     pub bad: Vec<(u32, u32)>,
@@ -393,9 +394,9 @@ pub struct Checked {
 /// A chunk as the store holds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkSummary {
-    /// Which.
+    /// Which chunk.
     pub chunk: ChunkKey,
-    /// Written bytes, counted from the start: the end of the last one.
+    /// The offset just past the last written byte.
     pub length: u32,
     /// Number of the last change.
     pub number: OpNumber,
@@ -403,13 +404,13 @@ pub struct ChunkSummary {
     pub digest: u32,
 }
 
-/// Why the store did not do it.
+/// Why a command failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocalError {
     /// Full; nothing was changed.
     #[error("disk full")]
     NoSpace,
-    /// A stored block does not have its sum.
+    /// A stored block does not match its checksum.
     #[error("stored block is damaged")]
     BadBlock,
     /// The disk failed: it must leave its views, and nothing may be concluded about the change.

@@ -1,8 +1,8 @@
-//! The node: one map, many groups.
+//! The node's state machine: holds the cluster map and routes each input to its group.
 //!
 //! * Nothing is served before the first map.
-//! * Only groups with something open cost anything when time passes.
-//! * A map is acknowledged when no operation of a session that it, or an older one, ended is still open here.
+//! * A tick visits only groups with pending work.
+//! * A map is acknowledged once no session that it or an older map ended has a pending operation here.
 
 use crate::api::{Config, Counters, Effect, Input, Scrubbed};
 use crate::book::{Book, Ctx};
@@ -22,7 +22,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// With more time than this between ticks, this node itself was not running. By eye: twenty times the tick that is wanted.
+/// A longer gap between ticks means that this node was paused. Twenty times the tick interval.
 const SLEPT: Duration = Duration::from_secs(1);
 
 /// All groups of one storage node.
@@ -32,7 +32,7 @@ pub struct StorageCore {
     pub(crate) map: ClusterMap,
     pub(crate) groups: BTreeMap<GroupId, Group>,
     pub(crate) book: Book,
-    /// What the stores told at the start, for groups that are in no view yet.
+    /// State reported by the stores at start, for groups that are in no view yet.
     stored: BTreeMap<(DiskId, GroupId), GroupState>,
     failed: BTreeSet<DiskId>,
     acknowledged: MapVersion,
@@ -40,7 +40,7 @@ pub struct StorageCore {
 }
 
 impl StorageCore {
-    /// A core that has no map yet and serves nothing. `groups`: what each disk's store knows, as told at its start.
+    /// Creates a core, which serves nothing until it has a map. `groups` is the state that each store recovered.
     pub fn new(config: Config, groups: Vec<(DiskId, GroupState)>, now: Instant) -> Self {
         let scrubs = Scrubs::new(&config.scrubbed, config.limits.scrub_every, now);
         Self {
@@ -55,22 +55,22 @@ impl StorageCore {
         }
     }
 
-    /// The version of the map it has; 0: none.
+    /// The version of the current map, or 0 if there is none.
     pub fn map_version(&self) -> MapVersion {
         self.map.version
     }
 
-    /// The map it has.
+    /// The current map.
     pub fn map(&self) -> &ClusterMap {
         &self.map
     }
 
-    /// The greatest version told by [`Effect::Acknowledged`].
+    /// The highest version emitted in [`Effect::Acknowledged`].
     pub fn acknowledged(&self) -> MapVersion {
         self.acknowledged
     }
 
-    /// The map it has, and how far its disks are with each group that they hold something of.
+    /// The current map, and the last operation number of each group on each disk.
     pub fn held(&self) -> HeldByNode {
         let none = OpNumber::default();
         let mut last: BTreeMap<(GroupId, DiskId), OpNumber> =
@@ -96,22 +96,22 @@ impl StorageCore {
         self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, last)
     }
 
-    /// Chunks removed so far of groups that live elsewhere now.
+    /// Chunks discarded so far from groups that moved elsewhere.
     pub fn discarded(&self) -> u64 {
         self.book.discarded
     }
 
-    /// What has happened so far.
+    /// Event counts since the start.
     pub fn counters(&self) -> Counters {
         self.book.counters
     }
 
-    /// Bytes of chunks sent so far to members that lacked them, and groups in which this node, their primary, is catching one up.
+    /// Bytes copied to other members so far, and the number of groups that this node is resyncing as primary.
     pub fn copied(&self) -> (u64, usize) {
         (self.book.copied_bytes, self.book.resyncs.len())
     }
 
-    /// What is worth a line in the log about nodes that this one catches up. Asked for at each tick.
+    /// Resync progress reports that are due for the log. Call this on every tick.
     pub fn catching_up(&mut self, now: Instant) -> Vec<CatchUp> {
         let (me, views) = (self.config.node, &self.map.views);
         let lacks = |view: &View, node: NodeId| view.syncing.iter().any(|member| member.node == node);
@@ -143,7 +143,7 @@ impl StorageCore {
                 }
             }
             Input::PeerLost { node } => {
-                // What was under way is asked for again in time, or when the stream is open again.
+                // Lost messages are resent after a timeout or on reconnection.
                 self.book.lost.entry(node).or_insert(now);
                 let follow = self.groups.iter().filter(|(_, group)| group.follows(node));
                 self.book.active.extend(follow.map(|(id, _)| *id));
@@ -176,7 +176,7 @@ impl StorageCore {
         (&mut self.groups, ctx)
     }
 
-    /// Whatever has happened may have made room for copies to other nodes: groups begin them by turns.
+    /// Starts copies in turn. This follows every input, because any input may have freed capacity.
     fn begin_copies(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         if !self.book.pace.pass(now, &self.config.limits) {
             return;
@@ -239,7 +239,7 @@ impl StorageCore {
             let me = listed(&self.config, view).filter(|me| !self.failed.contains(&me.disk));
             let moved = |group: &Group| me.is_some_and(|me| me.disk != group.base.me.disk);
             let ctx = &mut Ctx { now, config: &self.config, map: &self.map, book: &mut self.book, effects };
-            // A group may come back on another disk of this node: what the first one was doing is over.
+            // A group may return on another disk of this node. That ends its work on the first disk.
             if self.groups.get(&id).is_some_and(moved)
                 && let Some(mut old) = self.groups.remove(&id)
             {
@@ -248,7 +248,7 @@ impl StorageCore {
                 let state = GroupState { group: id, last, settled, complete: true };
                 self.stored.insert((old.base.me.disk, id), state);
             }
-            // What was left here of a group that lives elsewhere now is looked at once, and removed.
+            // A leftover replica of a group that moved elsewhere gets a state machine too, to discard it.
             let left = || {
                 let disks = self.config.disks.iter().filter(|(disk, _)| !self.failed.contains(disk));
                 let mut left = disks.filter(|(disk, _)| self.stored.contains_key(&(*disk, id)));
@@ -339,7 +339,7 @@ impl StorageCore {
         }
     }
 
-    /// Nothing may be concluded about what the disk was doing: its groups say nothing any more.
+    /// Fails all groups on a disk. The outcome of its commands in flight is unknown.
     fn disk_failed(&mut self, now: Instant, disk: DiskId, effects: &mut Vec<Effect>) {
         self.failed.insert(disk);
         let (groups, mut ctx) = self.split(now, effects);
@@ -349,7 +349,7 @@ impl StorageCore {
         effects.push(Effect::DiskFailed { disk });
     }
 
-    /// Whoever shares views with a node whose process has ended says so, and nobody needs to be patient.
+    /// Reports an exited node that shares a view with this one, so that failover need not wait for a timeout.
     fn peer_refused(&mut self, now: Instant, node: NodeId, effects: &mut Vec<Effect>) {
         let me = self.config.node;
         let has = |view: &View, node: NodeId| view.members().any(|member| member.node == node);
@@ -373,7 +373,7 @@ impl StorageCore {
         }
     }
 
-    /// Tells the greatest version whose fences are all passed.
+    /// Emits the highest map version whose fences have all passed.
     fn acknowledge(&mut self, effects: &mut Vec<Effect>) {
         let open = self.book.fences.first_key_value().map(|(version, _)| MapVersion(version.0 - 1));
         let passed = open.unwrap_or(self.map.version);
@@ -383,7 +383,7 @@ impl StorageCore {
         }
     }
 
-    /// How it stands with the scrubs of the groups that this node is primary of.
+    /// Scrub status of the groups that this node is primary of.
     pub fn scrubs(&self, now: Instant) -> Vec<GroupScrub> {
         let led = self.groups.iter().filter(|(_, group)| matches!(group.role, Role::Primary(_)));
         let one = |(id, group): (&GroupId, &Group)| {
@@ -394,7 +394,7 @@ impl StorageCore {
         led.map(one).collect()
     }
 
-    /// Groups of which this node has the only copy in sync, with a block of it that is damaged, and that no member has as it should be.
+    /// Groups whose only in-sync replica is on this node and has a damaged block that no member can supply.
     pub fn damaged_for_good(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.groups.iter().filter(|(_, group)| group.is_damaged_for_good()).map(|(id, _)| *id)
     }
@@ -408,7 +408,7 @@ impl StorageCore {
     }
 }
 
-/// Begins the next scrub that is due when none is under way.
+/// Starts the next due scrub if none is running.
 fn scrub_next(groups: &mut BTreeMap<GroupId, Group>, ctx: &mut Ctx<'_>) {
     ctx.book.scrubs.refill(ctx.now, ctx.config.limits.scrub_rate);
     let runs = |group: &GroupId| groups.get(group).is_some_and(|group| group.scrub().1.is_some());
@@ -424,7 +424,7 @@ fn scrub_next(groups: &mut BTreeMap<GroupId, Group>, ctx: &mut Ctx<'_>) {
     }
 }
 
-/// The life in which a disk of this node is listed in a view.
+/// This node's member in a view, if the view lists the disk's current incarnation.
 fn listed(config: &Config, view: &View) -> Option<MemberId> {
     let any_life = config.mutations.other_incarnation_accepted;
     let alive = |disk: DiskId, incarnation: Incarnation| {

@@ -1,16 +1,17 @@
-//! How fast chunks are copied to other nodes, and whose turn it is.
+//! Paces chunk copies to other nodes, and decides which group copies next.
 //!
-//! Copies share connections and the queues of disks with what clients write: too many of them under way, and a member that is in sync seems
-//! dead to its primary. So all groups of a node share one pace.
-//! * What is under way to one node is bounded for all groups together, and the bound falls while copies take long to be durable there: other
-//!   nodes may be copying to it as well, or its disk is slow, or clients use it.
-//! * Groups take turns, a chunk at a time.
-//! * The more of the time clients wait for this node, the less of it copies have, and of the rate, and the fewer are under way at once.
-//! * Clients wait for some copies: those of a group that reconciles, or has too few members in sync to take writes. These are *urgent*: they go
-//!   first, at any rate, and are held up by no others. For them, too, the bound falls where they take long.
+//! Copies share connections and disk queues with client writes. With too many in flight, an in-sync member looks dead
+//! to its primary. All groups of a node therefore share one pacer.
+//! * The bytes in flight to one node are bounded across all groups. This window shrinks while copies are slow to become
+//!   durable there, whether from other nodes' copies, a slow disk or client load.
+//! * Groups take turns, one chunk at a time.
+//! * As client load on this node rises, copies get less time, a lower rate and fewer bytes in flight.
+//! * Copies are *urgent* if clients wait for them: their group is reconciling, or has too few in-sync members to take
+//!   writes. They go first, ignore the rate and never wait for other copies. Their window also shrinks if they are
+//!   slow.
 //!
-//! A copy has a [`Permit`] as long as it lives, wherever it is: a chunk that is being read, items on a stream. It ends with whatever holds it, so
-//! that no way in which a copy can end, a member's death included, leaves something counted.
+//! Each copy holds a [`Permit`] from its disk read until its last stream item is gone. The permit is dropped with its
+//! holder, so no way of ending a copy, including a member's death, leaks a count.
 
 use crate::api::Limits;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
@@ -20,24 +21,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The least that may be under way to a node.
+/// The smallest window.
 const CHUNK: usize = CHUNK_BYTES as usize;
-/// Beside clients so much may be under way to a node: one chunk is read while the one before it is written.
+/// Bytes in flight to a node under full client load: one chunk is read while the previous one is written.
 const PIPELINE: usize = 2 * CHUNK;
-/// Copies that take longer to be durable have waited in queues, as a client's change behind them does. By eye: an eighth of the patience that
-/// a primary has with a member.
+/// A copy that takes longer to become durable has been queued, and so delays client writes. An eighth of
+/// `Limits::member_patience`.
 const LATE: Duration = Duration::from_millis(250);
-/// How much clients use this node is a mean over about so long. By eye: longer than programs think between two requests.
+/// Averaging period of the client load. Longer than a typical application's pause between requests.
 const LOAD_OVER: Duration = Duration::from_millis(500);
-/// Clients that wait for less of the time than this do not slow copies down. By eye: a few small requests in a second.
+/// A lower client load does not slow copies. It equals a few small requests per second.
 const LOAD_MIN: f64 = 0.05;
-/// Most time that is saved up while nothing is copied, in nanoseconds: two ticks, so that none is lost between them.
+/// Most time credit, in nanoseconds: two ticks, so that none is lost between ticks.
 const SAVED_MAX: i64 = 100_000_000;
-/// Most time that copies to a node pay back, in nanoseconds. By eye: what a chunk takes on a slow disk, and not what it takes to give up a dead one.
+/// Most time debt per node, in nanoseconds: enough for a chunk on a slow disk, but less than a dead disk's timeout.
 const OWED_MAX: i64 = 500_000_000;
-/// Others may have begun to copy to a node to which nothing was copied from here for so long: few go there at first.
+/// After this long without a copy to a node, its window starts small again: other nodes may be copying to it by now.
 const OUTDATED: Duration = Duration::from_secs(1);
-/// What was learned of a node to which nothing is copied is forgotten after this.
+/// An idle target's state is dropped after this long.
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
 /// A group that has a chunk to copy to a member.
@@ -47,18 +48,18 @@ pub(crate) struct Turn {
     /// The disk of this node that has the chunk.
     pub(crate) from: DiskId,
     pub(crate) member: MemberId,
-    /// Clients wait for it.
+    /// Clients are waiting for this copy.
     pub(crate) urgent: bool,
 }
 
-/// Bytes of the copies whose permits count here.
+/// Total bytes of the permits charged to this counter.
 type Counter = Arc<AtomicUsize>;
 
 fn value(counter: &Counter) -> usize {
     counter.load(Ordering::Relaxed)
 }
 
-/// What a copy counts for among all that is under way to its node, until this is dropped.
+/// A copy's share of the bytes in flight to its node. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     turn: Turn,
@@ -83,18 +84,18 @@ impl Drop for Permit {
 /// A node that chunks are copied to.
 #[derive(Debug)]
 struct Target {
-    /// What is under way and not urgent.
+    /// Non-urgent bytes in flight.
     paced: Counter,
     urgent: Counter,
-    /// Bytes under way beyond which no copy begins, as fast as they are durable now. Urgent ones have as much again, for themselves.
+    /// Bytes in flight above which no copy starts, adapted to the copies' latency. Urgent copies get as much again.
     window: usize,
-    /// When that last fell.
+    /// When the window last shrank.
     fell: Instant,
-    /// Time that copies may take beside clients, in nanoseconds. Below zero they rest.
+    /// Time credit for copies under client load, in nanoseconds. Copies pause while it is negative.
     time: i64,
-    /// Something was under way when time was last counted.
+    /// Copies were in flight at the last update.
     works: bool,
-    /// When that was last so.
+    /// When copies were last in flight.
     worked: Instant,
 }
 
@@ -114,34 +115,34 @@ impl Target {
     }
 }
 
-/// First copies to a node are few: nobody knows yet how many others copy to it.
+/// The initial window is small, because the number of other nodes copying to the target is unknown.
 fn first_window(limits: &Limits) -> usize {
     (limits.copy_bytes / 4).max(CHUNK).min(limits.copy_bytes)
 }
 
-/// Where a turn is waited for: for which node, and whether it is urgent.
+/// Identifies a queue: the target node, and whether its copies are urgent.
 type QueueKey = (NodeId, bool);
 
-/// See the module.
+/// A node's copy pacer.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     targets: BTreeMap<NodeId, Target>,
-    /// Who waits for a turn, longest first. The number says who came first among all queues.
+    /// Waiting turns, oldest first. The number gives the arrival order across all queues.
     queues: BTreeMap<QueueKey, VecDeque<(u64, Turn)>>,
     last_place: u64,
-    /// Disks of this node, and the bytes of copies that each does not come out with.
+    /// Bytes of hung copy reads on each local disk.
     hanging: BTreeMap<DiskId, Counter>,
-    /// Disks that were given up with copies in their queues, and until when they are left alone.
+    /// Members that were abandoned with copies queued, and until when they get no more.
     resting: BTreeMap<MemberId, Instant>,
-    /// Time for which the rate was not used, in nanoseconds. Below zero it was used in advance.
+    /// Rate-limit credit in nanoseconds, negative when overdrawn.
     saved: i64,
-    /// When time was last counted.
+    /// Time of the last update.
     counted: Instant,
-    /// Requests of clients that have no answer.
+    /// Unanswered client requests.
     open_requests: usize,
-    /// There were some when time was last counted.
+    /// A client request was open at the last update.
     busy: bool,
-    /// The part of the time, of late, in which there were.
+    /// Recent fraction of the time with a client request open.
     load: f64,
 }
 
@@ -152,12 +153,12 @@ fn cost(bytes: usize, bytes_per_second: u64) -> i64 {
 }
 
 impl Pace {
-    /// A client waits for an answer of this node.
+    /// Counts a new client request.
     pub(crate) fn client_asks(&mut self) {
         self.open_requests += 1;
     }
 
-    /// It no longer does.
+    /// Counts an answered or cancelled client request.
     pub(crate) fn client_answered(&mut self) {
         self.open_requests -= 1;
     }
@@ -167,7 +168,7 @@ impl Pace {
         if self.load < LOAD_MIN { 0.0 } else { self.load }
     }
 
-    /// Waits for a turn. Who waits already keeps its place.
+    /// Queues a turn. One that is already queued keeps its place.
     pub(crate) fn want(&mut self, turn: Turn) {
         let node = turn.member.node;
         let known = self.leave((node, false), turn).or_else(|| self.leave((node, true), turn));
@@ -195,7 +196,7 @@ impl Pace {
         taken
     }
 
-    /// Time passed. Says whether anybody waits for a turn.
+    /// Updates the load and the credits to `now`. Returns whether any turn is queued.
     pub(crate) fn pass(&mut self, now: Instant, limits: &Limits) -> bool {
         let passed = now.since(self.counted);
         self.counted = now;
@@ -219,7 +220,7 @@ impl Pace {
         !self.queues.is_empty()
     }
 
-    /// Whose turn it is, if another copy may begin now. Whoever begins one takes a [`Self::permit`].
+    /// The next turn, if another copy may start now. The caller takes a [`Self::permit`] when it starts one.
     pub(crate) fn next(&mut self, limits: &Limits) -> Option<Turn> {
         let first = |(key, queue): (&QueueKey, &VecDeque<(u64, Turn)>)| {
             let at = queue.iter().position(|(_, turn)| self.can_go(turn))?;
@@ -230,7 +231,7 @@ impl Pace {
         self.take(key, at).map(|(_, turn)| turn)
     }
 
-    /// Another copy to a node, urgent or not, would not be one too many.
+    /// Whether the limits allow another copy from this queue.
     fn has_room(&self, (node, urgent): QueueKey, limits: &Limits) -> bool {
         let target = self.targets.get(&node);
         if urgent {
@@ -250,7 +251,7 @@ impl Pace {
         !hangs && !self.resting.contains_key(&turn.member)
     }
 
-    /// A copy begins, of a chunk of so many bytes. All of them count until it is known how much of them travels.
+    /// Starts a copy. The chunk's whole `length` counts until [`Self::measured`] gives the real size.
     pub(crate) fn permit(&mut self, turn: Turn, length: usize, limits: &Limits) -> Permit {
         let now = self.counted;
         let target = self.target(turn.member.node, limits);
@@ -268,23 +269,24 @@ impl Pace {
         self.targets.entry(node).or_insert_with(|| Target::new(limits, now))
     }
 
-    /// It is known how much of a chunk travels. Never nothing: a deletion is work for the other disk, too.
+    /// Sets the bytes that a copy will send. At least one block counts, since even a deletion is work for the target.
     pub(crate) fn measured(&mut self, permit: &mut Permit, bytes: usize, limits: &Limits) {
         self.count(permit, bytes.max(BLOCK_BYTES as usize), limits);
     }
 
-    /// This node's disk does not come out with a chunk: others may copy to the same node meanwhile, and this disk begins no further copy.
+    /// Marks a copy's local read as hung. That frees its share of the target's window, and blocks further copies from
+    /// the same disk.
     pub(crate) fn hangs(&mut self, permit: &mut Permit) {
         permit.count_in(self.hanging.entry(permit.turn.from).or_default());
     }
 
-    /// All that is to travel was read, and leaves now.
+    /// Charges a fully read copy to its target's window as it is sent.
     pub(crate) fn leaves(&mut self, permit: &mut Permit, limits: &Limits) {
         let Turn { member, urgent, .. } = permit.turn;
         permit.count_in(self.target(member.node, limits).counter(urgent));
     }
 
-    /// A copy does not come about: what it took of the rate is for others.
+    /// Cancels a copy and refunds its rate credit.
     pub(crate) fn give_back(&mut self, mut permit: Permit, limits: &Limits) {
         self.count(&mut permit, 0, limits);
     }
@@ -299,7 +301,7 @@ impl Pace {
         permit.bytes = bytes;
     }
 
-    /// Bytes of a copy are durable on a member's disk, so long after they left: more may be under way to its node, or less.
+    /// Adjusts the target's window after copied bytes became durable there, `took` after they were sent.
     pub(crate) fn arrived(&mut self, member: MemberId, bytes: usize, took: Duration, now: Instant, limits: &Limits) {
         self.resting.remove(&member);
         let Some(target) = self.targets.get_mut(&member.node) else { return };
@@ -311,15 +313,15 @@ impl Pace {
         }
     }
 
-    /// A member was given up with copies on their way to it. They no longer count, but still are in its queues: it gets no more until one for
-    /// another group arrives, or for as long as a primary has patience.
+    /// Backs off from a member that was abandoned with copies in flight. They no longer count, but are still in its
+    /// queues. It gets no more until another group's copy arrives there or `member_patience` has passed.
     pub(crate) fn gave_up(&mut self, member: MemberId, now: Instant, limits: &Limits) {
         let target = self.target(member.node, limits);
         (target.window, target.fell) = (CHUNK.min(limits.copy_bytes), now);
         self.resting.insert(member, now + limits.member_patience);
     }
 
-    /// The most that is under way to any node.
+    /// The most bytes in flight to any node.
     #[cfg(test)]
     pub(crate) fn most_under_way(&self) -> usize {
         self.targets.values().map(Target::bytes).max().unwrap_or(0)
@@ -344,7 +346,7 @@ mod tests {
         Turn { urgent: true, ..turn(group, node) }
     }
 
-    /// Begins what may begin, for groups that always have more to copy. Returns whose copies these are.
+    /// Starts all copies that may start, for groups that always have more. Returns their groups.
     fn begin(pace: &mut Pace, limits: &Limits, under_way: &mut VecDeque<Permit>) -> Vec<u32> {
         let mut begun = Vec::new();
         while let Some(next) = pace.next(limits) {
@@ -385,7 +387,7 @@ mod tests {
         pace.pass(at(0), &limits);
         let first = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits));
         assert!(first.is_some() && pace.next(&limits).is_none(), "one at a time");
-        // The member died, and with it the stream and all that was on it.
+        // The member died, which drops the stream and its items.
         drop(first);
         let mut second = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits)).expect("the next one");
         pace.measured(&mut second, 0, &limits);
@@ -394,7 +396,8 @@ mod tests {
         assert_eq!((pace.most_under_way(), pace.next(&limits)), (0, Some(turn(3, 7))));
     }
 
-    /// Of ten seconds, the milliseconds in which copies were under way, and how many began. Each takes 50 ms. `waits`: when clients do.
+    /// Simulates 10 s of copies that take 50 ms each. Returns the milliseconds with a copy in flight, and the copies
+    /// started. `waits` says when a client request is open.
     fn ten_seconds(limits: &Limits, waits: impl Fn(u64) -> bool) -> (u64, usize) {
         let (mut pace, mut begun, mut worked) = (Pace::default(), 0, 0);
         let mut under_way: Vec<(u64, Permit)> = Vec::new();
@@ -477,7 +480,7 @@ mod tests {
         let limits = Limits::default();
         let mut nodes: Vec<Pace> = (0..4).map(|_| Pace::default()).collect();
         nodes.iter_mut().for_each(|pace| pace.want(urgent(1, 7)));
-        // Whose copies wait for the disk, since when, and what is left of each.
+        // Copies queued at the disk: source node, start time and remaining bytes.
         let mut disk: VecDeque<(usize, u64, usize, Permit)> = VecDeque::new();
         let (mut longest, mut idle) = (0, 0);
         for ms in 0..20_000 {

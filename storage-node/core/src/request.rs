@@ -1,4 +1,4 @@
-//! Who may ask what: the checks of a client's request that need only the map.
+//! The checks of a client request that need only the map.
 
 use crate::book::Ctx;
 use crate::change::within_chunk;
@@ -6,10 +6,10 @@ use bytes::Bytes;
 use holdfast_types::{ChunkKey, GroupId, MapVersion, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 
-/// Checks map, session, volume and bounds.
+/// Checks the map version, session, volume and bounds.
 ///
 /// # Errors
-/// The refusal to answer with. Where the request knows of a newer map, that map is asked for.
+/// The refusal to send. If the request implies a newer map, that map is also fetched.
 pub(crate) fn check(ctx: &mut Ctx<'_>, request: &ChunkRequest, payload: &Bytes) -> Result<(), Refusal> {
     let have = ctx.map.version;
     if have == MapVersion(0) {
@@ -22,7 +22,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, request: &ChunkRequest, payload: &Bytes) 
     session(ctx, request)?;
     let Some(view) = ctx.map.view(request.group) else { return Err(Refusal::Malformed) };
     if request.epoch > view.epoch {
-        // The client has seen a newer map than we.
+        // The client has seen a newer map.
         ctx.want_map(have.next());
     }
     let groups = ctx.map.views.len() as u32;
@@ -41,10 +41,10 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, request: &ChunkRequest, payload: &Bytes) 
     if sound { Ok(()) } else { Err(Refusal::Malformed) }
 }
 
-/// The session is alive and may do this to this volume.
+/// Checks that the session is live and may perform this operation on this volume.
 fn session(ctx: &mut Ctx<'_>, request: &ChunkRequest) -> Result<(), Refusal> {
     if request.session == SessionId::SERVICE {
-        // One who was deposed, and does not know it yet: its successor has done this, and others have written there since.
+        // Refuse a deposed leader. Its successor has repeated the operation, and clients may have written since.
         return if request.term < ctx.map.service_term { Err(Refusal::StaleSequence) } else { Ok(()) };
     }
     if request.session == SessionId::NONE {

@@ -1,8 +1,9 @@
-//! When which group is scrubbed, and how fast. One group at a time of those that this node is primary of; the one that is overdue longest.
+//! Scrub schedule and rate limit. A node scrubs one group at a time as primary, the most overdue first.
 //!
-//! * Every byte that is read for a scrub, here or for another node's, is paid from the budget of its disk, which time refills.
-//! * A group that was never scrubbed is due at a moment of its own within the first period, so that they do not all come at once. Both that
-//!   moment and the end of each scrub are told to whoever keeps them ([`crate::Effect::ScrubNoted`]): a restart changes neither.
+//! * Every byte read for a scrub, this node's or another primary's, is charged to its disk's budget, which time
+//!   refills.
+//! * A group's first scrub is due at a random point in the first period, to spread the load. The shell stores that
+//!   point and the end of each scrub ([`crate::Effect::ScrubNoted`]), so a restart changes neither.
 
 use crate::api::Scrubbed;
 use holdfast_types::prng::mix;
@@ -11,10 +12,10 @@ use holdfast_wire::group::ScrubResult;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Most bytes that a disk may be read ahead of its rate: what that gives in so long.
+/// A disk's budget holds at most this much time at the scrub rate.
 const BURST: Duration = Duration::from_secs(1);
-/// A group that is not as it should be after its scrub, or could not be scrubbed, is looked at again after so long, or as often as every
-/// other if that is more often. By eye: what makes it whole takes minutes, and what nobody can make whole should be said, but not all the time.
+/// Delay after a scrub that was not clean or did not finish, unless the regular interval is shorter. Repairs take
+/// minutes, and unrepairable damage should be reported regularly but not constantly.
 const AGAIN: Duration = Duration::from_secs(3600);
 
 /// How long after its scrub a group is due.
@@ -24,33 +25,33 @@ fn pause_after(result: Option<ScrubResult>, every: Duration) -> Duration {
 
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
-    /// When the last one ended, of this core's time, and how long before its beginning if it was then; what it found.
+    /// The last scrub: an instant on this core's clock, how long before that instant it ended, and its result.
     last: Option<(Instant, Duration, ScrubResult)>,
     due: Instant,
 }
 
-/// See the module.
+/// A node's scrub schedule and disk budgets.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubs {
     groups: BTreeMap<GroupId, Schedule>,
     /// The group that this node scrubs as its primary.
     running: Option<GroupId>,
     began: Instant,
-    /// When somebody asked for everything to be scrubbed.
+    /// When a scrub of all groups was last requested.
     asked: Option<Instant>,
     budgets: BTreeMap<DiskId, i64>,
     refilled: Instant,
 }
 
 impl Scrubs {
-    /// With what was kept from before the start.
+    /// Builds the schedule from the stored records.
     pub(crate) fn new(kept: &[Scrubbed], every: Duration, now: Instant) -> Self {
         let mut scrubs = Self { refilled: now, ..Self::default() };
         for Scrubbed { group, age, result, .. } in kept {
             let due = now + pause_after(*result, every).saturating_sub(*age);
             let schedule = Schedule { last: result.map(|result| (now, *age, result)), due };
             let known = scrubs.groups.entry(*group).or_insert(schedule);
-            // A group that was on two disks of this node: the newer word counts.
+            // The group was on two disks of this node: the later due time wins.
             if known.due < schedule.due {
                 *known = schedule;
             }
@@ -58,7 +59,7 @@ impl Scrubs {
         scrubs
     }
 
-    /// A group is on this node. Says how long ago its last scrub is taken to have been, if it was not known before.
+    /// Schedules a group's first scrub and returns the notional age to store. `None` if it is already scheduled.
     pub(crate) fn meet(&mut self, group: GroupId, every: Duration, seed: u64, now: Instant) -> Option<Duration> {
         if self.groups.contains_key(&group) {
             return None;
@@ -69,13 +70,13 @@ impl Scrubs {
         Some(every.saturating_sub(wait))
     }
 
-    /// All groups are due.
+    /// Makes all groups due now.
     pub(crate) fn all_due(&mut self, now: Instant) {
         self.asked = Some(now);
         self.groups.values_mut().for_each(|schedule| schedule.due = schedule.due.min(now));
     }
 
-    /// The one that is overdue longest among those that may be begun.
+    /// The most overdue group among those that `may` allows.
     pub(crate) fn next(&self, now: Instant, may: impl Fn(GroupId) -> bool) -> Option<GroupId> {
         let due = self.groups.iter().filter(|(group, schedule)| schedule.due <= now && may(**group));
         due.min_by_key(|(group, schedule)| (schedule.due, **group)).map(|(group, _)| *group)
@@ -83,13 +84,13 @@ impl Scrubs {
 
     /// A scrub of the group ended, here or under another primary.
     pub(crate) fn ended(&mut self, group: GroupId, result: ScrubResult, every: Duration, now: Instant) {
-        // One that was under way when everything was to be scrubbed is not what was asked for.
+        // A run that began before the request to scrub everything does not satisfy it.
         let again = self.running == Some(group) && self.asked.is_some_and(|asked| asked >= self.began);
         let due = if again { now } else { now + pause_after(Some(result), every) };
         self.groups.insert(group, Schedule { last: Some((now, Duration::ZERO, result)), due });
     }
 
-    /// A scrub of the group could not be brought to its end.
+    /// Postpones a group whose scrub could not finish.
     pub(crate) fn put_off(&mut self, group: GroupId, every: Duration, now: Instant) {
         if let Some(schedule) = self.groups.get_mut(&group) {
             schedule.due = now + every.min(AGAIN);
@@ -101,13 +102,13 @@ impl Scrubs {
         self.running
     }
 
-    /// A scrub begins, or none is under way.
+    /// Records which group is being scrubbed, if any.
     pub(crate) fn begins(&mut self, group: Option<GroupId>, now: Instant) {
         self.running = group;
         self.began = now;
     }
 
-    /// Time passed.
+    /// Refills the disk budgets.
     pub(crate) fn refill(&mut self, now: Instant, bytes_per_second: u64) {
         let share = |time: Duration| (bytes_per_second as f64 * time.as_secs_f64()) as i64;
         let (more, most) = (share(now.since(self.refilled)), share(BURST));
@@ -120,13 +121,13 @@ impl Scrubs {
         *self.budgets.entry(disk).or_insert(1) > 0
     }
 
-    /// A disk was read.
+    /// Charges a read to the disk's budget.
     pub(crate) fn spend(&mut self, disk: DiskId, bytes: u64) {
         let budget = self.budgets.entry(disk).or_default();
         *budget = budget.saturating_sub_unsigned(bytes);
     }
 
-    /// How long ago the last one ended, and what it found; how long until the next one.
+    /// The age and result of the group's last scrub, and the time until its next one.
     pub(crate) fn of(&self, group: GroupId, now: Instant) -> (Option<(Duration, ScrubResult)>, Duration) {
         let Some(schedule) = self.groups.get(&group) else { return (None, Duration::ZERO) };
         let last = schedule.last.map(|(at, before, result)| (now.since(at) + before, result));
@@ -151,7 +152,7 @@ mod tests {
         let due = scrubs.of(GroupId(3), at(0)).1;
         assert!(due < WEEK && age + due == WEEK, "within the first period");
         let kept = |age, result| Scrubbed { disk: DiskId(0), group: GroupId(3), age, result };
-        // An hour later, and the clock begins anew.
+        // Restart an hour later, with a new clock.
         let hour = Duration::from_secs(3600);
         let mut again = Scrubs::new(&[kept(age + hour, None)], WEEK, at(5));
         assert_eq!(again.meet(GroupId(3), WEEK, 9, at(5)), None);

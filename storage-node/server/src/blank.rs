@@ -1,7 +1,8 @@
-//! Disk directories that hold no store: decides whether one may be created there, without writing anything.
+//! Decides, without writing anything, whether a store may be created in a disk directory that has none.
 //!
-//! An empty directory is a new disk, or the mount point of a disk that is not mounted. The node creates a store only if the cluster has
-//! never known the disk, if the directory is on an empty file system of its own, or if an operator has created the file `new-disk` in it.
+//! An empty directory is a new disk, or the mount point of a disk that is not mounted. The node creates a store only if
+//! the cluster has never known the disk, if the directory is on an empty file system of its own, or if an operator has
+//! created the file `new-disk` in it.
 
 use crate::chunk_store::IDENTITY_FILE;
 use crate::config::{Config, DiskConfig};
@@ -22,10 +23,10 @@ use tokio::sync::watch;
 /// An operator creates this file to declare a disk new. The node removes it once the store exists.
 const CONSENT: &str = "new-disk";
 
-/// How long the leader is asked at a time.
+/// Timeout of one request to the leader.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The disks that must not be created, each with the reason. Waits for the metadata leader if it has to ask; `None` at a shutdown.
+/// The disks whose store must not be created, each with the reason. May wait for the leader. `None` on shutdown.
 ///
 /// # Errors
 /// When the address of a metadata server is malformed.

@@ -12,12 +12,12 @@ pub(crate) fn now() -> Instant {
     Instant(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
 }
 
-/// A deadline of the runtime's clock on ours.
+/// Converts a deadline from the runtime's clock to this one.
 pub(crate) fn from_runtime(deadline: std::time::Instant) -> Instant {
     now() + deadline.saturating_duration_since(std::time::Instant::now())
 }
 
-/// Seconds since 1970, for what must be understood after a restart.
+/// Unix time in seconds, for timestamps that must survive a restart.
 pub(crate) fn civil_seconds() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     u64::try_from(time.tv_sec).unwrap_or(0)

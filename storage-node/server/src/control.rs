@@ -1,4 +1,4 @@
-//! Asking shard 0: finds its leader among the metadata servers and stays with it. The map says who they are from the first map on.
+//! The client of shard 0: finds its leader and sticks with it. The server list follows the map once there is one.
 
 use crate::config::MetadataServer;
 use crate::servers_file::ServersFile;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// Pause after a server that is not the leader and knows none, or cannot be reached.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A metadata server, and the way there.
+/// A metadata server and its connection.
 type Known = (ServerId, Peer);
 
 /// The metadata servers, from a storage node's point of view.
@@ -40,7 +40,7 @@ impl Control {
         Ok(Self { servers: RwLock::new(known), identity, runtime, file: Arc::new(file), leader: AtomicUsize::new(0) })
     }
 
-    /// The servers are these, from now on. Of those known already the configured address counts.
+    /// Replaces the server list. Servers that are already known keep their current address.
     pub fn learn(&self, found: &BTreeMap<ServerId, String>) {
         let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
         let same = servers.len() == found.len() && servers.iter().all(|(id, _)| found.contains_key(id));
@@ -57,7 +57,7 @@ impl Control {
                 *servers = known;
                 let one = |(id, address): (&ServerId, &String)| MetadataServer { id: id.0, address: address.clone() };
                 let (file, list) = (Arc::clone(&self.file), found.iter().map(one).collect());
-                // A disk that hangs holds up nobody else.
+                // A hung disk must not block the caller.
                 self.runtime.spawn_blocking(move || file.keep(list));
             }
             Err(error) => tracing::warn!(%error, "the map names a metadata server that is out of reach"),
@@ -68,8 +68,8 @@ impl Control {
         self.servers.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Asks until the leader has answered or `deadline` has passed; one server gets `patience` at the most. Safe for
-    /// requests that may be executed twice, as all of a storage node's are.
+    /// Retries until the leader answers or `deadline` passes, giving each server at most `patience`. The request must
+    /// be idempotent, as all of a storage node's are.
     pub async fn ask(
         &self,
         request: Request,
@@ -85,7 +85,7 @@ impl Control {
             if left.is_zero() {
                 return Err(MetadataError::Unavailable { reason });
             }
-            // Before the first hello the server's build is not known: an older one refuses, and is asked again in its turn.
+            // The server's build is unknown before the first hello. An older one refuses, and is retried in its turn.
             let request = compat::request_for(&servers[at].1.build().unwrap_or(Build::THIS), request.clone());
             let message = codec::encode(&Envelope::outside(ShardId::CLUSTER, request));
             let call = servers[at].1.call(Kind::Metadata as u16, message, Bytes::new(), left.min(patience));

@@ -1,9 +1,9 @@
-//! A disk's threads: one for changes, which commits what waits as one batch, and a few for reads of all disks.
+//! The disk threads: one writer per disk, which commits changes in batches, and a few readers shared by all disks.
 //!
-//! * Changes are applied in the order given. What arrives while a batch is being synced becomes the next batch.
-//! * Reads never wait for a sync, and see every change that was reported done. A small one whose bytes are in memory is answered where it is
-//!   asked for; of those that wait for a disk, a thread keeps many in flight where the disk can ([`ReadRound`]).
-//! * A checkpoint's slow part runs on a thread of its own; the thread of changes begins and ends it.
+//! * Changes are applied in order. Those that arrive during a sync form the next batch.
+//! * Reads never wait for a sync, and see every change that was reported done. A small cached read is answered on the
+//!   caller's thread. A reader thread keeps many uncached reads in flight if the disk can ([`ReadRound`]).
+//! * A checkpoint's slow part runs on its own thread. The writer thread begins and ends it.
 
 use crate::chunk_store::{Attempt, CheckpointJob, ChunkStore, DamageTotals, Later, Reader};
 use crate::clock::now;
@@ -22,49 +22,48 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The store of a real disk.
 pub(crate) type Store = ChunkStore<Medium>;
 /// Where outcomes go: the owner's queue.
 pub(crate) type Report = Arc<dyn Fn(Vec<Input>) + Send + Sync>;
 
-/// Changes in one batch at the most, and their bytes. By eye: a batch of that size takes a few milliseconds.
+/// Most changes and bytes in one batch. A batch of this size takes a few milliseconds.
 const BATCH_OPS_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 16 << 20;
 /// How often an idle disk looks at its space and whether a checkpoint is due.
 const CHORES: Duration = NODE_HEARTBEAT;
-/// A checkpoint is made so long after the last one if anything was written: bounds what a restart replays, and how long freed space is unused.
+/// Interval between checkpoints of a dirty store. It bounds replay at a restart, and how long freed space is unused.
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(30);
-/// A disk that fails while so little of the reserve is left failed for want of room, and when there is so much it is worth another try. By eye.
+/// Percentages of the reserve: a disk that fails below the first ran out of space, and is retried above the second.
 const STARVED_PERCENT: u64 = 25;
 const ROOM_PERCENT: u64 = 50;
-/// Threads for reads. By eye: enough to keep a disk and two cores busy.
+/// Reader threads: enough to keep a disk and two cores busy.
 const READERS: usize = 3;
 
-/// What others may know of a disk at any moment.
+/// A disk's status, readable from any thread.
 #[derive(Debug, Default)]
 pub(crate) struct Vitals {
-    /// When the batch under way began, in nanoseconds of our clock; 0: none is.
+    /// Start of the current batch in nanoseconds of the node's clock, or 0 if idle.
     busy_since: AtomicU64,
     pub capacity: AtomicU64,
     pub free: AtomicU64,
-    /// What is to stay free.
+    /// The low-space threshold in bytes.
     pub reserve: AtomicU64,
     pub stored: AtomicU64,
     pub failed: AtomicBool,
-    /// It failed for want of room.
+    /// The disk failed because it was full.
     pub starved: AtomicBool,
-    /// It failed for want of room, and there is some: opened anew it serves, after what a crash would have cost.
+    /// The disk failed because it was full, and has space again. Reopening recovers it as after a crash.
     pub room_again: AtomicBool,
-    /// How long reads that wait for the disk, and batches of changes, take of late.
+    /// Recent latency of uncached reads. `writes` has that of batches.
     reads: Mutex<Reads>,
     writes: Mutex<Gauge>,
 }
 
-/// Reads that wait for a disk.
+/// Latency and start times of uncached reads.
 #[derive(Debug, Default)]
 struct Reads {
     gauge: Gauge,
-    /// When those under way began, and how many began then.
+    /// Number of reads in flight, by start time.
     under_way: BTreeMap<Instant, usize>,
 }
 
@@ -73,7 +72,6 @@ impl Reads {
         *self.under_way.entry(at).or_default() += 1;
     }
 
-    /// One that began then has ended.
     fn end(&mut self, at: Instant) {
         if let Some(count) = self.under_way.get_mut(&at) {
             *count -= 1;
@@ -94,19 +92,19 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Vitals {
-    /// Of a disk that did not open.
+    /// The status of a disk that did not open.
     pub fn failed() -> Self {
         Self { failed: AtomicBool::new(true), ..Self::default() }
     }
 
-    /// How long reads and changes take of late, in microseconds, as heartbeats say it.
+    /// Recent read and write latency in microseconds, for heartbeats.
     pub fn speed(&self) -> (Option<u32>, Option<u32>) {
         let (now, oldest) = (now(), self.oldest());
         let reads = lock(&self.reads).reading(now);
         (reads.map(micros), lock(&self.writes).reading(now, oldest).map(micros))
     }
 
-    /// How long the oldest unfinished change has been under way. Reads are not among them: one that hangs costs the lead, and no copy.
+    /// Age of the oldest unfinished change. Reads do not count: a hung read costs the primary role, not a replica.
     pub fn oldest(&self) -> Duration {
         match self.busy_since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
@@ -145,22 +143,20 @@ pub(crate) struct Disk {
     metrics: Arc<Metrics>,
 }
 
-/// Whether small reads are tried by whoever asks.
-///
-/// Their bytes are never waited for there, but the rows of the index may be, and nobody can tell beforehand. So a try that took long ends
-/// the trying for a while: an index that does not fit into memory costs the caller one wait in a thousand pauses, and not one a read.
+/// Decides whether small reads are tried on the caller's thread. A try never waits for data, but may unpredictably wait
+/// for index rows. A slow try therefore suspends tries for `PAUSE`, so an index that exceeds memory costs the caller
+/// one wait per pause, not one per read.
 #[derive(Debug, Default)]
 struct InPlace {
-    /// No tries before, in nanoseconds of our clock.
+    /// No tries before this time, in nanoseconds of the node's clock.
     not_before: AtomicU64,
 }
 
 impl InPlace {
-    /// Larger reads cost more to verify than to hand over. By eye.
+    /// Larger reads cost more to verify than to hand over to a thread.
     const BYTES_MAX: u32 = 64 << 10;
-    /// A try that takes longer has waited for a disk. By eye: five times what one from memory takes.
+    /// A longer try has waited for the disk. About five times the cost of a cached read.
     const TRY_MAX: Duration = Duration::from_micros(250);
-    /// How long none is made then.
     const PAUSE: Duration = Duration::from_millis(100);
 
     fn wants(&self, command: &LocalCommand) -> bool {
@@ -189,7 +185,7 @@ impl Disk {
 
     /// Starts a command; its outcome is reported, perhaps before this returns.
     pub fn start(&self, ticket: Ticket, command: LocalCommand) {
-        // Sending fails only when the threads have ended, and then nobody waits for the outcome.
+        // Sending fails only after the threads have ended, when the outcome is no longer needed.
         let command = match command {
             LocalCommand::Apply(op) => return drop(self.changes.send(Job::Apply(ticket, op))),
             command => command,
@@ -217,7 +213,6 @@ impl Disk {
     }
 }
 
-/// Starts the threads of some disks.
 pub(crate) fn start(
     stores: Vec<(DiskId, Store)>,
     report: &Report,
@@ -241,7 +236,7 @@ pub(crate) fn start(
         let (changes, queue) = channel();
         let vitals = Arc::new(Vitals::default());
         if let Ok(space) = store.space() {
-            // The first heartbeat should know; whether it is low is reported with the first chores.
+            // The first heartbeat needs these. The writer's first periodic check reports low space.
             vitals.capacity.store(space.total, Ordering::Relaxed);
             vitals.free.store(space.free, Ordering::Relaxed);
             vitals.stored.store(space.stored, Ordering::Relaxed);
@@ -280,7 +275,7 @@ pub(crate) fn start(
 }
 
 impl Threads {
-    /// Lets every disk finish what it was given, makes a last checkpoint, and waits. All [`Disk`]s are to be dropped before.
+    /// Lets each disk finish its queue and take a last checkpoint, then joins the threads. Drop all [`Disk`]s first.
     pub fn join(self) {
         for (jobs, _) in &self.disks {
             let _ = jobs.send(Job::Stop);
@@ -292,7 +287,6 @@ impl Threads {
     }
 }
 
-/// A read has ended.
 fn ended(
     report: &Report,
     metrics: &Metrics,
@@ -309,8 +303,7 @@ fn ended(
     report(vec![Input::LocalDone { ticket, result }]);
 }
 
-/// Chunks of a disk that are read whole, one at a time and on a thread of their own: no reader waits behind one, and a disk has 256 KiB of it to do at
-/// the most.
+/// Runs one disk's checks serially on their own thread: no reader waits behind one, and at most 256 KiB is in flight.
 fn serve_checks(queue: &Receiver<ReadJob>, report: &Report, metrics: &Metrics) {
     for ReadJob { reader, ticket, command, given, .. } in queue {
         let result = reader.serve(&command);
@@ -335,7 +328,7 @@ fn serve_reads(queue: &Mutex<Receiver<ReadJob>>, report: &Report, metrics: &Metr
     }
 }
 
-/// A read that waits, if one does. Whoever holds the queue waits for one to come: then none does.
+/// Takes a queued read without blocking. If another thread holds the lock, it is waiting on an empty queue.
 fn try_next(queue: &Mutex<Receiver<ReadJob>>) -> Option<ReadJob> {
     match queue.try_lock() {
         Ok(queue) => queue.try_recv().ok(),
@@ -352,7 +345,7 @@ struct Asked {
     vitals: Arc<Vitals>,
 }
 
-/// Reads that one thread took together: those whose bytes are in memory are answered at once, the others are in flight together.
+/// Reads that one thread took together. Cached ones are answered at once, and the rest are in flight together.
 #[derive(Default)]
 struct ReadRound {
     taken: usize,
@@ -377,7 +370,6 @@ impl ReadRound {
         }
     }
 
-    /// Whether another read would go along with those that wait for the disk.
     fn wants_more(&self) -> bool {
         !self.later.is_empty() && self.taken < self.at_once
     }
@@ -400,7 +392,7 @@ impl ReadRound {
     }
 }
 
-/// The thread of changes.
+/// A disk's writer thread.
 struct Writer {
     id: DiskId,
     store: Store,
@@ -412,7 +404,7 @@ struct Writer {
     checkpoint: Option<JoinHandle<()>>,
     last_checkpoint: Instant,
     low: bool,
-    /// What was counted of the store's damage.
+    /// The damage totals already added to the metrics.
     damage: DamageTotals,
     /// The failure was logged.
     told: bool,
@@ -491,7 +483,7 @@ impl Writer {
         self.vitals.failed.store(true, Ordering::Relaxed);
         if !std::mem::replace(&mut self.told, true) {
             let reason = self.store.fault().unwrap_or_default();
-            // Errors of a full disk have many names: what counts is that it was full when it failed.
+            // A full disk causes many different errors, so check the free space instead.
             self.starved = self.store.space().is_ok_and(|space| space.reserve_percent < STARVED_PERCENT);
             self.vitals.starved.store(self.starved, Ordering::Relaxed);
             if self.starved {
@@ -535,18 +527,18 @@ impl Writer {
         }
     }
 
-    /// Finds out how fast the disk is, where nobody uses it and it was slow when somebody did.
+    /// Measures an idle disk that was slow when last used.
     fn probe(&mut self) {
         let write = lock(&self.vitals.writes).wants_probe(now());
         let read = {
             let reads = lock(&self.vitals.reads);
-            // One that is under way tells enough, and perhaps hangs, as this thread then would.
+            // A read in flight is measurement enough. If it hangs, a probe would hang this thread too.
             reads.under_way.is_empty() && reads.gauge.wants_probe(now())
         };
         if !(write || read) || self.store.fault().is_some() {
             return;
         }
-        // Changes wait behind the reading, too.
+        // Changes also wait behind the read probe.
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
         let wrote = if write { self.store.probe_write() } else { Ok(false) };
@@ -574,7 +566,7 @@ impl Writer {
         });
         match thread {
             Ok(thread) => self.checkpoint = Some(thread),
-            // No thread to be had now: the next one covers what this one would have.
+            // The next checkpoint covers this one's work.
             Err(error) => tracing::warn!(disk = %self.id, %error, "no thread for a checkpoint"),
         }
     }

@@ -8,18 +8,18 @@ use std::path::PathBuf;
 /// Why a storage node does not start, or ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Certificate, key or authority.
+    /// The certificate, key or authority could not be loaded.
     #[error("certificate: {0}")]
     Identity(#[from] IdentityError),
     /// The certificate is another process's.
     #[error("the certificate is {found}'s, the configuration is storage-{expected}'s")]
     WrongCertificate {
-        /// Whose it is.
+        /// The identity in the certificate.
         found: String,
-        /// Whose it should be.
+        /// The configured node id.
         expected: u64,
     },
-    /// A disk, and no other is left.
+    /// A disk could not be opened, and the node cannot run without it.
     #[error("disk {id} at {path}: {reason}")]
     Disk {
         /// Which disk.
@@ -29,7 +29,7 @@ pub enum Error {
         /// Why, with all causes.
         reason: String,
     },
-    /// A disk is to be used by io_uring, and cannot be.
+    /// A disk is configured for io_uring, which is unavailable.
     #[error("disk {id}: {source}")]
     Io {
         /// Which disk.
@@ -37,13 +37,13 @@ pub enum Error {
         /// Why, and what would help.
         source: IoUnavailable,
     },
-    /// The telemetry address.
+    /// The telemetry address could not be bound.
     #[error(transparent)]
     Telemetry(#[from] ListenError),
-    /// An address.
+    /// An address is malformed or unusable.
     #[error("cannot listen or connect: {0}")]
     Address(#[from] ConnectError),
-    /// The system has no thread to give.
+    /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
     /// The metadata leader does not admit this process.

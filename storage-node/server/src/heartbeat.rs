@@ -1,4 +1,4 @@
-//! Signs of life to shard 0's leader, and its map.
+//! Sends heartbeats to shard 0's leader, and follows its map.
 
 use crate::clock::now;
 use crate::control::Control;
@@ -19,19 +19,19 @@ use tokio::sync::{Semaphore, watch};
 
 /// How long one metadata server may take to answer a heartbeat before another is asked.
 const PATIENCE: Duration = Duration::from_millis(1000);
-/// Heartbeats under way at the most: a leader that hangs must not gather them.
+/// Most heartbeats in flight, so that they do not pile up at a hung leader.
 const UNDER_WAY_MAX: usize = 4;
-/// How long the leader may hold a question for a newer map.
+/// How long the leader may hold a long poll for a newer map.
 const MAP_WAIT: Duration = Duration::from_secs(5);
-/// Pause after a question for the map that brought nothing.
+/// Pause after a poll that brought no newer map.
 const MAP_PAUSE: Duration = Duration::from_millis(100);
 
-/// Heartbeats may fail for so long without a warning: an election, or a predecessor at another address, ends sooner.
+/// Heartbeats may fail this long without a warning: enough for an election, or for a predecessor to time out.
 const FAILING_QUIET: Duration = Duration::from_secs(5);
-/// The warning is repeated so often.
+/// Interval at which the warning repeats.
 const FAILING_AGAIN: Duration = Duration::from_secs(30);
 
-/// Everything that heartbeats are made of.
+/// The heartbeat task's state.
 pub(crate) struct Beat {
     pub node: NodeId,
     pub address: String,
@@ -41,7 +41,7 @@ pub(crate) struct Beat {
     pub owner: Weak<Owner>,
     pub fetching: Arc<AtomicBool>,
     pub metrics: Arc<Metrics>,
-    /// How long answers to heartbeats take of late.
+    /// Recent round-trip time of heartbeats.
     pub round_trip: Mutex<Gauge>,
     pub failing: Mutex<Failing>,
     pub contact: watch::Sender<Contact>,
@@ -52,7 +52,8 @@ pub(crate) struct Beat {
 pub(crate) struct Failing {
     since: Option<Instant>,
     logged: Option<Instant>,
-    /// Since when each answer was a refusal. A new leader refuses a node at a new address until its predecessor has been silent.
+    /// Since when every reply has been a refusal. A new leader refuses a node at a new address until its predecessor
+    /// has timed out.
     refused_since: Option<Instant>,
 }
 
@@ -102,7 +103,7 @@ impl Beat {
         }
     }
 
-    /// Says that the node lives, for ever.
+    /// Sends heartbeats forever.
     pub async fn run(self: Arc<Self>) {
         let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
         let mut ticks = tokio::time::interval(NODE_HEARTBEAT);

@@ -1,8 +1,8 @@
-//! What `holdfast admin` asks of a node: chunks as one of its disks holds them, read and verified on request, for `fsck`; and which map and
-//! groups it has, for whoever restores the metadata service.
+//! Answers `holdfast admin`: lists and verifies a disk's chunks for `fsck`, and reports the node's map and groups for a
+//! restore of the metadata service.
 //!
-//! Beside the core, on threads of its own: nothing here changes anything or is waited for by a client, and one question at a time is
-//! worked on, so that a check takes one reader's share of the disks and no more.
+//! It runs on its own threads, outside the core. It changes no data and no client waits for it. Requests run one at a
+//! time, so a check takes only one reader's share of the disks.
 
 use crate::chunk_store::Reader;
 use crate::clock::now;
@@ -93,7 +93,7 @@ impl Inspector {
             AdminRequest::HeldMap => match self.owner.get().and_then(Weak::upgrade) {
                 Some(owner) => {
                     let mut held = owner.held();
-                    // Since it was started there may have been nobody who had one.
+                    // The node may not have received a map since it started.
                     let kept = self.map_file.read();
                     if kept.version > held.map.version {
                         held.map = kept;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-/// Puts a file into a directory, in the place of the one of that name. Durable on return; after a crash it is whole, or as it was before.
+/// Atomically creates or replaces a file in a directory. Durable on return.
 ///
 /// # Errors
 /// What the file system reports.

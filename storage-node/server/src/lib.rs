@@ -1,9 +1,9 @@
-//! The storage node's disks and sockets: what `storage-node/core` decides is made so here.
+//! The storage node's shell: performs the disk and network I/O that `storage-node/core` asks for.
 //!
-//! * [`chunk_store`]: one disk's journal, extents and index; synchronous, so that the simulator runs it as it is.
+//! * [`chunk_store`]: one disk's journal, extents and index. It is synchronous, so the simulator runs it unchanged.
 //! * `disk`: a thread per disk for changes, a few for reads.
 //! * `owner`: the one place where the core is stepped and its effects are started.
-//! * `service`, `peers`: what comes from and goes to clients and other nodes. `control`, `heartbeat`: the metadata service.
+//! * `service`, `peers`: traffic with clients and other nodes. `control`, `heartbeat`: the metadata service.
 
 pub mod chunk_store;
 pub mod config;

@@ -1,12 +1,12 @@
-//! The newest map that this node had, kept beside the data: who held which group. Nobody needs it as long as the metadata service has its own
-//! record. When that is lost and restored from a backup, nodes that were started again since can say what they knew.
+//! Stores the node's newest cluster map beside the data. If the metadata service is lost and restored from a backup,
+//! even nodes that have restarted since can report which disks held each group.
 //!
 //! ```text
 //! .cluster-map:  "HFMAP001" | crc32 of the rest | the map (codec)
 //! ```
-//! * Written when views or homes have changed, not for every session, and once a second at the most: the last moment before a crash may be
-//!   missing, and whoever asks takes that into account (changes of later epochs on the disks tell).
-//! * Best effort: a node that finds nonsense in it goes on without, and so does one that cannot write it, but it tries again.
+//! * It is written when views or homes change, not for every session, and at most once a second. The last changes
+//!   before a crash may be missing. A restore detects that from operations of later epochs on the disks.
+//! * It is best effort. The node continues if the file is corrupt or cannot be written, and retries a failed write.
 
 use crate::kept;
 use holdfast_types::checksum::crc32;
@@ -21,27 +21,27 @@ use tokio::sync::Notify;
 /// The dot keeps it out of the disk's own list of files.
 const NAME: &str = ".cluster-map";
 const MAGIC: &[u8; 8] = b"HFMAP001";
-/// Pause between two times that it is written.
+/// Minimum interval between writes.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Pause before it is tried again where it could not be written.
+/// Delay before a failed write is retried.
 const AGAIN: Duration = Duration::from_secs(30);
 
-/// Where it is, in each of a node's disk directories, and what is to be written.
+/// The map file in each of a node's disk directories, and the pending write.
 pub(crate) struct MapFile {
     directories: Vec<PathBuf>,
     pending: Mutex<Pending>,
-    /// Held while files are written: by one at a time, so that an older map never comes after a newer one.
+    /// Serializes writes, so that an older map never overwrites a newer one.
     writing: Mutex<()>,
     news: Notify,
 }
 
 #[derive(Default)]
 struct Pending {
-    /// Sum of what counts of the map that was taken last.
+    /// Hash of the relevant parts of the last map taken.
     sum: u64,
     map: Option<Arc<ClusterMap>>,
-    /// Where it could not be written, if it was tried; otherwise it is to be written everywhere.
+    /// Directories where the write failed. `None` before the first attempt, which writes to all.
     left: Option<Vec<PathBuf>>,
 }
 
@@ -50,13 +50,13 @@ impl MapFile {
         Self { directories, pending: Mutex::default(), writing: Mutex::default(), news: Notify::new() }
     }
 
-    /// The newest that is kept; version 0 if there is none.
+    /// The newest stored map, or version 0 if there is none.
     pub fn read(&self) -> ClusterMap {
         let kept = self.directories.iter().filter_map(|directory| read(&directory.join(NAME)));
         kept.max_by_key(|map| map.version).unwrap_or_default()
     }
 
-    /// Takes a map to be written, if it differs in what counts.
+    /// Queues a map for writing if its relevant parts have changed.
     pub fn take(&self, map: &ClusterMap) {
         let sum = sum(map);
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,7 +66,7 @@ impl MapFile {
         }
     }
 
-    /// Writes what is taken, for ever.
+    /// Writes queued maps forever.
     pub async fn run(self: Arc<Self>) {
         let mut written = true;
         loop {
@@ -76,13 +76,13 @@ impl MapFile {
                 let _ = tokio::time::timeout(AGAIN, self.news.notified()).await;
             }
             let file = Arc::clone(&self);
-            // A disk that hangs holds up nobody else.
+            // A hung disk must not block the runtime.
             written = tokio::task::spawn_blocking(move || file.write_pending()).await.unwrap_or(false);
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Writes what was taken and is not written yet. Returns whether nothing is left to be tried again.
+    /// Writes the queued map. Returns whether nothing is left to retry.
     pub fn write_pending(&self) -> bool {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let pending = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
@@ -96,7 +96,7 @@ impl MapFile {
         let mut failed = Vec::new();
         for directory in left.as_ref().unwrap_or(&self.directories) {
             if let Err(error) = kept::replace(directory, NAME, &content) {
-                // Said once of each map.
+                // Warn once per map.
                 if left.is_none() {
                     tracing::warn!(directory = %directory.display(), %error, "the cluster map is not kept here; it is tried again");
                 }
@@ -112,7 +112,8 @@ impl MapFile {
     }
 }
 
-/// Of views, homes, the feature level and who is there: sessions come and go all the time, and count for nothing once the metadata service is gone.
+/// Hashes the views, homes, feature level, nodes and servers. Sessions change constantly, and are irrelevant once the
+/// metadata service is lost.
 fn sum(map: &ClusterMap) -> u64 {
     let epochs = map.views.iter().fold(0, |sum: u64, view| sum.wrapping_add(view.epoch.0));
     let homes =
@@ -156,7 +157,7 @@ mod tests {
         file.take(&map(5, 1));
         file.write_pending();
         assert_eq!(file.read(), map(5, 1));
-        // A session more is not worth a write.
+        // A new session alone causes no write.
         file.take(&ClusterMap { session_newest: SessionId(9), ..map(6, 1) });
         file.write_pending();
         assert_eq!(file.read().version, MapVersion(5));
@@ -185,7 +186,7 @@ mod tests {
         std::fs::create_dir(&away).expect("made");
         assert!(file.write_pending());
         assert_eq!(super::read(&away.join(NAME)), Some(map(5, 1)));
-        // What was not written gives way to what is newer, and that goes everywhere.
+        // A newer map replaces the unwritten one, and goes to all directories.
         std::fs::remove_dir_all(&away).expect("away");
         file.take(&map(6, 2));
         assert!(!file.write_pending());

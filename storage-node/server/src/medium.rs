@@ -1,4 +1,4 @@
-//! What a disk of this node is written on: its directory; in builds for tests, one that fails as a plan says.
+//! The storage behind a disk: its directory, wrapped for fault injection in test builds.
 
 use holdfast_journal::DirectoryDisk;
 use holdfast_types::DiskId;

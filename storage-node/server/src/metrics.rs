@@ -1,7 +1,7 @@
-//! What a storage node counts: every name with its unit and meaning, and where the time of a slow request went.
+//! The storage node's metrics, with their units and meanings, and the stage timings of slow requests.
 //!
 //! ```text
-//! arrives ──queue──▶ taken by the core ──turn──▶ given to the disk ──disk──▶ durable here ──members──▶ durable everywhere, answered
+//! arrival ──queue──▶ in the core ──turn──▶ given to the disk ──disk──▶ durable here ──members──▶ committed, answered
 //! ```
 
 use crate::shell::Standing;
@@ -76,7 +76,7 @@ pub struct Metrics {
     slow: SlowLog,
     heard_ms: AtomicU64,
     started: Instant,
-    /// Of the life that the node is in.
+    /// Status of the running node. `None` while its disks are closed.
     standing: RwLock<Option<Arc<Standing>>>,
 }
 
@@ -134,12 +134,12 @@ impl Metrics {
         self.stages.observe(stage, took, false);
     }
 
-    /// A disk was opened, and is read and written that way.
+    /// Counts an opened disk under its I/O backend.
     pub(crate) fn disk_uses(&self, backend: IoBackend) {
         self.disks[backend.name()].inc();
     }
 
-    /// The node is put together, and stands so.
+    /// Publishes the status of the assembled node to the health checks.
     pub(crate) fn stands(&self, standing: Arc<Standing>) {
         *self.standing.write().unwrap_or_else(PoisonError::into_inner) = Some(standing);
     }
@@ -162,15 +162,15 @@ impl Metrics {
     }
 }
 
-/// A node that the leader has not answered for so long cannot serve for long.
+/// A node that the leader has not answered for this long is not ready.
 const LEADER_SILENT_MAX: Duration = Duration::from_secs(5);
-/// A disk that works on one batch for so long hangs.
+/// A disk that spends this long on one batch is considered hung.
 const DISK_HANGS: Duration = Duration::from_secs(30);
 
 impl Health for Metrics {
     fn alive(&self) -> Result<(), String> {
         let Some(standing) = self.standing() else { return Ok(()) };
-        // One that was full comes back by itself when it has room: this process must live to see it.
+        // A full disk recovers once it has space, so the process must stay alive.
         let has_failed = |vitals: &crate::disk::Vitals| {
             vitals.failed.load(Ordering::Relaxed) && !vitals.starved.load(Ordering::Relaxed)
         };
@@ -221,14 +221,14 @@ struct OnItsWay {
     local: Option<Instant>,
 }
 
-/// Follows requests through the core. Owned by whoever steps it.
+/// Times requests as they pass through the core. Owned by the shell.
 pub(crate) struct Journeys {
     metrics: Arc<Metrics>,
     requests: BTreeMap<u64, OnItsWay>,
     tickets: BTreeMap<Ticket, u64>,
-    /// The request that is being stepped: what the core gives to the disk now is for it.
+    /// The request being stepped. Disk commands issued now belong to it.
     stepping: Option<u64>,
-    /// Bytes that this life's core had copied when it was last asked.
+    /// The current core's total of copied bytes at the last update.
     copied: u64,
 }
 
@@ -272,7 +272,7 @@ impl Journeys {
         }
     }
 
-    /// What has happened so far in the core.
+    /// Updates the metrics from the core's counters.
     pub fn counted(&self, now: &holdfast_storage_core::Counters) {
         let counters = &self.metrics.counters;
         for (counter, now) in [
@@ -405,7 +405,7 @@ mod tests {
         let read = LocalCommand::Read { group: GroupId(1), chunk, offset: 0, length: 1 };
         journeys.given(Ticket(9), &read);
         journeys.steps(&Input::Tick);
-        // Of the core's own, while no request is stepped.
+        // The core's own command, issued while no request is being stepped.
         journeys.given(Ticket(10), &read);
         journeys.steps(&Input::LocalDone { ticket: Ticket(9), result: Ok(LocalOutcome::Applied) });
         journeys.answered(5, &ChunkAnswer::Done { number: OpNumber::default() }, Some(arrived));

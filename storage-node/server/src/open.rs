@@ -19,7 +19,7 @@ use std::time::SystemTime;
 /// Directory of a disk's index, below the disk's own.
 const INDEX: &str = "index";
 
-/// Opens all disks but those that are `refused`, with the reason. A `needed` disk must open.
+/// Opens all disks except the `refused` ones, whose reasons it logs. A `needed` disk must open.
 pub(crate) fn open_disks(
     config: &Config,
     metrics: &Metrics,
@@ -54,7 +54,7 @@ pub(crate) fn open_disks(
     }
 }
 
-/// Tries what the configuration asks for, and says what came of it.
+/// Selects the configured I/O backend and logs the result.
 fn choose_backend(disk: &DiskConfig) -> Result<IoBackend, Error> {
     let Chosen { backend, refusal } =
         io_backend::choose(disk.io).map_err(|source| Error::Io { id: disk.id, source })?;

@@ -1,15 +1,15 @@
-//! The one owner of the core.
+//! The single owner of the core.
 //!
-//! Whoever brings an input while nobody is at work becomes the worker until the queue is empty; everybody else just
-//! queues and leaves. So there is one loop, as if it had a thread of its own, without the two hand-overs that such a
-//! thread would cost each write.
+//! A caller that submits an input while the owner is idle becomes the worker until the queue is empty. Other callers
+//! only enqueue. This gives one event loop without the two thread hand-overs that a dedicated thread would cost each
+//! write.
 //!
-//! * Inputs are taken in the order in which they were queued, and effects are started in the order the core gives them.
-//! * A worker that has done its share hands the rest to a task: a disk's thread must get back to its disk, and a
-//!   connection's task to its socket.
-//! * Nothing here waits: effects are queued for threads, sockets and tasks. So any thread may bring inputs, those of the
-//!   runtime included, and an effect may bring the next input at once without a lock being held twice.
-//! * A panic while at work is a bug that leaves the core in doubt: the owner is dead from then on, and the node stops.
+//! * Inputs are handled in queue order, and effects start in the order that the core emits them.
+//! * A worker that has done its share hands the rest to a task, so disk threads and connection tasks get back to their
+//!   I/O.
+//! * Nothing here waits: effects are queued for threads, sockets and tasks. Any thread may therefore submit inputs,
+//!   including the runtime's, and an effect may submit the next input without taking a lock twice.
+//! * A panic in the worker leaves the core in an unknown state. The owner is then dead, and the node stops.
 
 use crate::clock::now;
 use crate::shell::{Shell, say_catching_up};
@@ -19,10 +19,10 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::watch;
 
-/// Inputs that one caller works through at the most, approximately. By eye: less than a sync takes.
+/// Approximate limit on the inputs that one caller handles. They take less time than a sync.
 const SHARE: usize = 64;
 
-/// The core, its effects' ways out, and what waits for it.
+/// The core, its shell and its input queue.
 pub(crate) struct Owner {
     inbox: Mutex<Inbox>,
     machine: Mutex<Machine>,
@@ -34,7 +34,7 @@ pub(crate) struct Owner {
 #[derive(Default)]
 struct Inbox {
     inputs: VecDeque<Input>,
-    /// Somebody is at work, and will take what is queued.
+    /// A worker is running and will drain the queue.
     busy: bool,
     closed: bool,
 }
@@ -45,7 +45,7 @@ struct Machine {
     effects: Vec<Effect>,
 }
 
-/// Declares the owner dead unless the work ended as it should.
+/// Marks the owner dead if the worker panics.
 struct Work<'a> {
     owner: &'a Owner,
     done: bool,
@@ -77,7 +77,7 @@ impl Owner {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues inputs in this order, and works on the queue unless somebody does already.
+    /// Queues inputs in order, and drains the queue unless another thread is already doing so.
     pub fn submit(&self, inputs: impl IntoIterator<Item = Input>) {
         {
             let mut inbox = self.inbox();
@@ -109,7 +109,7 @@ impl Owner {
                 if done >= SHARE
                     && let Some(owner) = self.me.upgrade()
                 {
-                    // Still busy: nobody else begins, and the order is kept.
+                    // `busy` stays set, so no other worker starts and the order is kept.
                     inbox.inputs = batch;
                     self.runtime.spawn(async move { owner.work() });
                     break;
@@ -131,12 +131,12 @@ impl Owner {
         self.look(StorageCore::held)
     }
 
-    /// Becomes true when a panic has ended the core's life.
+    /// Becomes true when the core has panicked.
     pub fn dead(&self) -> watch::Receiver<bool> {
         self.dead.subscribe()
     }
 
-    /// Takes no more inputs, and gives back what the shell holds, so that it can be ended.
+    /// Stops accepting inputs and releases the shell's resources, so that the node can shut down.
     pub fn close(&self) {
         self.inbox().closed = true;
         self.machine.lock().unwrap_or_else(PoisonError::into_inner).shell.close();

@@ -1,7 +1,7 @@
-//! Connections to other storage nodes: one ordered, one-way stream to each that we speak to.
+//! Connections to other storage nodes: one ordered, one-way stream to each.
 //!
-//! * A connection is opened by the first message to a node, and again whenever it is lost.
-//! * What does not fit into a stream's queue ends the connection: the other end must not see a gap that nobody knows of.
+//! * The first message to a node opens the connection, which is reopened whenever it is lost.
+//! * A full queue closes the connection, so that a message is never dropped unnoticed.
 
 use crate::owner::Owner;
 use holdfast_rpc::{Address, CastError, Handler, Identity, Link, Peer, PeerIdentity, PeerOptions, Role, Transport};
@@ -34,7 +34,7 @@ pub(crate) struct Peers {
 struct Stream {
     address: String,
     peer: Peer,
-    /// Set when it is given up: its last words are not believed.
+    /// Set when the stream is abandoned. Its later events are ignored.
     retired: Arc<AtomicBool>,
 }
 
@@ -76,7 +76,7 @@ impl Peers {
         Self { identity, transport, addresses: BTreeMap::new(), streams: BTreeMap::new(), owner, runtime }
     }
 
-    /// Learns where nodes are; a stream to an address that is no longer a node's is given up.
+    /// Updates the node addresses from the map, and abandons streams to outdated ones.
     pub fn learn(&mut self, map: &ClusterMap) {
         self.addresses = map.nodes.values().map(|node| (node.id, node.address.clone())).collect();
         let moved = |node: &NodeId, stream: &Stream| self.addresses.get(node) != Some(&stream.address);
@@ -84,7 +84,7 @@ impl Peers {
         for node in gone {
             if let Some(stream) = self.streams.remove(&node) {
                 stream.retired.store(true, Ordering::Release);
-                // The core learns it here, because the stream itself is not believed any more.
+                // Tell the core here, because the retired stream's events are ignored.
                 if let Some(owner) = self.owner.upgrade() {
                     owner.submit([Input::PeerLost { node }]);
                 }

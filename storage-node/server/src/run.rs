@@ -1,7 +1,7 @@
-//! A storage node from its start to its stop.
+//! A storage node from start to stop.
 //!
 //! ```text
-//! open disks ──▶ listen ──▶ heartbeats ──heard──▶ ready … serving … ──stop──▶ leave views ──▶ last answers ──▶ checkpoints
+//! open disks ─▶ listen ─▶ heartbeats ──heard──▶ ready, serving ──stop──▶ leave views ─▶ last answers ─▶ checkpoints
 //! ```
 
 #[cfg(test)]
@@ -43,16 +43,16 @@ use tokio::task::JoinSet;
 
 /// How often the core is told that time passes.
 const TICK: Duration = Duration::from_millis(50);
-/// How often requests whose callers left are looked for, in ticks.
+/// Ticks between scans for cancelled requests.
 const CANCELLED_TICKS: u64 = 10;
-/// How often the times of scrubs are written down, if there are new ones.
+/// How often new scrub records are written to disk.
 const SCRUBS_KEPT: Duration = Duration::from_secs(2);
-/// How long opening is tried by a node that starts anew, and the pause between.
+/// How long an in-process restart keeps trying to open its disks, and the pause between attempts.
 const OPEN_AGAIN: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long a disk must have room again before its node starts anew.
+/// How long a full disk must have had space again before the node restarts.
 const ROOM_LASTS: Duration = Duration::from_secs(10);
-/// How long answers under way may take at a stop.
+/// How long replies in flight may take at a stop.
 const GRACE: Duration = Duration::from_millis(500);
 /// How long a planned stop waits for the leader to hear of it, and then to take the node out of its views.
 const LEAVE_HEARD: Duration = Duration::from_secs(1);
@@ -61,16 +61,17 @@ const LEAVE_DONE: Duration = Duration::from_secs(3);
 /// Where a running node is reached.
 #[derive(Clone, Debug)]
 pub struct Listening {
-    /// By clients and other nodes.
+    /// The address for clients and other nodes.
     pub address: String,
-    /// By whoever watches it; `None`: it was told not to listen.
+    /// The address for metrics and health checks. `None` if that endpoint is disabled.
     pub telemetry: Option<std::net::SocketAddr>,
 }
 
-/// Runs a storage node until `shutdown` becomes true. `ready` is called once, with its addresses, when the node listens and
-/// the leader has heard of it. One of which a disk had no room left, to the last byte, starts anew from what it holds when there is some.
+/// Runs a storage node until `shutdown` becomes true.
 ///
-/// At a stop the node leaves its views first, as far as the leader answers and somebody else can go on; this is bounded.
+/// `ready` is called once with the node's addresses, when it listens and the leader has answered a heartbeat. If a disk
+/// fails because it is completely full, the node restarts in-process once there is space. At a stop, the node first
+/// spends a bounded time leaving its views, if the leader answers and other members can continue.
 ///
 /// # Errors
 /// [`Error`]
@@ -98,7 +99,7 @@ async fn run_lives(
         if again.is_some() && *shutdown.borrow() {
             return Ok(());
         }
-        // Disks that this node has just closed are there: whatever keeps one from being opened is to pass.
+        // The node has just closed these disks, so a failure to open one is transient.
         let is_patient = again.is_some_and(|since: Instant| since.elapsed() < OPEN_AGAIN);
         let needed = if is_patient { opened.clone() } else { BTreeSet::new() };
         let address = Arc::new(OnceLock::new());
@@ -114,7 +115,7 @@ async fn run_lives(
         match run_once(&config, &metrics, (&needed, &mut opened), shutdown.clone(), say).await {
             Ok(Ended::Asked) => return Ok(()),
             Ok(Ended::RoomAgain) => again = Some(Instant::now()),
-            // Somebody may hold on to the tables of the life before for a while.
+            // A task of the previous run may still hold the index open.
             Err(error @ Error::Disk { .. }) if is_patient => {
                 tracing::warn!(%error, "not opened yet; trying again");
                 if tokio::time::timeout(PAUSE, shutdown.clone().wait_for(|stop| *stop)).await.is_ok() {
@@ -129,15 +130,15 @@ async fn run_lives(
     }
 }
 
-/// Why one life of a node is over, if not by an error.
+/// Why one run of the node ended without an error.
 enum Ended {
     /// It was asked to stop.
     Asked,
-    /// A disk had failed for want of room, and there is some.
+    /// A disk that failed because it was full has space again.
     RoomAgain,
 }
 
-/// One life. Disks that are `needed` must be opened; those that are, are told.
+/// Runs the node once. The `needed` disks must open, and `opened` is set to those that did.
 async fn run_once(
     config: &Config,
     metrics: &Arc<Metrics>,
@@ -189,7 +190,7 @@ fn identity(config: &Config) -> Result<Identity, Error> {
     Ok(identity)
 }
 
-/// The address that others are told: as configured, with the port that was chosen.
+/// The advertised address: as configured, with the port that was bound.
 fn said_address(configured: &str, server: &Server) -> String {
     match (configured.rsplit_once(':'), server.local_port()) {
         (Some((host, "0")), Some(port)) => format!("{host}:{port}"),
@@ -212,7 +213,11 @@ struct Node {
 }
 
 impl Node {
-    /// Puts core, disks and connections together; `missing` are disks whose directories were refused as empty. Must be called within a tokio runtime.
+    /// Assembles the core, disks and connections. `missing` lists the disks whose directories were refused as empty.
+    /// Must be called within a tokio runtime.
+    ///
+    /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
+    /// disks start before their owner exists, which is safe because they report nothing before the first command.
     fn assemble(
         config: &Config,
         identity: &Identity,
@@ -222,7 +227,6 @@ impl Node {
         let lives = stores.iter().map(|(id, store)| (*id, store.incarnation())).collect();
         let groups: Vec<(DiskId, GroupState)> =
             stores.iter().flat_map(|(id, store)| store.groups().into_iter().map(|group| (*id, group))).collect();
-        // Disks report to an owner that does not exist yet; nothing is reported before the first command.
         let late: Arc<OnceLock<std::sync::Weak<Owner>>> = Arc::new(OnceLock::new());
         let report: Report = {
             let late = Arc::clone(&late);
@@ -232,7 +236,6 @@ impl Node {
                 }
             })
         };
-        // The directory of a disk that did not open is neither read nor written: it may be another disk's, or a bare mount point.
         let open = config.disks.iter().filter(|disk| stores.iter().any(|(id, _)| *id == disk.disk_id()));
         let scrubs = Arc::new(ScrubFile::open(open.clone().map(|disk| (disk.disk_id(), disk.path.clone())).collect()));
         let directories: Vec<PathBuf> = open.map(|disk| disk.path.clone()).collect();
@@ -296,7 +299,7 @@ impl Node {
         Ok(Self { owner, requests, metrics, control, standing, fetching, inspector, map_file, scrubs, threads })
     }
 
-    /// Beats, ticks and follows the map until told to stop; then leaves the views.
+    /// Runs heartbeats, ticks and map polling until told to stop, then leaves the views.
     async fn serve(
         &self,
         config: &Config,
@@ -353,7 +356,7 @@ impl Node {
         Ok(ended)
     }
 
-    /// A planned stop: out of the views first, as far as that is possible, so that nobody has to wait for our silence.
+    /// Leaves the views before a planned stop, where possible, so that no group has to wait for a timeout.
     async fn leave(&self, config: &Config) {
         self.standing.leaving.store(true, Ordering::Relaxed);
         self.standing.news.notify_one();
@@ -384,7 +387,7 @@ impl Node {
     }
 }
 
-/// Waits until a disk that had failed for want of room has had some for a while: all groups of the node pay for starting anew.
+/// Waits until a disk that failed when full has had space for a while, because a restart affects all groups.
 async fn room_again(standing: &Standing) -> DiskId {
     let mut ticks = tokio::time::interval(NODE_HEARTBEAT);
     let mut since: Option<(DiskId, Instant)> = None;
@@ -401,14 +404,14 @@ async fn room_again(standing: &Standing) -> DiskId {
     }
 }
 
-/// Writes down what is to be kept of scrubs.
+/// Periodically flushes the scrub records.
 async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
     let mut ticks = tokio::time::interval(SCRUBS_KEPT);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let scrubs = Arc::clone(&scrubs);
-        // A disk that hangs holds up nobody else, and a panic was logged.
+        // A hung disk must not block the runtime. A panic is already logged.
         let _ = tokio::task::spawn_blocking(move || scrubs.flush()).await;
     }
 }

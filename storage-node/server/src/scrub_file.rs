@@ -1,7 +1,7 @@
-//! When each group was last scrubbed and what was found, kept beside the data it is about: a restart neither forgets nor postpones a scrub.
+//! Stores each group's last scrub time and result beside its data, so a restart neither forgets nor postpones a scrub.
 //!
-//! Best effort: what cannot be written down is done again sooner, and nonsense is as good as nothing. A row per group that the disk has ever
-//! held; a few dozen bytes each.
+//! It is best effort: a failed write only makes a scrub repeat sooner, and a corrupt file counts as empty. There is one
+//! row of a few dozen bytes for each group that the disk has ever held.
 
 use crate::clock::civil_seconds;
 use crate::kept;
@@ -30,7 +30,7 @@ struct Kept {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Row {
     group: u32,
-    /// Seconds since 1970 when the last scrub ended; of a group that was never scrubbed, when it would have to have been.
+    /// Unix time at which the last scrub ended. For a group never scrubbed, one interval before its first scrub is due.
     at: u64,
     /// None: never scrubbed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -65,18 +65,18 @@ impl ScrubFile {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the core is to know at its start.
+    /// The stored records, for starting the core.
     pub fn kept(&self) -> Vec<Scrubbed> {
         let now = civil_seconds();
         let one = |(&(disk, group), row): (&(DiskId, GroupId), &Row)| {
-            // A civil clock that was set back: as if it had just been.
+            // If the wall clock was set back, the age is zero.
             let age = Duration::from_secs(now.saturating_sub(row.at));
             Scrubbed { disk, group, age, result: row.result }
         };
         self.state().rows.iter().map(one).collect()
     }
 
-    /// The core wants this kept.
+    /// Records a scrub for the next flush.
     pub fn note(&self, scrubbed: &Scrubbed) {
         let Scrubbed { disk, group, age, result } = *scrubbed;
         let at = civil_seconds().saturating_sub(age.as_secs());
@@ -85,7 +85,7 @@ impl ScrubFile {
         state.changed.insert(disk);
     }
 
-    /// Writes what has changed. A file is whole or as before after a crash.
+    /// Atomically rewrites the files that have changed.
     pub fn flush(&self) {
         let changed = std::mem::take(&mut self.state().changed);
         for disk in changed {

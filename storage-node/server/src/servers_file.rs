@@ -1,6 +1,6 @@
-//! The metadata servers as the last map named them, kept beside the data: all that the configuration names may have been replaced since.
+//! Stores the last map's metadata servers beside the data, because all configured ones may have been replaced.
 //!
-//! Best effort: a node that cannot write it, or finds nonsense in it, goes by its configuration, as on its first day.
+//! It is best effort: if the file is corrupt or cannot be written, the node uses only its configuration.
 
 use crate::config::MetadataServer;
 use crate::kept;
@@ -16,7 +16,7 @@ struct Kept {
     metadata: Vec<MetadataServer>,
 }
 
-/// Where it is, in each of a node's disk directories.
+/// The server list in each of a node's disk directories.
 pub(crate) struct ServersFile {
     directories: Vec<PathBuf>,
 }
@@ -26,7 +26,7 @@ impl ServersFile {
         Self { directories }
     }
 
-    /// Whom to ask at a start: those of the configuration, and those that the last map named and the configuration does not.
+    /// The servers to contact at a start: the configured ones, plus any others that the last map named.
     pub fn with(&self, configured: &[MetadataServer]) -> Vec<MetadataServer> {
         let mut all = configured.to_vec();
         let kept = self.directories.iter().find_map(|directory| read(&directory.join(NAME)));
@@ -38,7 +38,7 @@ impl ServersFile {
         all
     }
 
-    /// Writes down who they are. It is whole or as before after a crash.
+    /// Atomically replaces the stored list.
     pub fn keep(&self, servers: Vec<MetadataServer>) {
         let text = match toml::to_string(&Kept { metadata: servers }) {
             Ok(text) => text,

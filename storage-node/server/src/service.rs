@@ -1,4 +1,4 @@
-//! What arrives over the data transport becomes inputs of the core. Runs on the connections' tasks and never blocks.
+//! Turns incoming requests and messages into inputs of the core. Runs on the connections' tasks and never blocks.
 
 use crate::clock::from_runtime;
 use crate::inspect::Inspector;
@@ -56,7 +56,7 @@ impl Requests {
         Some(arrived)
     }
 
-    /// Requests whose callers have left; they are forgotten.
+    /// Removes and returns the requests that their callers have cancelled.
     pub fn take_cancelled(&self) -> Vec<u64> {
         let mut waiting = self.waiting();
         let left: Vec<u64> =
@@ -90,7 +90,8 @@ pub(crate) struct Service {
     pub inspector: Arc<Inspector>,
 }
 
-/// Whether a peer may speak for a session: the service's own is the metadata servers', all others are clients'.
+/// Whether a peer may use a session. Only metadata servers may use the service session, and only clients and
+/// administrators the others.
 fn may_speak_for(peer: &PeerIdentity, session: SessionId) -> bool {
     match peer.role {
         Role::Metadata => session == SessionId::SERVICE,

@@ -1,4 +1,4 @@
-//! Starts what the core asks for. Decides nothing and waits for nothing.
+//! Starts the core's effects. It makes no decisions and never waits.
 
 use crate::control::Control;
 use crate::disk::{Disk, Vitals};
@@ -20,30 +20,30 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How long a question of the core to the leader may take; the core repeats it.
+/// Deadline of a request from the core to the leader. The core retries.
 const ASK_DEADLINE: Duration = Duration::from_secs(3);
 /// How long one metadata server may take for it.
 const ASK_PATIENCE: Duration = Duration::from_secs(1);
 
-/// What heartbeats say, and what they wait for.
+/// The node's status, shared with the heartbeat task.
 pub(crate) struct Standing {
     /// The core's map.
     pub map_version: AtomicU64,
-    /// The greatest map version whose ended sessions are dealt with.
+    /// The highest map version whose fences have all passed.
     pub acknowledged: AtomicU64,
-    /// Disks: their lives, and how they are.
+    /// Each open disk's incarnation and status.
     pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
     /// Disks whose directories are empty. Heartbeats report them as failed, so that the cluster keeps them on record.
     pub missing: Vec<DiskId>,
-    /// Stopping on purpose.
+    /// A planned stop is in progress.
     pub leaving: AtomicBool,
     /// Something changed that the leader should hear at once.
     pub news: Notify,
-    /// Views that hold one of our disks and somebody else in sync: those that we can leave.
+    /// The number of views that this node can leave: those with one of its disks and another node in sync.
     pub shared_views: watch::Sender<usize>,
 }
 
-/// All ways out of the core.
+/// The destinations of the core's effects.
 pub(crate) struct Shell {
     pub node: NodeId,
     pub disks: BTreeMap<DiskId, Disk>,
@@ -53,7 +53,7 @@ pub(crate) struct Shell {
     pub standing: Arc<Standing>,
     pub owner: Weak<Owner>,
     pub runtime: tokio::runtime::Handle,
-    /// A question for the map is under way.
+    /// A map fetch is in flight.
     pub fetching: Arc<AtomicBool>,
     pub map_file: Arc<MapFile>,
     pub journeys: Journeys,
@@ -61,12 +61,12 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    /// The version of the map that was last told.
+    /// The version last passed to `map_changed`.
     pub fn map_version(&self) -> MapVersion {
         MapVersion(self.standing.map_version.load(Ordering::Relaxed))
     }
 
-    /// The core has another map.
+    /// Publishes the core's new map.
     pub fn map_changed(&mut self, map: &ClusterMap) {
         self.standing.map_version.store(map.version.0, Ordering::Relaxed);
         self.peers.learn(map);
@@ -137,14 +137,14 @@ impl Shell {
         });
     }
 
-    /// Lets go of everything, so that threads and tasks can end.
+    /// Drops the disks and connections, so that their threads and tasks can end.
     pub fn close(&mut self) {
         self.disks.clear();
         self.peers.close();
     }
 }
 
-/// A line for each scrub that has ended, on every node that has the group in sync.
+/// Logs a finished scrub. Every in-sync member's node does so.
 fn say_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
     let (group, disk) = (noted.group.0, noted.disk.0);
     let ScrubResult { chunks, bytes, bad, repaired, different, equalized } = *result;
@@ -156,7 +156,7 @@ fn say_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
     }
 }
 
-/// A line when much begins to be copied to a node, each minute while that lasts, and at its end.
+/// Logs resync progress: at the start of a large resync, every minute, and at its end.
 pub(crate) fn say_catching_up(news: &CatchUp) {
     let CatchUp { node, moment, bytes, groups, groups_left, took, left } = *news;
     let seconds = took.as_secs_f64().ceil() as u64;
@@ -191,7 +191,7 @@ pub(crate) fn fetch_map(
     });
 }
 
-/// Gives a map to the core. Says whether there was one.
+/// Submits a fetched map to the core. Returns whether the reply held one.
 pub(crate) fn take_map(control: &Control, owner: &Weak<Owner>, result: Result<Response, MetadataError>) -> bool {
     match (result, owner.upgrade()) {
         (Ok(Response::Map(update)), Some(owner)) => {

@@ -1,8 +1,8 @@
-//! Requests on their way to a number: who waits, for what, and for how long.
+//! Admission: queues requests until the primary can number them.
 //!
-//! * A change waits while fewer than `min_in_sync` members are in sync, while the window is full, while a copy of its chunk is being
-//!   taken, and while a primary without peers has not heard from the metadata leader.
-//! * What waits is bounded, and is told after a while why.
+//! * A change waits while fewer than `min_in_sync` members are in sync, the window is full, its chunk is being copied,
+//!   or a primary without peers has not heard from the metadata leader.
+//! * The queues are bounded. A request that waits too long is refused with the reason.
 
 use crate::book::Ctx;
 use crate::change;
@@ -22,38 +22,38 @@ pub(crate) struct Waiting {
     pub(crate) origin: Origin,
     pub(crate) wanted: Wanted,
     pub(crate) lookup: Lookup,
-    /// When it is told that it waited in vain.
+    /// When the request times out.
     pub(crate) expires: Instant,
 }
 
-/// Whether the disk must first say if a repeated change was made under an earlier primary.
+/// State of the disk lookup that tells whether an earlier primary applied a retried change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lookup {
-    /// No, or it has said.
+    /// Not needed, or finished.
     Done,
-    /// It is to be asked.
+    /// Not started yet.
     Due,
-    /// It is being asked.
+    /// In flight.
     Asked,
 }
 
-/// Most changes of a session at or above its floor here that a group remembers. As many as the metadata service keeps answers.
+/// Most changes at or above its floor that a group remembers per session. Matches the metadata reply cache.
 const RECENT_MAX: usize = holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 
 /// What a group remembers of a session in an epoch.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
-    /// The highest floor it named to this group.
+    /// The highest floor that the session sent to this group.
     pub(crate) floor: Sequence,
     /// Its changes at or above the floor.
     recent: BTreeMap<Sequence, Recent>,
 }
 
-/// A change that came to this primary.
+/// A change that this primary received.
 #[derive(Debug)]
 struct Recent {
     span: Span,
-    /// It was answered: made, and held by all who count.
+    /// The change is durable on all counted members and was acknowledged.
     committed: bool,
 }
 
@@ -73,11 +73,11 @@ impl Known {
     }
 }
 
-/// What it wants.
+/// The operation that a waiting request asks for.
 #[derive(Debug)]
 pub(crate) enum Wanted {
     Change(Change, Span),
-    /// What changes nothing. `alone`: nobody but the session can have changed it since a round confirmed this epoch.
+    /// A read-only operation. `alone`: only this session can have changed the data since a round confirmed this epoch.
     Read {
         op: ChunkOp,
         alone: bool,
@@ -85,7 +85,7 @@ pub(crate) enum Wanted {
 }
 
 impl Primary {
-    /// Takes a request whose session, epoch and group are right.
+    /// Admits a request whose session, epoch and group are already checked.
     pub(crate) fn request(
         &mut self,
         base: &mut Base,
@@ -110,7 +110,7 @@ impl Primary {
         if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {
             return ctx.refuse(id, Refusal::Malformed);
         }
-        // The service's own as well: a late copy of a cut would remove what was written since.
+        // This applies to the metadata service too: a delayed duplicate of a cut would remove later writes.
         if request.sequence < known.floor {
             return ctx.refuse(id, Refusal::StaleSequence);
         }
@@ -131,7 +131,7 @@ impl Primary {
         }
         let mut lookup = Lookup::Done;
         if committed {
-            // A repetition whose first answer was lost, or a late copy of it: others may have changed the bytes since.
+            // A retry after a lost reply, or a delayed duplicate. Other sessions may have written since.
             (change, span) = (Change::Mark, Span::Nothing);
         } else if origin.contended && (request.repeated || seen) {
             lookup = Lookup::Due;
@@ -139,7 +139,7 @@ impl Primary {
         self.enqueue(base, ctx, Waiting { id, origin, wanted: Wanted::Change(change, span), lookup, expires });
     }
 
-    /// The disk says whether a repeated change was made under an earlier primary.
+    /// Handles the result of a lookup: whether an earlier primary applied a retried change.
     pub(crate) fn looked_up(
         &mut self,
         base: &mut Base,
@@ -156,7 +156,7 @@ impl Primary {
                 return self.pump(base, ctx);
             }
             Ok(LocalOutcome::Contended { made: Made::Stands | Made::Cut }) => {
-                // It takes a number all the same: answered when all who count now hold what this disk holds.
+                // Number a mark instead, so the reply waits until all counted members hold what this disk holds.
                 ctx.book.bytes -= waiting.bytes();
                 waiting.wanted = Wanted::Change(Change::Mark, Span::Nothing);
                 waiting.lookup = Lookup::Done;
@@ -172,17 +172,17 @@ impl Primary {
         }
     }
 
-    /// What the disk was asked is forgotten.
+    /// Schedules the lookups in flight again, after their disk commands were abandoned.
     pub(crate) fn look_up_again(&mut self) {
         for waiting in self.waiting.iter_mut().filter(|waiting| waiting.lookup == Lookup::Asked) {
             waiting.lookup = Lookup::Due;
         }
     }
 
-    /// A repetition of what is under way takes the place of the first: one operation, answered to the newest request.
+    /// Merges a retry with the same change if it is queued or in flight. Only the newest request gets the result.
     fn joins(&mut self, ctx: &mut Ctx<'_>, id: u64, origin: Origin, change: &Change) -> bool {
         let superseded = || Refusal::NotServing { reason: "repeated by a later request".into() };
-        // A mark stands for a change that was made before.
+        // A mark stands in for a change that was already applied.
         let same = |other: &Change| other == change || *other == Change::Mark;
         if let Some(op) = self.index.get(&origin.key()).and_then(|count| self.ops.get_mut(count))
             && same(&op.change)
@@ -204,10 +204,11 @@ impl Primary {
         false
     }
 
-    /// A session sends a change only after those that it overlaps were answered: one with a lower sequence that comes later is a late
-    /// copy, whatever the floor (which a slow change to another chunk may keep low), and must not undo what came after it.
+    /// Refuses delayed duplicates. A session sends a change only after all overlapping ones were answered, so an
+    /// overlapping change that arrives later with a lower sequence is a duplicate and must not undo its successor. The
+    /// floor does not catch this, because a slow change to another chunk can keep it low.
     ///
-    /// Only this epoch need be remembered: what was sent before a change that names this epoch names no later one.
+    /// Remembering this epoch suffices: a request sent before one that names this epoch cannot name a later epoch.
     fn in_session_order(&mut self, ctx: &mut Ctx<'_>, origin: Origin, span: Span) -> Result<(), Refusal> {
         let Origin { session, sequence, .. } = origin;
         let known = self.sessions.entry(session).or_default();
@@ -257,7 +258,7 @@ impl Primary {
         self.pump(base, ctx);
     }
 
-    /// Starts what need not wait any longer.
+    /// Starts the queued requests that can proceed.
     pub(crate) fn pump(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         if !self.is_serving() || (self.waiting.is_empty() && self.waiting_reads.is_empty()) {
             return;
@@ -292,7 +293,7 @@ impl Primary {
         }
     }
 
-    /// Asks the disk whether a waiting change was made under an earlier primary, if that is to be known.
+    /// Starts the disk lookup for a queued change, if one is due.
     fn look_up(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, at: usize) {
         let waiting = &mut self.waiting[at];
         let Wanted::Change(change, _) = &waiting.wanted else { return };
@@ -303,13 +304,13 @@ impl Primary {
         base.local(ctx, command, Tag::Contended(session, sequence));
     }
 
-    /// Why nothing may be acknowledged to clients, if so: too few members would hold it.
+    /// Returns the refusal for clients if too few members are in sync to acknowledge anything.
     pub(crate) fn too_few(&self, base: &Base, ctx: &Ctx<'_>) -> Option<Refusal> {
         let few = base.view.in_sync.len() < ctx.map.min_in_sync as usize;
         few.then(|| Refusal::NotServing { reason: self.reason(base, ctx) })
     }
 
-    /// The window and the view allow another number.
+    /// Whether the window and the view allow another operation.
     pub(crate) fn may_number(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         let limits = &ctx.config.limits;
         base.view.in_sync.len() >= ctx.map.min_in_sync as usize
@@ -322,12 +323,12 @@ impl Primary {
         ctx.book.low.contains(&base.me.disk) || self.counted(base, ctx.config.mutations).iter().any(low)
     }
 
-    /// A primary that may acknowledge alone has no peer to refuse it: it goes on only near the metadata leader.
+    /// Whether a primary without peers must pause. No peer can refuse it, so it needs recent contact with the leader.
     pub(crate) fn solo_stopped(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         self.counted(base, ctx.config.mutations).is_empty() && !ctx.leader_near()
     }
 
-    /// Tells those who waited too long.
+    /// Refuses requests that waited too long.
     pub(crate) fn expire(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let reason = self.reason(base, ctx);
         let mut late = Vec::new();
@@ -353,12 +354,11 @@ impl Primary {
         }
     }
 
-    /// Bytes of what waits.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.waiting.iter().map(Waiting::bytes).sum()
     }
 
-    /// Why something waits, for people.
+    /// A human-readable reason why requests are waiting.
     pub(crate) fn reason(&self, base: &Base, ctx: &Ctx<'_>) -> String {
         let (have, need) = (base.view.in_sync.len(), ctx.map.min_in_sync);
         match self.phase {
@@ -369,14 +369,14 @@ impl Primary {
         }
     }
 
-    /// Refuses what has no number: its epoch is over.
+    /// Refuses all unnumbered requests because their epoch has ended.
     pub(crate) fn refuse_unnumbered(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let asked = holdfast_types::Epoch(base.view.epoch.0.saturating_sub(1));
         let refusal = Refusal::WrongEpoch { asked, current: base.view.epoch, version: ctx.map.version };
         self.refuse_all_unnumbered(ctx, &refusal);
     }
 
-    /// Refuses what has no number, for any reason.
+    /// Refuses all unnumbered requests with `refusal`.
     pub(crate) fn refuse_all_unnumbered(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
         for waiting in std::mem::take(&mut self.waiting).into_iter().chain(std::mem::take(&mut self.waiting_reads)) {
             ctx.book.bytes -= waiting.bytes();
@@ -385,7 +385,7 @@ impl Primary {
         self.refuse_reads(ctx, refusal);
     }
 
-    /// Refuses what sessions that are over still wait for.
+    /// Refuses the waiting requests of ended sessions.
     pub(crate) fn refuse_ended(&mut self, ctx: &mut Ctx<'_>) {
         let map = ctx.map;
         let mut ended = Vec::new();
@@ -410,7 +410,7 @@ impl Primary {
         }
     }
 
-    /// The client gave up: what has no number is dropped.
+    /// Handles a cancellation. The request is dropped unless it already has a number.
     pub(crate) fn cancelled(&mut self, ctx: &mut Ctx<'_>, id: u64) {
         for queue in [&mut self.waiting, &mut self.waiting_reads] {
             if let Some(at) = queue.iter().position(|waiting| waiting.id == id)

@@ -1,11 +1,13 @@
-//! While members are made identical, a chunk that this primary cannot read is taken from another member as that one has it.
+//! Adoption: during reconciliation, the primary replaces a chunk that it cannot read with another member's copy.
 //!
-//! The block was changed in part by an operation that is not settled: this disk could not make the change, another could, and so has other
-//! bytes than those that this disk lost. While reconciling any member's copy of what is not settled is as good as the primary's, if it is
-//! taken whole: every member in sync holds all that is settled, nothing is numbered meanwhile, and half of an operation would be none.
+//! This is needed when an unsettled operation changed part of a damaged block. The local disk could not apply it but
+//! another member could, so that member no longer has the bytes that the local disk lost. During reconciliation any
+//! member's copy is as good as the primary's, because every in-sync member holds all settled operations and nothing is
+//! being numbered. The chunk must be taken whole, or it could contain half of an operation.
 //!
-//! Then reconciling begins anew. Copies of the chunk may have been on their way, and a member that says nothing of it has the new bytes; and
-//! nobody knows which of the open operations on the chunk are in what was taken, so whoever asked for one has to ask again.
+//! Reconciliation then restarts, because copies of the chunk may have been in flight, and a member that reported no
+//! difference must also get the new bytes. It is unknown which pending operations the adopted chunk contains, so their
+//! clients must retry.
 
 use crate::book::Ctx;
 use crate::change::within_chunk;
@@ -20,20 +22,20 @@ use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{Difference, FETCH_BLOCKS_MAX, GroupBody};
 use std::collections::BTreeSet;
 
-/// Chunks that are taken over, one after the other.
+/// Adoption state. One chunk is adopted at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Adoptions {
     open: Option<Adoption>,
-    /// Whose copy of which chunk could not be had; when nobody is left, all are asked anew: they may have been silent for a while.
+    /// Members that failed to supply a chunk. Once none is left, all are asked again: their silence may be temporary.
     refused: BTreeSet<(ChunkKey, MemberId)>,
 }
 
-/// A chunk that is being taken over.
+/// The adoption in progress.
 #[derive(Debug)]
 struct Adoption {
     from: MemberId,
     theirs: Difference,
-    /// Blocks that have come, in order.
+    /// Blocks received so far, in order.
     blocks: Vec<Bytes>,
     id: u64,
     asked_at: Instant,
@@ -41,20 +43,20 @@ struct Adoption {
 }
 
 impl Adoptions {
-    /// What is under way is over.
+    /// Abandons the adoption in progress.
     pub(crate) fn end(&mut self) {
         self.open = None;
     }
 }
 
 impl Primary {
-    /// Begins, if a member has told what it has. Says whether it did.
+    /// Starts to adopt a chunk if a member has reported its copy. Returns whether an adoption is in progress.
     pub(crate) fn adopt(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> bool {
         if !matches!(self.phase, Phase::Repairing) {
             return false;
         }
         if self.adoptions.open.is_some() {
-            return true; // One after the other: this one is found again.
+            return true; // One at a time. This chunk will be found again.
         }
         let refused = &self.adoptions.refused;
         let may_offer = |member: &MemberId| base.view.in_sync.contains(member) && !refused.contains(&(chunk, *member));
@@ -74,7 +76,7 @@ impl Primary {
         true
     }
 
-    /// Asks for the next blocks, or takes over what has come.
+    /// Requests the next blocks, or applies the chunk once all have arrived.
     fn ask_adoption(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let Some(Adoption { from, theirs, blocks, id, .. }) = &self.adoptions.open else { return };
         let (chunk, length) = (theirs.chunk, theirs.length as usize);
@@ -98,14 +100,14 @@ impl Primary {
         for op in self.ops.values_mut().filter(|op| op.span.touches(chunk)) {
             op.failed = Some(Refusal::NotServing { reason: "done or not: a block of it was damaged".into() });
         }
-        // Above all that any member knows to be settled: a successor that takes over half-way looks at the chunk again.
+        // Above every member's settled number, so a successor that takes over midway compares the chunk again.
         let number = base.number(OpCount(self.next_count.0 - 1));
         let (group, settled) = (base.group, base.settled);
         let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
         base.apply(ctx, op, Tag::Adopt(chunk));
     }
 
-    /// Blocks have come.
+    /// Handles fetched blocks.
     pub(crate) fn adopt_fetched(
         &mut self,
         base: &mut Base,
@@ -133,14 +135,14 @@ impl Primary {
         self.ask_adoption(base, ctx);
     }
 
-    /// That member's copy cannot be had: the next one is asked when the chunk is found again, which it is as long as it cannot be read.
+    /// Gives up on this member's copy. The unreadable chunk is found again, and the next member is asked then.
     fn cannot_adopt(&mut self) {
         if let Some(Adoption { from, theirs, .. }) = self.adoptions.open.take() {
             self.adoptions.refused.insert((theirs.chunk, from));
         }
     }
 
-    /// This disk has taken it over.
+    /// Handles the result of applying the adopted chunk.
     pub(crate) fn adopted(
         &mut self,
         base: &mut Base,
@@ -155,11 +157,11 @@ impl Primary {
         }
     }
 
-    /// Asks again, and gives up a member that is silent.
+    /// Resends the fetch, or gives up on a silent member.
     pub(crate) fn tick_adoption(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let Some(adoption) = &mut self.adoptions.open else { return };
         if base.has(Tag::Adopt(adoption.theirs.chunk)) {
-            return; // This disk has it: what comes of it is told.
+            return; // The apply is in flight and will report its result.
         }
         if ctx.now.since(adoption.since) >= ctx.config.limits.member_patience {
             self.cannot_adopt();

@@ -1,4 +1,6 @@
-//! What a group's state machine knows whatever its role: who it is, in which view, and what its disk is doing.
+//! The state of a group that all roles share: its identity, its view and its disk commands in flight.
+//!
+//! An *era* is a period in one role with one set of streams. It ends with a new epoch or, on a member, a new stream.
 
 use crate::book::Ctx;
 use crate::group::checkup::Checkups;
@@ -17,15 +19,15 @@ pub(crate) enum Tag {
     Own(OpCount),
     /// An item of the stream that this member receives.
     Item(u64),
-    /// An `Apply` of an era that is over: it is only waited for.
+    /// An `Apply` from an earlier era. Only its completion matters.
     Old,
     /// A client's read.
     Read(u64),
-    /// Whether a session's change was made under an earlier primary.
+    /// A lookup: whether an earlier primary applied a session's change.
     Contended(SessionId, Sequence),
-    /// What changed here, for this primary's own reconciling.
+    /// The locally changed keys, for this primary's reconciliation.
     OwnChanges,
-    /// What changed here, for a report.
+    /// The locally changed keys, for a report to the primary.
     ReportChanges,
     /// Chunks to be compared with a member's.
     RepairList(MemberId),
@@ -33,13 +35,13 @@ pub(crate) enum Tag {
     CopySums(MemberId, ChunkKey),
     /// Bytes of a chunk to be copied to a member: the run at this offset.
     CopyRead(MemberId, ChunkKey, u32),
-    /// Chunks of a copy that nobody needs.
+    /// Listing chunks of a replica that is being discarded.
     DiscardList,
-    /// A chunk that is read whole.
+    /// Verifying a whole chunk.
     Check(ChunkKey),
-    /// Blocks that are put right.
+    /// Rewriting damaged blocks.
     Mend(ChunkKey),
-    /// A chunk that is taken over from another member.
+    /// Applying a chunk adopted from another member.
     Adopt(ChunkKey),
     /// Blocks for another member.
     Fetch(MemberId, u64, ChunkKey),
@@ -72,20 +74,20 @@ impl Tag {
     }
 }
 
-/// See the module.
+/// Group state that does not depend on the role.
 #[derive(Debug)]
 pub(crate) struct Base {
     pub(crate) group: GroupId,
-    /// This disk in its present life.
+    /// This disk in its current incarnation.
     pub(crate) me: MemberId,
-    /// The view that it is in, as of the map; `epoch` 0 before the first.
+    /// The current view from the map. Its `epoch` is 0 before the first one.
     pub(crate) view: View,
     /// The greatest number given to the store.
     pub(crate) last: OpNumber,
-    /// Every number up to here is held by every member in sync, as far as is known here.
+    /// Every in-sync member is known to hold all operations up to this number.
     pub(crate) settled: OpNumber,
     tickets: BTreeMap<Ticket, Tag>,
-    /// `Apply`s under way, of this era and of older ones.
+    /// `Apply`s in flight, from this era and earlier ones.
     pub(crate) applying: usize,
     pub(crate) checkups: Checkups,
     pub(crate) exam: Option<Exam>,
@@ -104,7 +106,7 @@ impl Base {
         self.tickets.insert(ticket, tag);
     }
 
-    /// Gives a change to the disk. Numbers never go back.
+    /// Submits a change to the disk. Numbers never decrease.
     pub(crate) fn apply(&mut self, ctx: &mut Ctx<'_>, mut op: LocalOp, tag: Tag) {
         assert!(tag.is_apply(), "{tag:?} is no change");
         op.number = op.number.max(self.last);
@@ -113,7 +115,7 @@ impl Base {
         self.local(ctx, LocalCommand::Apply(op), tag);
     }
 
-    /// What a finished command was for; `None` if nobody wants to know any more.
+    /// Returns the tag of a finished command, or `None` if the command was abandoned.
     pub(crate) fn finished(&mut self, ticket: Ticket) -> Option<Tag> {
         let tag = self.tickets.remove(&ticket)?;
         if tag.is_apply() {
@@ -123,7 +125,7 @@ impl Base {
         Some(tag)
     }
 
-    /// An era ends: its changes are only waited for, its other commands forgotten.
+    /// Ends the era: its changes in flight become [`Tag::Old`], and its other commands are abandoned.
     pub(crate) fn end_era(&mut self) {
         self.tickets.retain(|_, tag| {
             let keep = tag.is_apply();
@@ -135,12 +137,12 @@ impl Base {
         self.exam = None;
     }
 
-    /// A command of this kind is under way.
+    /// Whether a command with this tag is in flight.
     pub(crate) fn has(&self, which: Tag) -> bool {
         self.tickets.values().any(|tag| *tag == which)
     }
 
-    /// Forgets one kind of command.
+    /// Abandons the matching commands, except changes.
     pub(crate) fn forget(&mut self, which: impl Fn(Tag) -> bool) {
         self.tickets.retain(|_, tag| tag.is_apply() || !which(*tag));
     }
@@ -159,7 +161,7 @@ impl Base {
         ctx.effects.push(crate::Effect::SendPeer { to: to.node, message, payload });
     }
 
-    /// The number of the count in this epoch.
+    /// Combines `count` with the current epoch.
     pub(crate) fn number(&self, count: OpCount) -> OpNumber {
         OpNumber { epoch: self.view.epoch, count }
     }

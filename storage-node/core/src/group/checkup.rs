@@ -1,16 +1,16 @@
-//! A chunk of this disk is read whole, and its damaged blocks are put right with what another member has.
+//! Verifies a local chunk, and repairs its damaged blocks from other members.
 //!
 //! ```text
 //! Reading ──all sound──────────────────────────────────────────────────────────▶ examined
 //!    ▲ └──blocks are bad──▶ Asking a member ──it has some──▶ Placing ──more are wanted──▶ Asking it again
 //!    │                         │ it has none, or is silent     │
-//!    │                         └──▶ the next one; nobody is left: examined, with blocks left
+//!    │                         └──▶ the next one; none is left: examined, with blocks left
 //!    └─────all are placed──────────────────────────────────────┘
 //! ```
-//! * Whatever the role. Nobody leaves the view for it, and nothing is held: the store knows what each block should be (its sum), and takes
-//!   only that ([`Change::Mend`]). So it does not matter which member the bytes come from, nor how old its word is, nor what is numbered
-//!   meanwhile: bytes that are not those that were written there last do not land.
-//! * Members in sync are asked first. A syncing one may have the block as well, and be the only one that has.
+//! * This runs in any role, without a view change and without holding the chunk. The store accepts a block only if it
+//!   matches the stored checksum ([`Change::Mend`]), so only the bytes last written there can land. The source, the age
+//!   of its reply and concurrent operations therefore do not matter.
+//! * In-sync members are asked first. Syncing members follow, because one of them may have the only good copy.
 
 use crate::book::Ctx;
 use crate::group::base::{Base, Tag};
@@ -22,15 +22,15 @@ use holdfast_types::{ChunkKey, Instant, MemberId};
 use holdfast_wire::group::{FETCH_BLOCKS_MAX, GroupBody};
 use std::collections::BTreeMap;
 
-/// A chunk is read so often at the most before it is given up for now.
+/// Most reads of a chunk in one checkup.
 const LOOKS_MAX: u32 = 4;
 
-/// Chunks that are read.
+/// The checkups in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Checkups {
     open: BTreeMap<ChunkKey, Checkup>,
     next_id: u64,
-    /// Chunks with blocks that nobody had, and when that was found.
+    /// Chunks with blocks that no member could supply, and when that was found.
     failed: BTreeMap<ChunkKey, Instant>,
 }
 
@@ -38,15 +38,15 @@ pub(crate) struct Checkups {
 struct Checkup {
     stage: Stage,
     looks: u32,
-    /// Blocks found bad at the first look.
+    /// Bad blocks found by the first read.
     bad: u32,
     /// Blocks that are still wanted, and their sums.
     wanted: Vec<(u32, u32)>,
-    /// Who was not asked yet; the next one last.
+    /// Members not asked yet, with the next one last.
     sources: Vec<MemberId>,
-    /// One of those that were asked said nothing.
+    /// A member that was asked did not reply.
     silent: bool,
-    /// What was found, of the last look.
+    /// Result of the latest read.
     found: Option<Checked>,
     bytes: u64,
 }
@@ -58,11 +58,11 @@ enum Stage {
     Placing { source: MemberId },
 }
 
-/// What came of it.
+/// The result of a checkup.
 #[derive(Debug)]
 pub(crate) struct Examined {
     pub(crate) chunk: ChunkKey,
-    /// Blocks that were bad, and those that still are.
+    /// Number of bad blocks found. `left` lists those that are still bad.
     pub(crate) bad: u32,
     pub(crate) left: Vec<u32>,
     /// A member that may have them did not answer.
@@ -82,23 +82,23 @@ impl Checkups {
         self.open.is_empty()
     }
 
-    /// Names the next question for blocks.
+    /// Allocates the id of the next fetch.
     pub(crate) fn next_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// Blocks of it were found to be nowhere, and not long ago.
+    /// Whether a repair of this chunk failed recently.
     pub(crate) fn failed_lately(&self, chunk: ChunkKey, ctx: &Ctx<'_>) -> bool {
         self.failed.get(&chunk).is_some_and(|at| ctx.now.since(*at) < ctx.config.limits.ask_again)
     }
 
-    /// Blocks were found to be nowhere.
+    /// Whether a repair of any chunk failed recently.
     pub(crate) fn some_failed(&self) -> bool {
         !self.failed.is_empty()
     }
 
-    /// The era ends, and with it what was asked.
+    /// Abandons all checkups at the end of an era.
     pub(crate) fn clear(&mut self) {
         self.open.clear();
         self.failed.clear();
@@ -106,7 +106,7 @@ impl Checkups {
 }
 
 impl Base {
-    /// Reads a chunk, unless that is being done.
+    /// Starts to verify a chunk, unless that is in progress.
     pub(crate) fn check(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
         if self.checkups.is_open(chunk) {
             return;
@@ -128,7 +128,7 @@ impl Base {
         self.local(ctx, LocalCommand::Check { group: self.group, chunk }, Tag::Check(chunk));
     }
 
-    /// The disk has read a chunk.
+    /// Handles the result of verifying a chunk.
     pub(crate) fn checked(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -140,7 +140,7 @@ impl Base {
         let found = match result {
             Ok(LocalOutcome::Checked { found }) => found,
             Ok(other) => unreachable!("a check ended in {other:?}"),
-            // A failed disk says nothing more at all.
+            // A failed disk never gets here: its results are dropped.
             Err(_) => None,
         };
         let read = found.as_ref().map_or(0, |found| found.bytes);
@@ -157,7 +157,7 @@ impl Base {
         self.ask_next(ctx, chunk)
     }
 
-    /// Asks the next member for blocks; with nobody left that is the end.
+    /// Asks the next member for blocks, or ends the checkup if none is left.
     fn ask_next(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Examined> {
         let checkup = self.checkups.open.get_mut(&chunk)?;
         match checkup.sources.pop() {
@@ -177,7 +177,7 @@ impl Base {
         self.send(ctx, source, body, Bytes::new());
     }
 
-    /// A member's blocks.
+    /// Handles blocks fetched from a member.
     pub(crate) fn fetched(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -215,14 +215,14 @@ impl Base {
         None
     }
 
-    /// The disk has placed blocks.
+    /// Continues after the disk has written repaired blocks.
     pub(crate) fn placed(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
         let Some(checkup) = self.checkups.open.get(&chunk) else { return };
         let Stage::Placing { source } = checkup.stage else { return };
         if checkup.wanted.is_empty() {
             self.look(ctx, chunk);
         } else {
-            // It had some; it may have others.
+            // This member had some of the blocks, so it may have the rest.
             self.ask(ctx, chunk, source);
         }
     }
@@ -238,7 +238,7 @@ impl Base {
         Some(Examined { chunk, bad: bad.max(left.len() as u32), left, unsure, bytes, found })
     }
 
-    /// Asks again, and somebody else after a while.
+    /// Resends fetches, and moves on to the next member after a timeout.
     pub(crate) fn tick_checkups(&mut self, ctx: &mut Ctx<'_>) -> Vec<Examined> {
         let limits = &ctx.config.limits;
         let (resend, patience) = (limits.resend, limits.ask_again);
@@ -263,7 +263,7 @@ impl Base {
         given_up.into_iter().filter_map(|chunk| self.ask_next(ctx, chunk)).collect()
     }
 
-    /// Another member's blocks are damaged.
+    /// Reads blocks for a member whose own are damaged.
     pub(crate) fn fetch(&mut self, ctx: &mut Ctx<'_>, from: MemberId, id: u64, chunk: ChunkKey, blocks: Vec<u32>) {
         if blocks.len() <= FETCH_BLOCKS_MAX && !self.has(Tag::Fetch(from, id, chunk)) {
             let command = LocalCommand::Blocks { group: self.group, chunk, blocks };
@@ -271,7 +271,7 @@ impl Base {
         }
     }
 
-    /// The disk has looked for them.
+    /// Sends the blocks that were read for a fetch.
     pub(crate) fn answer_fetch(
         &self,
         ctx: &mut Ctx<'_>,

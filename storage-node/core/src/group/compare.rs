@@ -1,4 +1,4 @@
-//! The member's half of a comparison: lists the same keys, names what differs, with block sums.
+//! The member's side of a comparison: lists the same key range and reports the differing chunks with their checksums.
 
 use crate::book::Ctx;
 use crate::group::base::{Base, Tag};
@@ -9,25 +9,25 @@ use holdfast_types::ChunkKey;
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Own chunks looked at in one comparison; with more, only the keys up to the last are answered.
+/// Most local chunks in one comparison. If there are more, the reply covers only the keys up to the last one listed.
 const LISTED_MAX: usize = 2 * COMPARE_CHUNKS_MAX;
 
-/// A comparison under way.
+/// A comparison in progress.
 #[derive(Debug)]
 pub(crate) struct Comparison {
     stream: u64,
     id: u64,
     theirs: BTreeMap<ChunkKey, ChunkDigest>,
     through: ChunkKey,
-    /// Chunks whose sums the disk still looks up.
+    /// Chunks whose checksum lookup is in flight.
     summing: BTreeSet<ChunkKey>,
     found: Vec<Difference>,
 }
 
 impl Member {
-    /// The primary asks which chunks differ. A newer question takes the place of an older one.
+    /// Starts a comparison for the primary. A newer request replaces an older one.
     ///
-    /// While the disk still works on what older eras gave it, the question is dropped: it comes again.
+    /// The request is dropped while changes from earlier eras are in flight. The primary resends it.
     pub(crate) fn compare(
         &mut self,
         base: &mut Base,
@@ -74,7 +74,7 @@ impl Member {
                 comparison.summing.insert(chunk.chunk);
             }
         }
-        // What is left of theirs is absent here.
+        // The primary's remaining chunks are absent here.
         let absent = comparison.theirs.keys().filter(|chunk| **chunk <= through);
         let absent =
             absent.map(|chunk| Difference { chunk: *chunk, length: 0, sums: Vec::new(), contenders: Vec::new() });
@@ -100,7 +100,7 @@ impl Member {
         }
         let ChunkSums { length, sums, contenders } = match result {
             Ok(LocalOutcome::Sums { found }) => found.unwrap_or_default(),
-            // Unknown: all of it is to be copied.
+            // The checksums are unknown, so have the whole chunk copied.
             Ok(_) | Err(_) => ChunkSums { length: u32::MAX, ..ChunkSums::default() },
         };
         let contenders = contenders.list().to_vec();

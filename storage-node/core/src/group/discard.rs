@@ -1,18 +1,19 @@
-//! A copy that nobody needs: the group lives on other disks, and what this one holds of it is removed, some chunks at a time.
+//! Discards the local replica of a group that has moved to other disks, a few chunks at a time.
 //!
-//! * Only while the map names this disk neither as a member, in whatever life, nor among those where the group is kept, and names as many
-//!   members in sync as there should be copies. Whoever takes part in a newer view has its map: an older one removes nothing that counts.
-//! * What is removed is removed by changes of an era that is over ([`Tag::Old`]): should the disk become a member again, nothing is
-//!   compared or reported before they are done.
+//! * This happens only while the map lists this disk neither as a member (in any incarnation) nor as a home, and the
+//!   group has its full number of in-sync replicas. A disk that takes part in a newer view has that view's map, so an
+//!   old map never removes data that counts.
+//! * Deletions are tagged [`Tag::Old`]. If the disk becomes a member again, it compares and reports nothing until they
+//!   have finished.
 
 use super::{Group, Role};
 use crate::book::Ctx;
 use crate::group::base::Tag;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
 
-/// Chunks removed between two ticks. By eye: some hundreds a second, in one batch of the disk.
+/// Chunks removed per tick, in one disk batch: a few hundred per second.
 const CHUNKS_AT_ONCE: u32 = 16;
-/// Groups of a node that are removed at the same time.
+/// Groups that a node discards at the same time.
 const GROUPS_AT_ONCE: usize = 2;
 
 impl Group {
@@ -28,7 +29,7 @@ impl Group {
             && view.in_sync.len() >= ctx.map.replicas as usize
     }
 
-    /// Time passed outside of the view. Returns whether the group wants the next tick as well.
+    /// Handles a tick outside the view. Returns whether the group needs the next tick too.
     pub(super) fn discard(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let group = self.base.group;
         if self.discarded || !self.may_discard(ctx) {
@@ -46,12 +47,12 @@ impl Group {
         true
     }
 
-    /// The disk named some chunks of it: they go, if that is still right.
+    /// Deletes the listed chunks, if the map still allows it.
     pub(super) fn discard_listed(&mut self, ctx: &mut Ctx<'_>, result: Result<LocalOutcome, LocalError>) {
         if !self.may_discard(ctx) {
             return;
         }
-        // What cannot be listed is left until the next life.
+        // Chunks that cannot be listed stay until the next restart.
         let chunks = if let Ok(LocalOutcome::Chunks { chunks }) = result { chunks } else { Vec::new() };
         if chunks.is_empty() {
             self.discarded = true;

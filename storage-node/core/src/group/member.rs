@@ -1,8 +1,8 @@
-//! A member that is not primary: takes the stream in order, makes it durable, says so.
+//! A member other than the primary: applies the stream in order and acknowledges what is durable.
 //!
-//! * Items are given to the disk in the order of their positions, without a gap; what comes after a gap is held back, bounded.
-//! * `durable` in what it says covers only what the disk reported durable.
-//! * It reports to a new primary only when its disk has finished all that older eras gave it.
+//! * Items go to the disk in position order, without gaps. Items after a gap wait in a bounded buffer.
+//! * `durable` in its acknowledgements covers only what the disk reported durable.
+//! * It reports to a new primary only after its disk has finished all changes from earlier eras.
 
 use crate::book::Ctx;
 use crate::change;
@@ -33,25 +33,25 @@ pub(crate) struct Arrived {
     pub(crate) change: Option<Change>,
 }
 
-/// See the module.
+/// State of a member other than the primary.
 #[derive(Debug, Default)]
 pub(crate) struct Member {
-    /// When the primary of this epoch last spoke of this member's business, and when it was last told that the member is here.
+    /// When this epoch's primary last sent real traffic. `here_at` is when this member last sent `Here`.
     heard: Option<Instant>,
     here_at: Option<Instant>,
     /// The primary knows that this member is here, and has no stream for it yet.
     told_to_wait: bool,
     /// When it entered the epoch.
     entered: Instant,
-    /// When it last asked for the primary to be taken out.
+    /// When it last requested the primary's eviction.
     reported_at: Option<Instant>,
-    /// The stream that is taken. 0: none yet.
+    /// The current stream, or 0 if there is none yet.
     stream: u64,
     /// Every position up to here was given to the disk.
     received: u64,
     /// Every position up to here is durable.
     durable: u64,
-    /// Given and not counted in `durable`: position, whether it is durable, and the chunk that it changes if it is one.
+    /// Items submitted but not counted in `durable`: position, whether it is durable, and the chunk that it changes.
     given: VecDeque<(u64, bool, Option<ChunkKey>)>,
     held: BTreeMap<u64, Held>,
     /// The disk refused a change: this member cannot go on in this epoch.
@@ -59,11 +59,11 @@ pub(crate) struct Member {
     /// A query that is to be answered.
     query: Option<u64>,
     pub(crate) comparison: Option<Comparison>,
-    /// Damaged blocks that nobody has as they should be here.
+    /// Damaged local blocks that no member could supply.
     hopeless: BTreeSet<(ChunkKey, u32)>,
 }
 
-/// Most of them that are remembered. By eye: the others are found again.
+/// Most entries in `hopeless`. Further blocks are found again later.
 const HOPELESS_MAX: usize = 1024;
 
 impl Member {
@@ -72,13 +72,13 @@ impl Member {
         Self { entered: now, ..Self::default() }
     }
 
-    /// Tells the primary that this member is in the epoch, until it is heard. Returns whether to go on.
+    /// Announces this member to the primary until it responds. Returns whether the next tick is needed.
     pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
         let limits = &ctx.config.limits;
         let syncing = base.view.syncing.contains(&base.me);
         let lost = match self.heard {
             None => true,
-            // A syncing member that was dropped is not spoken to: it says again that it is here.
+            // The primary sends nothing to a syncing member that it dropped, so announce again.
             Some(heard) => syncing && ctx.now.since(heard) >= limits.ask_again,
         };
         let pause = if self.told_to_wait { limits.ask_again } else { limits.resend };
@@ -89,8 +89,8 @@ impl Member {
         lost || syncing || cut_off
     }
 
-    /// Says that the primary is out of reach: its stream is gone for long, or it never spoke in this epoch. Sooner than a primary loses
-    /// its patience: of the two sides of a cut, the one with more members should go on. Returns whether there is something to watch.
+    /// Requests the primary's eviction if its stream has long been lost or it never spoke in this epoch. The timeout is
+    /// shorter than the primary's, so that the larger side of a partition continues. Returns whether to keep watching.
     fn report_primary(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
         let silent = (self.heard.is_none() && !self.told_to_wait).then_some(self.entered);
         let lost = ctx.book.lost.get(&base.view.primary.node).copied();
@@ -106,13 +106,12 @@ impl Member {
         true
     }
 
-    /// Says: I am here.
     pub(crate) fn say_here(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         self.here_at = Some(ctx.now);
         base.send(ctx, base.view.primary, GroupBody::Here, Bytes::new());
     }
 
-    /// The primary of this epoch spoke.
+    /// Records a message from this epoch's primary.
     pub(crate) fn heard(&mut self, base: &mut Base, now: Instant, settled: OpNumber, body: &GroupBody) {
         if matches!(body, GroupBody::Idle { stream: 0, .. }) {
             self.told_to_wait = true;
@@ -122,12 +121,12 @@ impl Member {
         base.settled = base.settled.max(settled);
     }
 
-    /// Whether this is the stream that is taken.
+    /// Whether `stream` is the current stream.
     pub(crate) fn takes(&self, stream: u64) -> bool {
         self.stream == stream
     }
 
-    /// Turns to a newer stream; what older ones gave to the disk is only waited for.
+    /// Switches to a newer stream, which ends the era.
     pub(crate) fn turn_to(&mut self, base: &mut Base, stream: u64) {
         if stream > self.stream {
             self.stream = stream;
@@ -140,11 +139,12 @@ impl Member {
         }
     }
 
-    /// Turns to a stream that does not begin with a query. A member that was in one before was dropped, and everything it has will be compared:
-    /// what it has lost for good it gives up first, as zeros. As long as such a block is bad, each change of a part of it ends the catching
-    /// up before the copy that would replace it has come.
+    /// Switches to a stream that does not begin with a query. A member that had a stream before was dropped, and all
+    /// its chunks will be compared. It first zeroes its unrepairable blocks: otherwise each partial write to such a
+    /// block would abort the resync before the replacing copy arrives.
     ///
-    /// Sound, because a member whose promotion was asked for is never dropped, so that this one is not made in sync before it was compared.
+    /// This is safe because a member whose promotion was requested is never dropped, so this one cannot become in sync
+    /// before the comparison.
     pub(crate) fn join(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, stream: u64) {
         if stream <= self.stream {
             return;
@@ -159,18 +159,18 @@ impl Member {
         }
     }
 
-    /// An item of the stream.
+    /// Handles an item of the stream.
     pub(crate) fn operation(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, item: Arrived) {
         self.join(base, ctx, item.stream);
         if item.stream < self.stream {
             return;
         }
-        // A first item seen in the middle of a stream: a restarted member that thinks it is the one that was there before.
+        // Injected bug: a restarted member joins mid-stream as if it were its previous incarnation.
         if ctx.config.mutations.other_incarnation_accepted && self.received == 0 {
             (self.received, self.durable) = (item.position - 1, item.position - 1);
         }
         let Some(change) = item.change else {
-            // Damaged on the way: as if it had not come.
+            // Damaged in transit: treat it as lost.
             return self.say_persisted(base, ctx, true);
         };
         let next = self.received + 1;
@@ -204,7 +204,7 @@ impl Member {
         let Held { number, origin, change } = item;
         let mutations = ctx.config.mutations;
         if mutations.counts_reused && origin.session != SessionId::NONE && number.count <= base.last.count {
-            // "Seen before": but it was another epoch's operation of that count.
+            // Injected bug: skip it as a duplicate, although that count belonged to another epoch.
             self.given.push_back((position, true, None));
             return self.count_durable(base, ctx);
         }
@@ -236,7 +236,7 @@ impl Member {
         self.count_durable(base, ctx);
     }
 
-    /// A chunk was read whole.
+    /// Records the unrepairable blocks that a checkup left.
     pub(crate) fn examined(&mut self, base: &Base, examined: &Examined) {
         let chunk = examined.chunk;
         self.hopeless.retain(|(of, _)| *of != chunk);
@@ -256,7 +256,7 @@ impl Member {
         }
     }
 
-    /// The primary asks how far we are.
+    /// Answers the primary's request for this member's position.
     pub(crate) fn idle(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, stream: u64, position: u64) {
         if stream == 0 {
             return;
@@ -267,7 +267,7 @@ impl Member {
         }
     }
 
-    /// The disk is nearly full, or no longer.
+    /// Tells the primary that the disk crossed the low-space threshold.
     pub(crate) fn say_space(&self, base: &Base, ctx: &mut Ctx<'_>) {
         if self.stream != 0 {
             self.say_persisted(base, ctx, false);
@@ -284,10 +284,10 @@ impl Member {
         base.send(ctx, base.view.primary, body, Bytes::new());
     }
 
-    /// A new primary asks what may differ here.
+    /// Handles a new primary's query for the keys that may differ here.
     pub(crate) fn query(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, stream: u64) {
         if stream > self.stream {
-            // Not everything is compared on it.
+            // Reconciliation does not compare every chunk, so zeroing these blocks would be unsafe.
             self.hopeless.clear();
         }
         self.turn_to(base, stream);
@@ -297,7 +297,7 @@ impl Member {
         }
     }
 
-    /// Goes on with the report once the disk has finished what it was given before.
+    /// Continues the report once the disk has no changes in flight.
     pub(crate) fn drained(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         if self.query.is_some() && base.applying == 0 && !base.has(Tag::ReportChanges) {
             let command = LocalCommand::ChangesAbove { group: base.group, number: base.settled };
@@ -305,7 +305,7 @@ impl Member {
         }
     }
 
-    /// The store named what it changed.
+    /// Reports the changed keys to the primary.
     pub(crate) fn changes(&mut self, base: &Base, ctx: &mut Ctx<'_>, result: Result<LocalOutcome, LocalError>) {
         let Some(stream) = self.query.take() else { return };
         let changed = match result {
@@ -316,14 +316,14 @@ impl Member {
         base.send(ctx, base.view.primary, body, Bytes::new());
     }
 
-    /// What is given to the disk lies between what is durable and what was received; what is held back lies beyond a gap.
+    /// Invariant: submitted items lie between `durable` and `received`, and buffered items lie beyond a gap.
     pub(crate) fn in_order(&self) -> bool {
         let given = self.given.iter().all(|(at, ..)| *at > self.durable && *at <= self.received);
         let held = self.held.keys().all(|at| *at > self.received + 1);
         self.durable <= self.received && given && held
     }
 
-    /// Takes an operation of an epoch that is over as if it were good (one of the mutations).
+    /// Injected bug: applies and acknowledges an operation from an old epoch.
     pub(crate) fn take_old(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, item: Arrived, from: MemberId) {
         let Arrived { stream, position, number, origin, change } = item;
         let Some(change) = change else { return };
@@ -343,7 +343,7 @@ impl Member {
     }
 }
 
-/// Makes an item of a message.
+/// Decodes a message into a stream item.
 pub(crate) fn arrived(body: GroupBody, payload: Bytes) -> Option<Arrived> {
     match body {
         GroupBody::Operation { stream, position, number, origin, change } => {

@@ -1,12 +1,12 @@
-//! One group on one disk: takes part in at most one view at a time, in the role that the map gives it.
+//! One group on one disk. It takes part in at most one view at a time, in the role that the map gives it.
 //!
 //! ```text
 //! Outside ──listed──▶ Member ──made primary──▶ Primary        any ──disk failed──▶ Failed
 //!    ▲                  │  ▲───another primary───┘  │
 //!    └──not listed──────┴───────────────────────────┘
 //! ```
-//! * It acts only as the incarnation listed in the view of its map, and takes nothing from another epoch or incarnation.
-//! * An epoch is entered once, and never one below.
+//! * It acts only as the incarnation that its view lists, and ignores messages for another epoch or incarnation.
+//! * It enters each epoch at most once, in ascending order.
 
 pub(crate) mod admit;
 pub(crate) mod adopt;
@@ -38,7 +38,7 @@ use primary::{Phase, Primary};
 use reconcile::Report;
 use stream::Ack;
 
-/// What the map makes of it.
+/// This disk's role in the group, according to the map.
 #[derive(Debug)]
 pub(crate) enum Role {
     /// Not in the view.
@@ -47,18 +47,18 @@ pub(crate) enum Role {
     Member(Box<Member>),
     /// The primary.
     Primary(Box<Primary>),
-    /// The disk failed: nothing is said any more.
+    /// The disk failed. The group sends no more messages.
     Failed,
 }
 
-/// See the module.
+/// The state machine of one group on one disk.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) base: Base,
     pub(crate) role: Role,
-    /// Disks seen in sync (for one of the mutations only).
+    /// Members seen in sync. Only an injected bug uses this.
     known: Vec<MemberId>,
-    /// Outside: nothing is left to remove here.
+    /// In `Role::Outside`: the local replica is fully discarded.
     discarded: bool,
 }
 
@@ -68,7 +68,7 @@ impl Group {
         Self { base: Base::new(group, me, last, settled), role: Role::Outside, known: Vec::new(), discarded: false }
     }
 
-    /// Enters the epoch of the map's view, if that is a newer one. `me`: the life in which this disk is listed, if it is.
+    /// Enters the view's epoch if it is newer. `me` is this disk's entry in the view, if it has one.
     pub(crate) fn adopt(&mut self, ctx: &mut Ctx<'_>, view: &View, me: Option<MemberId>) {
         if view.epoch <= self.base.view.epoch || matches!(self.role, Role::Failed) {
             return;
@@ -125,7 +125,7 @@ impl Group {
         Role::Member(member)
     }
 
-    /// Sessions ended: refuses what they still wait for, and notes what the fence waits for.
+    /// Refuses the waiting requests of ended sessions, and fences their pending operations.
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
         if let Role::Primary(primary) = &mut self.role {
             primary.refuse_ended(ctx);
@@ -133,7 +133,7 @@ impl Group {
         }
     }
 
-    /// A request whose session may ask it.
+    /// Handles a request that passed the session checks.
     pub(crate) fn request(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -164,7 +164,7 @@ impl Group {
         }
     }
 
-    /// A message in this group's name, from the node that its sender is on.
+    /// Handles a group message whose sending node is already verified.
     pub(crate) fn peer(&mut self, ctx: &mut Ctx<'_>, message: GroupMessage, payload: Bytes) {
         let GroupMessage { mut from, to, epoch, settled, body, .. } = message;
         let any_life = ctx.config.mutations.other_incarnation_accepted;
@@ -279,7 +279,7 @@ impl Group {
         }
     }
 
-    /// Chunks were read whole, and put right as far as that could be done.
+    /// Handles finished checkups, successful or not.
     fn examined(&mut self, ctx: &mut Ctx<'_>, examined: impl IntoIterator<Item = Examined>) {
         for examined in examined {
             self.base.exam_goes_on(&examined);
@@ -292,7 +292,7 @@ impl Group {
         self.step_exam(ctx);
     }
 
-    /// Goes on with what is read for a scrub.
+    /// Advances the current scrub batch, and reports it when it is complete.
     fn step_exam(&mut self, ctx: &mut Ctx<'_>) {
         let Some((id, through, chunks)) = self.base.step_exam(ctx) else { return };
         let base = &mut self.base;
@@ -319,7 +319,7 @@ impl Group {
         }
     }
 
-    /// A scrub of it could begin, or goes on.
+    /// Returns whether a scrub could start, and the result so far of a running one.
     pub(crate) fn scrub(&self) -> (bool, Option<ScrubResult>) {
         match &self.role {
             Role::Primary(primary) => (primary.is_serving(), primary.run.as_ref().map(|run| run.result)),
@@ -349,7 +349,7 @@ impl Group {
         }
     }
 
-    /// Its primary is on that node.
+    /// Whether this is a member whose primary is on `node`.
     pub(crate) fn follows(&self, node: NodeId) -> bool {
         matches!(self.role, Role::Member(_)) && self.base.view.primary.node == node
     }
@@ -367,7 +367,7 @@ impl Group {
         }
     }
 
-    /// A disk is nearly full, or no longer. The primary refuses what grows meanwhile: it hears of either at once.
+    /// Handles a disk crossing the low-space threshold. The primary is told at once, as it refuses writes meanwhile.
     pub(crate) fn space_changed(&mut self, ctx: &mut Ctx<'_>, disk: DiskId) {
         if let Role::Member(member) = &self.role
             && self.base.me.disk == disk
@@ -386,7 +386,7 @@ impl Group {
     }
 }
 
-/// What a member is told by its primary.
+/// Dispatches a message from the primary.
 fn to_member(member: &mut Member, base: &mut Base, ctx: &mut Ctx<'_>, body: GroupBody, payload: Bytes) {
     match body {
         GroupBody::Operation { .. } => {
@@ -414,7 +414,7 @@ fn to_member(member: &mut Member, base: &mut Base, ctx: &mut Ctx<'_>, body: Grou
     }
 }
 
-/// What a primary is told by its members.
+/// Dispatches a message from a member.
 fn to_primary(primary: &mut Primary, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, body: GroupBody) {
     match body {
         GroupBody::Here => {

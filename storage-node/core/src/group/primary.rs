@@ -1,18 +1,20 @@
-//! The primary of a group in one epoch: numbers operations, and acknowledges what every counted member holds durably.
+//! The primary of a group in one epoch: numbers operations, and acknowledges those durable on every counted member.
 //!
 //! ```text
 //! Draining ──own changes finished──▶ Querying ──all reported──▶ Repairing ──members identical──▶ Serving
-//!     ▲                                                                                            │ own disk refused a change
-//!     └────────────────────────────────────────────────────────────────────────────────────────────┘
+//!     ▲                                                                                            │
+//!     └─────────────────────────────────own disk refused a change──────────────────────────────────┘
 //! ```
-//! * *Counted* members are those in sync, and each syncing one from the moment its promotion is asked for until a map tells.
-//! * `committed`: every operation of this era up to it is durable here and on every counted member. Only then is it acknowledged.
-//! * `settled` follows `committed`, but never enters a new epoch before all that was open in the older ones is durable everywhere again
-//!   (`hold`): otherwise a successor would not look at what members may still differ in.
-//! * A count is given once per epoch, and counts rise across epochs.
-//! * Marks (operations that change nothing) keep "the member with the greatest number holds everything" true where no client writes: one
-//!   follows each reconciliation, one begins each epoch that takes no writes, and one precedes each promotion. The metadata leader relies
-//!   on this to tell a restored copy of a disk from the members that kept their data.
+//! * *Counted* members are the in-sync ones, and each syncing one from its promotion request until a map decides.
+//! * Every operation of this era up to `committed` is durable here and on every counted member. Only then is it
+//!   acknowledged.
+//! * `settled` follows `committed`, but enters a new epoch only once everything pending from older epochs is durable
+//!   everywhere again (`hold`). Otherwise a successor would skip chunks in which members may still differ.
+//! * A count is assigned once per epoch, and counts rise across epochs.
+//! * Marks (operations that change nothing) keep "the member with the greatest number holds everything" true where no
+//!   client writes: one follows each reconciliation, one begins each epoch that takes no writes, and one precedes each
+//!   promotion. The metadata leader relies on this to tell a restored copy of a disk from the members that kept their
+//!   data.
 
 use crate::api::Mutations;
 use crate::book::Ctx;
@@ -31,7 +33,7 @@ use holdfast_types::{ChunkKey, Instant, MapVersion, MemberId, OpCount, OpNumber,
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Where it stands; see the module.
+/// The primary's phase. The module header has the diagram.
 #[derive(Debug)]
 pub(crate) enum Phase {
     /// Waits for this disk's changes of older eras.
@@ -40,69 +42,69 @@ pub(crate) enum Phase {
     Querying(Query),
     /// Makes them identical.
     Repairing,
-    /// Serves.
+    /// Serves clients.
     Serving,
 }
 
-/// An operation with a number that is not committed.
+/// A numbered operation that is not committed yet.
 #[derive(Debug)]
 pub(crate) struct PendingOp {
     pub(crate) number: OpNumber,
     pub(crate) origin: Origin,
     pub(crate) change: Change,
     pub(crate) span: Span,
-    /// Who is told, if anybody still waits.
+    /// The request to answer, if one is still waiting.
     pub(crate) request: Option<u64>,
     /// Durable on this disk.
     pub(crate) local_done: bool,
     /// It was numbered in an older epoch as well, so it may be on the disk already.
     again: bool,
-    /// This disk refused it: nothing of it will be left when that is said.
+    /// The local disk refused it. The refusal is sent only after reconciliation has undone it on the other members.
     pub(crate) failed: Option<Refusal>,
 }
 
-/// See the module.
+/// State of a group's primary.
 #[derive(Debug)]
 pub(crate) struct Primary {
     pub(crate) phase: Phase,
     pub(crate) next_count: OpCount,
     pub(crate) committed: OpCount,
-    /// Settled does not advance before this is committed.
+    /// `settled` does not advance until this count is committed.
     pub(crate) hold: OpCount,
     /// The mark that began this era, if one did.
     era_mark: Option<OpCount>,
     pub(crate) ops: BTreeMap<OpCount, PendingOp>,
-    /// Numbered operations by what a retry would repeat.
+    /// Pending operations by session and sequence, for matching retries.
     pub(crate) index: BTreeMap<(SessionId, Sequence), OpCount>,
     /// Bytes of `ops`.
     pub(crate) window_bytes: usize,
     pub(crate) streams: BTreeMap<MemberId, StreamOut>,
     pub(crate) next_stream: u64,
     pub(crate) repairs: BTreeMap<MemberId, Repair>,
-    /// Chunks that no change may touch while a copy is taken, and by how many copies.
+    /// Chunks that are blocked for changes while they are copied, with the number of copies of each.
     pub(crate) held: BTreeMap<ChunkKey, u32>,
-    /// Members whose promotion was asked for, and when last.
+    /// Members whose promotion was requested, and the time of the last request.
     pub(crate) promoting: BTreeMap<MemberId, Instant>,
-    /// Members whose removal was asked for, and when last.
+    /// Members whose eviction was requested, and the time of the last request.
     pub(crate) evictions: BTreeMap<MemberId, Instant>,
-    /// Members that said they are in this epoch.
+    /// Members that have announced themselves in this epoch.
     pub(crate) here: BTreeSet<MemberId>,
-    /// Listed members that did not say so, and when they were last told of the epoch.
+    /// Listed members that have not, and when they were last told of the epoch.
     pub(crate) nudged: BTreeMap<MemberId, Instant>,
     pub(crate) reads: Reads,
     pub(crate) waiting: VecDeque<Waiting>,
     pub(crate) waiting_reads: VecDeque<Waiting>,
-    /// What is known of each session that asked.
+    /// The floor and recent changes of each session.
     pub(crate) sessions: BTreeMap<SessionId, Known>,
     /// Fences, and the count up to which each waits for operations.
     pub(crate) fences: Vec<(MapVersion, OpCount)>,
-    /// This disk's copy is damaged, and nobody had what it should be: somebody else should be primary.
+    /// The local replica is damaged and could not be repaired, so this primary should step down.
     pub(crate) aside: bool,
-    /// What is taken over while reconciling.
+    /// Chunks adopted from other members during reconciliation.
     pub(crate) adoptions: Adoptions,
-    /// A scrub under way.
+    /// The running scrub.
     pub(crate) run: Option<Run>,
-    /// Disks that were in sync in the view before (for one of the mutations only).
+    /// Members that were in sync in earlier views. Only an injected bug uses this.
     pub(crate) known_before: Vec<MemberId>,
 }
 
@@ -150,15 +152,16 @@ impl Primary {
         base.view.in_sync.iter().copied().filter(|member| *member != base.me)
     }
 
-    /// Every member without which nothing is acknowledged.
+    /// The other members that must hold an operation before it is acknowledged.
     pub(crate) fn counted(&self, base: &Base, mutations: Mutations) -> Vec<MemberId> {
         let promoted = self.promoting.keys().copied().filter(|_| !mutations.promotion_not_counted);
         Self::others(base).chain(promoted).collect()
     }
 
-    /// The next view has the same primary, which was serving: what is open is numbered again, in order, and the group goes on.
+    /// Continues in the next view under the same serving primary, by renumbering the pending operations in order.
     ///
-    /// Why this makes members identical: each of them holds everything committed and some of what is open, and changes are positional.
+    /// This makes the members identical, because each holds all committed operations and some pending ones, and changes
+    /// are positional.
     pub(crate) fn carry_on(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         assert!(self.is_serving(), "only a serving primary carries on");
         self.refuse_unnumbered(base, ctx);
@@ -197,16 +200,16 @@ impl Primary {
         self.era_mark = Some(self.mark(base, ctx));
     }
 
-    /// Whether this disk has yet to record that it serves. Until then no syncing member gets a number of this era, and a view that takes no
-    /// writes answers no read: after a crash the leader could prefer a former member.
+    /// Whether this disk has yet to record that it serves. Until then no syncing member gets a number of this era, and
+    /// a view that takes no writes answers no read: after a crash the leader could prefer a former member.
     pub(crate) fn is_unmarked(&self) -> bool {
         self.era_mark.and_then(|count| self.ops.get(&count)).is_some_and(|op| !op.local_done)
     }
 
-    /// Drops all that is known of members in the era that ends.
+    /// Drops all per-member state at the end of an era.
     pub(crate) fn forget_members(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         if self.is_serving() {
-            // Those in sync in the view that begins were promoted.
+            // Members that are in sync in the new view were promoted, not interrupted.
             let open = self.repairs.iter().filter(|(member, _)| !base.view.in_sync.contains(member));
             ctx.book.counters.resyncs_interrupted += open.count() as u64;
         }
@@ -225,14 +228,14 @@ impl Primary {
         ctx.book.resyncs.remove(&base.group);
     }
 
-    /// A stream to a member that holds all that is committed.
+    /// Opens a stream to a member that holds all committed operations.
     pub(crate) fn open_stream(&mut self, member: MemberId, now: Instant) {
         let id = self.next_stream;
         self.next_stream += 1;
         self.streams.insert(member, StreamOut::new(member, id, self.committed, now));
     }
 
-    /// Gives a change the next number, to the disk and to every stream.
+    /// Numbers a change, and submits it to the disk and to every stream.
     pub(crate) fn sequence(
         &mut self,
         base: &mut Base,
@@ -285,7 +288,8 @@ impl Primary {
             Err(error) => {
                 let uncertain = || Refusal::NotServing { reason: format!("done or not: {error}") };
                 op.failed = Some(if op.again { uncertain() } else { refusal(error) });
-                // The others may have it, this disk has not: they are made like this one, in the same epoch. A damaged block is put right then.
+                // Other members may have applied it. Reconcile them with this disk, in the same epoch. That also
+                // repairs a damaged block.
                 self.reconcile(base, ctx);
                 return;
             }
@@ -294,7 +298,7 @@ impl Primary {
         self.advance(base, ctx);
     }
 
-    /// A member says how far its stream is.
+    /// Handles a member's acknowledgement.
     pub(crate) fn persisted(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, ack: Ack) {
         let Some(out) = self.streams.get_mut(&from).filter(|out| out.id == stream) else { return };
         out.acknowledge(base, ctx, ack);
@@ -302,7 +306,7 @@ impl Primary {
         self.step_repair(base, ctx, from);
     }
 
-    /// Commits what all counted members hold, and does what waited for it.
+    /// Commits the operations that all counted members hold, and resumes the work that waited for them.
     pub(crate) fn advance(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         if !self.is_serving() {
             return;
@@ -311,7 +315,7 @@ impl Primary {
         let awaited = self.repairs.iter().filter(|(_, repair)| repair.is_awaited(ctx.now)).map(|(member, _)| member);
         let held_by = |member| self.streams.get(member).map_or(OpCount(0), |stream| stream.acked_count);
         let through = counted.iter().chain(awaited).map(held_by).min().unwrap_or(OpCount(u64::MAX));
-        // Operations of a view with more members stay what they are, but whoever asked has to ask again.
+        // Operations carried over from a larger view stay applied, but their clients must retry.
         let too_few = self.too_few(base, ctx);
         while let Some(first) = self.ops.first_entry() {
             if *first.key() > through || !first.get().local_done {
@@ -323,7 +327,7 @@ impl Primary {
             self.finish_op(ctx, op, too_few.clone());
         }
         if self.ops.is_empty() {
-            // Counts that were never given away (nothing open): all is committed.
+            // Nothing is pending, so unassigned counts are committed too.
             self.committed = OpCount(self.next_count.0 - 1);
         }
         if self.committed >= self.hold {
@@ -334,7 +338,7 @@ impl Primary {
         self.pump(base, ctx);
     }
 
-    /// Takes an operation off the books and tells who waits.
+    /// Removes an operation from the accounting and answers its request.
     pub(crate) fn finish_op(&mut self, ctx: &mut Ctx<'_>, op: PendingOp, refusal: Option<Refusal>) {
         let bytes = op.change.bytes();
         self.window_bytes -= bytes;
@@ -354,7 +358,7 @@ impl Primary {
         }
     }
 
-    /// Notes that a fence waits for the open operations of sessions that the map no longer lists.
+    /// Registers a fence for the pending operations of sessions that the map no longer lists.
     pub(crate) fn fence(&mut self, ctx: &mut Ctx<'_>) {
         let over = |session: SessionId| {
             session != SessionId::SERVICE && session != SessionId::NONE && ctx.map.session(session).is_none()
@@ -366,7 +370,7 @@ impl Primary {
         self.sessions.retain(|session, _| *session == SessionId::SERVICE || !over(*session));
     }
 
-    /// Fences whose operations are all committed.
+    /// Passes the fences whose operations are all committed.
     pub(crate) fn pass_fences(&mut self, ctx: &mut Ctx<'_>) {
         let committed = self.committed;
         self.fences.retain(|(version, count)| {
@@ -377,7 +381,7 @@ impl Primary {
         });
     }
 
-    /// Another view with another primary: what is open is that one's to decide. Clients ask there.
+    /// Steps down. The next primary decides the pending operations, and clients retry there.
     pub(crate) fn resign(&mut self, base: &Base, ctx: &mut Ctx<'_>, refusal: &Refusal) {
         for (_, op) in std::mem::take(&mut self.ops) {
             self.finish_op(ctx, op, Some(refusal.clone()));
@@ -390,7 +394,7 @@ impl Primary {
     }
 }
 
-/// What the client is told when its group's disk did not do it.
+/// Maps a disk error to the client's refusal.
 pub(crate) fn refusal(error: LocalError) -> Refusal {
     match error {
         LocalError::NoSpace => Refusal::NoSpace,

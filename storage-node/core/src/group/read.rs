@@ -1,12 +1,13 @@
 //! Reads at the primary.
 //!
-//! An answer tells what every later reader will see as well, so before it goes out
-//! * each other counted member has said, after the read arrived, that it is still in this epoch (one round serves many reads): nobody
-//!   else can have acknowledged a newer write; a primary without peers must be near the metadata leader instead. A session
-//!   that has the bytes alone, and has seen this epoch confirmed since it does, need not ask for the round: a newer write would be its own;
-//! * every operation that touches the bytes and was numbered before the disk had read them is committed.
+//! Every later reader must see what a reply shows, so the reply waits for two conditions:
+//! * Each other counted member has confirmed, after the read arrived, that it is still in this epoch, so no other
+//!   primary can have acknowledged a newer write. One round serves many reads. A primary without peers needs recent
+//!   contact with the metadata leader instead. A session with exclusive access may skip the round once it has seen this
+//!   epoch confirmed under that access, because any newer write would be its own.
+//! * Every operation that overlaps the range and was numbered before the disk read finished is committed.
 //!
-//! The disk reads at once, in parallel with both.
+//! The disk read starts at once, in parallel with both.
 
 use crate::book::Ctx;
 use crate::group::admit::{Waiting, Wanted};
@@ -23,16 +24,16 @@ use holdfast_wire::group::GroupBody;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A read that finds a damaged block again after it was put right so often is refused.
+/// Repair attempts after which a read that still finds a damaged block is refused.
 const MENDS_MAX: u32 = 3;
-/// So long a read waits for a member that is away and may have what is damaged here. By eye: a host that starts again is back by then.
+/// How long reads wait for an absent member that may have a damaged block's data. Long enough for a host to reboot.
 const AWAY_MAX: Duration = Duration::from_secs(600);
-/// Who waits asks again much sooner than this.
+/// An entry in `away` expires after this long without a read. Waiting clients retry much sooner.
 const AWAY_FORGOTTEN: Duration = Duration::from_secs(60);
-/// Most chunks of which it is remembered how long that has gone on; reads of others wait. By eye.
+/// Most chunks tracked in `away`. Reads of further chunks keep waiting.
 const AWAY_CHUNKS_MAX: usize = 4096;
 
-/// A read under way.
+/// A read in flight.
 #[derive(Debug)]
 pub(crate) struct ReadOp {
     pub(crate) id: u64,
@@ -40,12 +41,12 @@ pub(crate) struct ReadOp {
     span: Span,
     /// The round that must be confirmed.
     round: u64,
-    /// What the disk is asked.
+    /// The disk command, kept for a retry.
     command: LocalCommand,
-    /// The chunk that is put right first, and how often that was so.
+    /// The chunk whose repair the read waits for. `tries` counts the repairs.
     damaged: Option<ChunkKey>,
     tries: u32,
-    /// What the disk said, and the operation that must be committed.
+    /// The disk's result, and the count that must be committed before the reply.
     outcome: Option<(ChunkAnswer, Bytes, OpCount)>,
     pub(crate) expires: Instant,
 }
@@ -58,17 +59,16 @@ pub(crate) struct Reads {
     started: u64,
     confirmed: u64,
     wanted: u64,
-    /// Who has not confirmed the round that is under way.
+    /// Members that have not confirmed the current round.
     pub(crate) missing: BTreeSet<MemberId>,
-    /// When that round began, and when it was last asked.
+    /// When that round began. `asked_at` is when it was last sent.
     pub(crate) since: Instant,
     asked_at: Instant,
-    /// Chunks with blocks that only members that are away can have: since when that is known, and when it was last seen.
+    /// Chunks with blocks that only absent members can have, and when that was first and last seen.
     away: BTreeMap<ChunkKey, (Instant, Instant)>,
 }
 
 impl Primary {
-    /// Starts a read.
     pub(crate) fn start_read(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
         let Wanted::Read { op, alone } = waiting.wanted else { return };
         let group = base.group;
@@ -105,7 +105,7 @@ impl Primary {
         };
         self.reads.next += 1;
         let key = self.reads.next;
-        // Whoever has the bytes alone knows what it wrote, and in which epoch.
+        // A session with exclusive access knows what it wrote, and in which epoch.
         let round = if alone { 0 } else { self.reads.started + 1 };
         self.reads.wanted = self.reads.wanted.max(round);
         let (id, session, expires) = (waiting.id, waiting.origin.session, waiting.expires);
@@ -137,7 +137,7 @@ impl Primary {
         }
     }
 
-    /// Asks again.
+    /// Resends an unconfirmed round.
     pub(crate) fn tick_rounds(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         if !self.reads.missing.is_empty() && ctx.now.since(self.reads.asked_at) >= ctx.config.limits.resend {
             self.ask_round(base, ctx);
@@ -145,7 +145,7 @@ impl Primary {
         self.poll_reads(base, ctx);
     }
 
-    /// A member is still in this epoch.
+    /// Records a member's confirmation that it is still in this epoch.
     pub(crate) fn confirmed(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, round: u64) {
         if round != self.reads.started || !self.reads.missing.remove(&from) || !self.reads.missing.is_empty() {
             return;
@@ -157,7 +157,7 @@ impl Primary {
         self.poll_reads(base, ctx);
     }
 
-    /// The disk has read.
+    /// Handles the result of a disk read.
     pub(crate) fn read_done(
         &mut self,
         base: &mut Base,
@@ -169,7 +169,7 @@ impl Primary {
         if let (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. }) = (&result, &read.command)
             && read.tries < MENDS_MAX
         {
-            // Another member has it. Whoever asked waits, and learns nothing of it.
+            // Repair the block from another member. The client only sees a delay.
             let chunk = *chunk;
             read.tries += 1;
             read.damaged = Some(chunk);
@@ -198,7 +198,7 @@ impl Primary {
         self.poll_reads(base, ctx);
     }
 
-    /// A chunk was put right, or could not be: reads that waited for that are made again, unless it is in vain.
+    /// Handles a finished checkup: retries the reads that waited for it, and refuses those whose blocks are still bad.
     pub(crate) fn examined(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, examined: &Examined) {
         let (chunk, sound) = (examined.chunk, examined.left.is_empty());
         let worth_waiting = self.worth_waiting(base, ctx, examined);
@@ -231,8 +231,8 @@ impl Primary {
         self.tick_repairs(base, ctx);
     }
 
-    /// Blocks are left that nobody here has. Whoever is away, or does not answer, may have them, and is waited for; not for ever, as it may
-    /// never come back.
+    /// Whether clients should retry a read of unrepaired blocks, because an absent or silent member may have them. The
+    /// wait is bounded, since that member may never return.
     fn worth_waiting(&mut self, base: &Base, ctx: &Ctx<'_>, examined: &Examined) -> bool {
         let some_away = examined.unsure || base.view.members().count() < ctx.map.replicas as usize;
         let away = &mut self.reads.away;
@@ -240,7 +240,7 @@ impl Primary {
             away.remove(&examined.chunk);
             return false;
         }
-        // Nobody has asked for it for a while: what was found then is over.
+        // Forget chunks that have not been read for a while.
         away.retain(|_, (_, seen)| ctx.now.since(*seen) < AWAY_FORGOTTEN);
         if away.len() >= AWAY_CHUNKS_MAX && !away.contains_key(&examined.chunk) {
             return true;
@@ -250,7 +250,7 @@ impl Primary {
         ctx.now.since(*since) < AWAY_MAX
     }
 
-    /// Answers the reads that nothing holds back any more.
+    /// Answers the reads whose round is confirmed and whose overlapping operations are committed.
     pub(crate) fn poll_reads(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         if self.reads.open.is_empty() || !self.is_serving() || self.solo_stopped(base, ctx) {
             return;
@@ -273,7 +273,7 @@ impl Primary {
         });
     }
 
-    /// Refuses all reads that are under way.
+    /// Refuses all reads in flight.
     pub(crate) fn refuse_reads(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
         for (_, read) in std::mem::take(&mut self.reads.open) {
             ctx.refuse(read.id, refusal.clone());

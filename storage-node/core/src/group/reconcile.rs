@@ -1,12 +1,12 @@
-//! After a view change: members become identical before the group serves.
+//! Reconciliation: makes the members identical after a view change, before the group serves.
 //!
-//! Every member in sync holds every settled operation, so members can differ only in chunks that one of them changed by a number above
-//! the greatest number any of them knows to be settled. Each names what it changed above its *own* settled number, which is a superset.
-//! The primary's copy of all those chunks becomes everybody's, whichever it is: nothing settled is at stake, and an operation that was
-//! open may happen or not. This trusts each member in sync to have kept its data. After a restart of all members the metadata leader
-//! checks that before it lists them.
+//! Every in-sync member holds every settled operation, so members can differ only in chunks that one of them changed
+//! above the highest settled number that any of them knows. Each reports its changes above its *own* settled number,
+//! which is a superset. The primary then copies its version of those chunks to all members. Any version would do: no
+//! settled operation is at stake, and a pending one may take effect or not. This trusts each in-sync member to have
+//! kept its data. After a restart of all members, the metadata leader checks that before it lists them.
 //!
-//! Settled stays where it was until all that is done. A successor that takes over half-way finds the same chunks named again.
+//! `settled` does not advance until this is done, so a successor that takes over midway gets the same chunks reported.
 
 use crate::book::Ctx;
 use crate::group::base::{Base, Tag};
@@ -20,13 +20,13 @@ use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::GroupBody;
 use std::collections::BTreeMap;
 
-/// What is being asked, and what was answered.
+/// The query for changed keys, and the reports received so far.
 #[derive(Debug)]
 pub(crate) struct Query {
-    /// Streams below this one are over; the reports bear it.
+    /// The new stream id, which the reports carry. It ends all older streams.
     pub(crate) stream: u64,
     pub(crate) reports: BTreeMap<MemberId, Report>,
-    /// What this disk changed itself.
+    /// The keys that the local disk changed.
     own: Option<Vec<KeyRange>>,
     asked_at: Instant,
     /// When it was first asked.
@@ -42,7 +42,7 @@ pub(crate) struct Report {
 }
 
 impl Primary {
-    /// Begins, or begins again. Operations that have a number keep it and are answered at the end.
+    /// Starts or restarts reconciliation. Numbered operations keep their numbers and are answered at the end.
     pub(crate) fn reconcile(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         base.forget(|_| true);
         base.checkups.clear();
@@ -53,14 +53,14 @@ impl Primary {
         let promoting = std::mem::take(&mut self.promoting);
         self.forget_members(base, ctx);
         if !ctx.config.mutations.promotion_not_counted {
-            // The epoch goes on, so a promotion that was asked for may still be granted: those members are made identical, too.
+            // The epoch continues, so a requested promotion may still be granted. Reconcile those members too.
             self.promoting = promoting;
         }
         self.phase = Phase::Draining;
         self.drained(base, ctx);
     }
 
-    /// Goes on once this disk has finished what it was given before.
+    /// Sends the query once the disk has no changes in flight.
     pub(crate) fn drained(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let Phase::Draining = self.phase else { return };
         if base.applying > 0 {
@@ -77,7 +77,7 @@ impl Primary {
         base.local(ctx, command, Tag::OwnChanges);
     }
 
-    /// Asks those who did not report again.
+    /// Resends the query to members that have not reported.
     pub(crate) fn tick_query(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let counted = self.counted(base, ctx.config.mutations);
         let Phase::Querying(query) = &mut self.phase else { return };
@@ -90,7 +90,7 @@ impl Primary {
         }
     }
 
-    /// What this disk changed is known.
+    /// Records the keys that the local disk changed.
     pub(crate) fn own_changes(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, result: Result<LocalOutcome, LocalError>) {
         let Phase::Querying(query) = &mut self.phase else { return };
         query.own = Some(match result {
@@ -166,7 +166,7 @@ impl Primary {
     }
 }
 
-/// The same keys in as few ranges, in order.
+/// Sorts the ranges and merges those that overlap.
 fn merged(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     ranges.sort_unstable();
     let mut out: Vec<KeyRange> = Vec::with_capacity(ranges.len());

@@ -1,17 +1,18 @@
-//! Making one member's chunks equal to the primary's: after a view change for a few chunks, in a resync for all.
+//! Makes one member's chunks equal to the primary's: a few after a view change, all of them in a resync.
 //!
 //! ```text
-//! list a batch here ──▶ Compare ──▶ Differences ──▶ for each chunk: hold it, wait for this disk's changes of it,
-//!       ▲                                           sum it, read the blocks that differ, put them on the stream, let it go
-//!       └───────────────── batch done ◀─────────────────────────────────────────────────────────┘
+//! list a batch here ──▶ Compare ──▶ Differences ──▶ for each chunk: hold it, wait for its local changes, get its
+//!       ▲                                           checksums, read the differing blocks, stream them, release it
+//!       └───────────────── batch done ◀───────────────────────────────────────────────────┘
 //! ```
-//! * A copy is read and gets its place in the stream while no operation on its chunk can be numbered: an old block never lands on a
-//!   newer one.
-//! * Digests and sums of the member may be older or newer than the primary's. That is sound because the operations between are on the
-//!   stream as well, and changes are positional: applying them again to blocks that already show them changes nothing.
-//! * A copy begins when it is this group's turn ([`crate::pace`]): what is on its way to a node is bounded for all groups together.
-//! * Where clients write without a pause, a member that is a little slower than the others would never hold all that is committed at any
-//!   moment. So commits wait for it now and then, for a short time: that only makes them later, never less safe.
+//! * No operation on a chunk is numbered while its copy is read and put on the stream, so an old block never overwrites
+//!   a newer one.
+//! * The member's digests and checksums may be older or newer than the primary's. This is safe because the operations
+//!   in between are also on the stream, and changes are positional: replaying them has no further effect.
+//! * A copy starts on this group's turn ([`crate::pace`]), which bounds the bytes in flight to a node across all
+//!   groups.
+//! * Under continuous writes, a slightly slower member would never hold all committed operations. Commits therefore
+//!   wait for it briefly from time to time, which delays them but does not affect safety.
 
 use crate::book::Ctx;
 use crate::group::admit::{Waiting, Wanted};
@@ -29,22 +30,22 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most bytes of one read and one item of a copy. By eye.
+/// Most bytes in one disk read and one stream item of a copy. An estimate.
 const RUN_BYTES_MAX: u32 = 1 << 20;
-/// A disk that needs longer to come out with a chunk hangs, or is so busy that others should copy meanwhile. By eye.
+/// A disk that takes longer to read a chunk is hung, or so busy that other disks should copy meanwhile.
 const HANGS: Duration = Duration::from_millis(500);
-/// Commits wait so long at a time for a member that is caught up. By eye: a disk writes 25 MiB, and nobody calls it an outage.
+/// How long commits wait for a syncing member at a time: about 25 MiB of disk writes, and too short to be an outage.
 const AWAITED: Duration = Duration::from_millis(250);
-/// They do so again after this: clients lose an eighth of the time to a member that never gets there.
+/// Interval between those waits. A member that never catches up costs clients an eighth of the time.
 const AWAITED_EVERY: Duration = Duration::from_secs(2);
 
-/// A repair under way.
+/// A repair in progress.
 #[derive(Debug)]
 pub(crate) struct Repair {
     /// Keys not compared yet, in order.
     ranges: VecDeque<KeyRange>,
     step: Step,
-    /// How long this disk's chunks were when they were last listed.
+    /// Lengths of the local chunks in the last listing.
     lengths: BTreeMap<ChunkKey, u32>,
     /// Chunks that differ and are not being copied yet.
     todo: VecDeque<Difference>,
@@ -74,27 +75,27 @@ struct Copying {
     began: Instant,
 }
 
-/// Bytes to be read, and what was read: the bytes and their sums.
+/// A run's length and, once it is read, its bytes and checksums.
 type Run = (u32, Option<(Bytes, Vec<u32>)>);
 
 #[derive(Debug)]
 enum Stage {
-    /// This disk still has changes of the chunk under way.
+    /// Waiting for local changes to the chunk that are in flight.
     Held,
-    /// This disk sums.
+    /// Looking up the local checksums.
     Summing,
-    /// This disk reads: where each run starts, its length and what was read.
+    /// Reading the differing runs, keyed by offset.
     Reading { length: u32, runs: BTreeMap<u32, Run>, contenders: Contenders },
 }
 
 impl Repair {
-    /// A repair of these keys: sorted and apart.
+    /// Creates a repair of these ranges, which must be sorted and disjoint.
     pub(crate) fn new(ranges: Vec<KeyRange>) -> Self {
         let (step, lengths, todo, copying) = (Step::Idle, BTreeMap::new(), VecDeque::new(), BTreeMap::new());
         Self { ranges: ranges.into(), step, lengths, todo, copying, next_id: 1, awaited: None, end_mark: None }
     }
 
-    /// A chunk is copied as a whole: its sums are equal, and its bytes are not.
+    /// Creates a repair that copies a whole chunk, whose bytes differ although its checksums match.
     pub(crate) fn whole(chunk: ChunkKey, length: u32) -> Self {
         let mut repair = Self::new(Vec::new());
         repair.lengths.insert(chunk, length);
@@ -102,7 +103,7 @@ impl Repair {
         repair
     }
 
-    /// What the member has of a chunk that is to be copied.
+    /// The member's version of a chunk that is queued for copying.
     pub(crate) fn wanted(&self, chunk: ChunkKey) -> Option<&Difference> {
         self.todo.iter().find(|difference| difference.chunk == chunk)
     }
@@ -112,24 +113,24 @@ impl Repair {
         self.ranges.is_empty() && self.todo.is_empty() && self.copying.is_empty()
     }
 
-    /// Only operations that the member has not made durable yet keep this from going on, or from having been all.
+    /// Whether only operations that the member has not made durable keep the repair from continuing or finishing.
     pub(crate) fn waits_for_operations(&self, keeps_up: bool) -> bool {
         self.is_done() || (!self.todo.is_empty() && !keeps_up)
     }
 
-    /// Commits wait for the member from now on, unless they did so lately.
+    /// Makes commits wait for the member, unless they did so recently.
     pub(crate) fn be_awaited(&mut self, now: Instant) {
         if self.awaited.is_none_or(|since| now.since(since) >= AWAITED_EVERY) {
             self.awaited = Some(now);
         }
     }
 
-    /// Nothing is committed now that the member does not hold.
+    /// Whether commits currently wait for the member.
     pub(crate) fn is_awaited(&self, now: Instant) -> bool {
         self.awaited.is_some_and(|since| now.since(since) < AWAITED)
     }
 
-    /// The member's promotion is asked for: that commits wait for it is no longer this repair's business.
+    /// Ends the wait once the member's promotion is requested. Commits then wait for it as a counted member.
     pub(crate) fn be_counted(&mut self) {
         self.awaited = None;
     }
@@ -142,7 +143,7 @@ impl Repair {
         }
     }
 
-    /// The member's time starts again (we were the ones asleep).
+    /// Restarts the member's timeout after this node was paused.
     pub(crate) fn excuse(&mut self, now: Instant) {
         if let Step::Asked { since, .. } = &mut self.step {
             *since = now;
@@ -151,7 +152,7 @@ impl Repair {
 }
 
 impl Primary {
-    /// Goes on with a member's repair as far as it can.
+    /// Advances a member's repair as far as possible.
     pub(crate) fn step_repair(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
         self.want_copy(base, ctx, member);
         self.poll_copies(base, ctx);
@@ -173,7 +174,7 @@ impl Primary {
         }
     }
 
-    /// This disk listed a batch: the member compares.
+    /// Sends a listed batch to the member for comparison.
     pub(crate) fn listed(
         &mut self,
         base: &mut Base,
@@ -205,7 +206,7 @@ impl Primary {
         repair.step = Step::Asked { question, asked_at: ctx.now, since: ctx.now };
     }
 
-    /// Asks members that owe a comparison again, and starts what had to wait.
+    /// Resends unanswered comparisons, flags hung copies and advances all repairs.
     pub(crate) fn tick_repairs(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         for (member, repair) in &mut self.repairs {
             for copying in repair.copying.values_mut().filter(|copying| ctx.now.since(copying.began) >= HANGS) {
@@ -223,7 +224,7 @@ impl Primary {
         }
     }
 
-    /// A member compared.
+    /// Handles the result of a member's comparison.
     pub(crate) fn differences(
         &mut self,
         base: &mut Base,
@@ -240,7 +241,7 @@ impl Primary {
             Step::Asked { .. } | Step::Idle | Step::Listing => return,
         };
         if !asked.contains(through) || !chunks.iter().all(|c| asked.contains(c.chunk) && c.chunk <= through) {
-            return; // Not an answer to what was asked: a peer of another mind. Asked again in time.
+            return; // The reply does not match the request, which is resent later.
         }
         repair.step = Step::Idle;
         repair.todo.extend(chunks);
@@ -252,11 +253,11 @@ impl Primary {
         self.step_repair(base, ctx, from);
     }
 
-    /// Waits for a turn to copy a chunk to a member, if there is one to copy.
+    /// Queues for a turn to copy a chunk to the member, if one is left.
     fn want_copy(&self, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let limits = &ctx.config.limits;
         let (Some(repair), Some(stream)) = (self.repairs.get(&member), self.streams.get(&member)) else { return };
-        // Who is behind with what clients write would fall behind further, until it is dropped and starts again.
+        // Copies would push a member that lags behind client writes further back, until it is dropped and restarts.
         let keeps_up = stream.keeps_up(self.window_bytes, limits);
         if !repair.todo.is_empty() && repair.copying.len() < limits.copies && keeps_up {
             let urgent = self.is_urgent(base, ctx);
@@ -264,12 +265,12 @@ impl Primary {
         }
     }
 
-    /// Clients wait until members of this group have what they lack.
+    /// Whether clients are blocked until this group's repairs finish.
     pub(crate) fn is_urgent(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         !self.is_serving() || base.view.in_sync.len() < ctx.map.min_in_sync as usize
     }
 
-    /// It is this group's turn: takes up the next chunk that differs and can be copied now.
+    /// Uses this group's turn to start the next chunk that can be copied now.
     pub(crate) fn begin_copy(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, turn: Turn) {
         let changes_go_on = self.is_serving() && self.may_number(base, ctx) && !self.solo_stopped(base, ctx);
         let Some(repair) = self.repairs.get_mut(&turn.member) else { return };
@@ -278,7 +279,7 @@ impl Primary {
                 Wanted::Change(_, span) => span.touches(theirs.chunk),
                 Wanted::Read { .. } => false,
             };
-            // A change of it that waits already and can go on goes first, or copies could keep it waiting for ever.
+            // A queued change that can proceed goes first, or copies could starve it.
             let gives_way = changes_go_on && self.waiting.iter().any(wanted);
             !gives_way && !base.checkups.is_open(theirs.chunk) && !base.checkups.failed_lately(theirs.chunk, ctx)
         };
@@ -293,7 +294,7 @@ impl Primary {
         self.want_copy(base, ctx, turn.member);
     }
 
-    /// Starts summing the held chunks that this disk has no change of under way.
+    /// Looks up the checksums of held chunks that have no local change in flight.
     pub(crate) fn poll_copies(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let group = base.group;
         for (member, repair) in &mut self.repairs {
@@ -309,7 +310,7 @@ impl Primary {
         }
     }
 
-    /// This disk summed a chunk: read the blocks that differ.
+    /// Reads the blocks whose local checksums differ from the member's.
     pub(crate) fn summed(
         &mut self,
         base: &mut Base,
@@ -356,7 +357,7 @@ impl Primary {
         self.copy_ready(base, ctx, member, chunk);
     }
 
-    /// Puts a copy on the stream once all of it was read, and lets the chunk go.
+    /// Puts a fully read copy on the stream and releases the chunk.
     fn copy_ready(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId, chunk: ChunkKey) {
         let (Some(repair), Some(stream)) = (self.repairs.get_mut(&member), self.streams.get_mut(&member)) else {
             return;
@@ -366,7 +367,7 @@ impl Primary {
         if runs.values().any(|(_, read)| read.is_none()) {
             return;
         }
-        // In the primary's order: after every operation that it has given to this stream.
+        // Order the copy after every operation already on this stream.
         let number = base.number(OpCount(self.next_count.0 - 1));
         let dropped = ctx.config.mutations.repair_dropped && base.view.in_sync.contains(&member);
         let mut copies = if dropped { Vec::new() } else { copy_of(chunk, *length, runs, contenders, &copying.theirs) };
@@ -389,8 +390,8 @@ impl Primary {
         self.step_repair(base, ctx, member);
     }
 
-    /// This disk's copy cannot be read. It is put right first; when nobody has what it should be, somebody else has to be primary, and it is
-    /// tried again until then.
+    /// Starts a checkup of an unreadable local chunk and requeues its copy. If no member can supply the blocks, this
+    /// primary must step down, and retries until then.
     fn cannot_copy(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId, chunk: ChunkKey) {
         base.check(ctx, chunk);
         if let Some(repair) = self.repairs.get_mut(&member)
@@ -412,7 +413,7 @@ impl Primary {
         }
     }
 
-    /// What should be held: a chunk for each copy of it that is being taken.
+    /// The expected value of `held`: one hold for each copy in progress.
     pub(crate) fn holds(&self) -> BTreeMap<ChunkKey, u32> {
         let mut holds = BTreeMap::new();
         for chunk in self.repairs.values().flat_map(|repair| repair.copying.keys()) {
@@ -421,7 +422,7 @@ impl Primary {
         holds
     }
 
-    /// Ends a member's repair and stream; what was held for it is let go.
+    /// Ends a member's repair and stream, and releases the chunks held for it.
     pub(crate) fn drop_member(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
         assert!(!base.view.in_sync.contains(&member), "a member in sync is never dropped by the primary");
         assert!(!self.promoting.contains_key(&member), "a member whose promotion was asked for counts");
@@ -442,8 +443,8 @@ impl Primary {
     }
 }
 
-/// What makes a member's chunk equal to this disk's. In one change when anybody contended for it: a member that is stopped half-way may
-/// be the next primary, and must remember no contended change whose bytes it has not.
+/// The changes that make a member's chunk equal to the local one. A chunk with contenders is copied atomically: a
+/// member interrupted midway may become primary, and must not record a contended change without its bytes.
 fn copy_of(
     chunk: ChunkKey,
     length: u32,
@@ -456,7 +457,7 @@ fn copy_of(
         let there = theirs.length > 0 || !theirs.contenders.is_empty();
         return there.then_some(Change::DeleteChunk { chunk }).into_iter().collect();
     }
-    // The block that is cut in two may be the damaged one: then it is replaced whole, before anybody looks at what it keeps.
+    // The block that the cut splits may be the damaged one. Replace it whole, so the cut need not read it.
     let in_two = |(offset, read): (&u32, &Run)| {
         theirs.length > length && read.1.as_ref().is_some_and(|(bytes, _)| *offset + bytes.len() as u32 == length)
     };
@@ -474,8 +475,8 @@ fn copy_of(
     cut.into_iter().chain(read.map(write)).collect()
 }
 
-/// Runs of bytes whose blocks differ, cut at [`RUN_BYTES_MAX`]. The last block travels whenever the member's chunk is shorter, so that
-/// it grows to the same length.
+/// Runs of differing blocks, split at [`RUN_BYTES_MAX`]. If the member's chunk is shorter, the last block is always
+/// included, so that the chunk grows to the same length.
 fn differing_runs(length: u32, sums: &[u32], theirs: &Difference) -> Vec<(u32, u32)> {
     let block = BLOCK_BYTES as u32;
     let mut runs: Vec<(u32, u32)> = Vec::new();

@@ -1,17 +1,17 @@
-//! The scrub of a group: its primary has every member in sync read what it holds, a few chunks at a time, and compares what they say.
+//! Scrubs a group: the primary has every in-sync member read its chunks in batches, and compares the results.
 //!
 //! ```text
-//! primary ──Check(range)──▶ all in sync, itself too      each reads, puts bad blocks right (checkup), says what its chunks are
-//!         ◀──Checked──────                               what differs is a suspect
-//! primary ──Check(suspect)─▶ all, a second later         what differs exactly as before stands still, and is a finding:
-//!                                                        it is copied as in a resync (repair), and looked at once more
+//! primary ──Check(range)──▶ all in sync, itself too   each verifies, repairs bad blocks (checkup), reports its chunks
+//!         ◀──Checked──────                            a chunk that differs is a suspect
+//! primary ──Check(suspect)─▶ all, a second later      a suspect that differs exactly as before is a finding:
+//!                                                     it is copied as in a resync (repair), and checked once more
 //! ```
-//! * Members read at their own pace; a chunk that is being changed is seen by them at different moments, so one look proves nothing. Before
-//!   the second one is asked for, every operation on the chunk is committed, that is on every member's disk: whoever lacks one shows another
-//!   face then.
-//! * The primary's copy counts, unless more members agree on another, or it has nothing where another has something. Outvoted, it goes: the
-//!   next primary is one of the others, and it is made like them.
-//! * A run that its era ends is over. The group is still due, so the next primary begins anew.
+//! * Members read at their own pace and may see a changing chunk at different moments, so one check proves nothing. The
+//!   second check waits until every operation on the chunk is committed, so a member that lacked one reports a
+//!   different state then.
+//! * The primary's copy wins, unless more members agree on another or the primary lacks the chunk. In that case the
+//!   primary steps down, and the next primary repairs it.
+//! * A run ends with its era. The group is still due, so the next primary starts over.
 
 use crate::book::Ctx;
 use crate::group::base::{Base, Tag};
@@ -26,14 +26,14 @@ use holdfast_wire::group::{CHECK_CHUNKS_MAX, CheckedChunk, GroupBody, ScrubResul
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// Pause before a second look. By eye: longer than a change takes to reach all members.
+/// Pause before a suspect is checked again. Longer than a change takes to reach all members.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Looks at a chunk that is another at each, before it is left to the next scrub.
+/// Checks of a chunk that keeps changing, before it is left to the next scrub.
 const LOOKS_MAX: u32 = 20;
-/// A run that has learned nothing for so long gives way to other groups'. By eye: a hundred times what reading 64 MiB takes.
+/// A run without progress for this long yields to other groups. About 100 times what reading 64 MiB takes.
 const SILENT_MAX: Duration = Duration::from_secs(600);
 
-/// Chunks that this member reads for a scrub.
+/// The batch of chunks that this member is reading for a scrub.
 #[derive(Debug)]
 pub(crate) struct Exam {
     id: u64,
@@ -44,19 +44,19 @@ pub(crate) struct Exam {
     done: Vec<CheckedChunk>,
 }
 
-/// What a member says of a chunk, as far as members should say the same.
+/// A chunk's length, digest and hash, on which all members should agree. `None` if it is absent.
 type Facts = Option<(u32, u32, [u8; 32])>;
 
-/// A scrub under way, at the primary.
+/// The primary's state of a running scrub.
 #[derive(Debug, Default)]
 pub(crate) struct Run {
     /// Keys not looked at yet.
     rest: Option<KeyRange>,
     question: Option<Question>,
     suspects: VecDeque<Suspect>,
-    /// Nothing is asked before.
+    /// No check is sent before this time.
     not_before: Instant,
-    /// When it began, or last learned something.
+    /// When the run began or last got a reply.
     learned: Instant,
     next_id: u64,
     pub(crate) result: ScrubResult,
@@ -76,12 +76,12 @@ struct Suspect {
     chunk: ChunkKey,
     seen: BTreeMap<MemberId, Facts>,
     looks: u32,
-    /// It stood still as different, and was copied.
+    /// The difference was stable, and the chunk was copied.
     copied: bool,
 }
 
 impl Base {
-    /// Reads the first chunks of a range. `id`: asked again, it goes on.
+    /// Starts a batch with the first chunks of a range. A repeated `id` leaves the running batch alone.
     pub(crate) fn examine(&mut self, ctx: &mut Ctx<'_>, id: u64, range: KeyRange) {
         if self.exam.as_ref().is_some_and(|exam| exam.id == id) {
             return;
@@ -93,7 +93,7 @@ impl Base {
         self.local(ctx, command, Tag::ExamList);
     }
 
-    /// The disk has listed them.
+    /// Queues the listed chunks.
     pub(crate) fn exam_listed(&mut self, result: Result<LocalOutcome, LocalError>) {
         let Some(exam) = &mut self.exam else { return };
         let Ok(LocalOutcome::Chunks { chunks }) = result else {
@@ -107,7 +107,7 @@ impl Base {
         exam.listed = true;
     }
 
-    /// A chunk was read.
+    /// Adds a finished checkup to the batch.
     pub(crate) fn exam_goes_on(&mut self, examined: &Examined) {
         let Some(exam) = self.exam.as_mut().filter(|exam| exam.current == Some(examined.chunk)) else { return };
         exam.current = None;
@@ -119,7 +119,7 @@ impl Base {
         }
     }
 
-    /// Takes up the next chunk if the disk may be read; gives what was found when nothing is left.
+    /// Starts the next chunk if the rate limit allows. Returns the results once the batch is complete.
     pub(crate) fn step_exam(&mut self, ctx: &mut Ctx<'_>) -> Option<(u64, ChunkKey, Vec<CheckedChunk>)> {
         let exam = self.exam.as_mut()?;
         if !exam.listed || exam.current.is_some() {
@@ -137,7 +137,7 @@ impl Base {
         None
     }
 
-    /// A scrub of the group has ended.
+    /// Records the result of a finished scrub.
     pub(crate) fn scrubbed(&self, ctx: &mut Ctx<'_>, result: ScrubResult) {
         ctx.book.scrubs.ended(self.group, result, ctx.config.limits.scrub_every, ctx.now);
         let (disk, group, age) = (self.me.disk, self.group, Duration::ZERO);
@@ -146,12 +146,11 @@ impl Base {
 }
 
 impl Primary {
-    /// Begins a scrub.
     pub(crate) fn begin_scrub(&mut self, now: Instant) {
         self.run = Some(Run { rest: Some(KeyRange::ALL), next_id: 1, learned: now, ..Run::default() });
     }
 
-    /// Asks what is to be asked next, asks again, and ends.
+    /// Sends the next check, resends an unanswered one, or ends the run.
     pub(crate) fn tick_scrub(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let serving = self.is_serving();
         let Some(run) = &mut self.run else { return };
@@ -176,7 +175,7 @@ impl Primary {
         }
         let open = |suspect: &Suspect| self.ops.values().any(|op| op.span.touches(suspect.chunk));
         if run.suspects.front().is_some_and(open) {
-            // What is numbered before the question must be on every member when it is asked.
+            // Operations numbered before the check must be on every member when it is sent.
             run.postpone(ctx.now);
             return;
         }
@@ -201,7 +200,7 @@ impl Primary {
         }
     }
 
-    /// A member, or this one, has read what was asked.
+    /// Handles the check results of a member, which may be the primary itself.
     pub(crate) fn member_checked(
         &mut self,
         base: &mut Base,
@@ -232,13 +231,13 @@ impl Primary {
         self.tick_scrub(base, ctx);
     }
 
-    /// A suspect stood still: the primary's copy becomes everybody's, or the primary goes.
+    /// Resolves a stable difference: copies the primary's chunk to the other members, or steps down.
     fn settle(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, (chunk, seen): (ChunkKey, BTreeMap<MemberId, Facts>)) {
         let mine = seen.get(&base.me).copied().flatten();
         let with_me = seen.values().filter(|facts| **facts == mine).count();
         let most = seen.values().map(|facts| seen.values().filter(|other| *other == facts).count()).max();
         if most.is_some_and(|most| most > with_me) || mine.is_none() {
-            // No copy is taken from the one that is most likely wrong. It is said, and the next primary looks again.
+            // The local copy is most likely the wrong one. Report the finding and let the next primary check again.
             self.aside = true;
             return self.end_scrub(base, ctx);
         }
@@ -258,7 +257,7 @@ impl Primary {
     }
 }
 
-/// Asks members, and this one itself.
+/// Sends a check to each member, or runs it locally for this one.
 fn ask_all(base: &mut Base, ctx: &mut Ctx<'_>, members: &BTreeSet<MemberId>, (id, range): (u64, KeyRange)) {
     for member in members {
         if *member == base.me {
@@ -275,14 +274,14 @@ impl Run {
     fn count(&mut self, answers: &Answers, through: ChunkKey) {
         let all = answers.values().flat_map(|(_, chunks)| chunks);
         for chunk in all.filter(|chunk| chunk.chunk <= through) {
-            let add = |to: &mut u64, more: u64| *to = to.saturating_add(more); // A peer's word.
+            let add = |to: &mut u64, more: u64| *to = to.saturating_add(more); // Untrusted peer input.
             add(&mut self.result.bytes, chunk.bytes);
             add(&mut self.result.bad, u64::from(chunk.bad));
             add(&mut self.result.repaired, u64::from(chunk.bad.saturating_sub(chunk.left)));
         }
     }
 
-    /// The first suspect is looked at later, unless it is never at rest.
+    /// Requeues the first suspect, unless it has used up its checks.
     fn postpone(&mut self, now: Instant) {
         self.not_before = now + PAUSE;
         if let Some(mut suspect) = self.suspects.pop_front() {
@@ -293,7 +292,7 @@ impl Run {
         }
     }
 
-    /// Chunks that nobody has looked at before.
+    /// Evaluates the first check of a batch.
     fn first_look(&mut self, range: KeyRange, answers: &Answers, now: Instant) {
         let through = answers.values().map(|(through, _)| *through).min().unwrap_or(range.last);
         self.count(answers, through);
@@ -312,7 +311,7 @@ impl Run {
         }
     }
 
-    /// The first suspect was looked at again. If it stands still and was not copied, it is to be.
+    /// Evaluates a recheck of the first suspect. Returns it for repair if it is unchanged and was not copied yet.
     fn look_again(&mut self, answers: &Answers, now: Instant) -> Option<(ChunkKey, BTreeMap<MemberId, Facts>)> {
         let mut suspect = self.suspects.pop_front()?;
         self.count(answers, suspect.chunk);

@@ -1,6 +1,6 @@
-//! The outgoing stream to one member: what was sent and is not yet durable there.
+//! The outgoing stream to one member: the items that were sent but are not yet durable there.
 //!
-//! * Positions start at 1 and have no gap; an item stays here until the member says that it is durable.
+//! * Positions start at 1 and have no gaps. An item stays here until the member reports it durable.
 //! * `acked_count` is the count up to which the member holds every operation of this era.
 
 use crate::api::Limits;
@@ -15,7 +15,7 @@ use holdfast_wire::group::{GroupBody, GroupChange, Origin};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A member that was nearly full is asked again after so many times the time after which others are.
+/// A nearly full member with an empty stream is polled at this multiple of the resend interval.
 const LOW_ASKED: u32 = 4;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ struct Item {
     origin: Origin,
     change: GroupChange,
     payload: Bytes,
-    /// A copy for this member, rather than an operation of the group: what it counts for, and when it left.
+    /// Set if the item is a copy for this member rather than a group operation: its permit and send time.
     copy: Option<(Arc<Permit>, Instant)>,
 }
 
@@ -41,7 +41,7 @@ impl Item {
     }
 }
 
-/// What a member says about a stream.
+/// A member's acknowledgement.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ack {
     pub(crate) durable: u64,
@@ -51,7 +51,7 @@ pub(crate) struct Ack {
     pub(crate) stuck: bool,
 }
 
-/// A stream.
+/// The sending state of one stream.
 #[derive(Debug)]
 pub(crate) struct StreamOut {
     pub(crate) member: MemberId,
@@ -68,13 +68,13 @@ pub(crate) struct StreamOut {
     pub(crate) acked_count: OpCount,
     /// Last progress, or when the stream stopped being empty.
     pub(crate) quiet_since: Instant,
-    /// When it was last asked how far it is, or told something.
+    /// When the member was last polled, or the stream stopped being empty.
     asked_at: Instant,
     /// When, and up to which position, items were last sent again.
     resent: Option<(Instant, u64)>,
     /// The member's disk is nearly full.
     pub(crate) low: bool,
-    /// Since when the member cannot go on.
+    /// Since when the member's disk has been refusing a change.
     pub(crate) stuck: Option<Instant>,
     /// The settled number that it was last told.
     pub(crate) told: OpNumber,
@@ -104,19 +104,20 @@ impl StreamOut {
         self.items.is_empty()
     }
 
-    /// The member keeps up with what is committed. `open`: bytes of operations that are not, and may be on their way to everybody.
+    /// Whether the member keeps up with commits. `open` is the bytes of uncommitted operations, which any member may
+    /// lack.
     pub(crate) fn keeps_up(&self, open: usize, limits: &Limits) -> bool {
         self.operation_bytes.saturating_sub(open) <= limits.syncing_bytes / 8
     }
 
-    /// The stream ends because nothing more is expected of the member soon: copies may still be in its queues.
+    /// Tells the pacer that the stream was abandoned. Its copies may still be queued on the way to the member.
     pub(crate) fn give_up(&self, ctx: &mut Ctx<'_>) {
         if self.copies > 0 && self.stuck.is_none() {
             ctx.book.pace.gave_up(self.member, ctx.now, &ctx.config.limits);
         }
     }
 
-    /// Appends and sends. `copy`: it is no operation but a part of a copy, which counts until all of it is durable there.
+    /// Appends and sends an item. A part of a copy carries the permit, which is held until all parts are durable.
     pub(crate) fn push(
         &mut self,
         base: &Base,
@@ -148,7 +149,7 @@ impl StreamOut {
         self.items.push_back(item);
     }
 
-    /// Takes the member's word; sends again what it lacks.
+    /// Applies an acknowledgement, and resends after a gap.
     pub(crate) fn acknowledge(&mut self, base: &Base, ctx: &mut Ctx<'_>, ack: Ack) {
         self.low = ack.low;
         if ack.stuck && self.stuck.is_none() {
@@ -172,7 +173,7 @@ impl StreamOut {
         }
     }
 
-    /// Sends what follows `received` again, unless that is already under way.
+    /// Resends the items after `received`, unless a resend is already in flight.
     fn resend(&mut self, base: &Base, ctx: &mut Ctx<'_>, received: u64) {
         if let Some((at, through)) = self.resent
             && received < through
@@ -187,22 +188,22 @@ impl StreamOut {
         self.told = base.settled;
     }
 
-    /// Says how far the stream is and what is settled; the member answers how far it is.
+    /// Sends the stream position and the settled number. The member replies with its own position.
     pub(crate) fn ask(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         self.asked_at = ctx.now;
         self.told = base.settled;
         base.send(ctx, self.member, GroupBody::Idle { stream: self.id, position: self.position }, Bytes::new());
     }
 
-    /// Asks a member whose disk was nearly full when it last spoke: where nothing grows any more, nothing else would make it speak.
+    /// Polls a member that last reported low space. With writes refused, nothing else would prompt a new report.
     pub(crate) fn ask_whether_low(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         if self.low && ctx.now.since(self.asked_at) >= ctx.config.limits.resend {
             self.ask(base, ctx);
         }
     }
 
-    /// Asks if it is time to, or if the member does not know what is settled. A member whose disk was nearly full is asked although nothing is on
-    /// its way: that it has room again may have been said to nobody.
+    /// Polls the member if a reply is overdue or its settled number is stale. A nearly full member is polled even on an
+    /// empty stream, because its report of free space may have been lost.
     pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let resend = ctx.config.limits.resend;
         let late = match (self.items.is_empty(), self.low) {
@@ -215,7 +216,7 @@ impl StreamOut {
         }
     }
 
-    /// Nothing is on its way, the member knows what is settled, and its disk was not nearly full when it last spoke.
+    /// Whether nothing is in flight, the member knows the settled number, and it did not last report low space.
     pub(crate) fn at_rest(&self, settled: OpNumber) -> bool {
         self.items.is_empty() && self.told >= settled && !self.low
     }

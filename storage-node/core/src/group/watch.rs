@@ -1,4 +1,4 @@
-//! What the primary does because time passes: asks again, loses patience, catches up syncing members, asks for promotions.
+//! The primary's timers: resends, evictions, resyncs and promotion requests.
 
 use crate::book::Ctx;
 use crate::group::base::Base;
@@ -12,8 +12,8 @@ use holdfast_wire::group::GroupBody;
 use holdfast_wire::metadata::Request;
 
 impl Primary {
-    /// Time passed. `slept`: this node itself was not running for a while, so that nobody else is to blame for silence.
-    /// Returns whether the group wants the next tick as well.
+    /// Handles a tick, and returns whether the group needs the next one. `slept` means that this node was paused, so
+    /// silence is not held against other members.
     pub(crate) fn tick(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, slept: bool) -> bool {
         if slept {
             self.excuse(ctx.now);
@@ -25,7 +25,7 @@ impl Primary {
         }
         self.tick_repairs(base, ctx);
         if !self.repairs.is_empty() {
-            // Commits may have waited long enough for a member that is caught up.
+            // The wait for a syncing member may have expired.
             self.advance(base, ctx);
         }
         self.tick_adoption(base, ctx);
@@ -40,7 +40,7 @@ impl Primary {
         !self.at_rest(base)
     }
 
-    /// Nothing is open and everybody knows.
+    /// Whether nothing is pending and every member knows the settled number.
     fn at_rest(&self, base: &Base) -> bool {
         self.is_serving()
             && self.ops.is_empty()
@@ -68,7 +68,7 @@ impl Primary {
         self.reads.since = now;
     }
 
-    /// Syncing members: takes up those that are here, drops those that fell behind.
+    /// Starts resyncs of members that have announced themselves, and drops those that fell behind.
     fn resyncs(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         if !self.is_serving() || self.is_unmarked() {
             return;
@@ -89,7 +89,7 @@ impl Primary {
                     self.maybe_promote(base, ctx, member);
                 }
             } else if self.here.contains(&member) {
-                // Where clients wait for it, nobody's slot but those of others that need the same node.
+                // An urgent resync competes for a slot only with other urgent ones to the same node.
                 let slot = self.is_urgent(base, ctx).then_some(member.node);
                 let resyncs = &mut ctx.book.resyncs;
                 let taken = resyncs.values().filter(|other| **other == slot).count();
@@ -103,7 +103,7 @@ impl Primary {
         }
     }
 
-    /// A listed member was not heard: perhaps it has an older map, and learns from this that there is a newer one.
+    /// Pings a silent listed member. If its map is old, it learns from this that a newer one exists.
     fn nudge(&mut self, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let nudged = self.nudged.entry(member).or_default();
         if ctx.now.since(*nudged) >= ctx.config.limits.ask_again {
@@ -112,7 +112,7 @@ impl Primary {
         }
     }
 
-    /// A syncing member joins the stream, from the first operation that is not committed; then everything is compared.
+    /// Opens a stream to a syncing member at the first uncommitted operation, and starts to compare all chunks.
     fn join(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let id = self.next_stream;
         self.next_stream += 1;
@@ -127,7 +127,8 @@ impl Primary {
         self.step_repair(base, ctx, member);
     }
 
-    /// Asks that a syncing member counts as in sync, once it durably holds all that is committed. From here on it counts.
+    /// Requests a syncing member's promotion once it durably holds all committed operations. It is counted from then
+    /// on.
     pub(crate) fn maybe_promote(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
         if !self.is_serving() || !base.view.syncing.contains(&member) || self.promoting.contains_key(&member) {
             return;
@@ -152,7 +153,7 @@ impl Primary {
         }
     }
 
-    /// Asks, or asks again: an answer that did not come, or a refusal, says nothing about an earlier question still on its way.
+    /// Sends or resends the promotion request. A timeout or refusal says nothing about an earlier request in flight.
     fn ask_promotion(&mut self, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let Some(asked) = self.promoting.get_mut(&member) else { return };
         if ctx.now.since(*asked) >= ctx.config.limits.ask_again {
@@ -161,7 +162,7 @@ impl Primary {
         }
     }
 
-    /// Since when a member owes something.
+    /// Since when a member has owed a reply.
     fn silent_since(&self, member: MemberId) -> Option<Instant> {
         let stream = self.streams.get(&member).filter(|stream| !stream.is_empty()).map(|stream| stream.quiet_since);
         let repair = self.repairs.get(&member).and_then(Repair::waits_since);
@@ -173,8 +174,8 @@ impl Primary {
         [stream, repair, round, query].into_iter().flatten().min()
     }
 
-    /// Asks for counted members that owe something for too long, or cannot go on, to be taken out of this view; and for itself when its
-    /// own copy is damaged and somebody else has one.
+    /// Requests the eviction of counted members that are silent or stuck. Also requests this primary's own eviction if
+    /// its replica is damaged and another member is in sync.
     fn lose_patience(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let patience = ctx.config.limits.member_patience;
         let mut gone: Vec<MemberId> = Vec::new();
@@ -183,7 +184,7 @@ impl Primary {
         for member in Self::others(base).chain(self.promoting.keys().copied()) {
             let since = self.silent_since(member).map(|since| ctx.now.since(since));
             let silent = since.is_some_and(|since| since >= patience);
-            // Whoever is cut off from several does not hear from all of them since the same moment.
+            // In a partition, several members fall silent at slightly different times.
             if since.is_some_and(|since| since >= patience / 2) {
                 doubtful.push(member);
             }
@@ -206,12 +207,12 @@ impl Primary {
             }
         }
         if given_up && self.promoting.is_empty() {
-            // It cannot be spared and cannot go on: perhaps there is space again. It is made like this disk, from the start.
+            // The stuck member was not evicted, so it is needed. It may have space again: reconcile from the start.
             self.reconcile(base, ctx);
         }
     }
 
-    /// A stream to a node is open: say where we are, at once.
+    /// Polls the members on a node as soon as its connection is open.
     pub(crate) fn peer_connected(&mut self, base: &Base, ctx: &mut Ctx<'_>, node: holdfast_types::NodeId) {
         for stream in self.streams.values_mut().filter(|stream: &&mut StreamOut| stream.member.node == node) {
             if !stream.at_rest(base.settled) {

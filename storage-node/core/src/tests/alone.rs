@@ -1,11 +1,11 @@
-//! Reads of a session that has the bytes alone.
+//! Reads of a session with exclusive access to the data.
 
 use super::scenarios::{primary, quiet, raw, written};
 use crate::api::Mutations;
 use holdfast_types::Term;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 
-/// What it has is what the session wrote until then. Whether others have written since is for the session to know.
+/// The old primary has the session's writes up to the partition. The session must know that no other has written since.
 #[test]
 fn a_primary_that_is_cut_off_reads_for_whoever_has_the_bytes_alone() {
     let mut world = quiet(19, 3, 3, Mutations::default());
@@ -13,7 +13,7 @@ fn a_primary_that_is_cut_off_reads_for_whoever_has_the_bytes_alone() {
     let (old, epoch, chunk) = (primary(&world), world.authority.map.views[0].epoch, world.clients[0].chunk(0));
     world.unled.insert(old);
     world.until("another is primary", 10_000, |w| primary(w) != old);
-    // By then the members have heard of it.
+    // After this write the members know the new view.
     written(&mut world, 1, 0, 4000);
     let probes = [Term(0), Term(1)].map(|term| {
         let request = ChunkRequest { term, ..raw(&world, epoch, ChunkOp::Read { chunk, offset: 0, length: 4000 }) };

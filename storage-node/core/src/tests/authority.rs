@@ -21,11 +21,11 @@ struct Heard {
 pub(crate) struct Authority {
     pub(crate) map: ClusterMap,
     heard: BTreeMap<NodeId, Heard>,
-    /// Since when no member of a view lives.
+    /// Since when no in-sync member of a view has been live.
     lost_since: BTreeMap<GroupId, u64>,
-    /// A member comes back only some time after the view changed last.
+    /// When each view last changed. A member is readmitted only some time later.
     changed_at: BTreeMap<GroupId, u64>,
-    /// Who wants the primary out.
+    /// The members that have reported an eviction, by group and epoch.
     reports: BTreeMap<(GroupId, Epoch), BTreeSet<MemberId>>,
     /// Let removed nodes come back.
     pub(crate) readmit: bool,
@@ -74,7 +74,7 @@ impl Authority {
         view.in_sync.sort_unstable();
         view.syncing.sort_unstable();
         assert!(view.in_sync.contains(&view.primary), "a primary is in sync");
-        // Whoever was a member is kept until there are as many copies as there should be without it.
+        // A former member stays a home until the group has enough replicas without it.
         let mut homes: Vec<_> = view.members().map(|member| (member.node, member.disk)).collect();
         if view.in_sync.len() < self.map.replicas as usize {
             homes.extend(self.map.homes[group.0 as usize].iter().copied());
@@ -105,7 +105,7 @@ impl Authority {
         })
     }
 
-    /// Takes out who is silent or has another incarnation, reforms, readmits.
+    /// Removes silent or restarted members, reforms lost views and readmits nodes.
     pub(crate) fn tick(&mut self, now: u64) {
         for index in 0..self.map.views.len() as u32 {
             let group = GroupId(index);
@@ -143,7 +143,7 @@ impl Authority {
         }
     }
 
-    /// No member in sync kept its incarnation: any of them will do, all that come back in time are taken.
+    /// Reforms a view whose in-sync members all restarted, from those that return in time. Any of them may be primary.
     fn reform(&mut self, now: u64, group: GroupId, view: &View) {
         let since = *self.lost_since.entry(group).or_insert(now);
         let back = |m: &MemberId| {
@@ -190,7 +190,7 @@ impl Authority {
                 let member = if alone { reporter } else { member };
                 let reporters = self.reports.entry((group, epoch)).or_default();
                 reporters.insert(reporter);
-                // A primary is taken out on the word of two others.
+                // Evicting a primary takes reports from two other members.
                 if member == view.primary && reporter != member && reporters.len() < 2 {
                     return;
                 }
@@ -205,7 +205,7 @@ impl Authority {
                     });
                 }
             }
-            // Who has no life any more leaves its views at its own pace here.
+            // This stand-in leaves an exited node to the heartbeat timeout.
             Request::ReportGone { .. } => {}
             _ => unreachable!("no other request is asked"),
         }
@@ -226,7 +226,7 @@ impl Authority {
         self.map.version
     }
 
-    /// Every node in a view has acknowledged the newest map (so also the epochs that removed others), and thereby the fence.
+    /// Whether the fence is complete: every node in a view has acknowledged the newest map, including its removals.
     pub(crate) fn fenced(&self, version: MapVersion) -> bool {
         let members = self.map.views.iter().flat_map(View::members);
         let needed = version.max(self.map.version);

@@ -1,4 +1,4 @@
-//! What a primary refuses, and what it costs to do nothing.
+//! The requests that a primary refuses, and the cost of idle groups.
 
 use super::authority::{DISK, VOLUME};
 use crate::api::{Config, Effect, Input, Limits, Mutations};
@@ -246,7 +246,7 @@ fn a_service_that_was_deposed_cuts_nothing_any_more() {
     };
     let effects = ask(&mut core, 1, cut(5, 1), Bytes::new());
     finish(&mut core, effects);
-    // Somebody else leads. It has asked this node nothing yet, but the map says so.
+    // A new leader has sent this node no request yet, but the map carries its term.
     let delta = MapDelta { from: MapVersion(9), to: MapVersion(10), service_term: Term(6), ..MapDelta::default() };
     step(&mut core, Input::Map(MapUpdate::Delta(Box::new(delta))));
     let effects = ask(&mut core, 2, cut(5, 2), Bytes::new());

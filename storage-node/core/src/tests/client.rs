@@ -1,4 +1,4 @@
-//! A client that knows what every byte may be: one change of a chunk at a time, repeated until it is answered.
+//! A model client that knows each byte's possible values. It sends one change per chunk and retries until answered.
 
 use super::authority::VOLUME;
 use super::store::apply;
@@ -48,13 +48,13 @@ pub(crate) struct Client {
     next_attempt: u64,
     sequence: Sequence,
     pub(crate) stopping: bool,
-    /// Only what tests ask for.
+    /// It sends only the requests that a test asks for.
     pub(crate) manual: bool,
     /// It does not look at newer maps.
     pub(crate) keeps_map: bool,
     /// Its session was ended by this version of the map: it waits for the fence, then mounts again.
     pub(crate) fencing: Option<MapVersion>,
-    /// Chunks whose last change may or may not have happened when the session ended, and what they hold if it has.
+    /// Chunks whose last change was in flight when the session ended, with their content if it was applied.
     doubts: BTreeMap<ChunkKey, Vec<u8>>,
     /// Chunks whose length cannot be told from what was read.
     vague: BTreeSet<ChunkKey>,
@@ -307,12 +307,13 @@ impl Client {
                 self.last = Some(refusal.clone());
                 match refusal {
                     Refusal::SessionEnded => panic!("a live session was refused"),
-                    // Final for that message only: of an operation that was sent twice the other copy may still be on its way.
+                    // Final only for that message: if the operation was sent twice, the other copy may still be in
+                    // flight.
                     Refusal::NoSpace if self.open.get(&key).is_some_and(|open| open.attempts.len() == 1) => {
                         self.open.remove(&key);
                     }
                     Refusal::Malformed | Refusal::Forbidden | Refusal::Damaged => panic!("refused: {refusal}"),
-                    // Only a copy that came late can be stale: the operation was answered, or this is not its newest try.
+                    // Only a delayed duplicate can be stale: the operation was answered, or has a newer attempt.
                     Refusal::StaleSequence => {}
                     _ if self.keeps_map => {}
                     _ => self.map = map.clone(),
@@ -362,7 +363,7 @@ impl Client {
         }
     }
 
-    /// The session is ended by others: what is open may happen until the fence is complete, and not after.
+    /// Fences the session. Its pending changes may take effect until the fence completes, but not afterwards.
     pub(crate) fn fence(&mut self, version: MapVersion) {
         self.fencing = Some(version);
         for (_, open) in std::mem::take(&mut self.open) {
@@ -391,7 +392,7 @@ impl Client {
         self.map = map.clone();
     }
 
-    /// What a person would look at first.
+    /// A summary for failure messages.
     pub(crate) fn picture(&self) -> String {
         let open: Vec<_> =
             self.open.values().map(|o| (o.group, &o.op, o.sequence, o.sent_at, o.attempts.len())).collect();

@@ -1,4 +1,4 @@
-//! What a node does with the copy of a group that lives elsewhere: nothing before it may, and then nothing is left of it.
+//! A node discards its replica of a moved group completely, and only once the map allows it.
 
 use super::authority::DISK;
 use super::client::Outgoing;
@@ -22,7 +22,7 @@ impl World {
     }
 }
 
-/// Four nodes, one group of three, some chunks; then one member dies and the fourth node takes its place. Returns who died.
+/// Fills a group of three on four nodes, then crashes a member until the fourth replaces it. Returns the crashed node.
 fn replaced(seed: u64) -> (World, usize) {
     let mut world = World::new(seed, 4, 1, 3, Mutations::default());
     let client = world.client(40);
@@ -60,7 +60,7 @@ fn a_node_that_was_replaced_removes_its_copy_when_it_returns() {
     world.until("its copy is gone", 10_000, |w| held(w, back) == 0);
     world.run(2_000);
     world.check_replicas();
-    // It is of use again: as a member like any other.
+    // The node can become a member again.
     let view = &world.authority.map.views[0];
     let dies = view.in_sync.iter().find(|member| **member != view.primary).expect("a backup").node.0 as usize - 1;
     world.crash(dies);
@@ -81,7 +81,7 @@ fn nothing_is_removed_while_the_disk_is_a_home_or_the_group_is_not_whole() {
         world.start(back);
         world.run(5_000);
         assert_eq!(held(&world, back), before, "a home keeps its copy");
-        // It is none any more; but one of the others is away.
+        // It is no longer a home, but another member is down.
         world.authority.readmit = false;
         let view = &world.authority.map.views[0];
         let away = view.in_sync.iter().find(|member| **member != view.primary).expect("a backup").node.0 as usize - 1;
@@ -109,7 +109,7 @@ fn a_disk_that_becomes_a_member_while_it_removes_its_copy_gets_all_of_it_again()
         world.start(back);
         let before = held(&world, back);
         world.until("it removes", 10_000, |w| held(w, back) < before);
-        // In the middle of it a place is free, and it is the only one to take it.
+        // Midway through, a place opens up that only this node can take.
         let view = &world.authority.map.views[0];
         let dies = view.in_sync.iter().find(|member| **member != view.primary).expect("a backup").node.0 as usize - 1;
         world.authority.dismiss(world.now, G, NodeId(dies as u64 + 1));

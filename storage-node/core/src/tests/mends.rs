@@ -1,4 +1,4 @@
-//! Damaged blocks: nobody who reads learns of them, nobody leaves a view for them where that can be spared, and a scrub finds all of them.
+//! Damaged blocks: readers never see them, members stay in the view where possible, and a scrub finds them all.
 
 use super::scenarios::{G, backups, in_sync, primary, quiet, read, written};
 use super::world::World;
@@ -14,7 +14,7 @@ fn chunk(world: &World, index: u64) -> ChunkKey {
     world.clients[0].chunk(index)
 }
 
-/// One node's block of a chunk loses its bytes.
+/// Damages one block of a chunk on one node.
 fn damage(world: &mut World, node: usize, index: u64, block: u32) {
     let chunk = chunk(world, index);
     assert!(world.nodes[node].store.content(G, chunk).len() > block as usize * 4096, "there is such a block");
@@ -25,7 +25,7 @@ fn damaged(world: &World) -> usize {
     world.nodes.iter().map(|node| node.store.damaged.len()).sum()
 }
 
-/// A scrub of the group from now on, to its end.
+/// Runs a fresh scrub of the group to its end.
 fn scrub(world: &mut World) -> ScrubResult {
     let from = world.now;
     for node in 0..world.nodes.len() {
@@ -104,7 +104,7 @@ fn a_change_of_a_part_of_a_damaged_block_is_made_and_no_more_than_its_chunk_is_c
         let moved = world.moved;
         written(&mut world, 0, 5 * 4096 + 100, 50);
         world.until("it is back", 20_000, |w| in_sync(w) == 3 && damaged(w) == 0);
-        // A backup gets one block. A primary takes over the chunk, while it reconciles.
+        // A backup gets one block. A primary adopts the whole chunk while it reconciles.
         assert!(
             world.moved - moved < if at_the_primary { 80_000 } else { 20_000 },
             "{} bytes moved",
@@ -148,7 +148,7 @@ fn a_primary_that_differs_from_all_others_is_made_like_them_and_not_they_like_it
     let mut world = quiet(7, 3, 3, Mutations::default());
     written(&mut world, 0, 0, 20_000);
     let (node, chunk) = (primary(&world), chunk(&world, 0));
-    // Nothing at all of it, as if the chunk had never been.
+    // The primary loses the chunk without a trace.
     world.nodes[node].store.groups.get_mut(&G).expect("there").chunks.remove(&chunk);
     for n in 0..3 {
         world.step(n, Input::ScrubNow);

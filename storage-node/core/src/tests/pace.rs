@@ -1,4 +1,4 @@
-//! Copies to other nodes in a world of several: they end, whatever happens to whom they are for, and clients are not kept waiting by them.
+//! Copy pacing across nodes: copies end whatever happens to their target, and do not block clients.
 
 use super::scenarios::{backups, in_sync, primary, quiet, written};
 use super::world::World;
@@ -6,12 +6,12 @@ use crate::api::Mutations;
 use holdfast_types::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
-/// Bytes of copies that a node has on their way.
+/// The most copy bytes that a node has in flight to one target.
 fn under_way(world: &World, node: usize) -> usize {
     world.nodes[node].core.as_ref().map_or(0, |core| core.book.pace.most_under_way())
 }
 
-/// A member that was away while eight chunks changed is being caught up. Returns its primary and itself.
+/// Starts the resync of a member that missed changes to eight chunks. Returns the world, the primary and the member.
 fn catching_up(seed: u64) -> (World, usize, usize) {
     let mut world = quiet(seed, 3, 3, Mutations::default());
     (0..8).for_each(|index| written(&mut world, index, 0, 20_000));
@@ -61,7 +61,7 @@ fn what_a_disk_does_not_come_out_with_counts_for_no_other_node() {
     }
 }
 
-/// Groups that catch up a member, led by a node.
+/// A node's resync slots.
 fn slots(world: &mut World, node: usize) -> &mut BTreeMap<GroupId, Option<NodeId>> {
     &mut world.nodes[node].core.as_mut().expect("it is up").book.resyncs
 }
@@ -74,7 +74,7 @@ fn a_group_that_takes_no_writes_does_not_queue_behind_those_that_do() {
     others.iter().for_each(|node| world.crash(*node));
     world.until("one is left", 20_000, |w| in_sync(w) == 1);
     let leads = primary(&world);
-    // Two other groups, as many as may be at the same time here, are being caught up for ever.
+    // Two other groups hold all resync slots forever.
     slots(&mut world, leads).extend([(GroupId(98), None), (GroupId(99), None)]);
     world.start(others[0]);
     world.until("it takes writes", 20_000, |w| in_sync(w) == 2);

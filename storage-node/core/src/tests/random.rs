@@ -1,4 +1,4 @@
-//! Worlds from seeds: faults, then healing, then everything that was acknowledged is there, on every member.
+//! Seeded random faults, then healing. Every member must then hold everything that was acknowledged.
 
 use super::world::World;
 use crate::api::{Input, Mutations};
@@ -15,7 +15,7 @@ fn world(seed: u64, mutations: Mutations) -> World {
     for _ in 0..20 {
         fault(&mut world);
         if rot(&mut world, (seed % 4) as usize) {
-            // A damaged block is a copy less of it: that the others are lost as well, before it was found, is more than is survived.
+            // A damaged block has one replica less. Repair it first: losing the others too is beyond the fault model.
             (0..4).for_each(|node| world.step(node, Input::ScrubNow));
             for _ in 0..100 {
                 world.run(if damage(&world) > 0 { 50 } else { 0 });
@@ -33,12 +33,12 @@ fn world(seed: u64, mutations: Mutations) -> World {
     world
 }
 
-/// Blocks of a group that is whole go bad on one node, always the same one: others have them. Says whether any did.
+/// Damages blocks of a fully replicated group, always on the same node. Returns whether it damaged any.
 fn rot(world: &mut World, node: usize) -> bool {
     let me = NodeId(node as u64 + 1);
     let whole = |view: &View| view.in_sync.len() == 3 && view.in_sync.iter().any(|member| member.node == me);
     let group = GroupId(world.prng.below(4) as u32);
-    // Whoever has the block can help at once: a member that hangs or is cut off may be lost before it has.
+    // The other replicas must be available now: a hung or partitioned one may be lost before the repair.
     let hampered = !world.cut.is_empty() || world.nodes.iter().any(|node| node.disk_hangs);
     if hampered || !world.is_up(node) || !world.authority.map.view(group).is_some_and(whole) {
         return false;
@@ -165,7 +165,7 @@ fn nothing_acknowledged_is_lost_and_replicas_agree_whatever_fails() {
     assert!(lively, "the worlds were too quiet");
 }
 
-/// Which of the first seeds finds a bug that was put in on purpose.
+/// The first of 200 seeds that finds an injected bug.
 fn found(mutations: Mutations) -> Option<u64> {
     (0..200).find(|seed| std::panic::catch_unwind(|| world(*seed, mutations)).is_err())
 }

@@ -71,7 +71,7 @@ pub(super) fn raw(world: &World, epoch: Epoch, op: ChunkOp) -> ChunkRequest {
     }
 }
 
-/// One member comes back and is promoted, nobody learns of it, and all others die: it holds what was acknowledged meanwhile.
+/// A member is promoted, no node learns of it, and the others die. It must hold the writes acknowledged meanwhile.
 fn promote_lose_the_reply_kill_the_rest(mutations: Mutations) {
     let mut world = quiet(3, 3, 3, mutations);
     written(&mut world, 0, 0, 5000);
@@ -125,7 +125,7 @@ fn a_reboot_within_one_heartbeat_is_another_member() {
     let mut world = quiet(5, 4, 3, Mutations::default());
     written(&mut world, 0, 0, 9000);
     let (rebooted, epoch) = (backups(&world)[0], world.authority.map.views[0].epoch);
-    world.nodes[rebooted].disk_hangs = true; // What it gets now is not on its disk when it reboots.
+    world.nodes[rebooted].disk_hangs = true; // The next write is still in flight at the reboot.
     write(&mut world, 0, 3000, 9000);
     world.run(20);
     world.crash(rebooted);
@@ -163,8 +163,7 @@ fn the_same_count_in_two_epochs_names_two_operations() {
     world.settle();
 }
 
-/// A primary hears nothing of the map while another takes over and its client's session is fenced: it can neither read for anybody nor
-/// change a byte anywhere that counts.
+/// A primary misses its replacement and its client's fence. It must neither serve reads nor change current replicas.
 fn isolate_a_primary_from_metadata_only_and_fence(mutations: Mutations) {
     let mut world = quiet(9, 3, 3, mutations);
     written(&mut world, 0, 0, 4000);
@@ -222,7 +221,7 @@ fn members_cut_from_their_primary_alone_go_on_without_it() {
     world.settle();
 }
 
-/// Nobody notices that the links are cut: members of a group that nobody writes to do not miss their primary.
+/// The cut goes unnoticed, because the members of an idle group expect no messages from their primary.
 #[test]
 fn a_primary_that_is_cut_from_its_members_unnoticed_leaves_and_they_go_on() {
     for seed in 0..8 {
@@ -269,14 +268,13 @@ fn writes_are_refused_while_a_backup_is_nearly_full_and_taken_as_soon_as_it_is_n
         let backup = backups(&world)[0];
         let disk = world.authority.map.views[0].primary.disk;
         written(&mut world, 0, 0, 4000);
-        // It says so although nothing is written there.
+        // The backup reports it without any write.
         world.step(backup, Input::Space { disk, low: true });
         world.run(2_000);
         write(&mut world, 0, 0, 4000);
         world.until("the write is refused", 1_000, |w| w.clients[0].is_idle());
         assert_eq!(world.clients[0].refused, 1);
         if lost {
-            // Nobody hears of it.
             let core = world.nodes[backup].core.as_mut().expect("runs");
             core.step(holdfast_types::Instant(world.now), Input::Space { disk, low: false }, &mut Vec::new());
             world.run(2_000);
@@ -362,7 +360,7 @@ fn a_write_under_way_is_not_acknowledged_when_too_few_members_are_left_to_hold_i
     world.settle();
 }
 
-/// The promotion was granted and nobody knows; then the primary's own disk refuses a change, which makes it reconcile.
+/// A promotion is granted, but no node knows. The primary's disk then refuses a change, so the primary reconciles.
 #[test]
 fn a_member_whose_promotion_was_asked_for_counts_while_and_after_the_primary_reconciles() {
     let mut world = quiet(4, 3, 3, Mutations::default());
@@ -570,8 +568,7 @@ fn a_late_copy_never_undoes_a_later_change_even_above_the_floor() {
     }
 }
 
-/// Two sessions share a chunk. The answer to one's write is lost, another node becomes primary, the other session writes the same bytes,
-/// and the first sends its write again.
+/// A write's reply is lost, the primary changes, another session overwrites the bytes, and the first session retries.
 #[test]
 fn a_contended_change_whose_answer_was_lost_is_not_made_again_over_what_others_wrote() {
     let mut world = quiet(21, 3, 3, Mutations::default());

@@ -1,4 +1,4 @@
-//! A store in memory: what was given, what is durable, what a crash leaves.
+//! An in-memory store that models submitted commands, durable state and crashes.
 
 use crate::local::{
     Change, Checked, ChunkSummary, ChunkSums, Contenders, GroupState, KeyRange, LocalCommand, LocalError, LocalOp,
@@ -31,15 +31,15 @@ pub(crate) struct FakeStore {
     others: BTreeMap<Ticket, LocalCommand>,
     /// `Apply`s to refuse with `NoSpace` from now on.
     pub(crate) no_space: usize,
-    /// Blocks that do not have their sums any more. The model goes on holding what they should be.
+    /// Blocks that fail their checksums. The model still holds their correct content.
     pub(crate) damaged: BTreeSet<(GroupId, ChunkKey, u32)>,
-    /// Those that were put right.
+    /// The number of blocks repaired.
     pub(crate) mended: usize,
 }
 
-/// Blocks that a change of a chunk of so many bytes writes: whole, or as a part.
+/// The blocks that a change writes in a chunk of `before` bytes, and whether it covers each fully.
 fn written(change: &Change, before: usize) -> Vec<(u32, bool)> {
-    // What lies beyond the end is nothing that a block keeps: the real store does not read it either.
+    // Bytes beyond the chunk's end need not be covered. The real store does not read them either.
     let end = if let Change::Copy { length, .. } = change { *length as usize } else { before };
     let blocks = |offset: u32, length: usize| {
         let (from, to, block) = (offset as usize, offset as usize + length, BLOCK);
@@ -107,7 +107,7 @@ pub(crate) fn apply(chunks: &mut BTreeMap<ChunkKey, Vec<u8>>, change: &Change) {
             }
             assert_eq!(content.len(), *length as usize, "a copy is as long as it says");
         }
-        // What a damaged block was is what the model holds: see `FakeStore::damaged`.
+        // The model already holds a damaged block's correct content: see `FakeStore::damaged`.
         Change::Mend { .. } | Change::Mark => {}
     }
 }
@@ -175,7 +175,7 @@ impl FakeStore {
         }
     }
 
-    /// Finishes a command; `Apply`s of its group that were given before are finished first. Returns what is reported, in order.
+    /// Finishes a command. For an `Apply`, the group's earlier ones finish first. Returns the results in order.
     pub(crate) fn finish(&mut self, ticket: Ticket) -> Vec<(Ticket, Result<LocalOutcome, LocalError>)> {
         if let Some(command) = self.others.remove(&ticket) {
             let bad = match &command {
@@ -262,7 +262,7 @@ impl FakeStore {
         self.heal(&op);
     }
 
-    /// Sums as other members are told.
+    /// The checksums reported to other members.
     fn reported(&self, group: GroupId, chunk: ChunkKey) -> Vec<u32> {
         let mut sums = sums(self.content(group, chunk));
         for block in self.damaged_in(group, chunk) {
@@ -361,7 +361,7 @@ impl FakeStore {
         Some(Checked { length: content.len() as u32, digest, hash, bad, bytes: content.len() as u64 })
     }
 
-    /// The power fails: of what was given, a prefix of each group happened.
+    /// Simulates a power loss: a random prefix of each group's submitted changes takes effect.
     pub(crate) fn crash(&mut self, prng: &mut Prng) {
         self.others.clear();
         for (_, mut queue) in std::mem::take(&mut self.given) {

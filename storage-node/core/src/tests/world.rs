@@ -1,4 +1,5 @@
-//! A small world: real cores, stores in memory, an authority, a network that loses connections. Same seed, same trace.
+//! A deterministic simulator: real cores, in-memory stores, a stand-in for shard 0 and a network that drops
+//! connections.
 
 mod verdict;
 
@@ -46,7 +47,7 @@ pub(crate) struct Node {
     pub(crate) core: Option<StorageCore>,
     pub(crate) store: FakeStore,
     pub(crate) incarnation: u64,
-    /// Rises with every crash: events of an older life are dropped.
+    /// Rises with every crash, so that events of an earlier process are dropped.
     life: u64,
     requests: BTreeMap<u64, (usize, u64)>,
     /// Last completion given to a command, so that one disk works in order.
@@ -58,7 +59,7 @@ pub(crate) struct Node {
     heard_map: bool,
     /// What the core says it has acknowledged.
     pub(crate) told: u64,
-    /// What it says of scrubs.
+    /// The scrub records that the core emitted.
     pub(crate) noted: BTreeMap<GroupId, Scrubbed>,
 }
 
@@ -71,11 +72,11 @@ pub(crate) struct World {
     queue: BTreeMap<(u64, u64), (u64, Event)>,
     next: u64,
     links: BTreeMap<(usize, usize), (u64, bool, u64)>,
-    /// Pairs of nodes that cannot speak.
+    /// Pairs of partitioned nodes.
     pub(crate) cut: BTreeSet<(usize, usize)>,
     /// Links on which everything is lost and neither end notices.
     pub(crate) mute: BTreeSet<(usize, usize)>,
-    /// Nodes that cannot speak with the authority.
+    /// Nodes that cannot reach the authority.
     pub(crate) unled: BTreeSet<usize>,
     /// Answers to `Promote` and `Evict` are lost.
     pub(crate) lose_view_answers: bool,
@@ -103,7 +104,7 @@ impl World {
             resyncs: 2,
             held_items: 8,
             window_ops: 16,
-            // Where chunks are small copies meet their bounds only if these are: one at a time, or a few in a second.
+            // With small chunks, only small limits take effect: one copy at a time, or a few per second.
             copy_bytes: if seed.is_multiple_of(2) { 1 } else { Limits::default().copy_bytes },
             rebuild_rate: if seed.is_multiple_of(3) { 4 << 20 } else { Limits::default().rebuild_rate },
             ..Limits::default()
@@ -218,7 +219,7 @@ impl World {
         self.queue.insert((self.now + delay, self.next), (life, event));
     }
 
-    /// The life of the node that an event belongs to.
+    /// The crash count of the node that an event belongs to.
     fn life_of(&self, event: &Event) -> u64 {
         match event {
             Event::Tick(node)
@@ -274,7 +275,7 @@ impl World {
         }
     }
 
-    /// What a person would look at first.
+    /// A summary for failure messages.
     fn picture(&self) -> String {
         let whole = self.authority.map.replicas as usize;
         let mut out = format!("map {}\n", self.authority.map.version);
@@ -513,7 +514,7 @@ impl World {
         }
     }
 
-    /// A request from nowhere; its answer is kept in `probes`.
+    /// Sends a request outside any client. Its answer is stored in `probes`.
     pub(crate) fn probe(&mut self, node: usize, request: ChunkRequest, payload: Bytes) -> u64 {
         self.next_probe += 1;
         let attempt = self.next_probe;

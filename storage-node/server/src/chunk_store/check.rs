@@ -1,8 +1,8 @@
-//! A chunk is read whole, from the disk itself, and compared with its sums: for scrubs and repairs.
+//! Verifies a whole chunk against its checksums, for scrubs and repairs.
 //!
-//! * Nobody is held up: rows and bytes are taken without a lock. A block that does not have its sum is looked at once more while the writer
-//!   is held off; what differs then is damage.
-//! * What is in memory is neither believed nor pushed out: bytes come past the page cache where that can be.
+//! * Rows and bytes are read without a lock. A block that fails its checksum is read again with the writer locked out,
+//!   and only a second mismatch counts as damage.
+//! * Reads bypass the page cache where possible, so they neither trust nor evict cached data.
 
 use super::extents;
 use super::layout::BLOCK;
@@ -16,10 +16,10 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
 use std::sync::PoisonError;
 
-/// Blocks read at once: 256 KiB. By eye: readers of the same disk wait for no longer than that takes.
+/// Blocks per read (256 KiB), which bounds how long other readers of the disk wait.
 const RUN_BLOCKS: u32 = 64;
 
-/// Blocks that begin at a whole block in memory.
+/// A block-aligned buffer.
 struct Buffer(Vec<u8>);
 
 impl Buffer {
@@ -77,7 +77,7 @@ impl<D: Disk> Reader<D> {
         Ok(LocalOutcome::Checked { found: Some(found) })
     }
 
-    /// Reads blocks that lie together; none of them without space.
+    /// Reads contiguous blocks. Returns false if they have no extent or the read fails.
     fn read_run(&self, row: &ChunkRow, at: u32, run: u32, bytes: &mut [u8]) -> bool {
         let Some(extent) = row.extent_of(at).filter(|_| run > 0) else { return false };
         let offset = u64::from(extent.start + (at - extent.at)) * BLOCK_BYTES;
@@ -85,7 +85,7 @@ impl<D: Disk> Reader<D> {
         file.and_then(|file| file.read_past_cache_at(bytes, offset)).is_ok()
     }
 
-    /// A block while the writer is held off: its bytes, or the sum that they should have.
+    /// Rereads a block with the writer locked out. Returns its bytes, or the expected checksum if it is damaged.
     fn check_again(&self, group: GroupId, chunk: ChunkKey, block: u32) -> Result<Result<Vec<u8>, u32>, Miss> {
         let _held_off = self.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
         let zeros = || vec![0; BLOCK];
@@ -135,7 +135,7 @@ impl<D: Disk> Reader<D> {
     }
 }
 
-/// How many blocks from one on were written and lie together; 0: it has no space at all.
+/// The number of written, contiguous blocks starting at `at`, or 0 if that block has no extent.
 fn run_of(row: &ChunkRow, stored: &[Option<u32>], at: u32) -> u32 {
     let Some(extent) = row.extent_of(at) else { return 0 };
     let most = extent.end().min(row.blocks()).min(at + RUN_BLOCKS);

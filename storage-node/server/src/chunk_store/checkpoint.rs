@@ -1,6 +1,6 @@
-//! Checkpoints: after one, the journal before its position is not needed, and space freed before it may be used again.
+//! Checkpoints. Each one releases the journal before its position, and the space freed before it.
 //!
-//! The slow part runs without the store, in whatever thread: writes go on meanwhile, with records after its position.
+//! The slow part runs on any thread, without the store. Writes continue meanwhile, after the checkpoint's position.
 
 use super::record::encode_checkpoint;
 use super::rows::{CHECKPOINT_KEY, encode_position};
@@ -14,7 +14,7 @@ use std::sync::{Arc, PoisonError};
 pub struct CheckpointJob<D: Disk> {
     shared: Arc<Shared<D>>,
     files: Vec<Arc<D::File>>,
-    /// Everything before is in the extents and the index.
+    /// Every record before this journal position is in the extents and the index.
     position: u64,
     name: u64,
 }
@@ -69,7 +69,7 @@ impl<D: Disk> ChunkStore<D> {
         }
     }
 
-    /// Ends a checkpoint whose [`CheckpointJob::run`] returned `Ok`. One that a newer one has overtaken changes nothing.
+    /// Ends a checkpoint whose [`CheckpointJob::run`] returned `Ok`. Does nothing if a newer one has begun.
     ///
     /// # Errors
     /// [`LocalError::Failed`]: the store has failed.
@@ -77,8 +77,8 @@ impl<D: Disk> ChunkStore<D> {
         if job.name != self.checkpoint {
             return Ok(());
         }
-        // Durable with the next sync, and so before any record that relies on the space set free here. It bears witness
-        // against an index that comes back older, and keeps the journal from ever being empty behind its head.
+        // This record is durable with the next sync, and so before any record that reuses the space freed here. It
+        // exposes an index that was rolled back, and ensures that a record always follows the journal's head.
         let witness = encode_checkpoint(job.position);
         self.journal.append(&[&witness]).map_err(|error| self.fail_with("journal", &error))?;
         self.journal.release_below(Position(job.position));
@@ -87,7 +87,7 @@ impl<D: Disk> ChunkStore<D> {
         Ok(())
     }
 
-    /// A whole checkpoint at once.
+    /// Runs a whole checkpoint synchronously.
     ///
     /// # Errors
     /// [`LocalError::Failed`]: the store has failed.

@@ -1,6 +1,6 @@
-//! Blocks that were found damaged: remembered until they are overwritten whole, and reported as different meanwhile.
+//! Tracks damaged blocks until they are fully overwritten, and falsifies their reported checksums meanwhile.
 //!
-//! Not durable: a restart finds them again, by the next read or scrub.
+//! The list is not durable. After a restart, the next read or scrub finds them again.
 
 use holdfast_storage_core::local::{Change, LocalOp, Origin};
 use holdfast_types::limits::BLOCK_BYTES;
@@ -13,12 +13,12 @@ pub(crate) struct Damage {
     totals: DamageTotals,
 }
 
-/// Blocks of a store, since it was opened.
+/// Counts of damaged blocks since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DamageTotals {
     /// Found not to have their sums, or not to be readable.
     pub found: u64,
-    /// Replaced by what another member had.
+    /// Blocks that failed their checksum or could not be read.
     pub repaired: u64,
 }
 
@@ -27,7 +27,7 @@ impl Damage {
         self.totals.found += u64::from(self.blocks.entry((group, chunk)).or_default().insert(block));
     }
 
-    /// A chunk was read whole, and these blocks of it are damaged. One that is not any more could not be read for a while.
+    /// Keeps only the blocks that a full check found `bad`. The others had transient read errors.
     pub fn only(&mut self, group: GroupId, chunk: ChunkKey, bad: &[(u32, u32)]) {
         if let Some(blocks) = self.blocks.get_mut(&(group, chunk)) {
             blocks.retain(|block| bad.iter().any(|(found, _)| found == block));
@@ -37,7 +37,7 @@ impl Damage {
         }
     }
 
-    /// Makes the sums of damaged blocks differ from everybody's.
+    /// Inverts the checksums of damaged blocks, so that they differ from every other member's.
     pub fn report(&self, group: GroupId, chunk: ChunkKey, sums: &mut [u32]) {
         for block in self.blocks.get(&(group, chunk)).into_iter().flatten() {
             if let Some(sum) = sums.get_mut(*block as usize) {
@@ -46,7 +46,7 @@ impl Damage {
         }
     }
 
-    /// A change was made: the blocks that it covers are whole again (one that it covered in part was verified).
+    /// Forgets the blocks that an applied change touched. A partly covered block was verified first.
     pub fn heal(&mut self, op: &LocalOp) {
         if self.blocks.is_empty() {
             return;
@@ -61,7 +61,7 @@ impl Damage {
             }
             !blocks.is_empty()
         });
-        // What members do among themselves are repairs; what clients do heals by chance.
+        // Only changes between members count as repairs. A client's write heals a block by chance.
         if op.origin == Origin::MEMBERS {
             self.totals.repaired += healed as u64;
         }
@@ -71,13 +71,13 @@ impl Damage {
         self.totals
     }
 
-    /// How many, for metrics.
+    /// The number of damaged blocks, for metrics.
     pub fn count(&self) -> usize {
         self.blocks.values().map(BTreeSet::len).sum()
     }
 }
 
-/// Whether a change of a chunk leaves nothing of a block, or has verified what it leaves.
+/// Whether a change fully replaces a block, or has verified the part that it keeps.
 fn replaces(change: &Change, at: u32) -> bool {
     let block = BLOCK_BYTES as u32;
     let touches = |offset: u32, bytes: usize| (offset / block..(offset + bytes as u32).div_ceil(block)).contains(&at);

@@ -1,9 +1,9 @@
-//! Why a store could not be opened. What a running store answers is `storage_core::local::LocalError`.
+//! Errors from opening a store. A running store returns `storage_core::local::LocalError`.
 
 use holdfast_store::StoreError;
 use std::io;
 
-/// Why a disk's store could not be opened. In no case was anything on it changed that was not ours.
+/// Why a disk's store could not be opened. A failed open never modifies data that belongs to another owner.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// It belongs to another cluster, node or disk, or holds something else.
@@ -12,17 +12,17 @@ pub enum OpenError {
     /// A newer release made it.
     #[error("the disk has format {found}; this release knows formats up to {known}")]
     Format {
-        /// What it has.
+        /// The disk's format.
         found: u16,
-        /// What we know.
+        /// The newest format that this release supports.
         known: u16,
     },
-    /// The clock is wrong, which a disk that is made must not be told by: it could pass for a later life of the one in whose place it is.
+    /// The clock is wrong, so no store is created: it could pass for a later incarnation of the disk that it replaces.
     #[error(
         "nothing is on this disk, and none is made as long as the clock says that it is before 2026: set the clock (date, NTP) and start again"
     )]
     Clock,
-    /// Something that was durable is not there. The disk must be replaced, or wiped and filled again from other members.
+    /// Durable data is missing. The disk must be replaced, or wiped and refilled from other members.
     #[error(
         "the disk is damaged: {0}. If `holdfast admin status` shows no group waiting for it, empty its directory and create the file `new-disk` there"
     )]

@@ -1,9 +1,9 @@
-//! The extent files: many chunks share one, in blocks of 4 KiB.
+//! The extent files. Many chunks share each file, in blocks of 4 KiB.
 //!
-//! * A file grows in steps whose space is reserved and made durable before the first block of a step is given out, so
-//!   that bytes whose record is durable always find their place.
+//! * A file grows in steps. Each step is durably reserved before any of its blocks is allocated, so the data of a
+//!   durable record always has space.
 //! * A file's name is durable before any record refers to it.
-//! * Files are never cut or removed; freed blocks are used again.
+//! * Files are never truncated or removed. Freed blocks are reused.
 
 use super::error::OpenError;
 use super::record::Placed;
@@ -82,7 +82,7 @@ impl<D: Disk> Extents<D> {
         Ok(Self { disk, files: Arc::new(Files { by_id: RwLock::new(by_id) }), sizes, dirty: BTreeSet::new(), limits })
     }
 
-    /// Removes all files: only of a store that was never completely made.
+    /// Removes all files. Only for a store whose creation never finished.
     pub fn remove_all(disk: &D) -> io::Result<()> {
         for name in disk.list()?.iter().filter(|name| parse_name(name).is_some()) {
             disk.remove(name)?;
@@ -110,7 +110,8 @@ impl<D: Disk> Extents<D> {
         Ok(())
     }
 
-    /// Writes to space that nobody reads yet, past the page cache where the disk can and all at once; durable on return.
+    /// Writes to space that nothing refers to yet, in one batch, bypassing the page cache if possible. Durable on
+    /// return.
     pub fn write_fresh(&self, places: &[Placed]) -> io::Result<()> {
         let ids: BTreeSet<u32> = places.iter().map(|place| place.file).collect();
         let files = ids.into_iter().map(|id| Ok((id, self.files.open(id)?))).collect::<io::Result<BTreeMap<_, _>>>()?;
@@ -131,7 +132,7 @@ impl<D: Disk> Extents<D> {
         std::mem::take(&mut self.dirty).into_iter().filter_map(|id| self.files.get(id)).collect()
     }
 
-    /// One more step of space, durable on return; none when the disk is full but for its reserve.
+    /// Adds one step of space, durable on return. `None` if the disk is full except for its reserve.
     pub fn grow(&mut self) -> io::Result<Option<Run>> {
         let GrowthLimits { file_bytes, step_bytes, reserve_bytes } = self.limits;
         if self.disk.space()?.available < step_bytes.saturating_add(reserve_bytes) {

@@ -1,12 +1,15 @@
-//! The incarnations that a disk's directory has been through. A restored copy lacks those that began after it was taken.
+//! The incarnations that a disk's directory has been through. A restored copy lacks those begun after it was taken.
 //!
 //! ```text
-//! history:  "HFLIVES1" | for each incarnation, ascending: incarnation (8), journal position (8), closed (1) | crc32 of all before it
+//! history:  "HFLIVES1" | entries, by ascending incarnation | crc32 of all before it
+//! entry:    incarnation (8) | journal position (8) | closed (1)
 //! ```
-//! Little-endian. The file is replaced as a whole, before the identity file names a new incarnation and again at a clean stop.
-//! * It never claims more than the rest of the directory supports: an entry counts only if the identity file has reached its
-//!   incarnation and the journal its position. That exposes a restore that left this file in place.
-//! * Release 0.1.0 ignores the file and counts incarnations up by one, so a short gap up to the identity file's incarnation is filled.
+//! Little-endian. The file is replaced as a whole before the identity file names a new incarnation, and at a clean
+//! stop.
+//! * It never claims more than the rest of the directory supports: an entry counts only if the identity file has
+//!   reached its incarnation and the journal its position. That exposes a restore that left this file in place.
+//! * Release 0.1.0 ignores the file and increments the incarnation by one, so a short gap up to the identity file's
+//!   incarnation is filled in.
 
 use super::error::OpenError;
 use super::identity;
@@ -18,7 +21,7 @@ use holdfast_wire::evidence::Life;
 const NAME: &str = "history";
 const MAGIC: &[u8; 8] = b"HFLIVES1";
 const ENTRY_BYTES: usize = 17;
-/// Entries kept: a node that restarts every second for 18 hours, without rejoining a group, can still prove that it was a member.
+/// Entries kept. A node can restart every second for 18 hours without rejoining and still prove its membership.
 const ENTRIES_MAX: usize = 1 << 16;
 /// Consecutive starts by release 0.1.0 that are assumed at most.
 const COUNTED_MAX: u64 = 1024;
@@ -30,7 +33,7 @@ struct Entry {
     position: u64,
 }
 
-/// See the module.
+/// The contents of the history file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct History {
     entries: Vec<Entry>,

@@ -5,8 +5,8 @@
 //! "holdfast" format   kind   ready   cluster       node     disk    0       incarnation   crc32
 //! ```
 //!
-//! Little-endian. The cluster comes before what is only unique within it; the sum comes last and covers all before it.
-//! The file is replaced as a whole (new file, sync, rename, directory sync), so it is one life or the next, never torn.
+//! Little-endian. The cluster precedes the ids that are unique only within it. The checksum covers all before it. The
+//! file is replaced atomically (new file, sync, rename, directory sync), so it is never torn.
 
 use super::error::OpenError;
 use holdfast_journal::{Disk, DiskFile};
@@ -22,7 +22,7 @@ const FORMAT: u16 = 1;
 const KIND: u16 = 1;
 const BYTES: usize = 60;
 
-/// Whose disk it is.
+/// The owner of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskIdentity {
     /// The cluster; two clusters never mix.
@@ -38,7 +38,7 @@ pub struct DiskIdentity {
 pub(crate) struct IdentityFile {
     pub identity: DiskIdentity,
     pub incarnation: Incarnation,
-    /// The store was made completely; before that, everything beside this file may be thrown away.
+    /// The store was fully created. Until then, everything except this file may be discarded.
     pub ready: bool,
 }
 
@@ -63,7 +63,7 @@ impl IdentityFile {
         if !bytes.starts_with(MAGIC) {
             return Err(OpenError::Damaged("the identity file is not one of ours".into()));
         }
-        // The format comes first: what a future one sums, and how long it is, cannot be known here.
+        // Check the format first: a future format may have another length and checksum.
         let word = |at: usize| bytes.get(at..at + 4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
         let format = word(8).map_or(0, |both| both as u16);
         if format > FORMAT {
@@ -83,7 +83,7 @@ impl IdentityFile {
     }
 }
 
-/// Reads the file; none on a disk that never was ours.
+/// Reads the identity file. `None` if the disk has none.
 pub(crate) fn read<D: Disk>(disk: &D) -> Result<Option<IdentityFile>, OpenError> {
     read_file(disk, NAME, 4096)?.map(|bytes| IdentityFile::decode(&bytes)).transpose()
 }
@@ -118,7 +118,7 @@ pub(super) fn replace_file<D: Disk>(disk: &D, name: &str, bytes: &[u8]) -> Resul
     Ok(())
 }
 
-/// Refuses what belongs to somebody else.
+/// Refuses a disk with another cluster, node or disk id.
 pub(crate) fn check(found: &IdentityFile, wanted: &DiskIdentity) -> Result<(), OpenError> {
     let have = &found.identity;
     if have.cluster != wanted.cluster {

@@ -1,4 +1,4 @@
-//! Keys of the index: a kind's letter and big-endian fields, so that neighbours in meaning are neighbours in order.
+//! Index keys: a letter for the row kind, then big-endian fields, so that related rows sort together.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_types::{
@@ -132,7 +132,7 @@ pub(crate) fn of_volume(kind: u8, group: GroupId, volume: VolumeId) -> Keys {
     with_prefix(prefix)
 }
 
-/// All rows of chunks of one content of an inode within a group, at or above an index, of kind `c` or `s`.
+/// All rows of one file generation within a group, at or above a chunk index, of kind `c` or `s`.
 pub(crate) fn of_content(
     kind: u8,
     group: GroupId,

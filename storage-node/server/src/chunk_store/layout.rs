@@ -7,11 +7,11 @@ use bytes::Bytes;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS};
 use std::ops::Range;
 
-/// Bytes of a block, as lengths of slices are counted.
+/// The block size as a `usize`.
 pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 /// Blocks of a chunk.
 pub(crate) const BLOCKS: u32 = CHUNK_BLOCKS as u32;
-/// Most blocks that a growing chunk takes ahead of need: 1 MiB.
+/// Most blocks that a growing chunk preallocates: 1 MiB.
 const AHEAD_BLOCKS_MAX: u32 = 256;
 
 /// Consecutive whole blocks of a chunk.
@@ -37,8 +37,8 @@ pub(crate) fn uncovered(extents: &[Extent], wanted: Range<u32>) -> Vec<Range<u32
     gaps
 }
 
-/// How far space for a gap is taken ahead of need: so that a chunk written in small steps doubles its space each time,
-/// has about a dozen extents when it is full, and a small file takes no more than it holds.
+/// The block up to which to allocate for a gap. A chunk written in small steps doubles its space each time and ends
+/// with about a dozen extents, while a small file takes no extra space.
 pub(crate) fn reach(extents: &[Extent], allocated: u32, gap: &Range<u32>) -> u32 {
     let grain = match allocated {
         0 => 1,
@@ -96,7 +96,7 @@ pub(crate) fn carve(extents: &mut Vec<Extent>, range: Range<u32>) -> Vec<Run> {
     freed
 }
 
-/// Says where whole blocks go.
+/// Maps whole blocks to their positions in the extent files.
 ///
 /// # Panics
 /// When some have no extent.

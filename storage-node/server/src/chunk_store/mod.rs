@@ -1,31 +1,31 @@
 //! The chunk store of one disk: a journal, extent files and an index. No threads, no clock, no runtime.
 //!
 //! ```text
-//!            apply(batch)
-//!                 │ stage: whole blocks, space, rows                         reads
-//!   large writes ─┤                                                            │
-//!        ▼        ▼                                                            ▼
-//!   fresh extents ── sync ─▶ journal ── one sync ─▶ blocks in place ─▶ index (no sync) ─▶ extents, verified
-//!                                                        │                 │
-//!                            checkpoint:  sync extents ──┴─▶ position row ─┴─▶ persist ─▶ journal released, space free
+//!           apply(batch)
+//!                │ stage: whole blocks, space, rows                         reads
+//!  large writes ─┤                                                            │
+//!       ▼        ▼                                                            ▼
+//!  fresh extents ── sync ─▶ journal ── one sync ─▶ blocks in place ─▶ index (no sync) ─▶ extents, verified
+//!                                                       │                 │
+//!                           checkpoint:  sync extents ──┴─▶ position row ─┴─▶ persist ─▶ journal and space freed
 //! ```
 //!
 //! Invariants:
 //! * *Write-ahead*: bytes that the index may refer to are not overwritten before the record with the new bytes is
 //!   durable. A write above [`StoreOptions::inline_bytes_max`] goes to space that nothing refers to, is synced there,
 //!   and its record switches the index.
-//! * *Whole blocks*: a record carries blocks of 4 KiB, merged with what they held (verified) where a change covers them
-//!   in part. So a redo never believes what a crash may have torn, and reads nothing at all.
-//! * *Redo is physical*: a record names rows as they are to be and places as they were chosen. Replaying from the last
-//!   checkpoint over a state that already holds some or all of it gives the same state, because space freed after a
-//!   checkpoint is not given out before the next one, so a place belongs to one chunk in between.
-//! * *The index never runs ahead of the journal*: rows are committed after the sync of their records. The index says how
-//!   far it goes (`applied`): a journal that ends before that has lost acknowledged records, and the disk is out.
-//! * *A checkpoint is a row of the index*: the journal may deliver released records again, so the position from which to
-//!   replay is committed to the index after the extents were synced, and persisted with it. Only then is space reused.
-//!   Opening ends with a checkpoint, before anything else is written.
-//! * *Replay begins when the journal is open*, because only then is what it delivers durable: records that a killed
-//!   process left in the page cache would otherwise be put in place before they are safe.
+//! * *Whole blocks*: a record carries blocks of 4 KiB. A partly changed block is verified and merged first. Redo
+//!   therefore reads nothing, and never trusts a block that a crash may have torn.
+//! * *Redo is physical*: a record holds the final rows and the chosen locations. Replaying from the last checkpoint
+//!   over a state that already holds some or all of it gives the same state: space freed after a checkpoint is not
+//!   reused before the next one, so a location belongs to one chunk in between.
+//! * *The index never runs ahead of the journal*: rows are committed after their records are synced. The index stores
+//!   its position (`applied`). A journal that ends earlier has lost acknowledged records, and the disk is refused.
+//! * *A checkpoint is a row of the index*: the journal may deliver released records again, so the replay position is
+//!   committed to the index after the extents are synced, and persisted with it. Only then is space reused. Opening
+//!   ends with a checkpoint, before anything else is written.
+//! * *Replay begins once the journal is open*, because only then are its records durable. Records that a killed process
+//!   left in the page cache would otherwise be applied too early.
 //! * *A failure is final*: after a failed write, sync or commit every call fails until the store is opened again.
 
 mod check;
@@ -71,7 +71,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
-/// So many different blocks refused, and none read in between, are a bad spot or a disk that is gone: another place of it tells.
+/// After read errors on this many distinct blocks in a row, the probe block tells a bad region from a dead disk.
 const REFUSED_MAX: usize = 8;
 
 /// What writer, readers and checkpoints share.
@@ -79,38 +79,38 @@ pub(crate) struct Shared<D: Disk> {
     disk: D,
     table: Arc<dyn Table>,
     files: Arc<Files<D::File>>,
-    /// Held by the writer while bytes and their sums differ: between the first block put in place and the commit.
+    /// Held by the writer while data and checksums may disagree: from the first in-place write to the index commit.
     placing: RwLock<()>,
     /// Blocks found damaged and not overwritten since.
     damage: Mutex<Damage>,
     /// Position of the last checkpoint; held while one runs, so that two never overtake each other.
     checkpoint: Mutex<u64>,
-    /// Blocks that the disk refused to read, since it last read something; and whether there are any.
+    /// Blocks with read errors since the last successful read. `refuses` is set if there are any.
     refused: Mutex<BTreeSet<(GroupId, ChunkKey, u32)>>,
     refuses: AtomicBool,
-    /// A block that is nobody's.
+    /// The file of the probe block, which holds no data.
     probe: OnceLock<D::File>,
     failed: AtomicBool,
     fault: Mutex<Option<String>>,
 }
 
 impl<D: Disk> Shared<D> {
-    /// Ends the store's life. The first reason is kept.
+    /// Fails the store permanently. The first reason is kept.
     fn fail(&self, reason: String) -> LocalError {
         self.fault.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
         self.failed.store(true, Ordering::Release);
         LocalError::Failed
     }
 
-    /// The disk has read.
+    /// Records a successful read.
     fn read_well(&self) {
         if self.refuses.swap(false, Ordering::Relaxed) {
             self.refused.lock().unwrap_or_else(PoisonError::into_inner).clear();
         }
     }
 
-    /// The disk has refused to read a block. A few are bad blocks, also side by side; a disk that refuses whatever is asked, wherever it is, is
-    /// none any more, and this is why.
+    /// Records a read error. A few errors, even adjacent ones, are bad blocks. If the probe block is unreadable too,
+    /// the disk is dead and the reason is returned.
     fn read_failed(&self, block: (GroupId, ChunkKey, u32), error: &std::io::Error) -> Option<String> {
         if !is_of_device(error) {
             return None;
@@ -141,33 +141,33 @@ pub struct ChunkStore<D: Disk> {
     incarnation: Incarnation,
     history: History,
     options: StoreOptions,
-    /// Files that a checkpoint under way is to sync.
+    /// Files that the running checkpoint must sync.
     syncing: Vec<Arc<D::File>>,
-    /// Names the newest checkpoint begun.
+    /// Id of the newest checkpoint begun.
     checkpoint: u64,
-    /// Its position.
+    /// That checkpoint's journal position.
     begun: u64,
 }
 
 /// Space of a store, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSpace {
-    /// Of the file system.
+    /// Size of the file system.
     pub total: u64,
-    /// Not taken: of the file system and within extent files.
+    /// Free space in the file system and within extent files.
     pub free: u64,
-    /// Nearly full: what grows is to be refused.
+    /// The disk is nearly full, so writes should be refused.
     pub low: bool,
-    /// With less free it is.
+    /// The free space below which `low` is set.
     pub low_bytes: u64,
-    /// Of the file system alone, in parts of what the store leaves there for its index: 100 is all of it.
+    /// Free file system space as a percentage of the reserve for the index.
     pub reserve_percent: u64,
-    /// Taken by chunks, in whole blocks and with what is set aside for them to grow.
+    /// Space allocated to chunks, in whole blocks and including preallocation.
     pub stored: u64,
 }
 
 impl<D: Disk> ChunkStore<D> {
-    /// This life of the disk. Greater than that of every earlier opening, and durable.
+    /// The disk's current incarnation. It is durable, and greater than that of every earlier opening.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
@@ -177,7 +177,7 @@ impl<D: Disk> ChunkStore<D> {
         self.history.earlier()
     }
 
-    /// What is known of each group, in their order: for the core's start.
+    /// The state of each group, in group order, for starting the core.
     pub fn groups(&self) -> Vec<GroupState> {
         let state = |(group, row): (&_, &rows::GroupRow)| GroupState {
             group: *group,
@@ -188,8 +188,7 @@ impl<D: Disk> ChunkStore<D> {
         self.writer.groups.iter().map(state).collect()
     }
 
-    /// Where the blocks of a chunk lie that were written: number within the chunk, name of the file, and position in it. For tests that damage
-    /// them.
+    /// The location of each written block of a chunk: block number, file name and offset. For tests that corrupt them.
     pub fn places(&self, group: GroupId, chunk: &ChunkKey) -> Vec<(u32, String, u64)> {
         self.reader().places(group, chunk)
     }
@@ -209,7 +208,7 @@ impl<D: Disk> ChunkStore<D> {
         self.shared.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The disk is not there any more.
+    /// Fails the store because the disk has disappeared.
     pub fn give_up(&self, reason: String) {
         self.shared.fail(reason);
     }
@@ -229,14 +228,14 @@ impl<D: Disk> ChunkStore<D> {
         Ok(StoreSpace { total: space.total, free, low: free < low_bytes, low_bytes, reserve_percent, stored })
     }
 
-    /// Makes operations durable, with one sync of the journal for all of them (and one per file that took large writes).
+    /// Makes operations durable, with one journal sync for all of them and one sync per file that took large writes.
     ///
-    /// Operations of a group take effect in the order given; each happens entirely or not at all, also across a crash,
-    /// and of those that were not acknowledged a crash leaves a prefix. On return each `Ok` is durable and seen by reads.
+    /// A group's operations take effect in order. Each is atomic, also across a crash, and a crash leaves a prefix of
+    /// the unacknowledged ones. On return, each `Ok` is durable and visible to reads.
     ///
-    /// The results, one for each operation:
-    /// * [`LocalError::NoSpace`], [`LocalError::BadBlock`]: nothing of this one was changed; later ones may have been.
-    /// * [`LocalError::Failed`]: nothing may be concluded. The store is done for.
+    /// Returns one result per operation:
+    /// * [`LocalError::NoSpace`], [`LocalError::BadBlock`]: this operation changed nothing. Later ones may have.
+    /// * [`LocalError::Failed`]: the outcome is unknown, and the store has failed.
     ///
     /// # Panics
     /// When a write reaches beyond its chunk or does not have one sum for each block: the core checks both.
@@ -264,7 +263,7 @@ impl<D: Disk> ChunkStore<D> {
         self.shared.check()?;
         let mut staged = self.writer.stage(op);
         if matches!(staged, Err(StageError::NoSpace)) && self.freed() {
-            // Space was freed that only a checkpoint can make free.
+            // A checkpoint would make freed space reusable.
             self.flush(ops, results, durable);
             self.checkpoint()?;
             staged = self.writer.stage(op);
@@ -284,7 +283,7 @@ impl<D: Disk> ChunkStore<D> {
         self.writer.free.blocks_pending() > 0 || !self.writer.staged.freed.is_empty()
     }
 
-    /// Makes all that is staged durable; those who were told `Ok` too early learn when that fails.
+    /// Makes the staged operations durable. On failure, replaces their provisional `Ok` results with the error.
     fn flush(&mut self, ops: &[LocalOp], results: &mut [Result<(), LocalError>], durable: &mut usize) {
         let committed = self.commit();
         let mut damage = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner);
@@ -350,7 +349,7 @@ impl<D: Disk> ChunkStore<D> {
     }
 }
 
-/// The causes of an error, each after a colon: for the one place where an error becomes a sentence in the log.
+/// Formats an error's causes for the log, each after a colon.
 pub(crate) fn cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = String::new();
     let mut source = error.source();

@@ -1,4 +1,4 @@
-//! How a store is laid out. What is chosen when a disk is made may differ from what later openings say, except as noted.
+//! A store's layout options. They may change between openings, except as noted.
 
 use holdfast_journal::Space;
 use holdfast_types::Incarnation;
@@ -8,14 +8,14 @@ use std::time::Duration;
 /// Sizes and bounds of a store, in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreOptions {
-    /// Writes up to this length travel through the journal; larger ones go to fresh extents. 256 KiB by the design: there
-    /// the second copy costs about what the second sync does.
+    /// Writes up to this length go through the journal, and larger ones to fresh extents. At 256 KiB the second copy
+    /// costs about as much as the second sync.
     pub inline_bytes_max: usize,
     /// A segment of the journal. An existing journal keeps what it was made with.
     pub segment_bytes: u64,
-    /// Segments, all made when the disk is: a journal that cannot grow cannot fail for want of space.
+    /// Journal segments. All are created with the store, so the journal cannot run out of disk space.
     pub segments: u32,
-    /// An extent file at the most.
+    /// Maximum size of an extent file.
     pub file_bytes: u64,
     /// By how much an extent file grows at a time.
     pub step_bytes: u64,
@@ -25,38 +25,38 @@ pub struct StoreOptions {
     pub low_bytes: u64,
     /// Records of one batch, approximately, before it is made durable.
     pub batch_bytes_max: usize,
-    /// A new disk's incarnations start above this. It falls with time, so that a leader of release 0.1.0, which only compares incarnations,
-    /// does not take a wiped disk for a later incarnation of its predecessor.
+    /// A new disk's incarnations start above this. It falls with time, so that a 0.1.0 leader, which only compares
+    /// incarnations, does not take a wiped disk for a later incarnation of its predecessor.
     pub life_before: Incarnation,
-    /// Unless it creates the store, this opening raises the incarnation by so much. It is random, so that two copies of a
+    /// How much this opening raises the incarnation, unless it creates the store. It is random, so that two copies of a
     /// directory never take the same incarnation.
     pub life_step: u64,
-    /// Deliberate bugs, for tests of the tests.
+    /// Injected bugs that test the checkers.
     pub mutations: Mutations,
 }
 
-/// Deliberate bugs that tests must find. Never set outside tests.
+/// Injected bugs that tests must find. Never set outside tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mutations {
     /// Bytes in place are overwritten before their record is durable.
     pub overwrite_before_durable: bool,
-    /// A damaged block is replaced by whatever comes, also when it was written anew meanwhile.
+    /// A repair overwrites a block without checking its checksum, even if the block was rewritten meanwhile.
     pub mend_unchecked: bool,
 }
 
-/// Lives of a disk for each second between its making and that of one in its place. By eye: nothing starts more often.
+/// Incarnations reserved per second between a disk's creation and its replacement's. No node restarts that often.
 const LIVES_PER_SECOND: u64 = 16;
 /// Seconds that are counted down from; about the year 4147.
 const SECONDS_MAX: u64 = 1 << 36;
-/// The beginning of 2026, in seconds since 1970. No disk was made before; a clock that says so lost its battery.
+/// The start of 2026 in Unix time. No store is older, so an earlier time means that the clock is wrong.
 const FIRST_MADE: u64 = 1_767_225_600;
-/// Two openings of copies take the same incarnation once in so many times. A disk can be opened about as often.
+/// Two copies of a disk draw the same incarnation once in this many openings. A disk can be opened about as often.
 const LIFE_STEP_MAX: u64 = 1 << 32;
-/// No disk begins its lives above.
+/// The highest valid `life_before`.
 pub(super) const LIFE_BEFORE_MAX: Incarnation = Incarnation((SECONDS_MAX - FIRST_MADE) * LIVES_PER_SECOND);
 
 impl StoreOptions {
-    /// For a disk that is made so long after 1970, if it is one that is made.
+    /// Sets the creation time, which is used only if this opening creates the store.
     #[must_use]
     pub fn made(self, since_1970: Duration) -> Self {
         let left = SECONDS_MAX.saturating_sub(since_1970.as_secs());
@@ -64,13 +64,13 @@ impl StoreOptions {
         Self { life_before: Incarnation((left * LIVES_PER_SECOND).saturating_sub(begun)), ..self }
     }
 
-    /// For an opening that has drawn this random number.
+    /// Sets the incarnation step from a random number.
     #[must_use]
     pub fn drawn(self, random: u64) -> Self {
         Self { life_step: 1 + random % LIFE_STEP_MAX, ..self }
     }
 
-    /// For a disk of that size. By eye: small disks get small steps, so that a test on a loop device has room to work.
+    /// Options for a disk of this size. Small disks get small steps, so that a test on a loop device has room to work.
     pub fn for_disk(space: Space) -> Self {
         let share = |part: u64, least: u64, most: u64| (space.total / part).clamp(least, most).next_power_of_two();
         let segment_bytes = share(512, MIB, 16 * MIB);

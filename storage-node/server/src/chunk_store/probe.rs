@@ -1,5 +1,4 @@
-//! One block that is written, made durable and read again: how fast the disk is while nobody uses it, and whether it reads anything at all.
-//! Its content is nobody's.
+//! The probe: one scratch block, written and read to measure an idle disk and to tell whether it can read at all.
 
 use super::layout::BLOCK;
 use super::{ChunkStore, Shared};
@@ -8,10 +7,10 @@ use holdfast_storage_core::local::LocalError;
 use rustix::io::Errno;
 use std::io;
 
-/// Its file.
+/// The probe's file name.
 const NAME: &str = "probe";
 
-/// Memory that begins at a whole block, so that it goes past the page cache where that can be done.
+/// A block-aligned buffer, so that I/O can bypass the page cache.
 struct Memory {
     bytes: Vec<u8>,
     start: usize,
@@ -29,7 +28,7 @@ impl Memory {
     }
 }
 
-/// Whether an error is one of the device: what a block layer reports. Others are of this process or host (descriptors, memory) or of its limits.
+/// Whether an error comes from the block device, rather than from process or host limits (descriptors, memory).
 pub(super) fn is_of_device(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
@@ -47,13 +46,13 @@ pub(super) fn is_of_device(error: &io::Error) -> bool {
 }
 
 impl<D: Disk> Shared<D> {
-    /// The block's file, made if there is none: best when the store opens, so that the block is there when it is wanted.
+    /// Opens or creates the probe file. The store calls this when it opens, so that the block exists when needed.
     pub(super) fn probe_file(&self) -> io::Result<&D::File> {
         if let Some(file) = self.probe.get() {
             return Ok(file);
         }
         let file = if self.disk.exists(NAME)? { self.disk.open(NAME)? } else { self.disk.create(NAME)? };
-        // A crash may have left its name and nothing in it.
+        // A crash may have left the file empty.
         if file.bytes_len()? < BLOCK as u64 {
             file.write_durable_at(Memory::new().block(), 0)?;
         }
@@ -67,7 +66,7 @@ impl<D: Disk> Shared<D> {
 }
 
 impl<D: Disk> ChunkStore<D> {
-    /// Writes the block durably. False: it cannot be done now, and the disk is not why.
+    /// Writes the probe block durably. Returns false if that failed for a reason other than the disk.
     ///
     /// # Errors
     /// [`LocalError::Failed`]: the store has failed.
@@ -83,7 +82,8 @@ impl<D: Disk> ChunkStore<D> {
         }
     }
 
-    /// Reads it. False: it could not be read, which alone is no failure: one block may be bad, and is written again some time.
+    /// Reads the probe block. Returns false if it is unreadable. That alone does not fail the store: a single block may
+    /// be bad, and is rewritten eventually.
     ///
     /// # Errors
     /// [`LocalError::Failed`]: the store has failed.

@@ -1,8 +1,8 @@
-//! Reading: from any thread, without waiting for the writer or its syncs.
+//! Reads, from any thread and without waiting for the writer or its syncs.
 //!
-//! A read takes rows and bytes without a lock and checks the sums. Where they differ the writer may just be putting new
-//! bytes in place (or the space was given to another chunk since): it reads once more while the writer is held off, and
-//! only what differs then is damage.
+//! A read fetches rows and bytes without a lock and verifies the checksums. A mismatch may mean that the writer is
+//! overwriting the block, or that the space now belongs to another chunk. The read is then repeated with the writer
+//! locked out, and only a second mismatch counts as damage.
 //!
 //! ```text
 //! command ── rows ──▶ bytes in memory? ── yes ──────────────────────▶ verified ──▶ outcome
@@ -23,8 +23,8 @@ use holdfast_wire::chunk::{ALLOCATED_RANGES_MAX, ByteRange};
 use std::ops::Bound;
 use std::sync::{Arc, PoisonError};
 
-/// Chunks that one answer about allocated ranges looks at: ranges of neighbours join, and punched chunks have none. By eye: some
-/// milliseconds.
+/// Most chunks scanned for one `Allocated` reply: a few milliseconds. The limit on ranges is not enough, because
+/// adjacent ranges merge and punched chunks have none.
 const ALLOCATED_CHUNKS_MAX: usize = 512;
 
 /// Reads a store from any thread. Cheap to clone.
@@ -38,7 +38,7 @@ impl<D: Disk> Clone for Reader<D> {
     }
 }
 
-/// How far a command came without waiting for the disk.
+/// The result of trying a command without waiting for the disk.
 pub enum Attempt<D: Disk> {
     /// It is done.
     Done(Result<LocalOutcome, LocalError>),
@@ -54,7 +54,7 @@ pub struct Later<D: Disk> {
     pieces: Vec<Piece<D>>,
 }
 
-/// Blocks that lie together on the disk.
+/// Blocks that are contiguous on the disk.
 struct Piece<D: Disk> {
     file: Arc<D::File>,
     /// Where in the file, in bytes.
@@ -63,7 +63,7 @@ struct Piece<D: Disk> {
     within: std::ops::Range<usize>,
 }
 
-/// What a read needs to know to make an outcome of blocks.
+/// The index data needed to turn raw blocks into a read's result.
 struct Plan {
     group: GroupId,
     chunk: ChunkKey,
@@ -77,14 +77,14 @@ struct Plan {
 }
 
 impl Plan {
-    /// Verifies blocks as read and blanks those never written. The sums of the read's pieces, as a client is to find them.
+    /// Verifies the blocks and zeroes the unwritten ones. Returns the piece checksums for the client.
     fn verify(&self, buffer: &mut [u8]) -> Result<Vec<u32>, Miss> {
         let mut sums = Vec::with_capacity(self.blocks.len());
         for ((at, &sum), block) in self.blocks.clone().zip(&self.stored).zip(buffer.chunks_mut(BLOCK)) {
             match sum {
                 Some(sum) if crc32(block) != sum => return Err(Miss::Block(at)),
                 Some(_) => {}
-                // Space taken ahead: what lies there is nobody's.
+                // Preallocated space holds stale bytes.
                 None => block.fill(0),
             }
             let (from, to) = (self.offset.max(at * BLOCK as u32), self.end.min((at + 1) * BLOCK as u32));
@@ -104,22 +104,22 @@ impl Plan {
     }
 }
 
-/// A read some of whose pieces are on their way.
+/// A read with pieces in flight.
 struct UnderWay<D: Disk> {
     reader: Reader<D>,
     plan: Plan,
     buffer: Vec<u8>,
-    /// Pieces that have not ended.
+    /// Pieces still in flight.
     left: usize,
-    /// All that ended could be read.
+    /// No piece has failed so far.
     whole: bool,
 }
 
 /// Why one attempt did not give an answer.
 pub(super) enum Miss {
-    /// A block does not have its sum, or cannot be read.
+    /// A block fails its checksum or cannot be read.
     Block(u32),
-    /// The index failed or lies.
+    /// The index failed or is corrupt, or the disk is dead.
     Index(String),
 }
 
@@ -197,8 +197,7 @@ impl<D: Disk> Reader<D> {
         })
     }
 
-    /// Executes a command as far as it goes without waiting for the *bytes* of a read. The rows of the index are looked up whether they
-    /// are in memory or not.
+    /// Executes a command as far as possible without waiting for a read's *data*. Index lookups may still hit the disk.
     ///
     /// # Panics
     /// When given `Apply`.
@@ -213,7 +212,7 @@ impl<D: Disk> Reader<D> {
             Ok(later) => later,
             Err(error) => return Attempt::Done(Err(error)),
         };
-        // An error is reported by the read proper. Where the sums differ, to look again takes waiting for the writer.
+        // The blocking read reports errors. It also handles a checksum mismatch, whose retry waits for the writer.
         let cached = |piece: &Piece<D>, into: &mut [u8]| piece.file.read_cached_at(into, piece.offset).unwrap_or(false);
         if pieces.iter().all(|piece| cached(piece, &mut buffer[piece.within.clone()]))
             && let Ok(sums) = plan.verify(&mut buffer)
@@ -223,7 +222,7 @@ impl<D: Disk> Reader<D> {
         Attempt::Later(Later { reader, plan, buffer, pieces })
     }
 
-    /// A read up to where its bytes are needed.
+    /// Prepares a read without fetching its data.
     pub(super) fn later(
         &self,
         group: GroupId,
@@ -236,8 +235,8 @@ impl<D: Disk> Reader<D> {
         Ok(Later { reader: self.clone(), plan, buffer, pieces })
     }
 
-    /// Carries reads out, all at once where the disk can; `done` is given each as it ends, in any order, with its place among them. They may
-    /// be of several stores.
+    /// Performs the reads, concurrently if the disk can. `done` gets each result with its index, in any order. The
+    /// reads may belong to several stores.
     pub fn serve_later(reads: Vec<Later<D>>, done: &mut dyn FnMut(usize, Result<LocalOutcome, LocalError>)) {
         let Some(shared) = reads.first().map(|read| Arc::clone(&read.reader.shared)) else { return };
         let (mut under_way, mut pieces) = (Vec::with_capacity(reads.len()), Vec::with_capacity(reads.len()));
@@ -254,7 +253,7 @@ impl<D: Disk> Reader<D> {
             let owner = under_way[*index].as_ref().expect("has pieces");
             (piece.within.len() == owner.buffer.len(), *index)
         };
-        // One that is a read's only piece fills its buffer in place.
+        // A read with a single piece fills its own buffer in place.
         let alone: Vec<(bool, usize)> = pieces.iter().map(read).collect();
         let mut asked = Vec::with_capacity(pieces.len());
         for ((_, piece), &(alone, index)) in pieces.iter().zip(&alone) {
@@ -291,8 +290,8 @@ impl<D: Disk> Reader<D> {
         self.settle(plan, buffer, whole)
     }
 
-    /// The outcome of a read whose blocks were read. Where they are not what was written, or not all there, it is made once more while the
-    /// writer is held off: what differs then is damage.
+    /// Verifies a finished read. After a mismatch or an I/O error it reads again with the writer locked out, and
+    /// records a second failure as damage.
     fn settle(&self, plan: Plan, mut buffer: Vec<u8>, whole: bool) -> Result<LocalOutcome, LocalError> {
         if whole && let Ok(sums) = plan.verify(&mut buffer) {
             self.shared.read_well();
@@ -398,7 +397,7 @@ impl<D: Disk> Reader<D> {
         Ok(LocalOutcome::End { end: 0 })
     }
 
-    /// Sums as other members are told: those of damaged blocks differ from everybody's.
+    /// The checksums reported to other members. Those of damaged blocks are inverted, so that they differ.
     pub(super) fn reported_sums(
         &self,
         view: &dyn View,
@@ -421,7 +420,7 @@ impl<D: Disk> Reader<D> {
             if found.is_some_and(|(index, _)| index != chunk.index) {
                 break;
             }
-            // Of one index written under several snapshots the longest counts.
+            // If a chunk index was written under several snapshots, the longest version counts.
             if row.length > 0 {
                 found = Some((chunk.index, found.map_or(0, |(_, length)| length).max(row.length)));
             }

@@ -1,4 +1,4 @@
-//! A journal record: everything that is needed to make one operation so, again and again.
+//! A journal record: everything needed to redo one operation, any number of times.
 //!
 //! ```text
 //! format u8 | rows u32 | ranges u32 | places u32
@@ -10,11 +10,11 @@
 //! format u8 (2) | position u64                a checkpoint: the index was persisted with this position
 //! ```
 //!
-//! * Redo is physical: rows as they are to be, whole blocks and where they go. It reads nothing and decides nothing, so
-//!   it may run over a state that is older, newer or torn, any number of times.
-//! * Ranges of keys are removed first, then rows are put.
-//! * A place is whole blocks: what an operation changed in part was verified and merged before the record was made, so
-//!   a block that a crash tore is rewritten as a whole and never has to be believed.
+//! * Redo is physical: final rows, whole blocks and their locations. It reads nothing and decides nothing, so it may
+//!   run over a state that is older, newer or torn.
+//! * Key ranges are removed first, then rows are written.
+//! * A place consists of whole blocks. Partial changes were verified and merged before the record was built, so a torn
+//!   block is rewritten whole and never trusted.
 
 use bytes::{Buf, BufMut, Bytes};
 use holdfast_types::limits::BLOCK_BYTES;
@@ -60,7 +60,7 @@ impl Record {
         HEADER_BYTES + rows + ranges + 12 * self.places.len()
     }
 
-    /// All but the bytes of the places, which follow as they are: nobody has to copy them to join them.
+    /// Encodes everything except the block data, which follows unchanged and so need not be copied.
     pub fn encode_head(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.head_bytes());
         out.put_u8(FORMAT);
@@ -122,7 +122,7 @@ impl Record {
     }
 }
 
-/// The record of a checkpoint: an index found with a lesser position has lost what was durable in it.
+/// Encodes a checkpoint record. An index found with a lower position has lost durable data.
 pub(crate) fn encode_checkpoint(position: u64) -> [u8; 9] {
     let mut out = [FORMAT_CHECKPOINT; 9];
     out[1..].copy_from_slice(&position.to_le_bytes());

@@ -1,8 +1,8 @@
-//! Opening: makes a store on an empty disk, or brings one back to its last acknowledged operation.
+//! Opens a store: creates it on an empty disk, or recovers it up to its last acknowledged operation.
 //!
 //! ```text
 //! no identity file ──▶ written, not ready ──▶ journal, index rows made ──▶ ready
-//! ready ──▶ journal opened ──▶ positions compared ──▶ replayed from the checkpoint row ──▶ checkpoint ──▶ next incarnation
+//! ready ─▶ journal opened ─▶ positions compared ─▶ replayed from the checkpoint row ─▶ checkpoint ─▶ next incarnation
 //! ```
 
 use super::damage::Damage;
@@ -31,10 +31,10 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock};
 const JOURNAL_NAME: &str = "journal";
 
 impl<D: Disk + Clone> ChunkStore<D> {
-    /// Opens the store of a disk, or makes one where nothing is. `table` is the disk's index and nobody else's.
+    /// Opens a disk's store, or creates one on an empty disk. `table` is the index, used by this disk alone.
     ///
-    /// On return everything that was ever acknowledged is there, a greater incarnation is durable, and a checkpoint has
-    /// ended.
+    /// On return, every acknowledged operation is present, a higher incarnation is durable, and a checkpoint has
+    /// completed.
     ///
     /// # Errors
     /// [`OpenError`]; each says what is wrong with which disk. Damage is never taken for absence.
@@ -98,7 +98,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
         let first = options.life_before.min(life.incarnation).next();
         let incarnation = if life.ready { Incarnation(life.incarnation.0 + options.life_step) } else { first };
         let (syncing, checkpoint, begun) = (Vec::new(), 0, 0);
-        // Where there is no room for it, or no descriptor, it is made when it is wanted.
+        // Without space or a file descriptor now, the probe file is created on first use.
         if let Some(error) = shared.probe_file().err().filter(is_of_device) {
             return Err(OpenError::Disk(error));
         }
@@ -110,7 +110,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
         Ok(store)
     }
 
-    /// Ends this incarnation cleanly: a last checkpoint, then a record that the directory holds all that the incarnation wrote.
+    /// Ends this incarnation cleanly: takes a last checkpoint, then records that the directory holds all its writes.
     ///
     /// # Errors
     /// [`OpenError`]; the next opening then recovers as after a crash.
@@ -120,7 +120,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
     }
 }
 
-/// Takes an empty disk for us; refuses one that has anything of a store but no identity.
+/// Claims an empty disk. Refuses one that has parts of a store but no identity file.
 fn claim<D: Disk>(
     disk: &D,
     table: &dyn Table,
@@ -142,7 +142,7 @@ fn claim<D: Disk>(
     Ok(life)
 }
 
-/// Throws away what an interrupted first opening left, and makes the index say that it is new.
+/// Discards what an interrupted creation left, and initializes the index.
 fn clear<D: Disk>(disk: &D, table: &dyn Table) -> Result<(), OpenError> {
     Extents::remove_all(disk)?;
     for name in disk.list()?.iter().filter(|name| name.starts_with(JOURNAL_NAME)) {
@@ -160,7 +160,7 @@ fn clear<D: Disk>(disk: &D, table: &dyn Table) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// From where to replay, if journal and index belong together.
+/// Checks that the journal and the index match, and returns the replay position.
 fn compare<D: Disk>(table: &dyn Table, journal: &Journal<D>, witnessed: u64) -> Result<u64, OpenError> {
     let position = |key: &'static [u8]| -> Result<u64, OpenError> {
         let value = table.get(key)?.ok_or_else(|| OpenError::Damaged("the index is empty".into()))?;

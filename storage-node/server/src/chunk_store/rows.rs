@@ -1,4 +1,4 @@
-//! Rows of the index: keys and values, drawn.
+//! The layout of the index's rows.
 //!
 //! ```text
 //! key                                                        value
@@ -6,19 +6,18 @@
 //! 'k'                                                        checkpoint: format u8 | journal position u64
 //! 'c' group volume inode generation index born               chunk:   format u8 | length u32 | epoch u64 | count u64
 //!                                                                     | contenders u16 | extents u16
-//!                                                                     | { session u64 | last u64 | cut u64 }
+//!                                                                     | { session u64 | last u64 | cut u64 | end u32 }
 //!                                                                     | { at u16 | blocks u16 | file u32 | start u32 }
 //! 'g' group                                                  group:   format u8 | last 16 | settled 16 | 0 u8
 //! 'h' group epoch count                                      touched: codec version u8 | ranges of chunk keys
 //! 's' group volume inode generation index born row           sums:    format u8 | written u64 | { crc32 u32 per bit }
 //! ```
 //!
-//! * Keys are big-endian, so that their order is (group, volume, inode, generation, index, born); values little-endian.
-//! * Sums have rows of their own, 64 blocks each: a small write rewrites one small row, and the scan that rebuilds the
-//!   map of free space at every start reads chunks alone.
-//! * A sum covers all 4,096 bytes of its block, zeros beyond the chunk's length included; so a chunk that grows past a
-//!   short last block leaves that block's sum as it was. A block that was never written has no bit and reads as zeros,
-//!   whether or not space is allocated for it.
+//! * Keys are big-endian, so they sort by (group, volume, inode, generation, index, born). Values are little-endian.
+//! * Checksums have their own rows of 64 blocks each. A small write rewrites one small row, and the free-space scan at
+//!   every start reads only chunk rows.
+//! * A checksum covers all 4,096 bytes of its block, including zeros beyond the chunk's length, so it stays valid when
+//!   the chunk grows past a short last block. An unwritten block has no bit and reads as zeros, allocated or not.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_storage_core::local::{Contenders, KeyRange};
@@ -35,7 +34,7 @@ pub(crate) const ROW_BLOCKS: u32 = 64;
 pub(crate) const CHUNK_ROWS: u32 = CHUNK_BLOCKS as u32 / ROW_BLOCKS;
 /// Key of the row that says how far the journal is applied: a journal that ends before has lost records.
 pub(crate) const APPLIED_KEY: &[u8] = b"a";
-/// Key of the row that says from where the journal is to be replayed: everything before is in the extents and the index.
+/// Key of the row with the replay position. Every earlier record is in the extents and the index.
 pub(crate) const CHECKPOINT_KEY: &[u8] = b"k";
 /// CRC-32 of a block of zeros.
 pub(crate) const ZERO_SUM: u32 = 0xc71c_0011;
@@ -43,7 +42,7 @@ pub(crate) const ZERO_SUM: u32 = 0xc71c_0011;
 const _: () = assert!(ROW_BLOCKS == u64::BITS && CHUNK_BLOCKS <= u16::MAX as u64);
 const _: () = assert!(BLOCK_BYTES == 4096, "ZERO_SUM is that of 4,096 zeros");
 
-/// A row that does not decode. The index is damaged, and with it every statement of absence.
+/// A row that does not decode. The index is damaged, so the absence of a row can no longer be trusted either.
 #[derive(Debug, thiserror::Error)]
 #[error("index row {key:02x?} is malformed")]
 pub(crate) struct BadRow {
@@ -85,7 +84,7 @@ impl ChunkRow {
         self.extents[..after].last().filter(|extent| block < extent.end())
     }
 
-    /// As good as absent.
+    /// Whether the chunk is equivalent to an absent one.
     pub fn is_empty(&self) -> bool {
         self.length == 0 && self.contenders.is_empty()
     }
@@ -257,7 +256,7 @@ pub(crate) fn decode_position(key: &[u8], mut value: &[u8]) -> Result<u64, BadRo
     Ok(value.get_u64_le())
 }
 
-/// The keys that operations of one number touched. There are several when copies for one member bear the same number.
+/// Encodes the key ranges touched under one number. There are several when copies for one member share a number.
 pub(crate) fn encode_touched(ranges: &[KeyRange]) -> Bytes {
     codec::encode(ranges)
 }

@@ -117,7 +117,7 @@ impl FreeSpace {
         Some(runs)
     }
 
-    /// Takes back what an operation took that then failed: nothing was written or promised there.
+    /// Returns the space of a failed operation. Nothing was written there, so it is free at once.
     pub fn give_back(&mut self, runs: impl IntoIterator<Item = Run>) {
         for run in runs {
             self.add(run);
@@ -142,7 +142,8 @@ impl FreeSpace {
     }
 }
 
-/// Finds what is free of files, given what is used. Fails with the first two uses of one block, or a use beyond an end.
+/// Computes the free space from the file sizes and the used runs. Fails with the first run that overlaps another or
+/// lies outside its file.
 pub(crate) fn rebuild(files: &BTreeMap<u32, u32>, mut used: Vec<Run>) -> Result<FreeSpace, Run> {
     used.sort_unstable();
     let mut free = FreeSpace::default();

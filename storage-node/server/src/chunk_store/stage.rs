@@ -1,8 +1,8 @@
-//! Turns operations into records: what the index will say, which whole blocks go where. Promises nothing yet.
+//! Stages operations: turns each into a record of index rows and block locations. Nothing is durable yet.
 //!
-//! * An operation that cannot be done leaves no trace: space it took is given back, and nothing was added to the batch.
-//! * Later operations of a batch see the earlier ones, through the batch's rows and blocks, before any of it is durable.
-//! * Nothing is written here. Bytes for *fresh* space, which no record knows yet, are set apart: they go first, all at once.
+//! * A failed operation leaves no trace: its space is returned, and nothing is added to the batch.
+//! * Later operations in a batch see the earlier ones through the batch's rows and blocks.
+//! * No data is written here. Data for *fresh* extents, which no record refers to yet, is kept apart and written first.
 
 use super::extents::Extents;
 use super::keys::{self, Keys};
@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// Entries of a group's unsettled list above which they are merged into one that covers everything.
 const UNSETTLED_MAX: usize = holdfast_types::limits::GROUP_CHANGES_MAX;
 
-/// Ranges of one number above which the same is done: copies for one member alone bear one number and may be many, and
+/// Ranges under one number above which the list is merged likewise. Many copies for one member can share a number, and
 /// each rewrites the row.
 const RANGES_PER_NUMBER_MAX: usize = 64;
 
@@ -33,9 +33,9 @@ const RANGES_PER_NUMBER_MAX: usize = 64;
 pub(crate) enum StageError {
     /// No space; a checkpoint may make some.
     NoSpace,
-    /// A block that was to be changed in part is not what was written: which one.
+    /// This block was to be changed in part, but fails verification.
     BadBlock((ChunkKey, u32)),
-    /// The index or the disk failed, or lies; the store is done for.
+    /// The index or the disk failed or is corrupt, which fails the store.
     Fatal(String),
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Staged {
     pub freed: Vec<Run>,
 }
 
-/// One operation's part, thrown away as a whole when it fails.
+/// One operation's staged changes, discarded as a whole if it fails.
 #[derive(Default)]
 struct Draft {
     rows: Vec<(Bytes, Option<Bytes>)>,
@@ -78,7 +78,7 @@ struct Draft {
     fresh: Vec<Placed>,
 }
 
-/// The writer's knowledge: all that decides where things go.
+/// The writer's state, which decides where data goes.
 pub(crate) struct Writer<D: Disk> {
     pub table: Arc<dyn Table>,
     pub extents: Extents<D>,
@@ -88,7 +88,7 @@ pub(crate) struct Writer<D: Disk> {
     pub touched: BTreeMap<GroupId, BTreeMap<OpNumber, Vec<KeyRange>>>,
     pub staged: Staged,
     pub inline_bytes_max: usize,
-    /// One of the mutations.
+    /// An injected bug.
     pub mend_unchecked: bool,
 }
 
@@ -198,7 +198,7 @@ impl<D: Disk> Writer<D> {
         }
     }
 
-    /// Blocks are put where they lie, if they are what should be there: bytes that were written since have another sum.
+    /// Rewrites in place the blocks that match their stored checksum. A block overwritten since does not match.
     fn draft_mend(
         &mut self,
         group: GroupId,
@@ -253,7 +253,7 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Finds room for blocks that are written, and puts them there, or says where they go. `bytes`: of the whole operation.
+    /// Allocates space for written blocks and records their locations. `bytes` is the size of the whole operation.
     fn place(
         &mut self,
         row: &mut ChunkRow,
@@ -278,7 +278,7 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// A chunk becomes another member's: length, some bytes, contenders.
+    /// Stages a copy from another member: its length, the differing bytes and its contenders.
     fn draft_copy(
         &mut self,
         op: &LocalOp,
@@ -307,7 +307,7 @@ impl<D: Disk> Writer<D> {
         }
         let sums = sums.into_rows();
         draft.places = layout::place(&row.extents, &ends);
-        // All of it is one record: many short runs are no more welcome in the journal than a long one.
+        // The copy is one record, so its total size decides whether the data goes through the journal.
         let total = runs.iter().map(|run| run.bytes.len()).sum();
         for (run, pieces) in runs.iter().zip(pieces) {
             self.place(&mut row, blocks_of(run), total, &pieces, draft)?;
@@ -373,7 +373,7 @@ impl<D: Disk> Writer<D> {
             return Err(StageError::Fatal(format!("{}: block {at} was written but has no extent", sums.chunk)));
         };
         let start = extent.start + (at - extent.at);
-        // A fresh place is changed by later operations only: what records say of it is newer.
+        // Search the records first: they can change a fresh extent only after it was placed, so they are newer.
         let placed = self.staged.records.iter().rev().flat_map(|record| record.places.iter().rev());
         let staged = placed.chain(self.staged.fresh.iter().rev());
         let mut staged = staged.filter(|p| p.file == extent.file && (p.start..p.start + p.blocks()).contains(&start));
@@ -382,7 +382,7 @@ impl<D: Disk> Writer<D> {
                 let from = (start - place.start) as usize * BLOCK;
                 buffer.copy_from_slice(&place.bytes[from..from + BLOCK]);
             }
-            // A block that cannot be read is as bad as one that reads wrongly, and repaired alike.
+            // An unreadable block is treated, and repaired, like a corrupt one.
             None => {
                 self.extents
                     .files()
@@ -420,7 +420,7 @@ impl<D: Disk> Writer<D> {
     ) -> Result<(), StageError> {
         let mut row = match self.chunk_row(op.group, &chunk)? {
             Some(row) => row,
-            // Nothing to clear, but to be remembered.
+            // There is nothing to clear, but the contender must be recorded.
             None if op.origin.contended => ChunkRow::default(),
             None => return Ok(()),
         };
@@ -442,7 +442,7 @@ impl<D: Disk> Writer<D> {
         let sums = sums.into_rows();
         draft.places = layout::place(&row.extents, &pieces);
         if cut {
-            // Space taken ahead goes as well.
+            // Free the preallocated space too.
             draft.freed.extend(layout::carve(&mut row.extents, from.div_ceil(block)..BLOCKS));
             row.length = row.length.min(from);
         }
@@ -452,7 +452,7 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// A range is to read as zeros: whole blocks lose their sums, and the one or two that keep some bytes are returned as they become.
+    /// Zeroes a range: drops the checksums of whole blocks, and returns the new contents of up to two partial ones.
     fn clear(&self, row: &ChunkRow, sums: &mut Sums<'_, D>, from: u32, to: u32) -> Result<Vec<Piece>, StageError> {
         let block = BLOCK as u32;
         let mut pieces = Vec::new();
@@ -520,7 +520,7 @@ impl<D: Disk> Writer<D> {
         Ok(rows)
     }
 
-    /// The group's numbers, and what the operation touched.
+    /// Updates the group's numbers and its unsettled list.
     fn number(&mut self, op: &LocalOp, draft: &mut Draft) {
         let row = self.groups.entry(op.group).or_default();
         row.last = row.last.max(op.number);

@@ -191,7 +191,7 @@ fn what_was_never_written_or_was_zeroed_whole_is_a_hole_and_long_answers_end_wit
     assert_eq!(allocated(&store, 2, 4, 7), (vec![], u64::MAX));
     assert_eq!(allocated(&store, 2, 4, 8), (vec![eighth], u64::MAX));
 
-    // 300 blocks with a hole after each, the answer's bound before the end of the first chunk.
+    // 300 blocks with a hole after each, so the reply reaches its limit within the first chunk.
     let apart: Vec<LocalOp> =
         (0..300u32).map(|n| op(0, 10 + u64::from(n), write(chunk(5, 1), n * 8192, vec![5; 4096]))).collect();
     assert!(store.apply(&apart).iter().all(Result::is_ok));
@@ -213,7 +213,7 @@ fn changes_are_listed_until_they_are_settled_and_deletes_are_among_them() {
         op(0, 2, write(chunk(2, 1), 0, vec![5; 10])),
         op(0, 3, Change::DeleteChunk { chunk: chunk(2, 0) }),
         LocalOp { settled: number(1), ..op(0, 4, write(chunk(4, 0), 0, vec![5; 10])) },
-        // Copies for this member alone bear the number before them.
+        // Copies for a single member reuse the previous number.
         LocalOp { settled: number(1), ..op(0, 4, write(chunk(5, 0), 0, vec![5; 10])) },
     ];
     assert!(store.apply(&ops).iter().all(Result::is_ok));

@@ -61,7 +61,7 @@ impl Running {
         Self { disk: disks.remove(0), threads, metrics, reports }
     }
 
-    /// Starts commands all at once; what became of each, in their order.
+    /// Starts all commands at once and returns their results in order.
     fn all(&self, commands: Vec<LocalCommand>) -> Vec<Result<LocalOutcome, LocalError>> {
         let count = commands.len();
         for (ticket, command) in commands.into_iter().enumerate() {

@@ -20,7 +20,7 @@ use std::time::Instant;
 
 const CLUSTER: ClusterId = ClusterId(0xabc);
 const SESSION: SessionId = SessionId(1);
-/// No test waits longer for anything.
+/// Timeout of every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A cluster of one test.
@@ -192,7 +192,7 @@ async fn what_three_nodes_acknowledged_is_there_whoever_stops_and_starts() {
     assert_eq!(cluster.read(1, 0, 20).await, [vec![0; 10], vec![2; 10]].concat());
     for node in 1..=3 {
         cluster.stop_node(node).await;
-        // Two go on, and what the third misses it must get before it counts again.
+        // Two nodes continue. The third must resync before it counts again.
         for group in 0..4 {
             cluster.write(group, 20_000, vec![0xa0 + node as u8; 100]).await;
             assert_eq!(cluster.read(group, 100_001, 1_000_000).await, large);
@@ -255,7 +255,7 @@ async fn a_node_refuses_strangers_and_other_peoples_sessions_and_disks() {
     assert!(error.to_string().contains("not our disk"), "{error}");
 }
 
-/// A node in a thread, and threads of that, which may not use io_uring: as in a container under Docker's or containerd's own profile.
+/// A seccomp filter forbids io_uring to the node's threads, as the default Docker and containerd profiles do.
 #[test]
 fn where_io_uring_is_forbidden_a_node_serves_without_and_refuses_to_start_with_it_by_name() {
     use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};

@@ -1,4 +1,4 @@
-//! How a world ends: everything is made good, comes to rest, and is compared.
+//! The final checks of a world: heal all faults, wait until it is idle, and compare the replicas.
 
 use super::World;
 use crate::tests::client::Client;

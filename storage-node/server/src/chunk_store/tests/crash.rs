@@ -1,4 +1,4 @@
-//! The power fails at any call. What was acknowledged is there; of the rest, a prefix; nothing is torn.
+//! Power loss at any disk call: acknowledged operations survive, the rest survive as a prefix, and nothing is torn.
 
 use super::model::{Model, Workload};
 use super::*;
@@ -6,14 +6,14 @@ use crate::chunk_store::Mutations;
 use holdfast_journal::memory::Loss;
 use holdfast_types::prng::Prng;
 
-/// One life after another on one disk, each ended by a crash at a random call. Says what was wrong, if anything.
+/// Reopens one disk repeatedly, crashing each incarnation at a random call. Returns the crash count or a violation.
 fn lives(seed: u64, lives: u64, mutations: Mutations) -> Result<u64, String> {
     let (mut disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
     let mut prng = Prng::new(seed ^ 0x5eed);
     let (mut workload, mut states) = (Workload::new(seed), vec![Model::default()]);
     let (mut acknowledged, mut incarnation, mut crashes) = (0, 0, 0);
     for life in 0..=lives {
-        // The last life is not disturbed.
+        // The last incarnation does not crash.
         if life < lives {
             disk.crash_at_operation(prng.between(1, 120));
         }
@@ -106,8 +106,8 @@ fn a_disk_that_lies_about_syncs_is_noticed() {
     assert!(caught.is_some());
 }
 
-/// Runs a story anew for a crash at its first call, its second, and so on until it ends undisturbed; returns at how many.
-/// `story` does its work and says whether all of it was acknowledged; `judge` is given that, and what a restart finds.
+/// Reruns `story` with a crash at its first disk call, its second, and so on. Returns the number of crash points.
+/// `story` returns whether all its work was acknowledged. `judge` gets that and the recovered store.
 fn at_every_call(
     loss: Loss,
     prepare: impl Fn(&mut Store),
@@ -156,7 +156,7 @@ fn power_lost_between_an_acknowledgement_and_the_end_of_the_checkpoint_costs_not
 #[test]
 fn a_large_write_over_a_small_one_is_there_or_not_and_never_the_small_one_on_top_after_a_crash_at_any_call() {
     for loss in [Loss::Power, Loss::Process] {
-        // The small one goes through the journal and is put in its place late, the large one goes to space of its own at once.
+        // The small write goes through the journal and is then written in place. The large one goes to fresh extents.
         let prepare = |store: &mut Store| {
             assert_eq!(store.apply(&[op(0, 1, write(chunk(2, 0), 0, vec![1; 400_000]))]), [Ok(())]);
             store.checkpoint().expect("nothing is wrong yet");
@@ -164,7 +164,7 @@ fn a_large_write_over_a_small_one_is_there_or_not_and_never_the_small_one_on_top
         };
         let story = |store: &mut Store| -> bool {
             let done = store.apply(&[op(0, 3, write(chunk(2, 0), 0, vec![3; 300_000]))]);
-            // What comes later must not bring the small one back either.
+            // A later checkpoint must not bring the small write back either.
             done == [Ok(())] && store.checkpoint().is_ok()
         };
         let judge = |acknowledged: bool, store: &Store| {

@@ -1,4 +1,4 @@
-//! Full disks, failed syncs, rotten blocks, lost files, strangers.
+//! Full disks, failed syncs, corrupt blocks, lost files and foreign disks.
 
 use super::super::Mutations;
 use super::*;
@@ -25,7 +25,7 @@ fn a_full_disk_refuses_and_deletes_make_room_again() {
     let last = fill(&mut store, 0);
     assert!(last > 50, "{last}");
     assert_eq!(read(&store, 0, chunk(last, 0), 0, 10).unwrap().len(), 10);
-    // A change within space that is there already is no growth.
+    // A change within allocated space needs no new space.
     assert_eq!(store.apply(&[op(0, last + 1, write(chunk(2, 0), 10, vec![1; 100]))]), [Ok(())]);
     assert_eq!(store.apply(&[op(0, last + 2, Change::Cut { chunk: chunk(4, 0), length: 5_000 })]), [Ok(())]);
     assert_eq!(store.apply(&[op(0, last + 3, Change::DeleteChunk { chunk: chunk(5, 0) })]), [Ok(())]);
@@ -66,7 +66,7 @@ fn a_rotten_block_is_never_served_merged_or_hidden_and_is_healed_by_a_whole_one(
     assert_eq!(read(&store, 0, chunk(2, 0), 0, 4096).unwrap(), vec![1; 4096]);
     assert_eq!(read(&store, 0, chunk(2, 0), 5_000, 1), Err(LocalError::BadBlock));
     assert_ne!(list(&store, 0)[0].digest, sound, "a comparison with another member must show it");
-    // A part of the block cannot be merged with what is not known; operations around it go on.
+    // A partial write cannot be merged with a corrupt block. Other operations in the batch succeed.
     let batch = [op(0, 2, write(chunk(2, 0), 5_000, vec![9; 10])), op(0, 3, write(chunk(2, 0), 0, vec![1; 10]))];
     assert_eq!(store.apply(&batch), [Err(LocalError::BadBlock), Ok(())]);
     assert_eq!(store.apply(&[op(0, 4, write(chunk(2, 0), 4096, vec![0xab; 4096]))]), [Ok(())]);
@@ -106,7 +106,7 @@ fn a_check_finds_every_bad_block_and_a_mend_puts_back_what_was_there_and_nothing
     let whole = [vec![5; 100], vec![0; 3996]].concat();
     assert_eq!(blocks, [(2, vec![3; 4096].into()), (4, whole.into())], "what is bad is not given away");
 
-    // Not what was there, beyond the end, of an absent chunk: nothing comes of it.
+    // Repairs with wrong bytes, beyond the end or of an absent chunk have no effect.
     let wrong =
         [mend(1, chunk(2, 0), &[(1, vec![7; 4096]), (9, vec![7; 4096])]), mend(1, chunk(5, 0), &[(0, vec![0; 4096])])];
     assert_eq!(store.apply(&wrong), [Ok(()), Ok(())]);
@@ -114,7 +114,7 @@ fn a_check_finds_every_bad_block_and_a_mend_puts_back_what_was_there_and_nothing
     assert_eq!(store.apply(&[mend(1, chunk(2, 0), &[(1, vec![0xab; 4096]), (3, vec![0xcd; 4096])])]), [Ok(())]);
     assert_eq!(check(&store, chunk(2, 0)), sound);
     assert_eq!(read(&store, 0, chunk(2, 0), 0, 1 << 20).unwrap(), bytes);
-    // The first attempt healed nothing, but what it named was no longer remembered as bad: it was found once more.
+    // The first attempt repaired nothing but cleared the block's damage mark, so the block was found again.
     let totals = store.reader().damage_totals();
     assert!(totals.found >= 2 && totals.repaired >= 2, "{totals:?}");
     drop(store);
@@ -143,7 +143,7 @@ fn an_old_block_never_lands_on_a_newer_write() {
     assert!(check(&store, chunk(2, 0)).bad.is_empty());
 }
 
-/// The same with a store that does not look at the sum: the test above would see it.
+/// With the checksum check disabled, the old block does land. This shows that the test above can fail.
 #[test]
 fn a_repair_that_is_not_compared_with_its_sum_does_land_on_a_newer_write() {
     let mutations = Mutations { mend_unchecked: true, ..Mutations::default() };
@@ -289,7 +289,7 @@ fn a_lost_index_journal_or_extent_file_is_damage_and_never_absence() {
     }
 }
 
-/// What fjall does when its own journal rots: it cuts it, and comes back older than it was persisted.
+/// If its own journal is corrupt, fjall truncates it and reopens in an older state than was persisted.
 #[test]
 fn an_index_that_comes_back_older_is_damage() {
     let (disk, table, mut store) = fresh(1);

@@ -1,4 +1,4 @@
-//! What a store should hold, in the plainest form, and operations drawn from a seed.
+//! A reference model of the store, and a seeded workload.
 
 use super::*;
 use holdfast_storage_core::local::{Contenders, Run};
@@ -52,7 +52,7 @@ impl Model {
                 }
                 content.resize(*length as usize, 0);
             }
-            // Blocks that are what they should be stay what they are.
+            // A repair does not change the logical content.
             Change::Mend { .. } | Change::Mark => {}
         }
         self.chunks.retain(|_, content| !content.is_empty());
@@ -83,7 +83,7 @@ impl Model {
             Change::Copy { chunk, contenders, .. } => {
                 self.contenders.insert((group, *chunk), contenders.clone());
             }
-            // Blocks that are what they should be stay what they are.
+            // A repair does not change the contenders.
             Change::Mend { .. } | Change::Mark => {}
         }
         self.contenders.retain(|_, contenders| !contenders.is_empty());
@@ -122,7 +122,7 @@ impl Model {
     }
 }
 
-/// Draws operations. Counts rise through all groups, so that the last number of any group tells how far the whole came.
+/// Generates operations. Counts rise across all groups, so the highest last number gives the overall progress.
 #[derive(Debug)]
 pub(super) struct Workload {
     pub(super) prng: Prng,
@@ -140,7 +140,7 @@ impl Workload {
         self.count += 1;
         let group = prng.below(u64::from(self.groups)) as u32;
         let chunk = chunk(prng.between(1, 2), prng.below(2));
-        // Few places, so that operations meet.
+        // Few distinct offsets, so that operations overlap.
         let offset = (prng.below(40) * 4096 + *prng.pick(&[0, 0, 1, 100, 4095])) as u32;
         let change = match prng.below(21) {
             0..=8 => {

@@ -1,4 +1,4 @@
-//! The same on a real directory and a real index.
+//! The store on a real directory with a real index.
 
 use super::model::{Model, Workload};
 use super::*;
@@ -84,7 +84,7 @@ fn readers_never_see_a_mixture_of_two_writes_of_a_block() {
     assert_eq!(store.reader().blocks_damaged(), 0);
 }
 
-/// Lets the kernel forget what it keeps in memory of the files of a directory.
+/// Evicts a directory's files from the page cache.
 pub(crate) fn forget(path: &Path) {
     let files = std::fs::read_dir(path).expect("listed").map(|entry| entry.expect("an entry").path());
     for path in files.filter(|path| path.is_file()) {
@@ -94,7 +94,7 @@ pub(crate) fn forget(path: &Path) {
     }
 }
 
-/// Whether the file system tells what is in memory. Otherwise `name` is skipped in part.
+/// Whether the file system supports cache-only reads. If not, reports that the test `name` is partly skipped.
 pub(crate) fn memory_can_be_told(name: &str) -> bool {
     let directory = tempfile::tempdir().expect("a directory for the test");
     let disk = DirectoryDisk::open(directory.path(), Syncing::Real).expect("opened");
@@ -115,7 +115,7 @@ fn data(result: Result<LocalOutcome, LocalError>) -> Result<Bytes, LocalError> {
     }
 }
 
-/// What each of some reads gives when they are carried out together, whatever of them is in memory.
+/// The results of reads that are performed together, whether or not they are cached.
 fn all_together(reader: &Reader<DirectoryDisk>, commands: &[LocalCommand]) -> Vec<Result<Bytes, LocalError>> {
     let read = |command: &LocalCommand| match *command {
         LocalCommand::Read { group, chunk, offset, length } => {
@@ -137,7 +137,7 @@ fn reads_carried_out_together_give_what_each_gives_alone_and_name_the_damaged_on
         let mut store = open_real(directory.path(), backend);
         let (mut ops, mut commands) = (Vec::new(), Vec::new());
         for n in 0..60u64 {
-            // Small and large ones; some in several extents with a gap between; then parts written over, in the same batch.
+            // Small and large chunks, some with a gap between extents, then partial overwrites in the same batch.
             let at = if n % 3 == 0 { 50_000 } else { 0 };
             ops.push(op(0, 4 * n + 1, write(chunk(n, 0), at, vec![n as u8 + 1; 5_000 + 1_700 * n as usize])));
             if n % 4 == 0 {
@@ -166,7 +166,7 @@ fn reads_carried_out_together_give_what_each_gives_alone_and_name_the_damaged_on
         forget(directory.path());
         assert!(all_together(&reader, &commands) == alone, "from the disk, by {}", backend.name());
 
-        // One block rots; it is the one read that fails, whoever it is in flight with.
+        // One block is corrupted. Only its read fails, not the others in flight with it.
         let rotten = directory.path().join("extent-00000000");
         let bytes = std::fs::read(&rotten).expect("read");
         let at = bytes.windows(5_000).position(|run| run == [32; 5_000]).expect("in place") as u64;

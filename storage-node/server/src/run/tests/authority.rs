@@ -91,14 +91,14 @@ impl State {
         if beat.leaving {
             return;
         }
-        // Another life is another member: it comes back through `syncing`.
+        // A new incarnation is a new member, which joins through `syncing`.
         let now = MemberId { node: beat.node, disk: disks[0].id, incarnation: disks[0].incarnation };
         for group in 0..self.map.views.len() {
             if !self.map.views[group].has(now) {
                 self.change(group, |view| {
                     remove(view, beat.node);
                     if view.in_sync.is_empty() {
-                        // Nobody else held it: the last member stays the last member, in its new life.
+                        // There is no other replica, so the last member continues in its new incarnation.
                         view.in_sync.push(now);
                         view.primary = now;
                     } else {
@@ -170,7 +170,7 @@ impl State {
                 }
                 self.view(group)
             }
-            // Silence tells here.
+            // This stand-in ignores the report.
             Request::ReportGone { .. } => Response::Done,
             Request::LeaveViews { node } => {
                 for group in 0..self.map.views.len() {
