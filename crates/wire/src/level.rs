@@ -1,7 +1,7 @@
 //! Levels: one number for each set of messages, Raft commands, rows and storage records.
 //!
-//! The same numbers serve twice. A build speaks a range of *protocol levels* ([`crate::build::Build`]). A cluster has one replicated
-//! *feature level*, and nothing that needs a higher level is proposed or stored.
+//! The same numbers have two uses. A build speaks a range of *protocol levels* ([`crate::build::Build`]). A cluster has
+//! one replicated *feature level*, and nothing that needs a higher level is proposed or stored.
 //!
 //! Invariants:
 //! * A cluster's feature level only rises, and only while every server speaks the new level.
@@ -23,7 +23,7 @@ impl Level {
     /// The highest level that this build knows.
     pub const NEWEST: Self = Self::V2;
 
-    /// The level that a stored number means. The number is 0 until the pool is formed, which allows no more than level 1.
+    /// The level for a stored number. The number is 0 until the pool is formed, which counts as level 1.
     pub fn from_stored(number: u32) -> Self {
         Self(number).max(Self::V1)
     }
