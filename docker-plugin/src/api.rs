@@ -77,7 +77,7 @@ pub async fn answer<V: Volumes>(plugin: &Plugin<V>, path: &str, body: &[u8], cal
         "Mount" => plugin.mount(&name, &id, caller).await.map(|at| json!({ "Mountpoint": text(Some(at)), "Err": "" })),
         "Path" => Ok(json!({ "Mountpoint": text(plugin.path(&name)), "Err": "" })),
         "Unmount" => plugin.unmount(&name, &id).await.map(done),
-        "Get" => plugin.get(&name).await.map(|status| {
+        "Get" => plugin.get(&name, caller).await.map(|status| {
             let volume = json!({ "Name": name, "Mountpoint": text(plugin.path(&name)), "Status": status });
             json!({ "Volume": volume, "Err": "" })
         }),

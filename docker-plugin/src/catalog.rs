@@ -8,9 +8,10 @@
 //! * A name that the cluster last reported is never denied during an outage, also after a restart of the plugin or of
 //!   the host.
 //! * A name is denied without the cluster only if this process was following the list of volumes when it lost contact.
-//! * A name that was claimed without proof stays claimed until the cluster confirms it or the user removes it. Its
-//!   containers fail to start; they never get a local volume by surprise.
+//! * A name that was claimed without proof stays claimed until the cluster confirms it, the user removes it, or the
+//!   cluster denies it and the engine has no record of a request to create it.
 
+use crate::engine::Engine;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -32,6 +33,8 @@ struct Names {
     known: BTreeSet<String>,
     /// Claimed during an outage, and not confirmed since.
     assumed: BTreeSet<String>,
+    /// The engine that was last told that such a volume exists.
+    misled: Option<Engine>,
 }
 
 /// What to tell the engine about a name while the cluster does not answer.
@@ -105,7 +108,7 @@ impl Catalog {
         }
     }
 
-    /// Records that the user has removed a volume.
+    /// Forgets a name: the user has removed the volume, or its claim was wrong.
     pub fn removed(&mut self, name: &str) {
         self.names.known.remove(name);
         self.names.assumed.remove(name);
@@ -124,6 +127,21 @@ impl Catalog {
     /// Whether a name was claimed without proof.
     pub fn is_assumed(&self, name: &str) -> bool {
         self.names.assumed.contains(name)
+    }
+
+    /// The names that were claimed without proof.
+    pub fn assumed(&self) -> BTreeSet<String> {
+        self.names.assumed.clone()
+    }
+
+    /// Records that an engine was told of such a name.
+    pub fn claimed_to(&mut self, engine: Engine) {
+        self.names.misled = Some(engine);
+    }
+
+    /// The engine that knows what the user wanted with those names.
+    pub fn misled(&self) -> Option<Engine> {
+        self.names.misled
     }
 
     /// All names that are claimed.

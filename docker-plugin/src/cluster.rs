@@ -131,25 +131,11 @@ impl<C: Cluster> ClusterVolumes<C> {
             seconds = if matches!(asked, Ok(Ok(condition)) if !condition.abnormal) { seconds + 1 } else { 0 };
         }
     }
+}
 
-    /// Detaches guests whose hosts were lost: their sessions would keep the holder from caching for ever.
-    async fn detach_silent_guests(&self, name: &str) -> Result<(), VolumeError> {
-        let facts = self.volumes.get(name).await?;
-        let mut guests = self.volumes.attachments(&facts)?;
-        guests.retain(|other| other.node != self.node && !other.access.is_single_node());
-        if guests.is_empty() {
-            return Ok(());
-        }
-        let sessions = self.volumes.sessions(&facts).await?;
-        guests.retain(|guest| {
-            let mut its = sessions.iter().filter(|session| session.instance == guest.instance).peekable();
-            its.peek().is_some() && its.all(|session| matches!(session.state, SessionState::Silent { .. }))
-        });
-        for guest in guests {
-            self.volumes.detach(name, Some(&guest.node)).await?;
-        }
-        Ok(())
-    }
+/// The states of an attachment's sessions.
+fn states_of<'a>(attachment: &'a Attachment, sessions: &'a [SessionStatus]) -> impl Iterator<Item = &'a SessionState> {
+    sessions.iter().filter(|session| session.instance == attachment.instance).map(|session| &session.state)
 }
 
 fn is_guest_of(volume: &Volume, attachment: &Attachment) -> bool {
@@ -261,14 +247,37 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
     async fn is_held_elsewhere(&self, name: &str) -> Result<bool, Failure> {
         let Some(facts) = self.facts(name).await? else { return Ok(false) };
         let attachments = self.volumes.attachments(&facts)?;
-        Ok(attachments.iter().any(|other| other.node != self.node && other.access.is_single_node()))
+        let holder = attachments.iter().find(|other| other.node != self.node && other.access.is_single_node());
+        let Some(holder) = holder else { return Ok(false) };
+        let sessions = self.volumes.sessions(&facts).await?;
+        Ok(states_of(holder, &sessions)
+            .any(|state| matches!(state, SessionState::Attaching | SessionState::Attached { .. })))
+    }
+
+    async fn detach_silent_guests(&self, name: &str) -> Result<(), Failure> {
+        let Some(facts) = self.facts(name).await? else { return Ok(()) };
+        let (holders, guests): (Vec<_>, Vec<_>) =
+            self.volumes.attachments(&facts)?.into_iter().partition(|other| other.access.is_single_node());
+        // A shared volume has no holder, and its hosts may be silent for a while.
+        if guests.is_empty() || !holders.iter().any(|holder| holder.node == self.node) {
+            return Ok(());
+        }
+        let sessions = self.volumes.sessions(&facts).await?;
+        for guest in &guests {
+            // A guest without a session may be about to mount.
+            let is_silent = |state: &SessionState| matches!(state, SessionState::Silent { .. });
+            if states_of(guest, &sessions).next().is_some() && states_of(guest, &sessions).all(is_silent) {
+                self.volumes.detach_guest(&facts.record.name, guest).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn take_over(&self, name: &str, generation: u64) -> Result<(), Failure> {
         let known = volume_name(name)?;
         self.volumes.take_over(&known, &self.node, generation).await?;
         self.gates.open(&known, generation)?;
-        if let Err(error) = self.detach_silent_guests(&known).await {
+        if let Err(error) = self.detach_silent_guests(name).await {
             tracing::warn!(volume = name, %error, "cannot detach the guests on lost hosts");
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! A client for the three calls of the Docker Engine API that [`crate::restarts`] needs.
+//! A client for the calls of the Docker Engine API that the plugin needs after an outage.
 //!
 //! It connects only to a socket on which the given engine itself listens, so it needs no setting and cannot reach
 //! another engine.
@@ -11,7 +11,7 @@ use hyper::header::HOST;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -67,6 +67,14 @@ struct Listed {
     mounts: Option<Vec<Mount>>,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Inspected {
+    options: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    status: serde_json::Value,
+}
+
 /// The API socket of an engine.
 pub(crate) struct EngineApi(PathBuf);
 
@@ -102,6 +110,20 @@ impl EngineApi {
         Ok(containers)
     }
 
+    /// The options with which a user asked this plugin to create a volume. `None` if the name was only used, or belongs to
+    /// another driver.
+    pub async fn volume_options(&self, name: &str) -> Result<Option<BTreeMap<String, String>>, Failure> {
+        match self.call(Method::GET, &format!("/volumes/{name}")).await? {
+            (StatusCode::OK, body) => {
+                let Inspected { options, status } = serde_json::from_slice(&body)?;
+                // The plugin does not know its driver name, but it knows its own status.
+                Ok(options.filter(|_| status.get("containers_here").is_some()))
+            }
+            (StatusCode::NOT_FOUND, _) => Ok(None),
+            (_, body) => Err(String::from_utf8_lossy(&body).trim().into()),
+        }
+    }
+
     /// Starts a container. The inner error is the engine's refusal.
     pub async fn start(&self, id: &str) -> Result<Result<(), String>, Failure> {
         let (status, body) = self.call(Method::POST, &format!("/containers/{id}/start")).await?;
@@ -132,6 +154,9 @@ fn api_socket<'a>(table: &'a str, open: &HashSet<PathBuf>, command_line: &str) -
         (flags == LISTENING && is_named && open.contains(&PathBuf::from(format!("socket:[{inode}]")))).then_some(path)
     })
 }
+
+#[cfg(test)]
+pub(crate) mod fake;
 
 #[cfg(test)]
 mod tests {

@@ -3,6 +3,8 @@
 use crate::handlers::Plugin;
 use crate::volumes::Volumes;
 use holdfast_mounts::gate::Question;
+use rustix::io::Errno;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -28,6 +30,50 @@ pub(crate) async fn serve<V: Volumes>(listener: UnixListener, plugin: Arc<Plugin
 async fn answer<V: Volumes>(mut stream: UnixStream, plugin: Arc<Plugin<V>>) -> Option<()> {
     let mut line = String::new();
     BufReader::new((&mut stream).take(QUESTION_BYTES_MAX)).read_line(&mut line).await.ok()?;
-    let verdict = plugin.admit(Question::parse(&line)?).await?;
+    let question = Question::parse(&line)?;
+    let thread = question.thread;
+    let verdict = plugin.admit(question, || is_abandoned(&stream, thread)).await?;
     stream.write_all(verdict.line().as_bytes()).await.ok()
+}
+
+/// Whether the mount has closed the connection, or the calling thread has ended.
+fn is_abandoned(stream: &UnixStream, thread: u32) -> bool {
+    // Asks the kernel, because the runtime may not have noticed the close yet. A mount sends nothing after its question.
+    let is_closed = rustix::io::read(stream, &mut [0_u8]) != Err(Errno::AGAIN);
+    // A plugin that cannot see the mount's process cannot see its callers either.
+    let sees_mount = stream.peer_cred().is_ok_and(|peer| peer.pid().is_some_and(|pid| pid != 0));
+    is_closed || (sees_mount && thread != 0 && !Path::new(&format!("/proc/{thread}")).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::Catalog;
+    use crate::metrics::Metrics;
+    use crate::requests::Requests;
+    use crate::volumes::memory::Memory;
+    use holdfast_telemetry::metrics::Registry;
+
+    #[tokio::test]
+    async fn only_a_request_that_still_waits_takes_the_volume_over() {
+        const ENDED: u32 = u32::MAX - 7;
+        for (case, thread, is_closed, takes_over) in [
+            ("the mount has given up", std::process::id(), true, false),
+            ("the caller has ended", ENDED, false, false),
+            ("the caller waits", std::process::id(), false, true),
+            ("the mount cannot see the caller", 0, false, true),
+        ] {
+            let (folder, memory) = (tempfile::tempdir().expect("a folder"), Memory::new());
+            memory.state().held_elsewhere.insert("db".into());
+            let (requests, catalog) = (Requests::open(folder.path()).expect("opens"), Catalog::open(folder.path()));
+            let metrics = Metrics::register(&mut Registry::default());
+            let plugin = Arc::new(Plugin::new(memory.clone(), requests, catalog, Duration::ZERO, metrics));
+            let (mut mount, stream) = UnixStream::pair().expect("connected");
+            let question = Question { name: "db".into(), generation: 1, thread, changes: true };
+            mount.write_all(question.line().as_bytes()).await.expect("sent");
+            let _open = (!is_closed).then_some(mount);
+            answer(stream, plugin).await;
+            assert_eq!(memory.state().held_elsewhere.is_empty(), takes_over, "{case}");
+        }
+    }
 }

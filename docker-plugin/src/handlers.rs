@@ -10,6 +10,7 @@
 
 use crate::catalog::{Catalog, Guess};
 use crate::engine::Engine;
+use crate::engine_api::EngineApi;
 use crate::error::{CallError, failed};
 use crate::metrics::Metrics;
 use crate::options::Wanted;
@@ -196,6 +197,12 @@ impl<V: Volumes> Plugin<V> {
     /// # Errors
     /// When an option is invalid, the volume exists with other options, or the cluster refuses.
     pub async fn create(&self, name: &str, options: &BTreeMap<String, String>) -> Result<(), CallError> {
+        let lock = self.lock_of(name);
+        let _turn = lock.lock().await;
+        self.create_locked(name, options).await
+    }
+
+    async fn create_locked(&self, name: &str, options: &BTreeMap<String, String>) -> Result<(), CallError> {
         let wanted = Wanted::parse(options)?;
         if let Some(copies) = wanted.replicas {
             let present = self.volumes.replicas().await.map_err(failed("cannot ask for the cluster's replicas"))?;
@@ -203,8 +210,6 @@ impl<V: Volumes> Plugin<V> {
                 return Err(CallError::Replicas { present, wanted: copies });
             }
         }
-        let lock = self.lock_of(name);
-        let _turn = lock.lock().await;
         match self.find(name).await {
             Ok(present) => return as_wanted(&present, &wanted),
             Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
@@ -219,6 +224,55 @@ impl<V: Volumes> Plugin<V> {
             // Another host has just created it.
             Created::Exists => as_wanted(&self.find(name).await?, &wanted),
         }
+    }
+
+    /// Settles the names that were claimed during an outage.
+    pub async fn settle_claims(&self) {
+        let names = locked(&self.catalog).assumed();
+        for name in names {
+            let lock = self.lock_of(&name);
+            let Ok(_turn) = lock.try_lock() else { continue };
+            if let Err(error) = self.find_settled(&name).await {
+                tracing::debug!(volume = name, %error, "the claimed name has no volume");
+            }
+        }
+    }
+
+    /// Finds a volume, and settles the claim of a name that the cluster does not have. The caller holds the lock.
+    ///
+    /// The engine sends no Create for a claimed name, but records the options of `docker volume create`. If it has
+    /// some, the volume is created with them; otherwise the claim is dropped. The claim stays if the engine cannot be
+    /// asked, because the user's next container would get a local volume in place of the one that seemed created.
+    async fn find_settled(&self, name: &str) -> Result<Volume, CallError> {
+        let found = self.briefly(self.volumes.find(name)).await;
+        let never = match self.found(name, found.map_err(failed(format!("cannot look for volume {name:?}")))?).await {
+            Err(never @ CallError::NeverCreated(_)) => never,
+            settled => return settled,
+        };
+        let engine = locked(&self.catalog).misled().filter(|engine| engine.is_alive());
+        let Some(api) = engine.and_then(EngineApi::of) else { return Err(never) };
+        match self.briefly(api.volume_options(name)).await {
+            Ok(Some(options)) => match self.create_locked(name, &options).await {
+                Err(error) if error.cause() != Cause::Unavailable => {
+                    tracing::debug!(volume = name, %error, "cannot create the volume with the engine's options");
+                    return Err(never);
+                }
+                created => created?,
+            },
+            Ok(None) => {
+                tracing::warn!(
+                    volume = name,
+                    "the cluster has no volume of this name, which was used during an outage"
+                );
+                let name = name.to_owned();
+                self.note(move |catalog| catalog.removed(&name)).await;
+            }
+            Err(error) => {
+                tracing::debug!(volume = name, error, "cannot ask the engine for the volume's options");
+                return Err(never);
+            }
+        }
+        self.find(name).await
     }
 
     /// Deletes a volume. Succeeds if there is none, because the engine retries after a lost answer.
@@ -303,7 +357,7 @@ impl<V: Volumes> Plugin<V> {
         caller: &impl Caller,
         deadline: Instant,
     ) -> Result<PathBuf, CallError> {
-        let volume = by_deadline(deadline, self.find(name)).await?;
+        let volume = by_deadline(deadline, self.find_settled(name)).await?;
         let by = caller.engine();
         // The engine reuses a container's id when it was killed, or could not deliver the Unmount.
         self.count_that_matters(name).await?;
@@ -332,8 +386,8 @@ impl<V: Volumes> Plugin<V> {
     }
 
     /// Decides on a request that waits at the gate of a guest mount, and takes the volume over if it is a container's.
-    /// `None`: the takeover has to be tried again.
-    pub async fn admit(&self, question: Question) -> Option<Verdict> {
+    /// `None`: the takeover has to be tried again, or the request is abandoned.
+    pub async fn admit(&self, question: Question, is_abandoned: impl FnOnce() -> bool) -> Option<Verdict> {
         let is_asked = |name: &&str| volume_name(name).is_ok_and(|known| known == question.name);
         let name = locked(&self.requests).volumes().find(is_asked).unwrap_or(&question.name).to_owned();
         let (engines, point) = (locked(&self.requests).engines(&name), self.volumes.mounted_at(&name));
@@ -344,6 +398,10 @@ impl<V: Volumes> Plugin<V> {
         }
         let lock = self.lock_of(&name);
         let _turn = lock.lock().await;
+        // After the look at the caller: one that had already ended was taken for a container.
+        if is_abandoned() {
+            return None;
+        }
         let Err(error) = self.volumes.take_over(&name, generation).await else {
             locked(&self.guests).remove(&name);
             return Some(Verdict::Open);
@@ -381,7 +439,16 @@ impl<V: Volumes> Plugin<V> {
     ///
     /// # Errors
     /// Only when the volume does not exist as far as the plugin can tell, because the engine reads any error that way.
-    pub async fn get(&self, name: &str) -> Result<Shown, CallError> {
+    pub async fn get(&self, name: &str, caller: &impl Caller) -> Result<Shown, CallError> {
+        let shown = self.show(name).await;
+        let is_assumed = locked(&self.catalog).is_assumed(name);
+        if is_assumed && let Some(engine) = caller.engine() {
+            self.note(move |catalog| catalog.claimed_to(engine)).await;
+        }
+        shown
+    }
+
+    async fn show(&self, name: &str) -> Result<Shown, CallError> {
         if name.is_empty() {
             return Err(CallError::Missing("Name"));
         }
@@ -439,13 +506,23 @@ impl<V: Volumes> Plugin<V> {
     }
 
     /// Removes mounts that no container needs, left by a killed plugin or engine or by a mount that finished too late.
-    /// A counted volume whose mount is missing or dead is mounted again for the next container.
+    /// A counted volume whose mount is missing or dead is mounted again for the next container. Also detaches the
+    /// lost guests of the volumes that this host holds.
     pub async fn reconcile(&self) {
         for name in self.volumes.mounted() {
             let lock = self.lock_of(&name);
             // A volume with a call in flight is checked in the next round.
             let Ok(_turn) = lock.try_lock() else { continue };
             self.clean_up(&name).await;
+        }
+        // Without the locks, so that no call waits behind a slow cluster.
+        for name in self.volumes.mounted() {
+            if locked(&self.catalog).is_in_outage() {
+                return;
+            }
+            if let Err(error) = self.volumes.detach_silent_guests(&name).await {
+                tracing::warn!(volume = name, error, "cannot detach the guests on lost hosts yet");
+            }
         }
     }
 

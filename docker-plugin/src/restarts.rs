@@ -7,15 +7,21 @@
 //! * Its last start failed on a Mount that this process refused because of an outage: its recorded error has that
 //!   request's mark.
 //! * It has a restart policy.
-//! * No other host holds one of its single-writer volumes. The application has then moved, and a start here would fence
-//!   it.
+//! * No other live host holds one of its single-writer volumes. The application has then moved, and a start here would
+//!   fence it.
 
 use crate::engine::Engine;
 use crate::engine_api::{Container, EngineApi};
 use crate::volumes::{Cause, Failure, Volumes};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+/// The pause between attempts to start the containers that failed during an outage.
+pub(crate) const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// A restart is dropped when so many attempts in a row have found a live holder. After the cluster's return a dead
+/// holder looks alive until its session times out, which takes a third of that.
+const HELD_ATTEMPTS_MAX: u32 = 30;
 /// Refused Mounts that are remembered; beyond that the oldest are dropped. More than a host has containers.
 const REFUSED_MAX: usize = 4096;
 
@@ -28,6 +34,8 @@ struct Refused {
     engine: Engine,
     volume: String,
     mark: String,
+    /// Attempts in a row that found a live holder on another host.
+    held_attempts: u32,
 }
 
 impl Restarts {
@@ -37,23 +45,29 @@ impl Restarts {
         if queue.len() >= REFUSED_MAX {
             queue.pop_front();
         }
-        queue.push_back(Refused { engine, volume: volume.to_owned(), mark: mark.clone() });
+        queue.push_back(Refused { engine, volume: volume.to_owned(), mark: mark.clone(), held_attempts: 0 });
         mark
     }
 
-    /// Handles each refused Mount once, and keeps it if the cluster or the engine does not answer. A start that fails
-    /// on another outage is recorded anew by its Mount.
+    /// Handles each refused Mount once, and keeps it if the cluster or the engine does not answer, or the holder may
+    /// be dead. A start that fails on another outage is recorded anew by its Mount.
     pub async fn resume(&self, volumes: &impl Volumes) {
         let count = self.queue().len();
         for _ in 0..count {
             let Some(refused) = self.queue().pop_front() else { return };
             // A new engine restarts its containers itself.
-            if refused.engine.is_alive()
-                && let Err(error) = refused.resume(volumes).await
-            {
-                tracing::debug!(volume = refused.volume, error, "cannot restart the container yet");
-                self.queue().push_back(refused);
+            if !refused.engine.is_alive() {
+                continue;
             }
+            let held_attempts = match refused.resume(volumes).await {
+                Ok(Attempt::Settled) => continue,
+                Ok(Attempt::Held) => refused.held_attempts + 1,
+                Err(error) => {
+                    tracing::debug!(volume = refused.volume, error, "cannot restart the container yet");
+                    0
+                }
+            };
+            self.queue().push_back(Refused { held_attempts, ..refused });
         }
     }
 
@@ -62,14 +76,22 @@ impl Restarts {
     }
 }
 
+/// The result of an attempt to restart a container.
+enum Attempt {
+    /// It runs, or stays down for good.
+    Settled,
+    /// Another host holds one of its volumes, and may yet turn out to be dead.
+    Held,
+}
+
 impl Refused {
-    async fn resume(&self, volumes: &impl Volumes) -> Result<(), Failure> {
+    async fn resume(&self, volumes: &impl Volumes) -> Result<Attempt, Failure> {
         let volume = &self.volume;
         // Fails for as long as the outage lasts.
         is_held_elsewhere(volumes, volume).await?;
         let Some(api) = EngineApi::of(self.engine) else {
             tracing::warn!(volume, "cannot find the engine's API socket; start the containers of this volume by hand");
-            return Ok(());
+            return Ok(Attempt::Settled);
         };
         let mut containers = api.containers_with(volume).await?;
         containers.retain(|container| !container.state.running && container.state.error.contains(&self.mark));
@@ -78,14 +100,20 @@ impl Refused {
             if matches!(failed.host_config.restart_policy.name.as_str(), "" | "no") {
                 tracing::info!(volume, container, "the container stays down: it has no restart policy");
             } else if self.has_moved(failed, volumes).await? {
-                tracing::warn!(volume, container, "the container stays down: another host has taken its volume over");
+                if self.held_attempts == 0 {
+                    tracing::info!(volume, container, "the container waits: another host has taken its volume over");
+                }
+                if self.held_attempts < HELD_ATTEMPTS_MAX {
+                    return Ok(Attempt::Held);
+                }
+                tracing::warn!(volume, container, "the container stays down: the host that holds its volume is alive");
             } else if let Err(error) = api.start(&failed.id).await? {
                 tracing::warn!(volume, container, error, "cannot start the container after the outage");
             } else {
                 tracing::info!(volume, container, "container started after the outage");
             }
         }
-        Ok(())
+        Ok(Attempt::Settled)
     }
 
     async fn has_moved(&self, container: &Container, volumes: &impl Volumes) -> Result<bool, Failure> {
@@ -104,5 +132,45 @@ async fn is_held_elsewhere(volumes: &impl Volumes, name: &str) -> Result<bool, F
     match volumes.is_held_elsewhere(name).await {
         Err(error) if Cause::of(&error) == Cause::Refused => Ok(false),
         answer => answer,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine_api::fake::with_engine;
+    use crate::volumes::memory::Memory;
+    use serde_json::json;
+
+    #[tokio::test]
+    async fn a_restart_outwaits_a_dead_holder_and_is_dropped_for_a_live_one() {
+        let container = json!({
+            "Id": "c", "Name": "/app", "State": { "Running": false, "Error": "unavailable (request one)" },
+            "HostConfig": { "RestartPolicy": { "Name": "always" } }, "Mounts": [{ "Name": "db", "Driver": "holdfast" }],
+        });
+        let answers = json!({ "/containers/json?all=1": [container], "/containers/c/json": container });
+        let most = HELD_ATTEMPTS_MAX;
+        // Attempts that find a live holder, with an outage after each run.
+        for (runs, starts) in [(vec![most], 1), (vec![most, most], 1), (vec![most + 1], 0)] {
+            with_engine(answers.clone(), async |engine, paths| {
+                let (restarts, memory) = (Restarts::default(), Memory::new());
+                restarts.refused(engine, "db", "one");
+                memory.state().held_elsewhere.insert("db".into());
+                for run in &runs {
+                    for attempt in 0..=*run {
+                        memory.state().is_down = attempt == *run;
+                        restarts.resume(&memory).await;
+                    }
+                }
+                let started =
+                    || paths.lock().expect("not poisoned").iter().filter(|path| path.ends_with("/start")).count();
+                assert_eq!(started(), 0, "{runs:?}");
+                memory.state().is_down = false;
+                memory.state().held_elsewhere.clear();
+                restarts.resume(&memory).await;
+                assert_eq!((started(), restarts.queue().len()), (starts, 0), "{runs:?}");
+            })
+            .await;
+        }
     }
 }

@@ -7,6 +7,7 @@ use crate::handlers::Plugin;
 use crate::host;
 use crate::metrics::Metrics;
 use crate::requests::{Requests, RequestsError};
+use crate::restarts::RESTART_PAUSE;
 use crate::volumes::Volumes;
 use crate::{gate, server};
 use holdfast_client::{Cluster, RequestError};
@@ -24,8 +25,6 @@ use tokio::task::JoinSet;
 
 /// The pause between checks for unused mounts. Chosen by eye.
 const RECONCILE_PAUSE: Duration = Duration::from_secs(5);
-/// The pause between attempts to start the containers that failed during an outage.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Bounds of the pause between listings of the cluster's volumes. A volume that another host creates in the last pause
 /// before an outage is unknown here.
 const REFRESH_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -169,6 +168,9 @@ async fn follow_volumes<V: Volumes>(plugin: Arc<Plugin<V>>) {
         let took = if answered { begun.elapsed() } else { Duration::ZERO };
         // The shorter of two: one slow listing is an election, not a large cluster.
         let usual = took.min(std::mem::replace(&mut took_before, took));
+        if answered {
+            plugin.settle_claims().await;
+        }
         tokio::time::sleep((usual * REFRESH_PAUSE_FACTOR).clamp(REFRESH_PAUSE_MIN, REFRESH_PAUSE_MAX)).await;
     }
 }

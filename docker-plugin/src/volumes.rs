@@ -136,8 +136,12 @@ pub trait Volumes: Send + Sync + 'static {
     /// Whether this host has mounted it as a guest, and has not taken it over.
     fn is_guest(&self, name: &str) -> bool;
 
-    /// Whether it is a single-writer volume whose holder is another host.
+    /// Whether it is a single-writer volume whose holder is another host, with a session that is not silent.
     fn is_held_elsewhere(&self, name: &str) -> impl Future<Output = Result<bool, Failure>> + Send;
+
+    /// If this host is the holder, detaches the guests on lost hosts: their sessions keep it from caching. May run beside
+    /// other calls for the volume.
+    fn detach_silent_guests(&self, name: &str) -> impl Future<Output = Result<(), Failure>> + Send;
 
     /// Makes the guest mount of this generation the holder. When this returns, the former holder cannot change a byte.
     fn take_over(&self, name: &str, generation: u64) -> impl Future<Output = Result<(), Failure>> + Send;

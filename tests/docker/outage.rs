@@ -89,6 +89,7 @@ fn after_a_long_outage_the_plugin_starts_the_containers_that_the_engine_gave_up(
     let plug = |cluster: &Cluster, is| cluster.network().expect("hosts").plug("client", is).expect("plugged");
     plug(&cluster, false);
     one.reboot(&cluster, &["--mount-wait=15s"]).expect("boots");
+    two.start_container("successor", "moved", "while true; do sleep 1; done").expect("takes over");
     let state = |name: &str| one.docker(&["inspect", "--format={{.State.Status}}: {{.State.Error}}", name]);
     until("the engine to give up", LIMIT, || {
         let states = [state("db")?, state("moved")?];
@@ -96,11 +97,14 @@ fn after_a_long_outage_the_plugin_starts_the_containers_that_the_engine_gave_up(
         Ok(())
     })
     .expect("both starts fail");
-    one.docker(&["start", "manual"]).expect_err("the cluster is out of reach");
-    two.start_container("successor", "moved", "while true; do sleep 1; done").expect("takes over");
+    let manual = one.spawn_docker(&["start", "manual"]).expect("started");
+    one.create_volume("late", &["access=single-writer"]).expect("the engine is told that it exists");
+    manual.join().expect("no panic").expect_err("the cluster is out of reach");
 
     plug(&cluster, true);
     wait_for_container(&one, "db");
+    let late = until("the volume that was requested during the outage", LIMIT, || two.inspect_volume("late"));
+    assert_eq!(late.expect("the plugin creates it")["Status"]["access"], "single-writer");
     wait_for_log(&one, "another host has taken its volume over");
     wait_for_log(&one, "it has no restart policy");
     for name in ["moved", "manual"] {

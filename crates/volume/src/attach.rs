@@ -323,6 +323,15 @@ impl<C: Cluster> Volumes<C> {
         self.detach_all(name, which).await
     }
 
+    /// Detaches and fences a guest, unless it has become the holder or has attached anew meanwhile.
+    ///
+    /// # Errors
+    /// As [`Volumes::detach`].
+    pub async fn detach_guest(&self, name: &str, guest: &Attachment) -> Result<(), VolumeError> {
+        let _turn = self.turn(name).await?;
+        self.detach_all(name, |other| other.generation == guest.generation && !other.access.is_single_node()).await
+    }
+
     pub(crate) async fn detach_all(&self, name: &str, which: impl Fn(&Attachment) -> bool) -> Result<(), VolumeError> {
         while let Some(facts) = self.find(name).await? {
             let mut book = Book::of(&facts);

@@ -162,3 +162,47 @@ async fn a_guest_fences_the_holder_only_when_it_takes_over_and_is_then_fenced_li
     let refused = b.take_over("db", admitted[1].0).await.expect_err("its attachment is over");
     assert_eq!((Cause::of(&refused), open()), (Cause::Refused, vec![false, false, true]));
 }
+
+#[tokio::test]
+async fn a_holder_counts_only_while_it_has_a_session_that_is_not_silent() {
+    let cluster = FakeCluster::default();
+    let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+    let attachment = a.attach(&made(&a, Access::SingleWriter).await).await.expect("attached");
+    let session = cluster.open("db", &attachment.instance, attachment.generation).expect("let in");
+    assert!(b.is_held_elsewhere("db").await.expect("answered") && !a.is_held_elsewhere("db").await.expect("answered"));
+    cluster.silence(session);
+    assert!(!b.is_held_elsewhere("db").await.expect("answered"));
+    cluster.close(session);
+    assert!(!b.is_held_elsewhere("db").await.expect("answered"));
+}
+
+#[tokio::test]
+async fn the_holder_detaches_a_silent_guest_but_no_live_one_and_no_host_of_a_shared_volume() {
+    for access in [Access::SingleWriter, Access::Shared] {
+        let cluster = FakeCluster::default();
+        let hosts = ["holder", "live", "lost"].map(|node| host(&cluster, node));
+        let volume = made(&hosts[0], access).await;
+        let mut sessions = Vec::new();
+        for host in &hosts {
+            let attachment = host.admit(&volume).await.expect("attached");
+            sessions.push(cluster.open("db", &attachment.instance, attachment.generation).expect("let in"));
+        }
+        cluster.silence(sessions[2]);
+        hosts[0].detach_silent_guests("db").await.expect("answered");
+        let open: Vec<bool> = sessions.iter().map(|session| cluster.is_open(*session)).collect();
+        assert_eq!(open, [true, true, access == Access::Shared]);
+    }
+}
+
+#[tokio::test]
+async fn a_guest_that_has_become_the_holder_is_not_detached_as_a_guest() {
+    let cluster = FakeCluster::default();
+    let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+    let volume = made(&a, Access::SingleWriter).await;
+    a.admit(&volume).await.expect("attached");
+    let guest = b.admit(&volume).await.expect("attached");
+    let session = cluster.open("db", &guest.instance, guest.generation).expect("let in");
+    b.take_over("db", guest.generation).await.expect("taken over");
+    a.volumes.detach_guest("db", &guest).await.expect("answered");
+    assert!(cluster.is_open(session));
+}

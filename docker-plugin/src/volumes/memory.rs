@@ -20,6 +20,8 @@ pub(crate) struct State {
     pub in_use: BTreeSet<String>,
     /// Held by another host, so that a deferred takeover mounts them as a guest.
     pub held_elsewhere: BTreeSet<String>,
+    /// Have a guest on a lost host.
+    pub with_silent_guest: BTreeSet<String>,
     /// The cluster does not answer.
     pub is_down: bool,
     /// Calls that failed for that reason.
@@ -141,6 +143,11 @@ impl Volumes for Memory {
 
     async fn is_held_elsewhere(&self, name: &str) -> Result<bool, Failure> {
         Ok(self.call("find holder", name)?.held_elsewhere.contains(name))
+    }
+
+    async fn detach_silent_guests(&self, name: &str) -> Result<(), Failure> {
+        self.state().with_silent_guest.remove(name);
+        Ok(())
     }
 
     async fn take_over(&self, name: &str, _: u64) -> Result<(), Failure> {

@@ -1,6 +1,8 @@
 //! What the real engine does beyond the documented protocol: how it takes errors of `Get`, and how it repeats ids.
 
 use super::*;
+use crate::catalog::{Guess, UNKNOWN_NAME_WAIT};
+use crate::engine_api::fake::with_engine;
 
 fn db(id: &str) -> Value {
     json!({ "Name": "db", "ID": id })
@@ -100,4 +102,43 @@ async fn a_fenced_container_does_not_keep_the_guest_mount_of_a_copy() {
     assert!(is_mounted(&served));
     served.must("Unmount", db("starting")).await;
     assert!(!is_mounted(&served));
+}
+
+#[tokio::test]
+async fn the_check_of_this_hosts_mounts_detaches_their_lost_guests() {
+    let served = with_db().await;
+    served.must("Mount", db("one")).await;
+    served.memory.state().with_silent_guest.insert("db".into());
+    assert!(served.restarted().await.memory.state().with_silent_guest.is_empty());
+}
+
+#[tokio::test]
+async fn a_name_claimed_in_an_outage_is_created_as_the_user_asked_or_else_released() {
+    let ours = json!({ "containers_here": 0 });
+    let answers = json!({
+        "/volumes/db": { "Options": { "access": "single-writer" }, "Status": ours },
+        "/volumes/used": { "Options": null, "Status": ours },
+        "/volumes/local": { "Options": {} },
+        "/volumes/invalid": { "Options": { "siez": "1GiB" }, "Status": ours },
+        "/volumes/unanswered": "no description",
+    });
+    with_engine(answers, async |_, _| {
+        let (served, start) = (Served::new().await, Instant::now());
+        let names = [("db", true), ("used", false), ("local", false), ("invalid", true), ("unanswered", true)];
+        let mut catalog = Catalog::open(&served.folder.path().join("state"));
+        for (name, _) in names {
+            assert_eq!(catalog.guess(name, start, start + UNKNOWN_NAME_WAIT), Guess::Exists);
+        }
+        catalog.save();
+        let served = served.restarted().await;
+        for (name, stays) in names {
+            served.must("Get", json!({ "Name": name })).await;
+            let mounted = served.call("Mount", json!({ "Name": name, "ID": "one" })).await;
+            assert_eq!(mounted["Err"] == "", name == "db", "{mounted}");
+            assert_eq!(served.call("Get", json!({ "Name": name })).await["Err"] == "", stays, "{name}");
+        }
+        let volumes = served.memory.state().volumes.clone();
+        assert_eq!((volumes.len(), volumes["db"].access), (1, Access::SingleWriter));
+    })
+    .await;
 }
