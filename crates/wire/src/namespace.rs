@@ -1,6 +1,6 @@
-//! Files and directories as messages see them: attributes, and the operations on a volume's namespace.
+//! The wire types for files and directories: attributes, and the operations on a volume's namespace.
 //!
-//! Every mutation is exactly-once by `(session, sequence)`; every answer carries the index at which it holds.
+//! Every mutation is applied exactly once per `(session, sequence)`. Every answer carries the index at which it holds.
 
 // tidy: long because it is a list: every operation on a namespace, each field said
 
@@ -12,18 +12,18 @@ use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
 use holdfast_types::{FileName, Generation, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// What an inode is.
+/// An inode's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FileKind {
-    /// Bytes.
+    /// A regular file.
     File,
-    /// Entries.
+    /// A directory.
     Directory,
-    /// A path.
+    /// A symbolic link.
     Symlink,
-    /// A pipe by name.
+    /// A named pipe.
     Fifo,
-    /// A Unix socket by name.
+    /// A Unix socket.
     Socket,
     /// A character device.
     CharDevice,
@@ -31,16 +31,16 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// Attributes of an inode, as `stat(2)` shows them, and what the client needs beside.
+/// An inode's attributes: those of `stat(2)`, and the extra ones that the client needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     /// Which inode.
     pub inode: InodeId,
-    /// What it is.
+    /// Its type.
     pub kind: FileKind,
     /// Permission, set-id and sticky bits (07777).
     pub mode: u16,
-    /// Hard links; of a directory 2 and one more for each sub-directory. 0: unlinked while open.
+    /// The link count. For a directory, 2 plus its subdirectories. 0: unlinked while open.
     pub links: u32,
     /// Owner.
     pub uid: u32,
@@ -48,30 +48,31 @@ pub struct Attributes {
     pub gid: u32,
     /// Device number of a device, in the kernel's 32-bit encoding.
     pub rdev: u32,
-    /// Bytes; of a symlink the length of its target, of a directory its number of entries.
+    /// The size in bytes. For a symlink, its target's length; for a directory, its number of entries.
     pub size: u64,
-    /// Last read, as far as it is kept.
+    /// The last recorded access.
     pub atime: Timestamp,
     /// Last change of the data.
     pub mtime: Timestamp,
-    /// Last change of data or attributes. Never goes back.
+    /// Last change of data or attributes. Never decreases.
     pub ctime: Timestamp,
-    /// Birth.
+    /// The creation time.
     pub btime: Timestamp,
-    /// Which content: rises when the file is truncated to zero. Part of the chunk key.
+    /// Rises when the file is truncated to zero. Part of the chunk key.
     pub generation: Generation,
-    /// While set, bytes at or above it are being removed: they read as zeros, and nobody may write there (see `AwaitTrim`).
+    /// While set, the bytes at or above it are being removed. They read as zeros, and no session may write there (see
+    /// `AwaitTrim`).
     pub trim_from: Option<u64>,
-    /// How far the asking session may write before it must ask for more (`Reserve`). 0: not at all beyond `size`.
+    /// The requesting session's size reservation, which `Reserve` extends. 0: it may not write beyond `size`.
     pub size_bound: u64,
-    /// Parent, of a directory (for `..`); the directory itself for the root; 0 for anything else.
+    /// A directory's parent, for `..`. The root is its own parent. 0 for other inodes.
     pub parent: InodeId,
-    /// How often a file was truncated to less than its size: while this stays, no byte below the size has gone.
+    /// The number of shrinking truncations. While it is unchanged, no byte below the size has been removed.
     pub cuts: u64,
-    /// A file may have holes: it was made longer without being written, or bytes of it were made zeros. Programs that copy look for holes
-    /// only where fewer blocks are counted than the size takes. False once it is cut to nothing.
+    /// The file may have holes: it was extended without being written, or a range was zeroed. Copy programs look for
+    /// holes only if the block count is less than the size needs. Reset by a truncation to zero.
     pub sparse: bool,
-    /// It has, or once had, extended attributes or access lists. False spares whoever lists files two questions for each.
+    /// The inode has or once had extended attributes or ACLs. If false, a listing saves two queries per file.
     pub xattrs: bool,
 }
 
@@ -103,10 +104,10 @@ pub enum SetTime {
     At(Timestamp),
 }
 
-/// What to change of an inode's attributes; `None` leaves it alone.
+/// The attributes to change; `None` leaves one unchanged.
 ///
-/// As `chown(2)` and `truncate(2)` want it, the *caller* (client) says in `clear_set_ids` that set-user-id and set-group-id bits
-/// are to be cleared (set-group-id only if group-executable); the service does it in the same command.
+/// Where `chown(2)` and `truncate(2)` require it, the *client* sets `clear_set_ids`. The service then clears
+/// set-user-id, and set-group-id if the file is group-executable, in the same command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAttributes {
     /// New permission bits (07777).
@@ -125,8 +126,8 @@ pub struct SetAttributes {
     pub clear_set_ids: bool,
 }
 
-/// Permission bits without set-user-id, and without set-group-id if that means execution: what is left after a write or a change of
-/// owner (Linux: `notify_change`).
+/// The mode after a write or a change of owner: without set-user-id, and without set-group-id if the file is
+/// group-executable (Linux: `notify_change`).
 pub fn without_set_ids(mode: u16) -> u16 {
     let set_group_id = if mode & 0o0010 != 0 { 0o2000 } else { 0 };
     mode & !(0o4000 | set_group_id)
@@ -174,9 +175,9 @@ pub enum Query {
     ReadDirectory {
         /// Directory.
         inode: InodeId,
-        /// Position after which to go on: 0 for the start, else the `cookie` of an entry seen before.
+        /// 0 to start, or the `cookie` of the entry to continue after.
         after: u64,
-        /// Entries wanted at the most (1 to 10,000).
+        /// Maximum number of entries (1 to 10,000).
         limit: u32,
         /// With the attributes of each (`readdirplus`).
         plus: bool,
@@ -205,24 +206,24 @@ pub enum Query {
         /// Of which inode.
         inode: InodeId,
     },
-    /// Waits until nobody is in the way of opening a file: a good moment to open it, and no more. Answer: `Done`, or `Busy` when all who
-    /// are in the way have been heard since, and the time that the file's policy allows is over.
+    /// Waits until no other session blocks opening a file. Grants nothing: the open may still be refused. Answer:
+    /// `Done`, or `Busy` once the policy's wait is over and every blocking session has since shown that it is alive.
     AwaitOpen {
         /// Which inode.
         inode: InodeId,
-        /// For what.
+        /// The access mode.
         access: Access,
-        /// For how long the asker has waited already, in milliseconds.
+        /// How long the requester has already waited, in milliseconds.
         waited_ms: u32,
     },
-    /// A lock of another owner that is in the way of this one. Answer: `Conflict`.
+    /// Finds another owner's lock that conflicts with this one. Answer: `Conflict`.
     TestLock {
         /// On which inode.
         inode: InodeId,
         /// Which lock.
         lock: Lock,
     },
-    /// Waits until nothing is in the way of a lock: a good moment to ask for it, and no more. Answer: `Done`, or `Deadlock`.
+    /// Waits until no lock conflicts with this one. Does not grant it. Answer: `Done`, or `Deadlock`.
     AwaitLock {
         /// On which inode.
         inode: InodeId,
@@ -231,7 +232,7 @@ pub enum Query {
     },
 }
 
-/// Files in one `SetAccessTimes`. By eye: few messages for many files, each of them soon done.
+/// Maximum files in one `SetAccessTimes`. An estimate that keeps the messages few and each one quick to apply.
 pub const ACCESS_TIMES_MAX: usize = 256;
 
 /// When a file was last read.
@@ -239,13 +240,13 @@ pub const ACCESS_TIMES_MAX: usize = 256;
 pub struct AccessTime {
     /// Which file.
     pub inode: InodeId,
-    /// When.
+    /// The time of the read.
     pub atime: Timestamp,
-    /// Its time of the last change, as the reader knew it.
+    /// The file's `ctime`, as the reader knew it.
     pub ctime: Timestamp,
 }
 
-/// Changes of a namespace. Exactly once by `(session, sequence)`.
+/// A change to a namespace. Applied exactly once per `(session, sequence)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum Mutation {
@@ -255,22 +256,22 @@ pub enum Mutation {
         parent: InodeId,
         /// Name in it.
         name: FileName,
-        /// What.
+        /// The kind of inode.
         node: NewNode,
         /// Permission bits as asked for.
         mode: u16,
-        /// Bits that are taken from them, unless the directory has a default access list: then that says what is granted.
+        /// The umask. Ignored if the directory has a default ACL, which then decides the permissions.
         umask: u16,
         /// Owner.
         uid: u32,
         /// Group; a set-group-id directory overrides it (and a new sub-directory inherits the bit).
         gid: u32,
-        /// `O_EXCL` and everything but `open(O_CREAT)`: an existing entry is `Exists`. Otherwise an existing entry is returned.
+        /// Fail with `Exists` instead of returning an existing entry. False only for `open(O_CREAT)` without `O_EXCL`.
         exclusive: bool,
-        /// The session opens the new (or existing) file for this: it is recorded as an opener, as by `Open`, if it does not cache.
+        /// Also opens the new or existing file. Unless the session has the volume lease, this is recorded as by `Open`.
         open: Option<Access>,
     },
-    /// One more name for an inode that is not a directory. Answer: `Attributes` of the inode.
+    /// Adds a hard link to an inode that is not a directory. Answer: `Attributes` of the inode.
     Link {
         /// Which inode.
         inode: InodeId,
@@ -285,7 +286,7 @@ pub enum Mutation {
         parent: InodeId,
         /// Name in it.
         name: FileName,
-        /// The inode that the client believes it removes, if that is open on this session: then it stays as an orphan with this opener.
+        /// The inode that the client expects to remove, if this session has it open. It then stays as an orphan.
         open: Option<InodeId>,
     },
     /// Removes an empty directory. Answer: `Removed`.
@@ -317,55 +318,55 @@ pub enum Mutation {
         /// What to change.
         set: SetAttributes,
     },
-    /// Asks to be allowed to write up to `bound` bytes (recorded as this session's bound). Waits while bytes of an ended
-    /// session beyond `size`, or of a truncation, are still being removed. Answer: `Attributes`.
+    /// Requests a size reservation up to `bound`. Waits while an ended session's bytes beyond `size`, or truncated
+    /// bytes, are still being removed. Answer: `Attributes`.
     Reserve {
         /// Which inode.
         inode: InodeId,
-        /// Which content it means to write; another one is `Stale`.
+        /// The generation to be written. A mismatch is `Stale`.
         generation: Generation,
-        /// End of what it means to write, at the most. Less is granted where the volume's limit is near.
+        /// The desired end of the reservation. Less is granted near the volume's limit.
         bound: u64,
-        /// End of what it has to write; if the limit does not allow that much, the answer is `Quota`.
+        /// The required end. If the limit does not allow it, the answer is `Quota`.
         least: u64,
     },
-    /// Publishes that data up to `size` is durable: `size` becomes at least this. Answer: `Attributes`.
+    /// Commits a size: the data up to `size` is durable, and the file grows to at least that. Answer: `Attributes`.
     Publish {
         /// Which inode.
         inode: InodeId,
-        /// Which content; if a truncation has started another one in between, the size is left alone.
+        /// The generation that was written. If a truncation has started a new one, the size stays unchanged.
         generation: Generation,
         /// End of the durable bytes.
         size: u64,
         /// Time of the last write.
         mtime: Timestamp,
-        /// The session gives its bound back: it has no un-flushed write beyond `size`.
+        /// Releases the session's size reservation: it has no unflushed write beyond `size`.
         release: bool,
-        /// Clear set-id bits (a write by somebody without privilege).
+        /// Clear the set-id bits, because an unprivileged process wrote.
         clear_set_ids: bool,
-        /// What was written leaves a hole.
+        /// The writes left a hole.
         sparse: bool,
     },
-    /// Files were read. A time counts only if it is later than the file's, and nobody has changed the file since the reader last heard
-    /// of it: who sets a time by hand is not overruled by a read from before. Answer: `Done`.
+    /// Records access times. Each applies only if it is later than the file's and the file's `ctime` is unchanged, so
+    /// that an earlier read never overrides an explicitly set time. Answer: `Done`.
     SetAccessTimes {
         /// At most [`ACCESS_TIMES_MAX`].
         times: Vec<AccessTime>,
     },
-    /// Records the session as an opener, so that an unlink elsewhere keeps the inode, and who may not have it open at the same time is
-    /// refused. Needed only while not caching. Answer: `Attributes`, or `OpenElsewhere`.
+    /// Records the session as an opener, so that an unlink elsewhere keeps the inode and the open policy is enforced.
+    /// Not needed under the volume lease. Answer: `Attributes`, or `OpenElsewhere`.
     Open {
         /// Which inode.
         inode: InodeId,
-        /// For what. Who has it open for writing already keeps that.
+        /// The access mode. An existing open for writing is not downgraded.
         access: Access,
     },
-    /// The session's last handle is closed, and all that it has written is published: forget the opener and its bound; an orphan without openers
-    /// is purged. Answer: `Done`.
+    /// The session has closed its last handle and committed its size. Removes the opener and its size reservation, and
+    /// purges an orphan without openers. Answer: `Done`.
     Close {
         /// Which inode.
         inode: InodeId,
-        /// Handles for reading are left: only those for writing are closed.
+        /// Only the write handles are closed; read handles remain.
         keep_reading: bool,
     },
     /// Sets an extended attribute. Answer: `Done`.
@@ -386,9 +387,9 @@ pub enum Mutation {
         /// Which attribute.
         name: Bytes,
     },
-    /// Creates a file without a name (`O_TMPFILE`) that the session has open: an orphan, which `Link` may give a name. Answer: `Created`.
+    /// Creates and opens an unnamed file (`O_TMPFILE`): an orphan that `Link` may name later. Answer: `Created`.
     CreateUnnamed {
-        /// Directory whose set-group-id bit and default list count.
+        /// The directory whose set-group-id bit and default ACL apply.
         parent: InodeId,
         /// Permission bits as asked for.
         mode: u16,
@@ -399,42 +400,42 @@ pub enum Mutation {
         /// Group, as in `Create`.
         gid: u32,
     },
-    /// Sets an access control list, or removes it; mode and access list follow each other. Answer: `Attributes`.
+    /// Sets or removes an ACL, and keeps the mode consistent with the access ACL. Answer: `Attributes`.
     SetAcl {
         /// Of which inode.
         inode: InodeId,
-        /// A directory's default list, not the access list.
+        /// Selects a directory's default ACL instead of the access ACL.
         default: bool,
-        /// The bytes of Linux's attribute.
+        /// The ACL in Linux's attribute format; `None` removes it.
         value: Option<Bytes>,
         /// The caller may not keep the set-group-id bit.
         clear_set_group_id: bool,
     },
-    /// Sets a lock, changes one, or gives one back. Never waits. A whole-file lock that cannot be changed is lost, as on Linux.
-    /// Answer: `Locked`.
+    /// Takes, converts or releases a lock, without waiting. As on Linux, a whole-file lock is lost if its conversion
+    /// fails. Answer: `Locked`.
     SetLock {
         /// On which inode.
         inode: InodeId,
         /// Which lock.
         lock: Lock,
     },
-    /// Makes what the session has answered already, in this order. It has the volume alone. Answer: `Early`.
+    /// Commits, in order, changes that the holder of the volume lease has already answered. Answer: `Early`.
     Early {
-        /// Number of the first one, as the session counts them.
+        /// The session's number for the first change.
         first: u64,
         /// At most [`crate::early::EARLY_CHANGES_MAX`].
         changes: Vec<EarlyChange>,
     },
-    /// Asks for numbers of inodes that the session may make by early changes. Answer: `Numbers`, perhaps of none.
+    /// Requests inode numbers for asynchronous creates. Answer: `Numbers`, possibly with none.
     TakeNumbers {
-        /// So many, or fewer.
+        /// The maximum number wanted.
         count: u32,
     },
-    /// The session returns a file that was delegated to it; nothing that it has written there is left to publish. Answer: `Done`.
+    /// Returns a delegation, after the session has committed all its writes to the file. Answer: `Done`.
     ReturnDelegation {
         /// Which inode.
         inode: InodeId,
-        /// Since when it was delegated: a later delegation stands.
+        /// The index of the grant. A later delegation is unaffected.
         since: LogIndex,
     },
 }
@@ -444,11 +445,11 @@ pub enum Mutation {
 pub struct DirectoryEntry {
     /// Its name.
     pub name: FileName,
-    /// What it names.
+    /// Its inode.
     pub inode: InodeId,
-    /// What that is.
+    /// The inode's type.
     pub kind: FileKind,
-    /// Position: ask for what comes after it. Stable while the entry lives; 1 and 2 are `.` and `..`, so it is 3 at the least.
+    /// The position to continue after. Stable while the entry exists. At least 3, since 1 and 2 are `.` and `..`.
     pub cookie: u64,
     /// Its attributes, if asked for.
     pub attributes: Option<Attributes>,
@@ -461,16 +462,16 @@ pub struct VolumeUsage {
     pub bytes_used: u64,
     /// Inodes in use.
     pub inodes_used: u64,
-    /// Bytes that the volume may use at the most: its quota, or what the pool holds after replication.
+    /// The volume's capacity: its quota, or the pool's capacity after replication.
     pub bytes_max: u64,
-    /// What of them is free: what its quota leaves, or what is free in the pool, whatever took the rest.
+    /// The free part of that: the rest of the quota, or the pool's free space, which other data also uses up.
     pub bytes_free: u64,
     /// What can be written now: no more than `bytes_free`, and no more than the pool has room for.
     pub bytes_available: u64,
-    /// Inodes at the most.
+    /// Maximum number of inodes.
     pub inodes_max: u64,
-    /// Bytes of the pool's room that whoever asks may count on, though all other sessions do the same. Of what storage nodes had said up to two
-    /// seconds before.
+    /// Pool bytes that the requester may count on even if all other sessions use their shares too. Based on storage
+    /// node reports up to two seconds old.
     pub pool_share: u64,
 }
 
@@ -489,11 +490,11 @@ impl VolumeUsage {
 /// Results of queries and mutations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Nothing to say.
+    /// Success, with no result.
     Done,
     /// An entry was found.
     Entry {
-        /// What it names.
+        /// The attributes of its inode.
         attributes: Attributes,
     },
     /// Attributes as they are after the operation.
@@ -503,18 +504,18 @@ pub enum Outcome {
     },
     /// Created, or found by a non-exclusive create.
     Created {
-        /// Of the inode.
+        /// The inode's attributes.
         attributes: Attributes,
-        /// False: it was there before.
+        /// False if the entry already existed.
         new: bool,
-        /// It was made with access lists of its directory's: what its extended attributes are is not known to whoever made it.
+        /// The inode inherited ACLs from its directory, so the client does not know its extended attributes.
         inherited: bool,
     },
     /// Removed.
     Removed {
         /// The inode that lost a name, as it is now; `links` 0 means that it is gone or an orphan.
         attributes: Attributes,
-        /// Kept because somebody has it open.
+        /// The inode is kept because a session has it open.
         orphan: bool,
     },
     /// Renamed.
@@ -523,7 +524,7 @@ pub enum Outcome {
         moved: Attributes,
         /// What was replaced (or exchanged), as it is now.
         replaced: Option<Attributes>,
-        /// The replaced inode is kept because somebody has it open.
+        /// The replaced inode is kept because a session has it open.
         orphan: bool,
     },
     /// Entries.
@@ -541,43 +542,43 @@ pub enum Outcome {
     Names(Vec<Bytes>),
     /// Totals.
     Usage(VolumeUsage),
-    /// A lock was asked for, or given back.
+    /// The result of `SetLock`.
     Locked {
-        /// It was not granted: a lock of this session is in the way.
+        /// If the lock was refused, the session that holds a conflicting one.
         in_the_way: Option<SessionId>,
-        /// The owner had locks there before: giving back what was granted now would take more than that.
+        /// The owner already had locks in the range, so an unlock would release more than was just granted.
         replaced: bool,
     },
-    /// Who is in the way of a lock, if anybody is.
+    /// A conflicting lock, if there is one.
     Conflict(Option<HeldLock>),
     /// Not opened: another session has it open, and the file's policy does not allow both.
     OpenElsewhere {
         /// Which file.
         inode: InodeId,
-        /// Who; one of them.
+        /// One of the sessions that have it open.
         holder: SessionId,
     },
-    /// Early changes are made.
+    /// The early changes were applied.
     Early {
-        /// But for these, by their places: something is wrong, for they were sure to be possible.
+        /// The changes that failed, by position. Any entry indicates a fault, since they were guaranteed to succeed.
         refused: Vec<(u32, NamespaceError)>,
-        /// The volume's bytes are limited: room to write is asked for file by file.
+        /// The volume has a byte limit, so the session must reserve space for each file.
         limited: bool,
     },
-    /// Inodes from this number on may be made by the session, and by nobody else.
+    /// A range of inode numbers that is reserved for this session.
     Numbers {
         /// The first.
         first: InodeId,
         /// How many.
         count: u32,
     },
-    /// To any mutation: it was not made, and never will be under its sequence, since it had to wait for another session for as long as its asker
-    /// could be kept waiting. It may be asked for anew, under another sequence.
+    /// For any mutation: it waited for another session for as long as the requester could wait. It was not applied, and
+    /// never will be under this sequence number. The client may retry with a new one.
     Aborted,
 }
 
 impl Outcome {
-    /// Everything that it says of inodes' attributes.
+    /// All attributes in the outcome.
     pub fn attributes(&self) -> impl Iterator<Item = &Attributes> {
         let (one, other, entries): (_, _, &[DirectoryEntry]) = match self {
             Self::Entry { attributes }
@@ -600,7 +601,7 @@ impl Outcome {
         one.into_iter().chain(other).chain(entries.iter().filter_map(|entry| entry.attributes.as_ref()))
     }
 
-    /// The same, of the answer to a query, to be put right.
+    /// The attributes in a query's outcome, for adjusting them.
     pub fn attributes_mut(&mut self) -> impl Iterator<Item = &mut Attributes> {
         let (one, entries): (_, &mut [DirectoryEntry]) = match self {
             Self::Entry { attributes } | Self::Attributes { attributes } => (Some(attributes), &mut []),
@@ -659,7 +660,7 @@ pub enum NamespaceError {
     /// ESTALE: the inode is gone, or its content was replaced.
     #[error("stale inode or content")]
     Stale,
-    /// EDEADLK: to wait for this lock would be to wait for oneself.
+    /// EDEADLK: waiting for this lock would deadlock.
     #[error("locks would wait for each other for ever")]
     Deadlock,
     /// ENOLCK
@@ -681,31 +682,31 @@ pub struct VolumeRecord {
     pub groups: u32,
     /// Version of the placement function.
     pub placement_version: u32,
-    /// Present snapshot number.
+    /// The current snapshot number.
     pub snapshot: holdfast_types::SnapshotNumber,
     /// Volume and snapshot it was cloned from, if any.
     pub origin: Option<(VolumeId, holdfast_types::SnapshotNumber)>,
-    /// Bytes it may use at the most; `None`: as the pool allows.
+    /// Maximum bytes; `None`: limited only by the pool.
     pub bytes_max: Option<u64>,
-    /// Inodes at the most.
+    /// Maximum number of inodes.
     pub inodes_max: Option<u64>,
-    /// How files are opened for which nothing else was set.
+    /// The default open policy.
     pub open: OpenPolicy,
-    /// How often limits and policy were changed.
+    /// The number of changes to the limits and the policy.
     pub limits_version: u64,
     /// Shard of its namespace.
     pub shard: holdfast_types::ShardId,
 }
 
-/// What whoever manages volumes has noted down on one: names and values, which the service keeps and does not interpret. Names have 1 to 63
-/// bytes, values up to [`LABEL_VALUE_BYTES_MAX`], both together up to [`LABELS_BYTES_MAX`].
+/// Name-value pairs that a volume's manager, such as a plugin, stores on it. The service does not interpret them. Names
+/// have 1 to 63 bytes, values up to [`LABEL_VALUE_BYTES_MAX`], and all together up to [`LABELS_BYTES_MAX`].
 pub type Labels = std::collections::BTreeMap<String, String>;
 
-/// Bytes of a label's name, at the most: as in Kubernetes.
+/// Maximum bytes of a label's name, as in Kubernetes.
 pub const LABEL_NAME_BYTES_MAX: usize = 63;
-/// Bytes of a label's value, at the most.
+/// Maximum bytes of a label's value.
 pub const LABEL_VALUE_BYTES_MAX: usize = 8 * 1024;
-/// Bytes of all labels of a volume, at the most: every metadata server has them in memory.
+/// Maximum bytes of all labels of a volume. Every metadata server keeps them in memory.
 pub const LABELS_BYTES_MAX: usize = 16 * 1024;
 
 /// Bytes of labels, as they count against [`LABELS_BYTES_MAX`].
@@ -713,10 +714,10 @@ pub fn labels_bytes(labels: &Labels) -> usize {
     labels.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
-/// Whether a volume may have these labels.
+/// Checks labels against the size limits.
 ///
 /// # Errors
-/// What is too long, in words.
+/// A message that names the violated limit.
 pub fn check_labels(labels: &Labels) -> Result<(), String> {
     if let Some(name) = labels.keys().find(|name| name.is_empty() || name.len() > LABEL_NAME_BYTES_MAX) {
         let bytes = name.len();
@@ -735,10 +736,10 @@ pub fn check_labels(labels: &Labels) -> Result<(), String> {
     }
 }
 
-/// Whether a volume may be called so.
+/// Checks a volume name.
 ///
 /// # Errors
-/// What names are like.
+/// A message that states the rules for names.
 pub fn check_volume_name(name: &str) -> Result<(), String> {
     if name.is_empty() || name.len() > VOLUME_NAME_BYTES_MAX || name.contains(['/', '\0']) {
         return Err(format!("a volume's name has 1 to {VOLUME_NAME_BYTES_MAX} bytes, no '/' and no NUL"));
@@ -746,21 +747,21 @@ pub fn check_volume_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A volume as whoever manages volumes sees it.
+/// A volume with its labels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeFacts {
     /// The volume.
     pub record: VolumeRecord,
-    /// How often its labels were changed.
+    /// The number of changes to its labels.
     pub labels_version: u64,
     /// Its labels.
     pub labels: Labels,
 }
 
-/// What a volume may hold at the most.
+/// A volume's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Bytes: the sum of the files' sizes, rounded up to blocks, and of what may be written beyond them. `None`: as the pool allows.
+    /// Limit on the files' sizes, rounded up to blocks, plus their size reservations. `None`: limited only by the pool.
     pub bytes: Option<u64>,
     /// Inodes. `None`: any number.
     pub inodes: Option<u64>,
@@ -778,6 +779,6 @@ impl VolumeRecord {
 pub struct Attachment {
     /// Which session.
     pub session: SessionId,
-    /// It may cache names, attributes and data: it is alone.
+    /// The session has the volume lease, and may cache names, attributes and data.
     pub caching: bool,
 }
