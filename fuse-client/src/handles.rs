@@ -184,6 +184,13 @@ impl Handles {
         }
     }
 
+    /// As [`Self::set_out_of_space`], for every writer of a file: the kernel writes all their pages back through one of them.
+    pub fn set_pages_refused(&self, inode: InodeId, errno: Errno) {
+        let Table { files, out_of_space, .. } = &mut *lock(&self.0);
+        let writers = files.iter().filter(|(_, file)| file.inode == inode && file.may_map);
+        out_of_space.extend(writers.map(|(number, _)| (*number, errno)));
+    }
+
     /// The error with which each `close` of an open file fails.
     pub fn out_of_space(&self, number: u64) -> Option<Errno> {
         lock(&self.0).out_of_space.get(&number).copied()

@@ -415,7 +415,8 @@ fn take_down(mount: &Mount, fs: &Shared<Client>) -> Result<(), MountError> {
 /// Flushes and closes the session. `umount` returns once the data is durable, even if the cluster is unreachable for the rest.
 async fn flush(client: &Client, barriers: &Barriers, deadline: Instant) -> Result<(), Error> {
     let release = async {
-        if client.sync_all().await.is_ok() {
+        // Refused writes leave nothing to wait for. The unmount reports them if no writer was told.
+        if client.sync_all().await.err().is_none_or(|error| error.is_out_of_space()) {
             tokio::time::sleep(CLOSE_PATIENCE).await;
             barriers.release();
         }

@@ -164,6 +164,98 @@ fn sync_and_umount_wait_for_the_cluster_across_a_worker_restart_and_only_if_some
     assert!(cluster.mounted(number).process().wait_ended(LIMIT).expect("exits").success());
 }
 
+fn kill_worker(cluster: &mut Cluster, number: usize) {
+    let worker = cluster.mounted(number).process().worker().expect("runs");
+    kill_process(Pid::from_raw(worker).expect("a process"), Signal::KILL).expect("killed");
+    until("the next worker", LIMIT, || {
+        ensure!(cluster.mounted(number).process().log().contains("went on for an earlier process"));
+        Ok(())
+    })
+    .expect("it starts");
+}
+
+#[test]
+fn a_worker_that_starts_during_an_outage_lets_a_clean_mount_sync_and_unmount() {
+    if !can_mount(
+        "durable_sync::a_worker_that_starts_during_an_outage_lets_a_clean_mount_sync_and_unmount",
+        &["python3"],
+    ) {
+        return;
+    }
+    let mut cluster = cluster();
+    let (number, at) = mount(&mut cluster, "main", "");
+    write(&at, "clean");
+    let root = File::open(&at).expect("opened");
+    rustix::fs::syncfs(&root).expect("synced");
+    freeze(&mut cluster, "", true);
+    kill_worker(&mut cluster, number);
+    let (sender, synced) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(rustix::fs::syncfs(root)));
+    assert_eq!(synced.recv_timeout(LIMIT), Ok(Ok(())));
+    shell(&format!("umount {}", quote(&at)), LIMIT).expect("returns well before its minute");
+    freeze(&mut cluster, "", false);
+    assert!(cluster.mounted(number).process().wait_ended(LIMIT).expect("exits").success());
+}
+
+#[test]
+fn a_worker_that_is_killed_while_it_drops_mapped_pages_is_replaced() {
+    if !can_mount("durable_sync::a_worker_that_is_killed_while_it_drops_mapped_pages_is_replaced", &["python3"]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let (number, at) = mount(&mut cluster, "main", "");
+    // The seek makes the worker drop the dirty page, whose write waits for storage because of `O_DSYNC`.
+    let script = "import mmap, os, sys
+fd = os.open(sys.argv[1], os.O_RDWR | os.O_DSYNC)
+mapped = mmap.mmap(fd, 4096)
+mapped[:4] = b'page'
+os.lseek(fd, 0, os.SEEK_DATA)
+mapped.flush()";
+    std::fs::write(at.join("f"), [0; 4096]).expect("written");
+    shell(&format!("sync -f {}", quote(&at)), LIMIT).expect("synced");
+    freeze(&mut cluster, "storage", true);
+    let child = Command::new("python3").args(["-c", script]).arg(at.join("f")).spawn().expect("starts");
+    let worker = cluster.mounted(number).process().worker().expect("runs");
+    until("the worker to wait for the page", LIMIT, || {
+        let threads = std::fs::read_dir(format!("/proc/{worker}/task"))?.flatten();
+        let mut stacks = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stack")).ok());
+        ensure!(stacks.any(|stack| stack.contains("invalidate_inode_pages2")));
+        Ok(())
+    })
+    .expect("it does");
+    kill_worker(&mut cluster, number);
+    freeze(&mut cluster, "storage", false);
+    assert!(succeeds(child, LIMIT));
+    assert!(std::fs::read(at.join("f")).expect("read").starts_with(b"page"));
+    cluster.mounted(number).unmount().expect("unmounts");
+}
+
+#[test]
+fn holdfast_sync_avoids_covered_mount_points_and_an_unmount_logs_no_warning() {
+    let name = "durable_sync::holdfast_sync_avoids_covered_mount_points_and_an_unmount_logs_no_warning";
+    if !can_mount(name, &["unshare"]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let (number, at) = mount(&mut cluster, "main", "nofuseblk");
+    // In a namespace without the mounts of other tests: $1 is the volume, and $2 a directory for a second view of it.
+    let script = "set -e
+        findmnt -rn -t fuse.holdfast,fuseblk.holdfast -o TARGET | grep -Fxv \"$1\" | tac | xargs -r umount -lc
+        mkdir -p $2/view; mount --bind $1 $2/view
+        mount -t tmpfs none $1; $0 sync
+        mount -t tmpfs none $2; ! $0 sync";
+    write(&at, "files");
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "bash", "-c", script]).arg(holdfast().expect("built"));
+    let said = run(command.arg(&at).arg(cluster.folder().join("above")), LIMIT).expect("exits");
+    assert!(said.success && said.stderr.matches("another mount covers it").count() == 1, "{said:?}");
+    check(&at, "files");
+    let before = cluster.mounted(number).process().log().len();
+    cluster.mounted(number).unmount().expect("unmounts");
+    let log = cluster.mounted(number).process().log();
+    assert!(!log[before..].contains("WARN"), "{log}");
+}
+
 #[test]
 fn no_end_of_a_mount_hangs_or_leaks_its_loop_device() {
     if !can_mount("durable_sync::no_end_of_a_mount_hangs_or_leaks_its_loop_device", &["unshare"]) {

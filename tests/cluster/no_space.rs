@@ -7,6 +7,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -184,11 +185,21 @@ fn a_full_pool_fails_the_write_or_the_close_and_fallocate() {
     fallocate(&file, FallocateFlags::empty(), 0, MIB).expect("that much is free");
     file.set_len(1 << 40).expect("a hole takes no space");
     assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, 1 << 40), Err(Errno::NOSPC));
+    // Between the pool's free and total space only the holes count.
+    file.write_all_at(&vec![1; 8 << 20], 4 * MIB).and_then(|()| file.sync_all()).expect("written");
+    let left = until("the write to count", LIMIT, || {
+        let left = available(&at)?;
+        ensure!(left <= free - 8 * MIB, "{left} of {free} bytes");
+        Ok(left)
+    })
+    .expect("it does");
+    assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, left + 12 * MIB), Err(Errno::NOSPC));
+    fallocate(&file, FallocateFlags::empty(), 0, left + MIB).expect("the holes fit");
     drop(file);
 
     // Another program takes nearly all of the disk, and a stream takes the rest.
     let ballast = cluster.folder().join("cluster/storage-1/ballast");
-    shell(&format!("fallocate -l {} {}", free - 8 * MIB, quote(&ballast)), LIMIT).expect("filled");
+    shell(&format!("fallocate -l {} {}", left - 8 * MIB, quote(&ballast)), LIMIT).expect("filled");
     let stream = format!("! dd if=/dev/zero of={} bs=1M count=512 2> /dev/null", quote(at.join("stream")));
     shell(&stream, LIMIT).expect("dd fails");
     cluster.mounted(number).unmount().expect("unmounts");

@@ -232,10 +232,12 @@ pub enum Call {
     Fsync {
         /// The inode.
         inode: InodeId,
+        /// The open file that asks, if any. It is told of a lost write even if another handle was told first.
+        handle: Option<HandleId>,
         /// `fdatasync(2)`.
         data_only: bool,
     },
-    /// As `Fsync`, of every file. Reply: `Done`.
+    /// As `Fsync`, of every file. It also reports, once, acknowledged writes that were lost before it. Reply: `Done`.
     SyncAll,
     /// Makes a range read as zeros. Reply: `Done`.
     Zero {

@@ -11,6 +11,7 @@ use crate::error::ClientError;
 use crate::file::{File, Handle};
 use crate::leases::Leases;
 use crate::lock::{Asked, Locks};
+use crate::losses::MountLosses;
 use crate::lost::LostFile;
 use crate::names::Names;
 use crate::notes::Notes;
@@ -81,6 +82,7 @@ pub struct ClientCore {
     pub(crate) handles: BTreeMap<HandleId, Handle>,
     handle_next: u64,
     pub(crate) buffer: Buffer,
+    pub(crate) losses: MountLosses,
     pub(crate) room: Room,
     pub(crate) reclaim: Reclaim,
     pub(crate) reads: Reads,
@@ -146,6 +148,7 @@ impl ClientCore {
             handles: BTreeMap::new(),
             handle_next: 1,
             buffer: Buffer::new(),
+            losses: MountLosses::default(),
             room: Room::default(),
             reclaim: Reclaim::default(),
             reads: Reads::new(),
@@ -418,6 +421,8 @@ impl ClientCore {
             return;
         }
         match &self.session.state {
+            // Taking up needs the cluster, and `sync` and `umount` must not wait for that in vain.
+            _ if matches!(call, Call::SyncAll) && self.takes_up_nothing_dirty() => {}
             State::Live | State::Leaving if self.is_taking_up() => return self.session.waiting.push((id, call)),
             State::Live | State::Leaving => {}
             State::Over { reason, .. } => {
@@ -457,7 +462,7 @@ impl ClientCore {
             Call::Seek { .. } => self.seek(id, call),
             Call::Write { .. } => self.write(id, call),
             Call::Fsync { .. } | Call::SyncAll => match self.after_early(id, call) {
-                Some(Call::Fsync { inode, data_only }) => self.fsync_file(id, inode, data_only),
+                Some(Call::Fsync { inode, handle, data_only }) => self.fsync_file(id, inode, handle, data_only),
                 Some(_) => self.sync_files(id),
                 None => {}
             },

@@ -454,7 +454,7 @@ impl ClientCore {
                 continue;
             }
             match call {
-                Call::Fsync { inode, data_only } => self.fsync_file(id, inode, data_only),
+                Call::Fsync { inode, handle, data_only } => self.fsync_file(id, inode, handle, data_only),
                 Call::SyncAll => self.sync_files(id),
                 _ => self.complete(id, Ok(Reply::Done)),
             }

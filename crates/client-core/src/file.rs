@@ -6,11 +6,11 @@
 //! * At most one change of the file's metadata (publish, reserve, truncate, set) is under way: its *lane*.
 
 use crate::assembly::complement;
-use crate::call::{Call, CallId, OpenMode, Reply};
+use crate::call::{Call, CallId, HandleId, OpenMode, Reply};
 use crate::confirmed::Confirmed;
-use crate::error::ClientError;
 use crate::extents::{Extents, SEGMENT_OVERHEAD};
 use crate::leases::{QUIET_PAUSE, QUIET_PAUSE_MAX};
+use crate::losses::FileLosses;
 use bytes::Bytes;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind, SetAttributes, without_set_ids};
@@ -63,6 +63,8 @@ pub(crate) struct Sync {
     pub waiter: Waiter,
     /// None of those writes ends above this.
     pub end: u64,
+    /// The handle of an `fsync`.
+    pub handle: Option<HandleId>,
 }
 
 /// A change that must not meet writes under way.
@@ -191,10 +193,7 @@ pub(crate) struct File {
     pub delegated: Option<LogIndex>,
     /// Somebody else wants it: it is returned when all is published, and calls wait for that.
     pub wanted: bool,
-    /// Found since the last fsync or close.
-    pub error: Option<ClientError>,
-    /// Writes that have heard of it.
-    pub writes_refused: u8,
+    pub losses: FileLosses,
     /// Appends that wait for their turn at the end of the file: while others may write there, too, the end is the service's to say.
     pub appends: Vec<(CallId, Call)>,
     /// Calls that wait for the changes to be done.
@@ -268,8 +267,7 @@ impl File {
             syncs: Vec::new(),
             delegated: None,
             wanted: false,
-            error: None,
-            writes_refused: 0,
+            losses: FileLosses::default(),
             appends: Vec::new(),
             parked: Vec::new(),
             closed_at: now,
@@ -505,7 +503,7 @@ impl File {
     /// Has somebody wait until every write up to a number is durable and published.
     pub fn await_sync(&mut self, target: u64, data_only: bool, waiter: Waiter) {
         let end = self.size();
-        self.syncs.push(Sync { target, data_only, waiter, end });
+        self.syncs.push(Sync { target, data_only, waiter, end, handle: None });
     }
 
     /// When the size must be published at the latest: a file that is written without a pause would never be, and would end where it

@@ -48,6 +48,7 @@ mod lane;
 mod leases;
 mod length;
 mod lock;
+mod losses;
 mod lost;
 mod names;
 mod namespace;

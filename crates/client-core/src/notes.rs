@@ -95,7 +95,7 @@ pub(crate) struct FileState {
     pub unrecorded: bool,
     /// The service has delegated it.
     pub delegated: Option<LogIndex>,
-    /// An error that nobody has heard of.
+    /// An error that some call has yet to report.
     pub error: Option<Lost>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) enum Lost {
 }
 
 impl Lost {
-    fn of(error: &ClientError) -> Self {
+    pub fn of(error: &ClientError) -> Self {
         if *error == ClientError::NoSpace { Self::NoSpace } else { Self::Other }
     }
 }
@@ -136,8 +136,14 @@ impl FileState {
             sparse: file.sparse,
             unrecorded: shares && file.is_unrecorded(),
             delegated: file.delegated,
-            error: file.error.as_ref().map(Lost::of),
+            error: file.losses.pending().map(Lost::of),
         }
+    }
+
+    /// Whether a sync has anything to publish, beyond what the service finds out by itself. `written`: the time of a write is unpublished.
+    pub fn needs_publish(&self, written: bool) -> bool {
+        let has_grown = self.unpublished_end > self.size;
+        !self.gone && (self.clear_set_ids || self.sparse || (!self.length_is_found && (has_grown || written)))
     }
 
     /// How long the file is for others if nobody goes on from here.

@@ -312,6 +312,7 @@ impl ClientCore {
         file.handles -= 1;
         file.writers -= u32::from(open.mode.write);
         file.closed_at = self.now;
+        file.losses.forget(handle);
         self.touched.insert(open.inode);
         self.complete(id, Ok(Reply::Done));
     }
@@ -320,25 +321,41 @@ impl ClientCore {
         let Some(open) = self.handles.get(&handle) else { return self.complete(id, Err(ClientError::BadHandle)) };
         let inode = open.inode;
         if open.mode.write && self.config.flush_on_close {
-            self.start(id, Call::Fsync { inode, data_only: false });
+            self.start(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
         } else if open.mode.write {
-            self.close_when_secured(id, inode);
+            self.close_when_secured(id, inode, handle);
         } else if self.files.get(&inode).is_some_and(|file| file.writers > 0) {
             // A reader must not consume the error that a writer is to get.
             self.complete(id, Ok(Reply::Done));
         } else {
-            self.report_loss(id, inode);
+            self.answer_close(id, inode, handle);
         }
     }
 
     /// Answers a `close`, with the error of a lost write if one is unreported.
-    pub(crate) fn report_loss(&mut self, id: CallId, inode: InodeId) {
-        let error = self.files.get_mut(&inode).and_then(|file| file.error.take());
-        if let Some(error) = &error {
-            self.touched.insert(inode);
-            self.note_failed(id, error);
-        }
+    pub(crate) fn answer_close(&mut self, id: CallId, inode: InodeId, handle: HandleId) {
+        // Programs ignore the result of closing a file that they have only read.
+        let writes = self.handles.get(&handle).is_some_and(|open| open.mode.write);
+        let error = self.take_loss(id, inode, Some(handle), writes);
         self.complete(id, error.map_or(Ok(Reply::Done), Err));
+    }
+
+    /// The error of a lost write that a `close` or `fsync` is to report. `heeded`: the unmount need not report it again.
+    pub(crate) fn take_loss(
+        &mut self,
+        id: CallId,
+        inode: InodeId,
+        handle: Option<HandleId>,
+        heeded: bool,
+    ) -> Option<ClientError> {
+        let file = self.files.get_mut(&inode)?;
+        let error = file.losses.take(handle)?;
+        if heeded {
+            self.losses.told((inode, &mut file.losses), &mut self.notes);
+        }
+        self.touched.insert(inode);
+        self.note_failed(id, &error);
+        Some(error)
     }
 
     /// Whether the service is going to hear that a file is closed, and has nothing else to hear of it.

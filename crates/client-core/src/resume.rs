@@ -21,9 +21,9 @@ use crate::call::{Call, CallId, HandleId, OpenMode, Reply};
 use crate::control::Purpose;
 use crate::core::{ClientCore, Timer};
 use crate::effect::{Effect, Notice};
-use crate::error::ClientError;
 use crate::file::{File, Handle, Sending};
 use crate::lock::Asked;
+use crate::losses::MountLosses;
 use crate::lost::LostFile;
 use crate::memory::{Key, Kind, Memory, Value};
 use crate::notes::{CameOf, FileNote, Lost, Numbers, Origin, OverNote, SessionNote, final_result};
@@ -142,6 +142,7 @@ impl ClientCore {
         let SessionNote { id, map_min, volume } = session.read()?;
         (core.session.id, core.session.map_min, core.session.volume) = (id, map_min, Some(volume));
         core.session.state = State::Attaching;
+        core.losses = MountLosses::restore(&memory)?;
         let mut past = Past {
             stage: Stage::Begin,
             handles,
@@ -179,6 +180,18 @@ impl ClientCore {
     /// Whether an earlier life is not settled yet: nothing new begins.
     pub(crate) fn is_taking_up(&self) -> bool {
         self.past.as_ref().is_some_and(|past| past.stage != Stage::Done)
+    }
+
+    /// Whether an earlier life is not settled yet, and has left nothing that a sync would wait for.
+    pub(crate) fn takes_up_nothing_dirty(&self) -> bool {
+        let Some(Past { memory, .. }) = self.past.as_deref().filter(|_| self.is_taking_up()) else { return false };
+        let is_published = |(key, value): (&Key, &Value)| {
+            let written = memory.get(Key(Kind::Written, key.1, 0)).is_some();
+            value.read::<FileNote>().is_ok_and(|note| !note.state.needs_publish(written))
+        };
+        memory.of(Kind::Bytes).chain(memory.of(Kind::Change)).next().is_none()
+            && memory.changes_lost() == 0
+            && memory.of(Kind::File).all(is_published)
     }
 
     /// How many changes an earlier life had answered that may not be made; none if it is settled.
@@ -378,7 +391,7 @@ impl ClientCore {
             self.session.detaching = true;
             for (id, _) in std::mem::take(&mut self.session.waiting).iter().filter(|(_, c)| matches!(c, Call::Unmount))
             {
-                self.complete(*id, Ok(Reply::Done));
+                self.complete(*id, self.losses.for_unmount().map_or(Ok(Reply::Done), Err));
             }
         }
     }
@@ -410,6 +423,9 @@ impl ClientCore {
             let Some(file) = self.files.get_mut(&inode) else { continue };
             file.handles += 1;
             file.writers += u32::from(mode.write);
+            if mode.write {
+                file.losses.inherit(handle);
+            }
             file.recorded = !alone;
             file.recorded_writes |= !alone && mode.write;
             self.handles.insert(handle, Handle { inode, mode, stream: Stream::default() });
@@ -452,7 +468,9 @@ impl ClientCore {
         file.delegated = state.delegated.filter(|_| !alone);
         // While others may write, what is not published is found by its changes.
         file.unpublished_end = if alone || state.delegated.is_some() { state.unpublished_end } else { 0 };
-        file.error = state.error.map(ClientError::from);
+        if let Some(error) = state.error {
+            file.losses.add(error.into(), false, []);
+        }
         self.files.insert(inode, file);
     }
 
@@ -467,6 +485,7 @@ impl ClientCore {
                 file.dirty.insert(*at, bytes.clone(), file.number_next, since);
             }
             file.written_at = self.now;
+            file.losses.acknowledge(file.number_next);
             if through {
                 file.wants_fresh = file.number_next;
             }

@@ -11,12 +11,13 @@
 //! | shared mount | `close` waits until the bytes are reserved | as above |
 //!
 //! * While the session has the volume alone, what was free when the service was asked is free still, but for what was paid for here. If the
-//!   limit is lowered meanwhile, writes that were acknowledged may exceed it.
+//!   limit is lowered meanwhile, writes that were acknowledged may exceed it. Below feature level 2 they may not, so `close` waits as on a
+//!   shared mount.
 //! * Of the pool the session has a share ([`VolumeUsage::pool_share`]). Each byte that is written is paid for, also over an old one. The
 //!   share is not reserved, so it is not trusted while the pool is low.
 //! * Whatever is in doubt counts twice. That costs speed near the end, and never an error: only the cluster refuses.
 
-use crate::call::{Call, CallId, Reply, ZeroMode};
+use crate::call::{Call, CallId, HandleId, Reply, ZeroMode};
 use crate::control::Purpose;
 use crate::core::{ClientCore, Timer};
 use crate::error::ClientError;
@@ -25,6 +26,7 @@ use crate::session::State;
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Instant};
+use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Outcome, Query, VolumeUsage};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -72,6 +74,7 @@ impl Account {
 /// A `close` that waits until the cluster can no longer refuse the writes before it.
 struct Closer {
     id: CallId,
+    handle: HandleId,
     /// Number of the last of those writes.
     target: u64,
     /// None of them ends above this.
@@ -93,6 +96,8 @@ pub(crate) struct Room {
     volume: Account,
     /// The span of caching for which `volume` holds.
     volume_span: u64,
+    /// The last answer showed a limit.
+    is_limited: bool,
     pool: Account,
     pool_is_low: bool,
     /// End of each file's writes that were acknowledged on the strength of `volume`.
@@ -140,8 +145,7 @@ impl Room {
 }
 
 fn is_pool_low(usage: &VolumeUsage) -> bool {
-    let shows_pool = !usage.is_limited() || usage.bytes_available < usage.bytes_free;
-    usage.bytes_available < POOL_LOW_BYTES && (shows_pool || usage.pool_share < SHARE_LOW_BYTES)
+    usage.bytes_available < POOL_LOW_BYTES && (usage.shows_pool() || usage.pool_share < SHARE_LOW_BYTES)
 }
 
 pub(crate) fn blocks(bytes: u64) -> u64 {
@@ -152,6 +156,12 @@ impl ClientCore {
     /// Whether the volume's limit is counted down here.
     pub(crate) fn counts_volume(&self) -> bool {
         self.config.client.exclusive || (self.caching() && self.room.volume_span == self.session.span)
+    }
+
+    /// Whether `close` may rely on the count and need not wait for a reservation. Below feature level 2 the service cannot exceed a lowered
+    /// limit, so there only a volume without a limit is spared that wait.
+    pub(crate) fn may_promise(&self) -> bool {
+        self.counts_volume() && (self.cluster.map.level() >= Level::V2 || !(self.room.is_limited || self.is_limited()))
     }
 
     /// What a call takes.
@@ -237,9 +247,9 @@ impl ClientCore {
     }
 
     /// Answers the `close` of a handle that may write, once the cluster can no longer refuse what is buffered of its file.
-    pub(crate) fn close_when_secured(&mut self, id: CallId, inode: InodeId) {
+    pub(crate) fn close_when_secured(&mut self, id: CallId, inode: InodeId, handle: HandleId) {
         let Some(file) = self.files.get(&inode) else { return self.complete(id, Ok(Reply::Done)) };
-        let closer = Closer { id, target: file.number_next - 1, end: file.dirty.end() };
+        let closer = Closer { id, handle, target: file.number_next - 1, end: file.dirty.end() };
         self.room.closers.entry(inode).or_default().push(closer);
         self.finish_closers(inode);
         if self.room.closers.contains_key(&inode) {
@@ -251,14 +261,15 @@ impl ClientCore {
     pub(crate) fn finish_closers(&mut self, inode: InodeId) {
         for closer in self.room.closers.remove(&inode).unwrap_or_default() {
             // Writes to a shared file are acknowledged only when they are stored.
-            let file = self.files.get(&inode).filter(|file| file.error.is_none() && !self.shares_file(inode));
+            let file =
+                self.files.get(&inode).filter(|file| !file.losses.concerns(closer.handle) && !self.shares_file(inode));
             if !self.waits(closer.id) {
                 continue;
             }
             if file.is_some_and(|file| !self.room.is_secured(file, &closer)) {
                 self.room.closers.entry(inode).or_default().push(closer);
             } else {
-                self.report_loss(closer.id, inode);
+                self.answer_close(closer.id, inode, closer.handle);
             }
         }
     }
@@ -299,7 +310,7 @@ impl ClientCore {
             // Only a limit is counted down. Without one, bounds and holes take nothing.
             let free = if usage.is_limited() { usage.bytes_free } else { u64::MAX };
             room.volume.grant((taken + u128::from(free)).saturating_sub(unseen));
-            room.volume_span = span;
+            (room.volume_span, room.is_limited) = (span, usage.is_limited());
         } else {
             room.is_due = true;
         }

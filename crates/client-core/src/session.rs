@@ -436,10 +436,14 @@ impl ClientCore {
     }
 
     pub(crate) fn detached(&mut self) {
-        for id in std::mem::take(&mut self.session.leaving) {
-            self.complete(id, Ok(Reply::Done));
-        }
+        self.answer_unmounts();
         self.session_over("unmounted".into());
+    }
+
+    fn answer_unmounts(&mut self) {
+        for id in std::mem::take(&mut self.session.leaving) {
+            self.complete(id, self.losses.for_unmount().map_or(Ok(Reply::Done), Err));
+        }
     }
 
     /// The session is over: whatever waits fails, whatever is dirty is lost.
@@ -458,9 +462,7 @@ impl ClientCore {
         self.note_over(&OverNote { session: self.session.id, reason: reason.clone(), unmounted }, &lost);
         if self.session.detaching {
             // Our own end may be told as an event before the answer to `Detach` is here. Nothing was left to flush or to publish then.
-            for id in std::mem::take(&mut self.session.leaving) {
-                self.complete(id, Ok(Reply::Done));
-            }
+            self.answer_unmounts();
         }
         self.session.state = State::Over { reason: reason.clone() };
         self.session.caching = Caching::Off;

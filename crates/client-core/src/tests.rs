@@ -9,6 +9,7 @@ mod files;
 mod herd;
 mod leases;
 mod locks;
+mod losses;
 mod opens;
 mod races;
 mod retries;

@@ -5,7 +5,7 @@
 
 use crate::above::Expired;
 use crate::assembly::Content;
-use crate::call::{Call, CallId, Durability, Reply};
+use crate::call::{Call, CallId, Durability, HandleId, Reply};
 use crate::core::{ClientCore, Timer};
 use crate::data::DataPurpose;
 use crate::effect::Notice;
@@ -36,8 +36,6 @@ pub(crate) struct Buffer {
     queue: VecDeque<(CallId, Call)>,
     /// `SyncAll` calls: files to go, first error.
     all: BTreeMap<CallId, (usize, Option<ClientError>)>,
-    /// Why bytes were lost after their file's last `close`, until a `SyncAll` reports it.
-    unreported: Option<ClientError>,
     /// Files with dirty bytes.
     dirty: BTreeSet<InodeId>,
     /// More than half full, or waited for: every file has been told to send what it has.
@@ -54,7 +52,6 @@ impl Buffer {
             cursor: InodeId(0),
             queue: VecDeque::new(),
             all: BTreeMap::new(),
-            unreported: None,
             dirty: BTreeSet::new(),
             pressed: false,
         }
@@ -70,11 +67,6 @@ impl Buffer {
         self.dirty.remove(&inode);
     }
 }
-
-/// Writes that hear of bytes that were lost, until somebody synchronizes or closes the file and hears it, too. One is not enough: the
-/// kernel makes of one write(2) several, and of an error in their middle a short write, so that nobody learns of it. And not all: who
-/// neither synchronizes nor closes must be able to go on.
-const WRITES_REFUSED: u8 = 2;
 
 /// Whether a sync of the whole mount waits for a file. What `fsync` has covered is durable, though its size may be unpublished.
 fn is_unsynced(file: &File) -> bool {
@@ -114,10 +106,8 @@ impl ClientCore {
             return;
         }
         let file = self.files.get_mut(&inode).expect("a handle keeps its file");
-        if let Some(error) = file.error.clone()
-            && file.writes_refused < WRITES_REFUSED
-        {
-            file.writes_refused += 1;
+        if let Some(error) = file.losses.refuse_write() {
+            self.losses.told((inode, &mut file.losses), &mut self.notes);
             return self.complete(id, Err(error));
         }
         if self.config.read_only {
@@ -188,7 +178,7 @@ impl ClientCore {
             return self.complete(id, Err(ClientError::Stale));
         }
         let covered = need.is_none_or(|need| self.pay(need));
-        if covered && !through && mode.durable == Durability::Buffered && self.counts_volume() {
+        if covered && !through && mode.durable == Durability::Buffered && self.may_promise() {
             self.room.promise(inode, end);
         }
         let file = self.files.get_mut(&inode).expect("as above");
@@ -217,7 +207,10 @@ impl ClientCore {
             self.notes.wrote(id, offset, length as u32);
         }
         match (through, mode.durable) {
-            (false, Durability::Buffered) if covered => self.complete(id, Ok(reply)),
+            (false, Durability::Buffered) if covered => {
+                file.losses.acknowledge(number);
+                self.complete(id, Ok(reply));
+            }
             (false, Durability::Buffered | Durability::Data) => file.await_sync(number, true, Waiter::Call(id, reply)),
             (true, _) | (false, Durability::Full) => file.await_sync(number, false, Waiter::Call(id, reply)),
         }
@@ -248,15 +241,13 @@ impl ClientCore {
         self.complete(id, Ok(Reply::Done));
     }
 
-    pub(crate) fn fsync_file(&mut self, id: CallId, inode: InodeId, data_only: bool) {
-        let Some(file) = self.files.get_mut(&inode) else { return self.complete(id, Ok(Reply::Done)) };
-        if let Some(error) = file.error.take() {
-            self.touched.insert(inode);
-            self.note_failed(id, &error);
+    pub(crate) fn fsync_file(&mut self, id: CallId, inode: InodeId, handle: Option<HandleId>, data_only: bool) {
+        if let Some(error) = self.take_loss(id, inode, handle, true) {
             return self.complete(id, Err(error));
         }
-        let target = file.number_next - 1;
-        file.await_sync(target, data_only, Waiter::Call(id, Reply::Done));
+        let Some(file) = self.files.get_mut(&inode) else { return self.complete(id, Ok(Reply::Done)) };
+        let (target, end) = (file.number_next - 1, file.size());
+        file.syncs.push(Sync { target, data_only, waiter: Waiter::Call(id, Reply::Done), end, handle });
         self.touched.insert(inode);
     }
 
@@ -267,7 +258,10 @@ impl ClientCore {
             self.touched.insert(file.inode);
             count += 1;
         }
-        let error = self.buffer.unreported.take();
+        let error = self.losses.take_for_sync(&mut self.notes);
+        if let Some(error) = &error {
+            self.note_failed(id, error);
+        }
         if count == 0 {
             self.complete(id, error.map_or(Ok(Reply::Done), Err));
         } else {
@@ -439,19 +433,26 @@ impl ClientCore {
         self.buffer.pressed &= self.pressed();
     }
 
-    /// Bytes of a file cannot be stored: whoever waits for them learns it, or the next write, fsync or close does.
+    /// Bytes of a file cannot be stored: the calls that wait for them fail, and later ones as `losses.rs` says.
     pub(crate) fn lost(&mut self, inode: InodeId, number: u64, error: ClientError) {
         let Some(file) = self.files.get_mut(&inode) else { return };
         let (told, rest): (Vec<Sync>, Vec<Sync>) =
             std::mem::take(&mut file.syncs).into_iter().partition(|sync| sync.target >= number);
         file.syncs = rest;
         // A caller that was interrupted hears nothing any more, and who synchronizes all files need not be one that uses this one.
-        let heard = told.iter().any(|sync| matches!(sync.waiter, Waiter::Call(id, _) if self.waits(id)));
-        if !heard && let Some(file) = self.files.get_mut(&inode) {
-            (file.error, file.writes_refused) = (Some(error.clone()), 0);
-            if told.is_empty() && file.writers == 0 && error.is_out_of_space() {
-                self.buffer.unreported = Some(error.clone());
-            }
+        let is_heard = |sync: &&Sync| matches!(sync.waiter, Waiter::Call(id, _) if self.calls.contains(&id));
+        let heard = told.iter().any(|sync| is_heard(&sync));
+        let synced = told.iter().any(|sync| matches!(sync.waiter, Waiter::All(id) if self.calls.contains(&id)));
+        let acknowledged = file.losses.is_acknowledged(number.max(file.synced_below));
+        let writers = self.handles.iter().filter(|(_, open)| acknowledged && open.inode == inode && open.mode.write);
+        file.losses.add(error.clone(), heard, writers.map(|(handle, _)| *handle));
+        told.iter().filter(is_heard).filter_map(|sync| sync.handle).for_each(|handle| file.losses.forget(handle));
+        if heard {
+            self.losses.told((inode, &mut file.losses), &mut self.notes);
+        }
+        // A stale file was removed or cut on purpose.
+        if acknowledged && error != ClientError::Stale {
+            self.losses.add((inode, &file.losses), &error, synced, &mut self.notes);
         }
         for sync in told {
             self.sync_done(sync.waiter, Err(error.clone()));

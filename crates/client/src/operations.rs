@@ -136,7 +136,7 @@ impl Client {
 
     /// [`Call::Fsync`]
     pub async fn fsync(&self, inode: InodeId, data_only: bool) -> Result<(), ClientError> {
-        expect!(self, Call::Fsync { inode, data_only }, Reply::Done => ())
+        expect!(self, Call::Fsync { inode, handle: None, data_only }, Reply::Done => ())
     }
 
     /// [`Call::SyncAll`]

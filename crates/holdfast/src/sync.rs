@@ -10,13 +10,17 @@ use std::time::Instant;
 
 /// Syncs the mounts around `paths`, or all, side by side. Fails if one of them fails or takes longer than [`FLUSH_DEADLINE`].
 pub fn run(paths: Vec<PathBuf>) -> Result<ExitCode> {
-    let mut waiting = if paths.is_empty() { writable_mounts() } else { checked(paths)? };
+    let (mut waiting, covered) = if paths.is_empty() { writable_mounts() } else { (checked(paths)?, Vec::new()) };
     let (sender, results) = std::sync::mpsc::channel();
     for path in waiting.clone() {
         let sender = sender.clone();
         std::thread::Builder::new().spawn(move || sender.send((sync_mount(&path), path)))?;
     }
     let (deadline, mut status) = (Instant::now() + FLUSH_DEADLINE, ExitCode::SUCCESS);
+    for path in covered {
+        eprintln!("holdfast: cannot sync the volume on {}: another mount covers it. Unmount that one", path.display());
+        status = ExitCode::FAILURE;
+    }
     while !waiting.is_empty()
         && let Ok((result, path)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
@@ -40,12 +44,17 @@ pub fn run(paths: Vec<PathBuf>) -> Result<ExitCode> {
     Ok(status)
 }
 
-/// One writable mount point of each mounted volume.
-fn writable_mounts() -> BTreeSet<PathBuf> {
-    let table = holdfast_mounts::mounted().into_iter().rev();
-    let ours = table.filter(|mounted| mounted.is_holdfast() && !mounted.is_read_only());
-    let by_device: BTreeMap<_, _> = ours.map(|mounted| (mounted.device, mounted.point)).collect();
-    by_device.into_values().collect()
+/// One writable mount point of each mounted volume: those that lead to it, and those of volumes that other mounts cover everywhere.
+fn writable_mounts() -> (BTreeSet<PathBuf>, Vec<PathBuf>) {
+    let table = holdfast_mounts::mounted();
+    let ours = table.iter().rev().filter(|mounted| mounted.is_holdfast() && !mounted.is_read_only());
+    let (mut visible, mut covered) = (BTreeMap::new(), BTreeMap::new());
+    for mounted in ours {
+        let points = if holdfast_mounts::is_covered(&table, mounted) { &mut covered } else { &mut visible };
+        points.insert(&mounted.device, mounted.point.clone());
+    }
+    covered.retain(|device, _| !visible.contains_key(device));
+    (visible.into_values().collect(), covered.into_values().collect())
 }
 
 fn checked(paths: Vec<PathBuf>) -> Result<BTreeSet<PathBuf>> {

@@ -11,7 +11,9 @@ mod process;
 mod table;
 
 pub use process::{is_served, sees_all_processes, supervisors};
-pub use table::{Mounted, device_of, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of, seen_through};
+pub use table::{
+    Mounted, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of, seen_through,
+};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;

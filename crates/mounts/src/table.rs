@@ -71,7 +71,19 @@ pub fn place_at<'a>(table: &'a [Mounted], path: &Path) -> Option<(&'a str, PathB
 
 /// The mount through which an absolute path is seen, and the path within its file system.
 pub fn seen_through<'a>(table: &'a [Mounted], path: &Path) -> Option<(&'a Mounted, PathBuf)> {
-    within(table.iter(), path)
+    within(table.iter().filter(|mounted| path.starts_with(&mounted.point) && !is_covered(table, mounted)), path)
+}
+
+/// Whether a mount's own path leads elsewhere, because another mount lies on it or on a directory above it.
+pub fn is_covered(table: &[Mounted], mounted: &Mounted) -> bool {
+    // A process keeps its root when something is mounted on it.
+    let others = || table.iter().filter(|other| other.point != Path::new("/"));
+    let parent = |of: &&Mounted| table.iter().find(|other| other.id == of.parent && other.id != of.id);
+    let is_below_sibling = |of: &Mounted| {
+        others().any(|other| other.parent == of.parent && other.point != of.point && of.point.starts_with(&other.point))
+    };
+    others().any(|other| other.parent == mounted.id && other.point == mounted.point)
+        || std::iter::successors(Some(mounted), parent).take(table.len()).any(is_below_sibling)
 }
 
 fn within<'a>(mounts: impl Iterator<Item = &'a Mounted>, path: &Path) -> Option<(&'a Mounted, PathBuf)> {

@@ -481,6 +481,11 @@ impl VolumeUsage {
         self.bytes_used.checked_add(self.bytes_free) == Some(self.bytes_max)
     }
 
+    /// Whether `bytes_available` is the pool's room rather than what a limit leaves.
+    pub fn shows_pool(&self) -> bool {
+        !self.is_limited() || self.bytes_available < self.bytes_free
+    }
+
     /// Whether no storage node is alive. A full pool still shows the disks' reserves as free.
     pub fn has_no_storage(&self) -> bool {
         self.bytes_free == 0 && !self.is_limited()

@@ -62,6 +62,11 @@ impl<T: Transport> Notifier<T> {
         match self.channel.send_message(0, code, body, &[]) {
             // The kernel does not know it any more, or is gone.
             Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => Ok(()),
+            // Newer kernels answer so from the moment the connection ends, which `poll` shows only a little later.
+            Err(Errno::INVAL) => {
+                tracing::debug!(code, "kernel takes no notification: the connection has ended");
+                Ok(())
+            }
             result => result,
         }
     }

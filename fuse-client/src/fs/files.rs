@@ -61,7 +61,19 @@ fn finish(reply: Reply, result: Result<Answered, ClientError>, earlier: Option<E
     }
 }
 
-/// Why `length` bytes cannot be allocated, of which `new` lie beyond the end of the file. Holes in the rest are not counted.
+/// A range of a file whose holes may take `room` bytes.
+#[derive(Clone, Copy)]
+struct HoleSearch {
+    handle: HandleId,
+    at: u64,
+    end: u64,
+    room: u64,
+}
+
+/// The rest of a request.
+type Then<V> = Box<dyn FnOnce(&Arc<FileSystem<V>>, Reply) + Send>;
+
+/// Why `length` bytes cannot be allocated, of which `new` lie beyond the end of the file. Holes in the rest are counted later.
 fn allocation_error(usage: &VolumeUsage, length: u64, new: u64) -> Option<Errno> {
     if usage.is_limited() && new > usage.bytes_free {
         return Some(Errno::DQUOT);
@@ -226,7 +238,7 @@ impl<V: Volume> FileSystem<V> {
             return reply.error(Errno::FBIG);
         }
         match self.handles.for_write(number, append) {
-            ForWrite::Ready(handle) => self.write_through(reply, (number, handle), append, write),
+            ForWrite::Ready(handle) => self.write_through(reply, handle, append, write),
             ForWrite::Unknown => reply.error(Errno::BADF),
             ForWrite::Open(inode, mode) => self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| {
                 let Answered::Opened { handle: made, .. } = answered else { return unexpected(reply) };
@@ -235,14 +247,14 @@ impl<V: Volume> FileSystem<V> {
                     fs.release_handle(surplus);
                 }
                 match usable {
-                    Some(handle) => fs.write_through(reply, (number, handle), append, write),
+                    Some(handle) => fs.write_through(reply, handle, append, write),
                     None => reply.error(Errno::BADF),
                 }
             }),
         }
     }
 
-    fn write_through(self: &Arc<Self>, reply: Reply, (number, handle): (u64, HandleId), append: bool, write: Write<V>) {
+    fn write_through(self: &Arc<Self>, reply: Reply, handle: HandleId, append: bool, write: Write<V>) {
         let Write { inode, caller, offset, data, from_cache, kill_set_ids, fill } = write;
         // Whoever wrote those was told long ago that they are written.
         let acknowledged = from_cache.then(|| data.clone());
@@ -260,7 +272,7 @@ impl<V: Volume> FileSystem<V> {
                 Ok(_) => return unexpected(reply),
                 Err(error) => {
                     if from_cache && error.is_out_of_space() {
-                        fs.handles.set_out_of_space(number, errno::of_client(&error));
+                        fs.handles.set_pages_refused(inode, errno::of_client(&error));
                     }
                     return reply.error(errno::of_client(&error));
                 }
@@ -304,9 +316,13 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn fsync(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, data_only: bool) {
-        self.ask_all(reply, Call::Fsync { inode, data_only }, move |fs, reply, result| {
-            finish(reply, result, fs.handles.take_out_of_space(handle));
-        });
+        self.ask_all(
+            reply,
+            Call::Fsync { inode, handle: Some(HandleId(handle)), data_only },
+            move |fs, reply, result| {
+                finish(reply, result, fs.handles.take_out_of_space(handle));
+            },
+        );
     }
 
     pub(super) fn release(self: &Arc<Self>, reply: Reply, inode: InodeId, number: u64) {
@@ -366,14 +382,14 @@ impl<V: Volume> FileSystem<V> {
         let then = move |fs: &Arc<Self>, reply: Reply| {
             fs.drop_privileges(reply, inode, Changer { caller, keeps_set_ids: None }, then);
         };
-        if mode == PUNCH_HOLE { then(self, reply) } else { self.check_space_then(reply, inode, range, then) }
+        if mode == PUNCH_HOLE { then(self, reply) } else { self.check_space_then(reply, (inode, handle), range, then) }
     }
 
     /// Fails a request if a range of a file needs more space than is free.
     fn check_space_then(
         self: &Arc<Self>,
         reply: Reply,
-        inode: InodeId,
+        (inode, handle): (InodeId, HandleId),
         (offset, length): (u64, u64),
         then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
     ) {
@@ -387,7 +403,39 @@ impl<V: Volume> FileSystem<V> {
                 let Answered::Usage(usage) = answered else { return unexpected(reply) };
                 match allocation_error(&usage, length, new) {
                     Some(errno) => reply.error(errno),
+                    // A limit has counted the holes already, and may hide how much the pool has.
+                    None if file.sparse && usage.shows_pool() && !usage.has_no_storage() => {
+                        let search = HoleSearch {
+                            handle,
+                            at: offset,
+                            end: offset + length - new,
+                            room: usage.bytes_available - new,
+                        };
+                        fs.check_holes_then(reply, search, Box::new(then));
+                    }
                     None => then(fs, reply),
+                }
+            });
+        });
+    }
+
+    /// Fails a request if the holes in a range need more space than there is. Stops as soon as the rest of the range would fit whole.
+    fn check_holes_then(self: &Arc<Self>, reply: Reply, search: HoleSearch, then: Then<V>) {
+        let HoleSearch { handle, at, end, room } = search;
+        if end.saturating_sub(at) <= room {
+            return then(self, reply);
+        }
+        self.ask(reply, Call::Seek { handle, offset: at, seek: Seek::Data }, move |fs, reply, answered| {
+            let Answered::Position(data) = answered else { return unexpected(reply) };
+            let data = data.unwrap_or(end).clamp(at, end);
+            let Some(room) = room.checked_sub(data - at) else { return reply.error(Errno::NOSPC) };
+            fs.ask(reply, Call::Seek { handle, offset: data, seek: Seek::Hole }, move |fs, reply, answered| {
+                let Answered::Position(hole) = answered else { return unexpected(reply) };
+                let (rest, next) = (HoleSearch { handle, at: hole.unwrap_or(end), end, room }, fs.clone());
+                match fs.invalidator.get() {
+                    // Answers from memory come on the caller's stack, which many extents would overflow.
+                    Some(threads) => threads.start(move |_| next.check_holes_then(reply, rest, then)),
+                    None => next.check_holes_then(reply, rest, then),
                 }
             });
         });

@@ -395,7 +395,9 @@ impl<V: Volume> Service for Server<V> {
             Operation::TestLock { lock } => fs.test_lock(reply, inode, lock),
             Operation::SetLock { handle, lock, wait } => fs.set_lock(reply, inode, handle, lock, wait),
             Operation::Fsync { handle, data_only } => fs.fsync(reply, inode, handle, data_only),
-            Operation::FsyncDirectory { data_only, .. } => fs.ask_done(reply, Call::Fsync { inode, data_only }),
+            Operation::FsyncDirectory { data_only, .. } => {
+                fs.ask_done(reply, Call::Fsync { inode, handle: None, data_only })
+            }
             Operation::Seek { handle, offset, whence } => fs.seek(reply, inode, handle, offset, whence),
             Operation::Allocate { handle, offset, length, mode } => {
                 fs.allocate(reply, caller, (inode, handle), (offset, length), mode);

@@ -204,7 +204,7 @@ impl Sim {
                 appender.step = Some(Call::SetAttributes { inode: attributes.inode, set });
             }
             (Call::SetAttributes { inode, .. }, _) if self.logs.has(*inode) => {
-                appender.step = Some(Call::Fsync { inode: *inode, data_only: false });
+                appender.step = Some(Call::Fsync { inode: *inode, handle: None, data_only: false });
             }
             (Call::Fsync { inode, .. }, _) if self.logs.has(*inode) => {
                 if self.logs.maker == Some(mount) {

@@ -187,7 +187,7 @@ impl Script {
             return Some(read.clone());
         }
         if let Some(inode) = self.made.take().filter(|_| self.prng.chance(1, 4)) {
-            return Some(Call::Fsync { inode, data_only: false });
+            return Some(Call::Fsync { inode, handle: None, data_only: false });
         }
         Some(match self.prng.below(110) {
             0..10 => Call::Lookup { parent: self.directory(), name: self.name() },
@@ -223,7 +223,7 @@ impl Script {
             },
             66..80 => self.draw_write(number)?,
             80..95 => self.draw_read()?,
-            95..98 => Call::Fsync { inode: self.file()?, data_only: self.prng.chance(1, 2) },
+            95..98 => Call::Fsync { inode: self.file()?, handle: None, data_only: self.prng.chance(1, 2) },
             98 => Call::SyncAll,
             99 => self.draw_zero()?,
             _ => self.draw_lock(slot)?,

@@ -21,7 +21,7 @@ fn world() -> World {
 fn written(world: &mut World, text: &str) -> (InodeId, HandleId) {
     let (inode, handle) = world.create(text);
     world.write(handle, 0, vec![1; 100]).unwrap();
-    world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
     world.run_for(PUBLISHED);
     world.service.now = world.core.stamp();
     (inode, handle)
@@ -46,7 +46,7 @@ fn the_first_read_after_a_change_sets_the_time_and_the_service_hears_of_it_later
     assert_eq!(world.service.access_times, 1);
     // A change, and then a read, sets it again. So does a read a day later.
     world.write(handle, 0, vec![2; 100]).unwrap();
-    world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
     world.run_for(PUBLISHED);
     world.read(handle, 0, 10).unwrap();
     let again = world.stat(inode).atime;
@@ -79,7 +79,7 @@ fn many_reads_are_told_at_once() {
     for n in 0..600 {
         let (inode, handle) = world.create(&format!("f{n}"));
         world.write(handle, 0, vec![1; 10]).unwrap();
-        world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
         world.ask(Call::Release { handle }).unwrap();
     }
     world.run_for(Duration::from_secs(5));

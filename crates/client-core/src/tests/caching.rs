@@ -24,7 +24,7 @@ fn repeated_names_attributes_opens_and_closes_cost_no_message() {
     world.mount();
     let (inode, handle) = world.create("a");
     world.write(handle, 0, &b"x"[..]).expect("write");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     world.ask(Call::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 10, plus: true }).expect("list");
     let sent = (world.sent_metadata, world.sent_chunks);
     for _ in 0..10 {
@@ -178,7 +178,7 @@ fn an_open_file_outlives_its_name() {
     world.write(handle, 0, &b"hello"[..]).expect("write");
     world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("a") }).expect("unlink");
     world.write(handle, 5, &b" there"[..]).expect("write");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     world.core.pages.clear();
     assert_eq!(world.read(handle, 0, 100).expect("read"), b"hello there");
     assert!(world.service.inodes.contains_key(&inode));
@@ -217,7 +217,7 @@ fn the_same_seed_gives_the_same_trace() {
         for i in 0..10 {
             let (inode, handle) = world.create(&format!("f{i}"));
             world.write(handle, i * 1000, vec![i as u8; 30_000]).expect("write");
-            world.ask(Call::Fsync { inode, data_only: i % 2 == 0 }).expect("durable");
+            world.ask(Call::Fsync { inode, handle: None, data_only: i % 2 == 0 }).expect("durable");
         }
         world.trace
     };
@@ -233,7 +233,7 @@ fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
     world.run_for(Duration::from_millis(100));
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 4 << 20]).expect("write");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     assert_eq!(world.reads_alone(handle, &[900, 500, 100]), [false, true, true]);
     // The next view's primary may be the one that never heard of it.
     world.service.publish_map(2);

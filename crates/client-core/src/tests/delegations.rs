@@ -30,7 +30,7 @@ fn what_is_written_is_kept_here_until_it_is_synchronized() {
     assert_eq!(world.stat(inode).size, 150);
     assert_eq!(world.read(handle, 0, 200).expect("read"), [vec![1; 50], vec![2; 100]].concat());
     assert!(world.service.chunks.is_empty(), "nothing was sent");
-    world.ask(Call::Fsync { inode, data_only: true }).expect("synchronized");
+    world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("synchronized");
     assert_eq!(world.service.content(inode), [vec![1; 50], vec![2; 100]].concat(), "others would find all of it");
 }
 
@@ -109,7 +109,7 @@ fn a_write_that_a_node_has_not_read_yet_keeps_its_file_though_its_caller_has_giv
     let (mut world, inode, handle) = delegated(5);
     world.hold_chunks = true;
     world.at_once(write(handle, 0, 1)).expect("buffered");
-    let id = world.start(Call::Fsync { inode, data_only: true });
+    let id = world.start(Call::Fsync { inode, handle: None, data_only: true });
     world.run_until("it lies in the node's socket", World::are_reads_held);
     world.step(crate::Input::Cancel { id });
     assert_eq!(world.wait(id), Err(crate::ClientError::Interrupted));

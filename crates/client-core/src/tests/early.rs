@@ -113,7 +113,7 @@ fn fsync_of_a_file_or_a_directory_waits_for_all_changes_before() {
         let mut world = early(4, false);
         world.cut = true;
         made(world.at_once(create(ROOT, "a", NewNode::File, None)));
-        let synced = world.start(Call::Fsync { inode, data_only: false });
+        let synced = world.start(Call::Fsync { inode, handle: None, data_only: false });
         let all = world.start(Call::SyncAll);
         world.run_for(Duration::from_secs(2));
         assert!(!world.completed.contains_key(&synced) && !world.completed.contains_key(&all));

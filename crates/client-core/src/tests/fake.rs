@@ -171,6 +171,7 @@ impl Service {
             making: None,
         };
         service.make(FileKind::Directory, InodeId(1));
+        service.map.feature_level = holdfast_wire::level::Level::NEWEST.0;
         service.publish_map(1);
         service
     }

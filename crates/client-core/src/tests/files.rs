@@ -34,12 +34,12 @@ fn a_group_that_is_stuck_does_not_hold_back_the_floor_of_others() {
     world.run_until("the group is asked", |w| w.service.floors.contains_key(&group(a)));
     for n in 0..20 {
         world.write(second, 0, vec![n; 4096]).expect("buffered");
-        world.ask(Call::Fsync { inode: b, data_only: true }).expect("durable");
+        world.ask(Call::Fsync { inode: b, handle: None, data_only: true }).expect("durable");
     }
     let (stuck, other) = (world.service.floors[&group(a)], world.service.floors[&group(b)]);
     assert!(other.0 >= stuck.0 + 15, "{stuck} and {other}: it would be refused after some thousand more");
     world.service.stuck = None;
-    world.ask(Call::Fsync { inode: a, data_only: true }).expect("durable");
+    world.ask(Call::Fsync { inode: a, handle: None, data_only: true }).expect("durable");
 }
 
 #[test]
@@ -52,10 +52,10 @@ fn fsync_returns_when_storage_has_the_bytes_and_others_will_find_them() {
         let data = random_bytes(&mut Prng::new(seed), 3 * MIB + 1234);
         world.write(handle, 0, data.clone()).expect("buffered");
         assert_ne!(world.service.content(inode), data, "not flushed yet, or the test shows nothing");
-        world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
         assert_eq!(world.service.content(inode), data);
         let (metadata, chunks) = (world.sent_metadata, world.sent_chunks);
-        world.at_once(Call::Fsync { inode, data_only: false }).expect("nothing to do");
+        world.at_once(Call::Fsync { inode, handle: None, data_only: false }).expect("nothing to do");
         assert_eq!((world.sent_metadata, world.sent_chunks), (metadata, chunks), "a clean fsync is free");
         let shown = world.stat(inode);
         world.run_for(4 * WRITEBACK_DELAY);
@@ -77,12 +77,12 @@ fn who_sends_two_pieces_at_once_says_how_long_the_file_is() {
         for piece in 0..2 {
             world.write(handle, piece * 64 * KIB, vec![b'x'; 64 << 10]).expect("buffered");
         }
-        world.ask(Call::Fsync { inode, data_only: true }).expect("durable");
+        world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
         let found = world.service.content(inode).len() as u64;
         assert_eq!(found, if planted { 64 * KIB } else { 128 * KIB }, "planted: {planted}");
         let mutations = world.service.mutations;
         world.write(handle, 128 * KIB, &b"end"[..]).expect("buffered");
-        world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
         assert_eq!(world.service.content(inode).len() as u64, 128 * KIB + 3, "one piece says it itself");
         assert_eq!(world.service.mutations, mutations, "and the service was not asked");
     }
@@ -97,9 +97,9 @@ fn fsync_of_bytes_that_are_overwritten_before_they_are_sent_waits_for_those_in_t
     let (other, other_handle) = world.create("b");
     let (inode, handle) = world.create("a");
     world.write(other_handle, 0, &b"takes the only place under way"[..]).expect("buffered");
-    let first = world.start(Call::Fsync { inode: other, data_only: false });
+    let first = world.start(Call::Fsync { inode: other, handle: None, data_only: false });
     world.write(handle, 0, &b"old"[..]).expect("buffered");
-    let second = world.start(Call::Fsync { inode, data_only: false });
+    let second = world.start(Call::Fsync { inode, handle: None, data_only: false });
     world.write(handle, 0, &b"new"[..]).expect("buffered");
     assert!(!world.completed.contains_key(&second), "nothing was sent");
     world.wait(second).expect("durable");
@@ -190,7 +190,7 @@ fn writers_wait_when_the_buffer_is_full_and_memory_stays_bounded() {
     for id in calls {
         world.wait(id).expect("written in the end");
     }
-    world.ask(Call::Fsync { inode, data_only: true }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
     assert!(world.service.content(inode) == data);
     assert!(world.in_flight_max <= 2 * MIB, "{} bytes under way", world.in_flight_max);
     assert_eq!(world.core.buffered_bytes(), 0);
@@ -261,7 +261,7 @@ fn random_operation(
             model[(offset as usize).min(end)..end].fill(0);
         }
         16 => {
-            world.ask(Call::Fsync { inode, data_only: prng.chance(1, 2) }).expect("fsync");
+            world.ask(Call::Fsync { inode, handle: None, data_only: prng.chance(1, 2) }).expect("fsync");
             assert!(world.service.content(inode) == *model, "durable and published");
         }
         17 => world.run_for(Duration::from_millis(prng.below(3000))),
@@ -278,7 +278,7 @@ fn random_operation(
             let (first, second) = (random_bytes(prng, length), random_bytes(prng, length));
             let ids = [first, second.clone()]
                 .map(|data| world.start(Call::Write { handle: *handle, offset, data, clear_set_ids: false }));
-            let sync = world.start(Call::Fsync { inode, data_only: false });
+            let sync = world.start(Call::Fsync { inode, handle: None, data_only: false });
             for id in ids {
                 world.wait(id).expect("write");
             }
@@ -297,7 +297,7 @@ fn a_stream_is_read_ahead_and_the_rest_comes_from_memory() {
     let (inode, handle) = world.create("a");
     let data = random_bytes(&mut Prng::new(5), 16 * MIB);
     world.write(handle, 0, data.clone()).expect("write");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     world.core.pages.clear();
     let mut waited = 0;
     for i in 0..128 {
@@ -320,7 +320,7 @@ fn damaged_bytes_are_never_returned() {
     world.mount();
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![7; 5000]).expect("write");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     world.core.pages.clear();
     world.service.damaged = 2;
     assert_eq!(world.read(handle, 0, 5000).expect("another copy is good"), [7; 5000]);
@@ -348,8 +348,8 @@ fn what_a_write_hears_of_lost_bytes_is_told_to_whoever_synchronizes_as_well() {
     assert_eq!(world.write(handle, 4096, vec![1; 4096]), Err(ClientError::NoSpace));
     assert_eq!(world.write(handle, 4096, vec![1; 4096]), Err(ClientError::NoSpace));
     world.write(handle, 4096, vec![1; 4096]).expect("who asks no further goes on");
-    assert_eq!(world.ask(Call::Fsync { inode, data_only: false }), Err(ClientError::NoSpace));
-    assert_eq!(world.ask(Call::Fsync { inode, data_only: false }), Ok(Reply::Done));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Ok(Reply::Done));
 }
 
 #[test]
@@ -358,10 +358,10 @@ fn a_write_that_cannot_be_stored_is_reported_once() {
     assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::NoSpace));
     assert_eq!(world.ask(Call::Flush { handle }), Ok(Reply::Done));
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
-    assert_eq!(world.ask(Call::Fsync { inode, data_only: false }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
     // Whoever was interrupted, or synchronized all files, has not told the file's user.
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
-    let interrupted = world.start(Call::Fsync { inode, data_only: false });
+    let interrupted = world.start(Call::Fsync { inode, handle: None, data_only: false });
     world.step(Input::Cancel { id: interrupted });
     world.run_for(Duration::from_secs(2));
     assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::NoSpace));
@@ -370,7 +370,7 @@ fn a_write_that_cannot_be_stored_is_reported_once() {
     assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::NoSpace));
     world.service.full = false;
     world.write(handle, 0, vec![3; 4096]).expect("buffered");
-    assert_eq!(world.ask(Call::Fsync { inode, data_only: false }), Ok(Reply::Done));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Ok(Reply::Done));
     assert_eq!(world.service.content(inode), [3; 4096]);
 }
 
@@ -407,7 +407,7 @@ fn appends_go_to_the_end_one_after_the_other() {
         for id in ids {
             world.wait(id).expect("append");
         }
-        world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
         let content = world.service.content(inode);
         assert_eq!(content.len(), 6 + 50 * 7);
         let mut seen: Vec<u8> = content[6..].chunks(7).map(|c| c[0]).collect();
@@ -422,11 +422,11 @@ fn a_new_primary_gets_what_the_old_one_did_not_answer() {
     world.mount();
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 100_000]).expect("write");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     world.service.publish_map(2);
     world.write(handle, 50_000, vec![2; 100_000]).expect("write");
     let started = world.now;
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     assert!(world.now.since(started) < Duration::from_secs(1), "a refusal leads to the new map at once");
     assert_eq!(world.service.content(inode), [vec![1; 50_000], vec![2; 100_000]].concat());
     let old = world.ask(Call::Lookup { parent: InodeId::ROOT, name: name("a") }).expect("there");
@@ -441,7 +441,7 @@ fn room_that_is_given_after_a_file_is_gone_keeps_nobody_from_leaving() {
         world.loss = 40;
         let (inode, handle) = world.create("a");
         world.write(handle, 63 << 20, vec![1; 2 << 20]).expect("buffered");
-        world.start(Call::Fsync { inode, data_only: false });
+        world.start(Call::Fsync { inode, handle: None, data_only: false });
         world.ask(Call::Release { handle }).expect("close");
         world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("a") }).expect("unlink");
         world.ask(Call::Unmount).expect("nothing is left to be done");
@@ -460,10 +460,10 @@ fn set_id_bits_that_are_set_after_a_write_stay_when_it_is_published() {
     assert_eq!(world.stat(inode).mode, 0o755, "a write by somebody without privilege takes them");
     world.ask(Call::SetAttributes { inode, set: set(0o4711) }).expect("set again");
     assert_eq!(world.stat(inode).mode, 0o4711);
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     assert_eq!((world.stat(inode).mode, world.service.inodes[&inode].attributes.mode), (0o4711, 0o4711));
     // And the next write takes them again.
     world.ask(write()).expect("buffered");
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     assert_eq!(world.service.inodes[&inode].attributes.mode, 0o711);
 }

@@ -44,7 +44,7 @@ fn a_lock_is_granted_refused_or_waited_for_however_long_that_takes() {
     assert!(!world.completed.contains_key(&waiting));
     // Thousands of other answers need not be kept meanwhile.
     for n in 0..5000 {
-        world.ask(Call::Fsync { inode, data_only: n % 2 == 0 }).expect("nothing to do");
+        world.ask(Call::Fsync { inode, handle: None, data_only: n % 2 == 0 }).expect("nothing to do");
         world.ask(call(inode, false)).expect("answered");
     }
     world.service.locked_elsewhere = false;

@@ -110,7 +110,7 @@ fn what_is_created_while_the_service_is_told_what_is_open_is_on_record_as_well()
         world.mount();
         let (first, handle) = world.create("a");
         world.write(handle, 0, &b"hello"[..]).expect("written");
-        world.ask(Call::Fsync { inode: first, data_only: false }).expect("synced");
+        world.ask(Call::Fsync { inode: first, handle: None, data_only: false }).expect("synced");
         begin_to_tell(&mut world, 1);
         let (inode, _) = world.create("b");
         world.run_until("the answer", |world| world.service.stopped.is_some());

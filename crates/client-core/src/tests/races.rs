@@ -41,7 +41,7 @@ impl Race {
         let mut model = vec![0; FILE_BYTES as usize];
         prng.fill(&mut model);
         world.write(handle, 0, model.clone()).expect("write");
-        world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
         world.core.pages.clear();
         world.loss = 10;
         Self { world, prng, inode, handle, model, reads: Vec::new() }
@@ -89,7 +89,7 @@ impl Race {
             match self.prng.below(12) {
                 0..5 => self.begin_read(),
                 5..8 => self.write(),
-                8 | 9 => drop(self.world.ask(Call::Fsync { inode: self.inode, data_only: true })),
+                8 | 9 => drop(self.world.ask(Call::Fsync { inode: self.inode, handle: None, data_only: true })),
                 10 => {
                     let time = Duration::from_micros(self.prng.below(30_000));
                     self.world.run_for(time);
@@ -137,7 +137,7 @@ fn an_answer_from_before_a_write_fills_no_gap_of_a_read_from_after_it() {
     let early = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
     race.world.run_for(Duration::from_millis(5));
     race.world.write(handle, 20_000, vec![9; 10_000]).expect("write");
-    race.world.ask(Call::Fsync { inode, data_only: true }).expect("durable");
+    race.world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
     let late = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
     race.world.release_reads();
     race.world.wait(early).expect("read");

@@ -45,7 +45,7 @@ fn write_pieces(world: &mut World, inode: InodeId, handle: HandleId) -> CallId {
     for piece in 0..100 {
         world.write(handle, piece * 8 * KIB, vec![1; 4096]).expect("buffered");
     }
-    world.start(Call::Fsync { inode, data_only: true })
+    world.start(Call::Fsync { inode, handle: None, data_only: true })
 }
 
 #[test]

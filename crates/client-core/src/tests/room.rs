@@ -99,6 +99,26 @@ fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
 }
 
 #[test]
+fn below_level_2_close_waits_for_the_reservation_only_on_a_limited_volume() {
+    for limit in [64 * MIB, u64::MAX] {
+        let mut world = mounted(5, false, (limit, u64::MAX));
+        world.core.cluster.map.feature_level = 1;
+        let (_, handle) = world.create("f");
+        if limit != u64::MAX {
+            world.service.bytes_max = 4096;
+        }
+        world.write(handle, 0, vec![1; 50_000]).expect("buffered");
+        if limit == u64::MAX {
+            world.at_once(Call::Flush { handle }).expect("closed");
+        } else {
+            let close = world.start(Call::Flush { handle });
+            assert!(!world.completed.contains_key(&close));
+            assert_eq!(world.wait(close), Err(NamespaceError::Quota.into()));
+        }
+    }
+}
+
+#[test]
 fn a_sync_of_the_mount_reports_bytes_that_were_refused_after_their_close() {
     let mut world = mounted(6, false, (u64::MAX, u64::MAX));
     let (_, handle) = world.create("f");

@@ -30,7 +30,7 @@ fn buffered_and_stored_bytes_are_data_and_the_end_is_a_hole() {
         assert_eq!(seek(&mut world, handle, 2 * BLOCK, Seek::Hole), Some(2 * BLOCK + 5000), "{round}");
         assert_eq!(seek(&mut world, handle, 2 * BLOCK + 5000, Seek::Data), None, "{round}");
         assert_eq!(seek(&mut world, handle, 2 * BLOCK + 5000, Seek::Hole), None, "{round}");
-        world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
     }
     let zero = Call::Zero { handle, offset: 2 * BLOCK, length: BLOCK, mode: ZeroMode::KeepSize };
     world.ask(zero).unwrap();
@@ -47,7 +47,7 @@ fn a_file_of_many_chunks_is_looked_through_with_few_questions() {
         world.write(handle, chunk * CHUNK_BYTES, vec![1; CHUNK_BYTES as usize]).unwrap();
     }
     world.write(handle, 5000 * CHUNK_BYTES + 3 * BLOCK, vec![1; 10]).unwrap();
-    world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
     let before = world.sent_chunks;
     assert_eq!(seek(&mut world, handle, 9, Seek::Hole), Some(20 * CHUNK_BYTES));
     assert_eq!(seek(&mut world, handle, 20 * CHUNK_BYTES, Seek::Data), Some(5000 * CHUNK_BYTES + 3 * BLOCK));
@@ -64,7 +64,7 @@ fn a_file_with_a_hole_says_that_it_may_have_some() {
     let mut world = World::new(4);
     world.mount();
     let published = |world: &World, inode| world.service.inodes[&inode].attributes.sparse;
-    let fsync = |world: &mut World, inode| world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+    let fsync = |world: &mut World, inode| world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
     let (inode, handle) = world.create("written");
     world.write(handle, 0, vec![1; 5000]).unwrap();
     world.write(handle, 5000, vec![1; 5000]).unwrap();
@@ -99,7 +99,7 @@ fn zeroing_a_large_range_asks_only_for_the_chunks_that_hold_data() {
         for chunk in chunks {
             world.write(handle, chunk * CHUNK_BYTES, vec![1; 4]).unwrap();
         }
-        world.ask(Call::Fsync { inode, data_only: false }).unwrap();
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
         let before = world.sent_chunks;
         world.ask(Call::Zero { handle, offset: 2, length: 5000 * CHUNK_BYTES, mode: ZeroMode::KeepSize }).unwrap();
         assert!(world.sent_chunks - before <= 20, "{} requests", world.sent_chunks - before);
@@ -144,7 +144,7 @@ fn no_byte_is_ever_said_to_be_in_a_hole() {
                     world.ask(Call::Zero { handle, offset: at, length, mode: ZeroMode::KeepSize }).unwrap();
                     model[at as usize..(at + length) as usize].fill(0);
                 }
-                5 => drop(world.ask(Call::Fsync { inode, data_only: false }).unwrap()),
+                5 => drop(world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap()),
                 _ => check(&mut world, handle, &model[..size as usize], at),
             }
         }

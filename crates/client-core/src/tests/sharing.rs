@@ -130,7 +130,7 @@ fn an_ended_session_fails_what_waits_and_says_what_is_lost() {
     let [file] = lost.as_slice() else { panic!("{lost:?}") };
     assert_eq!((file.inode, file.path.as_deref(), file.size, file.published), (inode, Some(&b"a"[..]), 5000, 0));
     assert_eq!(file.pieces.iter().map(|(_, bytes)| bytes.len()).sum::<usize>(), 5000);
-    assert!(world.ask(Call::Fsync { inode, data_only: false }).is_err());
+    assert!(world.ask(Call::Fsync { inode, handle: None, data_only: false }).is_err());
     assert!(world.write(handle, 0, vec![1; 5]).is_err());
     assert_eq!(world.ask(Call::Release { handle }), Ok(Reply::Done));
 }
@@ -141,7 +141,7 @@ fn calls_of_an_ended_session_wait_for_their_cancellation_where_that_is_asked_for
     world.mount();
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
-    let early = world.start(Call::Fsync { inode, data_only: false });
+    let early = world.start(Call::Fsync { inode, handle: None, data_only: false });
     world.core.session_over("fenced".into());
     world.step(Input::Tick);
     let late = world.start(Call::GetAttributes { inode });

@@ -78,7 +78,7 @@ fn story(world: &mut World) {
     let lock = Lock { space: LockSpace::Range, owner: 5, pid: 1, start: 0, end: 9, kind: Some(LockKind::Exclusive) };
     assert_eq!(world.ask(Call::SetLock { inode: log, lock, wait: false }), Ok(Reply::Locked { granted: true }));
     assert_eq!(world.read(temporary, 0, 100).expect("without a name"), b"kept");
-    world.ask(Call::Fsync { inode: log, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode: log, handle: None, data_only: false }).expect("durable");
     assert_eq!(world.service.content(log), b"aXabbbcZ");
     for handle in [handle, append, durable, temporary] {
         world.ask(Call::Release { handle }).expect("closed");
@@ -97,13 +97,13 @@ fn zeros(world: &mut World) {
     let (inode, handle) = make(world, "f", NewNode::File, Some(write));
     let handle = handle.expect("opened");
     world.write(handle, 0, vec![7; 100]).expect("written");
-    let sends = world.start(Call::Fsync { inode, data_only: true });
+    let sends = world.start(Call::Fsync { inode, handle: None, data_only: true });
     world.ask(Call::Zero { handle, offset: 10, length: 50, mode: ZeroMode::KeepSize }).expect("zeros");
     world.wait(sends).expect("durable");
     world.write(handle, 100, vec![8; 10]).expect("written");
     let content = [vec![7; 10], vec![0; 50], vec![7; 40], vec![8; 10]].concat();
     assert_eq!(world.read(handle, 0, 200).expect("read"), content);
-    world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
     assert_eq!(world.service.content(inode), content);
     world.ask(Call::Release { handle }).expect("closed");
     world.ask(Call::Unmount).expect("flushed");
@@ -115,7 +115,7 @@ fn full_disk(world: &mut World) {
     let write = OpenMode { write: true, ..OpenMode::default() };
     let (inode, handle) = make(world, "f", NewNode::File, Some(write));
     let handle = handle.expect("opened");
-    let sync = Call::Fsync { inode, data_only: false };
+    let sync = Call::Fsync { inode, handle: Some(handle), data_only: false };
     for told in [sync.clone(), Call::Flush { handle }] {
         world.service.full = true;
         world.write(handle, 0, vec![7; 4096]).expect("buffered");
@@ -336,7 +336,7 @@ fn writes_that_were_answered_outlive_ten_kills_under_loss() {
             let size = world.stat(inode).size as usize;
             assert!(world.read(handle, 0, size as u32).expect("read") == model[..size], "seed {seed}, round {round}");
         }
-        world.ask(Call::Fsync { inode, data_only: false }).expect("durable");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
         let stored = world.service.content(inode);
         assert!(stored == model[..stored.len()] && model[stored.len()..].iter().all(|byte| *byte == 0), "seed {seed}");
     }

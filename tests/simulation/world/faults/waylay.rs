@@ -215,7 +215,7 @@ impl Sim {
         let data = fill(self.record.calls.len() as u64 + 1, slots.clone()).into();
         let offset = offset_of(slots.start);
         self.call(client, APART, Call::Write { handle, offset, data, clear_set_ids: false });
-        self.call(client, APART, Call::Fsync { inode, data_only: true });
+        self.call(client, APART, Call::Fsync { inode, handle: None, data_only: true });
     }
 
     /// A primary takes a copy of a chunk for a member that is being caught up: somebody writes to that chunk at this very moment, and reading it

@@ -1,0 +1,145 @@
+//! Writes that the cluster refused while the session lives, and who has yet to be told.
+//!
+//! * The next `close` or `fsync` of the file fails, through any handle.
+//! * If the writes were acknowledged, so does that of each handle that was open for writing, once, and so does the next sync of the mount.
+//! * The unmount fails unless a writer or an `fsync` was told. A sync of the mount does not count: `sync` and `umount` discard its result.
+
+use crate::HandleId;
+use crate::error::ClientError;
+use crate::memory::{Key, Kind, Memory};
+use crate::notes::{Lost, Notes};
+use holdfast_types::InodeId;
+use holdfast_wire::codec::CodecError;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Writes that hear of bytes that were lost, until a `close` or `fsync` of the file hears it, too. One is not enough: the kernel makes of one
+/// write(2) several, and of an error in their middle a short write, which hides the error. And not all: a program that neither synchronizes
+/// nor closes must be able to go on.
+const WRITES_REFUSED: u8 = 2;
+
+/// Records beside the session's own, where the previous release does not look.
+const UNSYNCED: Key = Key(Kind::Session, 1, 0);
+const UNTOLD: u64 = 2;
+
+/// The losses of one file.
+#[derive(Default)]
+pub(crate) struct FileLosses {
+    last: Option<ClientError>,
+    /// No call has reported it.
+    is_unheard: bool,
+    writes_refused: u8,
+    /// Writers that have not reported it.
+    untold: BTreeSet<HandleId>,
+    /// Number of the newest write that was answered from the buffer, and what that was when a loss was last reported.
+    acknowledged: u64,
+    reported: u64,
+}
+
+impl FileLosses {
+    /// The write with this number is answered before it is stored.
+    pub fn acknowledge(&mut self, number: u64) {
+        self.acknowledged = number;
+    }
+
+    /// Whether a loss of the writes from `number` on may include acknowledged ones.
+    pub fn is_acknowledged(&self, number: u64) -> bool {
+        number.max(1) <= self.acknowledged
+    }
+
+    /// Notes a loss that `writers` are to report. `heard`: a waiting call reports it now.
+    pub fn add(&mut self, error: ClientError, heard: bool, writers: impl IntoIterator<Item = HandleId>) {
+        self.last = Some(error);
+        self.untold.extend(writers);
+        if !heard {
+            (self.is_unheard, self.writes_refused) = (true, 0);
+        }
+    }
+
+    /// A writer was inherited from an earlier worker, which does not record the handles that it has told.
+    pub fn inherit(&mut self, writer: HandleId) {
+        self.untold.extend(self.last.is_some().then_some(writer));
+    }
+
+    /// A handle was told, or is gone.
+    pub fn forget(&mut self, handle: HandleId) {
+        self.untold.remove(&handle);
+    }
+
+    /// The error that some call has yet to report.
+    pub fn pending(&self) -> Option<&ClientError> {
+        self.last.as_ref().filter(|_| self.is_unheard || !self.untold.is_empty())
+    }
+
+    /// Whether a `close` or `fsync` through a handle fails.
+    pub fn concerns(&self, handle: HandleId) -> bool {
+        self.is_unheard || self.untold.contains(&handle)
+    }
+
+    /// The error for a `close` or `fsync`, once.
+    pub fn take(&mut self, handle: Option<HandleId>) -> Option<ClientError> {
+        let is_untold = handle.is_some_and(|handle| self.untold.remove(&handle));
+        let is_unheard = std::mem::take(&mut self.is_unheard);
+        self.last.clone().filter(|_| is_untold || is_unheard)
+    }
+
+    /// The error for a write.
+    pub fn refuse_write(&mut self) -> Option<ClientError> {
+        let error = self.last.clone().filter(|_| self.is_unheard && self.writes_refused < WRITES_REFUSED)?;
+        self.writes_refused += 1;
+        Some(error)
+    }
+}
+
+/// The losses of acknowledged writes in the whole mount. They outlive their files and the worker.
+#[derive(Default)]
+pub(crate) struct MountLosses {
+    /// For the next sync of the mount.
+    unsynced: Option<ClientError>,
+    /// For the unmount.
+    untold: BTreeMap<InodeId, ClientError>,
+}
+
+impl MountLosses {
+    /// What an earlier worker had on record.
+    pub fn restore(memory: &Memory) -> Result<Self, CodecError> {
+        let mut losses = Self::default();
+        if let Some(value) = memory.get(UNSYNCED) {
+            losses.unsynced = Some(value.read::<Lost>()?.into());
+        }
+        for (Key(_, _, inode), value) in memory.all_of(Kind::Session, UNTOLD) {
+            losses.untold.insert(InodeId(*inode), value.read::<Lost>()?.into());
+        }
+        Ok(losses)
+    }
+
+    /// Acknowledged writes to a file were lost. `synced`: a waiting sync of the mount reports it now.
+    pub fn add(&mut self, (inode, file): (InodeId, &FileLosses), error: &ClientError, synced: bool, notes: &mut Notes) {
+        if !synced {
+            self.unsynced = Some(error.clone());
+            notes.put(UNSYNCED, &Lost::of(error), Vec::new());
+        }
+        // A report covers all writes before it, also those that are refused later.
+        if file.reported < file.acknowledged {
+            self.untold.insert(inode, error.clone());
+            notes.put(Key(Kind::Session, UNTOLD, inode.0), &Lost::of(error), Vec::new());
+        }
+    }
+
+    /// A write, an `fsync` or a writer's `close` reports a loss of a file.
+    pub fn told(&mut self, (inode, file): (InodeId, &mut FileLosses), notes: &mut Notes) {
+        file.reported = file.acknowledged;
+        if self.untold.remove(&inode).is_some() {
+            notes.remove(Key(Kind::Session, UNTOLD, inode.0));
+        }
+    }
+
+    /// The error for a sync of the mount, once.
+    pub fn take_for_sync(&mut self, notes: &mut Notes) -> Option<ClientError> {
+        self.unsynced.take().inspect(|_| notes.remove(UNSYNCED))
+    }
+
+    /// The error for the unmount.
+    pub fn for_unmount(&self) -> Option<ClientError> {
+        self.untold.values().next().cloned()
+    }
+}

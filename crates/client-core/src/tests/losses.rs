@@ -1,0 +1,104 @@
+//! Who is told of acknowledged writes that the cluster refuses, before and after a worker is replaced.
+
+use super::fake::Service;
+use super::world::{World, config};
+use crate::{Call, ClientError, Config, Durability, HandleId, OpenMode, Reply};
+use holdfast_types::InodeId;
+use std::time::Duration;
+
+const FULL: Result<Reply, ClientError> = Err(ClientError::NoSpace);
+const DONE: Result<Reply, ClientError> = Ok(Reply::Done);
+
+fn with_file() -> (World, InodeId, HandleId) {
+    let mut world = World::with(1, Config { remember: true, ..config() }, Service::new());
+    world.mount();
+    let (inode, handle) = world.create("f");
+    (world, inode, handle)
+}
+
+fn open(world: &mut World, inode: InodeId, durable: Durability) -> HandleId {
+    match world.ask(Call::Open { inode, mode: OpenMode { write: true, durable, ..OpenMode::default() } }) {
+        Ok(Reply::Opened { handle, .. }) => handle,
+        other => panic!("open: {other:?}"),
+    }
+}
+
+fn fsync(inode: InodeId, handle: HandleId) -> Call {
+    Call::Fsync { inode, handle: Some(handle), data_only: false }
+}
+
+#[test]
+fn each_writer_is_told_once_whichever_call_was_told_first() {
+    for (first, killed) in ["close", "fsync", "write"].into_iter().flat_map(|first| [(first, false), (first, true)]) {
+        let (mut world, inode, closes) = with_file();
+        let [syncs, other] = [Durability::Buffered, Durability::Data].map(|durable| open(&mut world, inode, durable));
+        world.service.full = true;
+        world.write(closes, 0, vec![1; 100]).expect("buffered");
+        let told = match first {
+            "close" => {
+                world.run_for(Duration::from_secs(2));
+                world.ask(Call::Flush { handle: other })
+            }
+            "fsync" => world.ask(fsync(inode, other)),
+            _ => world.write(other, 100, vec![2; 100]),
+        };
+        assert_eq!(told, FULL, "{first}");
+        let later = open(&mut world, inode, Durability::Buffered);
+        assert_eq!(world.ask(Call::Flush { handle: later }), DONE, "{first}: it was opened after the report");
+        if killed {
+            world.kill();
+        }
+        for call in [Call::Flush { handle: closes }, fsync(inode, syncs)] {
+            assert_eq!([world.ask(call.clone()), world.ask(call)], [FULL, DONE], "{first}, killed: {killed}");
+        }
+    }
+}
+
+#[test]
+fn a_write_that_is_refused_at_once_fails_no_other_call() {
+    let (mut world, inode, handle) = with_file();
+    let durable = open(&mut world, inode, Durability::Data);
+    world.service.full = true;
+    assert_eq!(world.write(durable, 0, vec![1; 100]), FULL);
+    for call in [fsync(inode, handle), Call::Flush { handle }, Call::SyncAll, Call::Unmount] {
+        assert_eq!(world.ask(call), DONE);
+    }
+}
+
+#[test]
+fn a_sync_reports_every_loss_and_the_unmount_those_that_no_writer_was_told() {
+    for (told, killed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut world, _, handle) = with_file();
+        world.service.full = true;
+        world.write(handle, 0, vec![1; 100]).expect("buffered");
+        world.run_for(Duration::from_secs(2));
+        if told {
+            assert_eq!(world.ask(Call::Flush { handle }), FULL);
+        }
+        if killed {
+            world.kill();
+        }
+        assert_eq!([world.ask(Call::SyncAll), world.ask(Call::SyncAll)], [FULL, DONE], "{told}, {killed}");
+        world.ask(Call::Release { handle }).expect("closed");
+        assert_eq!(world.ask(Call::Unmount), if told { DONE } else { FULL }, "{told}, {killed}");
+    }
+}
+
+#[test]
+fn a_successor_without_a_cluster_answers_a_sync_only_if_nothing_is_dirty() {
+    for dirty in [false, true] {
+        let (mut world, inode, handle) = with_file();
+        world.write(handle, 0, vec![1; 100]).expect("buffered");
+        if !dirty {
+            world.ask(fsync(inode, handle)).expect("durable");
+        }
+        world.cut = true;
+        world.kill();
+        let sync = world.start(Call::SyncAll);
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(world.completed.contains_key(&sync), !dirty);
+        world.cut = false;
+        assert_eq!(world.wait(sync), DONE);
+        assert_eq!(world.service.content(inode), [1; 100]);
+    }
+}
