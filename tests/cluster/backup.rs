@@ -217,10 +217,14 @@ fn a_cluster_that_lost_its_metadata_servers_goes_on_from_a_backup() {
         return;
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    // The backup must hold this file's length. Only the storage nodes are sure to know it until its mount has ended.
+    let earlier = cluster.mount().expect("mounted");
+    write(&cluster.mounted(earlier).path().join("removed"), &content(2, 5 << 20));
+    cluster.mounted(earlier).unmount().expect("unmounts");
     let mount = cluster.mount().expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     let before = Before::write(&at);
-    let more = [("changed", content(1, 100_000)), ("removed", content(2, 5 << 20)), ("grown", content(3, 5000))];
+    let more = [("changed", content(1, 100_000)), ("grown", content(3, 5000))];
     more.iter().for_each(|(name, bytes)| write(&at.join(name), bytes));
     let writer = Writer::start(&at.join("written"));
     writer.wait_for(20);
