@@ -362,6 +362,8 @@ impl Admission {
             shards.0.admit(spent(0), waited);
             shards.1.admit(spent(1), waited);
             self.phase = Phase::Admitted;
+            // The peers learn of the run before it acknowledges anything, so that they can expose a copy from before it.
+            self.peers.keys().for_each(|to| self.send(*to, shards, out));
         }
         for peer in self.peers.values_mut() {
             peer.floors = [0, 1].map(|at| peer.floors[at].filter(|floor| *floor > logs[at].last));
