@@ -50,7 +50,8 @@ impl MetadataCore {
     }
 
     pub(crate) fn tick_space(&mut self) {
-        if self.ticks < self.space.said + SAY_TICKS || self.cluster_lead.since.is_none() {
+        // The first value goes out at once: until then, each `close` waits for its data.
+        if self.space.known.is_some() && self.ticks < self.space.said + SAY_TICKS {
             return;
         }
         self.space.said = self.ticks;
@@ -60,9 +61,10 @@ impl MetadataCore {
         self.out.extend(others.map(|to| Effect::Send { to, message: PeerMessage::Space(space) }));
     }
 
-    /// Computes the pool's space. `None` if this server does not lead shard 0 or has not heard from all live nodes.
+    /// Computes the pool's space. `None` unless the pool is formed, and this server leads shard 0 and has heard from all
+    /// live nodes.
     fn look_for_space(&self) -> Option<PoolSpace> {
-        self.cluster_lead.since?;
+        self.cluster_lead.since.filter(|_| self.cluster.machine.settings.groups > 0)?;
         space(&self.cluster.machine, &self.cluster_lead.heard)
     }
 }

@@ -64,3 +64,14 @@ fn nothing_that_grows_is_made_while_a_majority_has_little_room_and_all_else_goes
     assert!(!refused(&mut world, s, file("c")) && !refused(&mut world, s, link));
     world.check();
 }
+
+#[test]
+fn every_server_knows_the_space_of_a_pool_as_soon_as_it_is_formed() {
+    let mut world = World::new(3, 3, |_| {});
+    world.storage.get_mut(&3).unwrap().alive = false;
+    world.run(ticks(Duration::from_secs(3)));
+    world.storage.get_mut(&3).unwrap().alive = true;
+    world.until("formed", |world| world.leader(ShardId::CLUSTER).is_some() && !world.map().views.is_empty());
+    world.run(2);
+    assert!((1..=3).all(|id| world.core(id).pool_share() > 0));
+}
