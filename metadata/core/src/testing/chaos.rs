@@ -292,10 +292,12 @@ fn every_deliberate_bug_is_caught() {
     };
     let found = [
         caught(|mutations| mutations.answer_before_commit = true),
-        caught(|mutations| mutations.vote_not_persisted = true),
+        // A server that compares its history with its peers does not vote twice even then.
+        caught(|mutations| (mutations.vote_not_persisted, mutations.history_not_compared) = (true, true)),
         caught(|mutations| mutations.read_index_skipped = true),
         caught(|mutations| mutations.answer_forgotten = true),
         caught(|mutations| mutations.answers_purged_early = true),
     ];
     assert!(found.iter().all(Option::is_some), "seeds that caught each: {found:?}");
+    run(found[1].unwrap(), crate::Mutations { history_not_compared: true, ..Default::default() }, None);
 }

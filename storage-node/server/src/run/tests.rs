@@ -281,6 +281,6 @@ fn where_io_uring_is_forbidden_a_node_serves_without_and_refuses_to_start_with_i
         })
     });
     let error = forbidden.join().expect("no panic");
-    assert!(error.starts_with("disk 1: io = \"io_uring\" cannot be had"), "{error}");
+    assert!(error.starts_with("disk 1: io = \"io_uring\" is not available"), "{error}");
     assert!(error.contains("seccomp=PROFILE.json") && error.contains("io = \"auto\""), "{error}");
 }
