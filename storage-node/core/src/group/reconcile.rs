@@ -161,7 +161,10 @@ impl Primary {
             let failed = op.failed.take().or_else(|| too_few.clone());
             self.finish_op(ctx, op, failed);
         }
-        self.mark_era(base, ctx);
+        // The mark would use up the count that the planted bug gives twice.
+        if !ctx.config.mutations.counts_reused {
+            self.mark_era(base, ctx);
+        }
         self.advance(base, ctx);
     }
 }
