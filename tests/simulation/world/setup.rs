@@ -149,25 +149,29 @@ impl Mutation {
     /// long: it only decides where to look first.
     pub fn found_at(self) -> u64 {
         match self {
-            Self::CopyNotHeld => 112,
-            Self::ReadIndexSkipped => 75,
-            Self::OldEpochAccepted => 57,
-            Self::AcknowledgeBeforeDurable => 55,
-            Self::ReturnedBeforeFlush => 43,
-            Self::BytesOutliveRecall => 31,
-            Self::PeersNotAwaited => 27,
-            Self::EarlyNotAwaited => 26,
-            Self::ReconciledFromWrongMember | Self::LeaseFromReceipt => 23,
-            Self::GrantedWhileChanging => 17,
-            Self::OverwriteBeforeDurable => 12,
+            Self::PeersNotAwaited => 77,
+            Self::OverwriteBeforeDurable => 58,
+            Self::OldEpochAccepted => 36,
+            Self::EarlyNotAwaited => 34,
+            Self::ReturnedBeforeFlush => 33,
+            Self::DeposedLeaderBelieved => 16,
+            Self::PromotionNotCounted | Self::LeaseFromReceipt => 14,
+            Self::ReadIndexSkipped | Self::PromotedEarly => 13,
             Self::MapMinForgotten => 11,
-            Self::RepairDropped => 6,
-            Self::SyncingForgotten | Self::DeletedResurrected | Self::ServedAfterLease | Self::ReleasedUnanswered => 4,
-            Self::PromotionNotCounted
-            | Self::PromotedEarly
-            | Self::RecallNotAwaited
-            | Self::DeposedLeaderBelieved
-            | Self::MarginForgotten => 3,
+            Self::AcknowledgeBeforeDurable
+            | Self::BytesOutliveRecall
+            | Self::CopyNotHeld
+            | Self::RestoredDiskTrusted
+            | Self::CountsReused => 10,
+            Self::RepairDropped | Self::OlderLeasesForgotten => 6,
+            Self::GrantedWhileChanging => 5,
+            Self::SyncingForgotten
+            | Self::DeletedResurrected
+            | Self::BytesForgottenEarly
+            | Self::ServedAfterLease
+            | Self::ReleasedUnanswered => 4,
+            Self::GivenBeforeFence | Self::RecallNotAwaited | Self::MarginForgotten => 3,
+            Self::OtherIncarnationAccepted | Self::ReconciledFromWrongMember | Self::BytesResurrected => 2,
             _ => 1,
         }
     }
