@@ -67,6 +67,9 @@ pub enum CallError {
     /// The open requests cannot be saved.
     #[error(transparent)]
     Requests(#[from] RequestsError),
+    /// The container would get an empty directory in place of the volume.
+    #[error("the engine cannot see the plugin's mounts; the plugin restarts within seconds, so try again")]
+    Hidden,
     /// The caller did not wait for the answer.
     #[error("volume {0:?}: the engine gave up before it was mounted")]
     GivenUp(String),

@@ -14,6 +14,7 @@ use crate::engine_api::EngineApi;
 use crate::error::{CallError, failed};
 use crate::metrics::Metrics;
 use crate::options::Wanted;
+use crate::propagation::Propagation;
 use crate::requests::{Requests, RequestsError};
 use crate::restarts::Restarts;
 use crate::status::{Shown, Status, Unconfirmed};
@@ -68,6 +69,7 @@ pub struct Plugin<V> {
     /// How long Mount waits for the cluster.
     mount_wait: Duration,
     restarts: Restarts,
+    propagation: Propagation,
     metrics: Metrics,
 }
 
@@ -76,7 +78,17 @@ impl<V: Volumes> Plugin<V> {
     pub fn new(volumes: V, requests: Requests, catalog: Catalog, mount_wait: Duration, metrics: Metrics) -> Self {
         let (requests, catalog) = (Arc::new(Mutex::new(requests)), Arc::new(Mutex::new(catalog)));
         let (guests, locks, restarts) = Default::default();
-        Self { volumes, requests, catalog, guests, locks, mount_wait, restarts, metrics }
+        Self {
+            volumes,
+            requests,
+            catalog,
+            guests,
+            locks,
+            mount_wait,
+            restarts,
+            propagation: Propagation::default(),
+            metrics,
+        }
     }
 
     /// The plugin's metrics.
@@ -318,6 +330,9 @@ impl<V: Volumes> Plugin<V> {
         if id.is_empty() || name.is_empty() {
             return Err(CallError::Missing(if id.is_empty() { "ID" } else { "Name" }));
         }
+        if caller.engine().is_some_and(|engine| self.propagation.misses(engine)) {
+            return Err(CallError::Hidden);
+        }
         let (lock, deadline) = (self.lock_of(name), Instant::now() + self.mount_wait);
         let mut previous = None;
         let error = loop {
@@ -343,6 +358,11 @@ impl<V: Volumes> Plugin<V> {
         };
         let Some(engine) = caller.engine() else { return Err(error) };
         Err(CallError::Outage { source: error.into(), mark: self.restarts.refused(engine, name, id) })
+    }
+
+    /// Whether the engine sees this plugin's mounts.
+    pub(crate) fn propagation(&self) -> &Propagation {
+        &self.propagation
     }
 
     /// Starts the containers whose Mount failed during an outage, if the cluster answers again.

@@ -24,6 +24,7 @@ pub mod handlers;
 pub mod host;
 pub mod metrics;
 pub mod options;
+mod propagation;
 pub mod requests;
 mod restarts;
 mod run;

@@ -66,6 +66,11 @@ pub enum RunError {
     /// Mounts could not outlive the plugin as configured.
     #[error(transparent)]
     Outlive(#[from] OutliveError),
+    /// The engine has stopped sharing the mount directory.
+    #[error(
+        "the engine cannot see mounts in {0}. It restarts a managed plugin; otherwise share that directory with it"
+    )]
+    Hidden(PathBuf),
 }
 
 /// The plugin is healthy while it runs. Each call reports an unavailable cluster itself.
@@ -89,7 +94,7 @@ pub type Ready<'a> = Box<dyn FnOnce(&Path, Option<SocketAddr>) + Send + 'a>;
 /// `ready` is called once, when the engine can connect. The cluster need not be available yet.
 ///
 /// # Errors
-/// [`RunError`], before it serves.
+/// [`RunError`]: before it serves, or when the engine cannot see its mounts.
 pub fn run<'a>(
     config: Config,
     stop: watch::Receiver<bool>,
@@ -120,7 +125,7 @@ async fn serve(
         gates.set_nonblocking(true)?;
         tokio::net::UnixListener::from_std(gates)
     });
-    let gates = gates.map_err(|source| RunError::Directory { path: mount_dir, source })?;
+    let gates = gates.map_err(|source| RunError::Directory { path: mount_dir.clone(), source })?;
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
     let plugin = Arc::new(Plugin::new(volumes, requests, Catalog::open(&config.state_dir), config.mount_wait, metrics));
@@ -132,8 +137,12 @@ async fn serve(
     background.spawn(follow_volumes(Arc::clone(&plugin)));
     background.spawn(restart_containers(Arc::clone(&plugin)));
     background.spawn(gate::serve(gates, Arc::clone(&plugin)));
-    server::serve(listener, plugin, stop).await;
-    Ok(())
+    tokio::select! {
+        // The directory is watched before the first call is served.
+        biased;
+        () = plugin.propagation().broken(mount_dir.clone()) => Err(RunError::Hidden(mount_dir)),
+        () = server::serve(listener, Arc::clone(&plugin), stop) => Ok(()),
+    }
 }
 
 async fn reconcile<V: Volumes>(plugin: Arc<Plugin<V>>) {

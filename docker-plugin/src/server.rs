@@ -78,7 +78,7 @@ async fn connection<V: Volumes>(
 ) {
     // A peer in another process namespace has no id here.
     let pid = stream.peer_cred().ok().and_then(|peer| peer.pid()).filter(|pid| *pid > 0);
-    let engine = pid.and_then(Engine::of);
+    let engine = pid.and_then(Engine::of).inspect(|engine| plugin.propagation().connected(*engine));
     let service = service_fn(move |request| call(Arc::clone(&plugin), Arc::clone(&calls), engine, request));
     let mut server = pin!(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     let ended = tokio::select! {
