@@ -22,7 +22,7 @@ test -z "$(dpkg --verify holdfast)"
 
 # Each unit's program and page are installed.
 grep -hE '^Exec(Start|Stop)=|^Documentation=' /usr/lib/systemd/system/holdfast-*.service | grep -oE '/usr/[^ ]+' | xargs ls
-zgrep -q 'Copies of each chunk' /usr/share/man/man1/holdfast-up.1.gz
+zgrep -q 'replicas of each chunk' /usr/share/man/man1/holdfast-up.1.gz
 ls /usr/share/man/man1/holdfast{,-admin-volume-create}.1.gz /usr/share/man/man8/mount.holdfast.8.gz
 ls /usr/share/zsh/vendor-completions/_holdfast /usr/share/fish/vendor_completions.d/holdfast.fish
 completed=$(bash -c '. /usr/share/bash-completion/completions/holdfast
