@@ -3,7 +3,7 @@
 //! ```text
 //! refused ──▶ all is flushed, and bounds are released ──none has room to spare, or it takes too long──▶ it asks again, and that answer stands
 //! ```
-//! Nobody asks for more than he needs from the refusal until that answer. Writes that were acknowledged under a higher limit are stored all
+//! No file asks for more than it needs from the refusal until that answer. Writes that were acknowledged under a higher limit are stored all
 //! the same.
 
 use crate::control::Purpose;

@@ -232,7 +232,7 @@ impl Sim {
     }
 
     /// Something does not go on. That is no mistake where a block went bad on a disk, was changed in part, and both other members were lost
-    /// before anybody found it (docs/limits.md): nobody knows what it was. The run ends then; [`super::Totals::missing`] has these runs be rare.
+    /// before a read or scrub found it (docs/limits.md), so its content is lost. The run ends then; [`super::Totals::missing`] has these runs be rare.
     pub(super) fn stands_still(&mut self, reason: String) -> Result<(), String> {
         let mut cores = self.nodes.iter().filter_map(|node| node.life.as_ref()).map(|life| &life.core);
         if !cores.any(|core| core.damaged_for_good().next().is_some()) {
