@@ -1,116 +1,58 @@
-//! The state machine of one metadata server: its two shards and the requests between them.
-//!
-//! Every accepted request gets exactly one reply, triggered by one of: its command being applied, its read being
-//! confirmed, the event it waits for, its deadline, or the loss of leadership.
+//! The state machine of one metadata server. It routes each input to the module that owns it, and lends the leaders
+//! their contexts.
 
 use crate::admission::{Admission, History, Shards};
-use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, ticks};
+use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError};
 use crate::builds::Builds;
+use crate::clock::Clock;
 use crate::cluster::Cluster;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::lead::ClusterLead;
 use crate::cluster::space::Space;
 use crate::command::VolumesCommand;
+use crate::forwards::{Forwards, ShardRequest};
+use crate::handover::Handover;
 use crate::machine::Machine;
+use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
+use crate::replies::{Asker, Replies, Waiter};
 use crate::requests::{check_request, is_allowed};
 use crate::room::Room;
 use crate::volumes::Volumes;
+use crate::volumes::context::VolumesContext;
 use crate::volumes::lead::{VolumesLead, Work};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
-use holdfast_types::{Instant, LogIndex, MapVersion, ServerId, SessionId, ShardId, Term, Timestamp};
-use holdfast_wire::admin::{ServerPlace, ShardStatus};
-use holdfast_wire::lease::Leased;
+use holdfast_types::{Instant, MapVersion, ServerId, ShardId, Timestamp};
+use holdfast_wire::admin::{RebuildStatus, ShardStatus};
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError};
 use holdfast_wire::peer::PeerMessage;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long before its deadline a waiting request is answered, so that the answer arrives in time.
-const ANSWER_AHEAD: Duration = Duration::from_millis(250);
 /// How long a request from another server is worked on before that server must retry.
 const FORWARD_PATIENCE: Duration = Duration::from_secs(10);
-/// Initial and maximum pause between attempts to hand over one shard after the other has halted on this server.
-const HAND_OVER_TICKS: u64 = ticks(Duration::from_secs(2));
-const HAND_OVER_TICKS_MAX: u64 = ticks(Duration::from_secs(600));
-/// Ticks after which an unanswered request to the other shard is sent again.
-const FORWARD_AGAIN_TICKS: u64 = ticks(Duration::from_millis(500));
-
-/// The recipient of an answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Asker {
-    /// The sender of a request to this server.
-    Shell(u64),
-    /// Another server's shard.
-    Peer { server: ServerId, id: u64 },
-    /// This server's other shard.
-    Own(u64),
-}
-
-/// A waiting request and its deadline.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Waiter {
-    pub(crate) asker: Asker,
-    pub(crate) deadline: Instant,
-}
-
-impl Waiter {
-    /// Whether the deadline is so close that the request must be answered now.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        now + ANSWER_AHEAD >= self.deadline
-    }
-}
-
-/// What shard 1's leader asks shard 0's leader to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ShardRequest {
-    /// Fence a session on all storage nodes.
-    Fence(SessionId),
-    /// Record in the map that the sender leads shard 1 in this term.
-    Lead(Term),
-    /// Note that shard 1's membership now matches this server's recorded state.
-    Arrived(ServerId),
-}
-
-/// A request of shard 1's leader to shard 0's.
-struct Forward {
-    shard_request: ShardRequest,
-    envelope: Envelope,
-    sent: Option<u64>,
-}
 
 /// The metadata service on one server. Owns both shards' raft nodes and state machines.
 pub struct MetadataCore {
-    pub(crate) config: Config,
-    pub(crate) counters: Counters,
-    pub(crate) builds: Builds,
+    config: Config,
+    pub(crate) clock: Clock,
+    counters: Counters,
+    builds: Builds,
     pub(crate) cluster: Replica<Cluster>,
     pub(crate) volumes: Replica<Volumes>,
-    pub(crate) admission: Admission,
-    pub(crate) cluster_lead: ClusterLead,
-    pub(crate) volumes_lead: VolumesLead,
-    pub(crate) now: Instant,
-    pub(crate) ticks: u64,
-    wall: (Instant, Timestamp),
-    pub(crate) out: Vec<Effect>,
+    admission: Admission,
+    cluster_lead: ClusterLead,
+    volumes_lead: VolumesLead,
+    /// The last token given to a proposal or read.
     tokens: Token,
-    /// Requests not answered yet.
-    open: BTreeMap<u64, Instant>,
-    forwards: BTreeMap<u64, Forward>,
-    forward_next: u64,
-    /// After one shard has halted here: the tick of the next attempt to hand over the other, and the pause after that.
-    hand_over: (u64, u64),
-    /// The server is about to stop, and gives up leadership as soon as it can.
-    leaving: bool,
-    /// Requests that arrived during the handover. They are redirected once the successor is known, because a client
-    /// that has to search backs off and then retries this server.
-    to_redirect: Vec<(Asker, ShardId)>,
-    pub(crate) room: Room,
-    pub(crate) space: Space,
-    /// Whether the core has told the shell to stop this server.
-    pub(crate) stopped: bool,
-    /// The server list last computed for the shell, keyed by the local map version and the peer's index that it used.
-    pub(crate) servers_told: ((MapVersion, LogIndex), BTreeMap<ServerId, String>),
+    replies: Replies,
+    forwards: Forwards,
+    peers: Peers,
+    handover: Handover,
+    room: Room,
+    space: Space,
+    /// The effects of the current step.
+    out: Vec<Effect>,
 }
 
 impl MetadataCore {
@@ -123,11 +65,10 @@ impl MetadataCore {
         let mut cluster = Replica::new(ShardId::CLUSTER, &config, recovered.cluster)?;
         let mut volumes = Replica::new(ShardId::VOLUMES, &config, recovered.volumes)?;
         let admission = Admission::new(&config, recovered.history, Shards(&mut cluster, &mut volumes), now)?;
-        let wall = (now, cluster.stamp().max(volumes.stamp()));
-        // Start at a random id, or a late reply to an earlier process could confirm another session's fence.
-        let forward_next = holdfast_types::prng::mix(config.seed) >> 1;
         Ok(Self {
             builds: Builds::new(config.id, config.build),
+            clock: Clock::new(now, cluster.stamp().max(volumes.stamp())),
+            forwards: Forwards::new(config.id, config.seed),
             config,
             counters: Counters::default(),
             cluster,
@@ -135,36 +76,26 @@ impl MetadataCore {
             admission,
             cluster_lead: ClusterLead::default(),
             volumes_lead: VolumesLead::default(),
-            now,
-            ticks: 0,
-            wall,
-            out: Vec::new(),
             tokens: 0,
-            open: BTreeMap::new(),
-            forwards: BTreeMap::new(),
-            forward_next,
-            hand_over: (0, HAND_OVER_TICKS),
-            leaving: false,
-            to_redirect: Vec::new(),
+            replies: Replies::default(),
+            peers: Peers::default(),
+            handover: Handover::default(),
             room: Room::default(),
             space: Space::default(),
-            stopped: false,
-            servers_told: Default::default(),
+            out: Vec::new(),
         })
     }
 
     /// Takes one input and appends the effects it calls for, in the order they must start.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
-        self.now = now;
+        self.clock.advance(now);
         match input {
             Input::Tick { wall } => self.tick(wall),
             Input::Request { request, from, envelope, deadline } => {
-                self.open.insert(request, deadline);
+                self.replies.open(request);
                 self.request(Waiter { asker: Asker::Shell(request), deadline }, from, envelope);
             }
-            Input::Cancelled { request } => {
-                self.open.remove(&request);
-            }
+            Input::Cancelled { request } => self.replies.cancel(request),
             // The votes and acknowledgements of a server that cannot apply the log do not count.
             Input::Peer { from, .. } if self.builds.admit(Caller::Server(from), self.level()).is_err() => {}
             Input::Peer { from, message } => self.peer(from, message),
@@ -179,11 +110,11 @@ impl MetadataCore {
                 self.admission.waive(&without, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
             }
             Input::Leave => {
-                self.leaving = true;
+                self.replies.leave();
                 self.hand_all_over();
             }
-            Input::Paths { from, report } => self.hear_paths(from, report),
-            Input::Room { low } => self.has_little_room(low),
+            Input::Paths { from, report } => self.cluster_lead.hear_paths(self.clock.ticks(), from, report),
+            Input::Room { low } => self.room.set_low(low),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {
                     self.cluster.persisted(ticket, &mut self.out);
@@ -205,14 +136,14 @@ impl MetadataCore {
                     self.volumes.tables_persisted(applied, &mut self.out, &mut self.counters);
                 }
             }
-            Input::ChunkDone { job, result } => self.chunk_done(job, result),
+            Input::ChunkDone { job, result } => self.on_volumes(|cx| cx.chunk_done(job, result)),
         }
         self.run();
-        for (asker, shard) in std::mem::take(&mut self.to_redirect) {
+        for (asker, shard) in self.replies.take_redirects() {
             self.refuse(asker, shard, MetadataError::NotLeader { hint: self.other_leader(shard) });
         }
-        self.tell_servers();
-        self.address_lives();
+        self.peers.tell_addresses(&self.cluster, &self.admission, &mut self.out);
+        peers::add_incarnations(&self.cluster.machine, &mut self.out);
         effects.append(&mut self.out);
     }
 
@@ -234,8 +165,7 @@ impl MetadataCore {
     /// The shard's leader, if it is known and is another server. A leaving server stays until then, because its
     /// successor may need its vote.
     pub fn other_leader(&self, shard: ShardId) -> Option<ServerId> {
-        let leader = if shard == ShardId::CLUSTER { self.cluster.leader() } else { self.volumes.leader() };
-        leader.filter(|leader| *leader != self.config.id)
+        if shard == ShardId::CLUSTER { self.cluster.other_leader() } else { self.volumes.other_leader() }
     }
 
     /// Why a shard has stopped applying, if one has.
@@ -270,15 +200,26 @@ impl MetadataCore {
         self.cluster.machine.whole_map()
     }
 
+    /// The rebuild's progress, up to a second old. `None` if this server does not lead shard 0.
+    pub fn rebuild_status(&self) -> Option<RebuildStatus> {
+        self.cluster_lead.rebuild_status()
+    }
+
     /// The event counts since this server started.
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
+    /// The pool's space, as far as this server knows.
+    #[cfg(test)]
+    pub(crate) fn pool(&self) -> crate::cluster::space::PoolGauge<'_> {
+        self.space.gauge(&self.cluster.machine, self.cluster_lead.heard())
+    }
+
     /// Runs both replicas and the leaders' work until further progress needs the shell.
     fn run(&mut self) {
         loop {
-            let wall = self.stamp();
+            let wall = self.clock.stamp();
             let mut cluster = Vec::new();
             self.cluster.pump(wall, &mut self.out, &mut cluster, &mut self.counters);
             let mut volumes = Vec::new();
@@ -294,11 +235,8 @@ impl MetadataCore {
     /// Lets leaders act on what has changed. Returns whether there is something new for the replicas.
     fn drive(&mut self) -> bool {
         let before = self.progress();
-        self.drive_cluster();
-        if self.volumes.machine.level() < self.level() && self.volumes.is_ready_to_lead() {
-            self.propose_own(Work::Level, VolumesCommand::RaiseLevel { to: self.level() });
-        }
-        self.drive_volumes();
+        self.on_cluster(ClusterLead::drive);
+        self.on_volumes(|cx| cx.drive_volumes());
         before != self.progress()
     }
 
@@ -309,21 +247,29 @@ impl MetadataCore {
     }
 
     fn tick(&mut self, wall: Timestamp) {
-        self.wall = (self.now, wall);
-        self.ticks += 1;
-        self.admission.tick(self.now, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
+        self.clock.tick(wall);
+        let (me, tick) = (self.config.id, self.clock.ticks());
+        self.admission.tick(self.clock.now(), Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
         self.cluster.tick(&mut self.out);
         self.volumes.tick(&mut self.out);
-        self.tick_cluster();
-        self.tick_volumes();
-        self.tick_servers();
-        self.tick_room();
-        self.tick_space();
-        self.tick_halted();
-        if self.leaving {
+        self.on_cluster(ClusterLead::tick);
+        self.on_volumes(|cx| cx.tick_volumes());
+        let shards = (&mut self.cluster, &mut self.volumes);
+        peers::drive_membership(&self.config, shards, &mut self.forwards, tick, &mut self.out);
+        self.deliver_locally();
+        self.on_cluster(ClusterLead::record_servers);
+        self.room.report(me, &self.cluster.machine, tick, &mut self.out);
+        if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
+            self.on_volumes(|cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
+        }
+        let gauge = self.space.gauge(&self.cluster.machine, self.cluster_lead.heard());
+        self.space.tick(gauge, me, tick, &mut self.out);
+        self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
+        if self.replies.is_leaving() {
             self.hand_all_over();
         }
-        self.send_forwards();
+        self.forwards.send_due(&self.cluster, tick, &mut self.out);
+        self.deliver_locally();
     }
 
     fn hand_all_over(&mut self) {
@@ -331,46 +277,8 @@ impl MetadataCore {
         self.volumes.hand_over();
     }
 
-    /// Hands over leadership when the other shard has halted here, because a leader needs that shard's current state.
-    /// If the shard has halted on every server, no successor is better, so the pauses grow to keep leadership stable.
-    fn tick_halted(&mut self) {
-        let (next, pause) = self.hand_over;
-        if self.ticks < next {
-            return;
-        }
-        let leads = match (self.cluster.halted().is_some(), self.volumes.halted().is_some()) {
-            (true, false) => self.volumes.is_leader().then(|| self.volumes.hand_over()),
-            (false, true) => self.cluster.is_leader().then(|| self.cluster.hand_over()),
-            (false, false) | (true, true) => None,
-        };
-        if leads.is_some() {
-            self.hand_over = (self.ticks + pause, (2 * pause).min(HAND_OVER_TICKS_MAX));
-        }
-    }
-
-    /// The current wall-clock time.
-    pub(crate) fn stamp(&self) -> Timestamp {
-        let (at, wall) = self.wall;
-        Timestamp::from_nanos(wall.as_nanos() + self.now.since(at).as_nanos() as i128)
-    }
-
-    /// A new token, which identifies a proposal or read until it completes.
-    pub(crate) fn token(&mut self) -> Token {
-        self.tokens += 1;
-        self.tokens
-    }
-
-    /// Whether a request is still waiting for a reply.
-    pub(crate) fn is_open(&self, asker: Asker) -> bool {
-        match asker {
-            Asker::Shell(request) => self.open.contains_key(&request),
-            Asker::Peer { .. } => true,
-            Asker::Own(id) => self.forwards.contains_key(&id),
-        }
-    }
-
     fn request(&mut self, waiter: Waiter, from: Caller, envelope: Envelope) {
-        let shard = envelope.shard;
+        let (shard, waiting_max) = (envelope.shard, self.config.limits.proposals_waiting);
         if let Err(reason) = check_request(shard, &envelope.request) {
             return self.refuse(waiter.asker, shard, MetadataError::Invalid { reason });
         }
@@ -378,62 +286,23 @@ impl MetadataCore {
             return self.refuse(waiter.asker, shard, MetadataError::Forbidden);
         }
         if shard == ShardId::CLUSTER {
-            if let Some(error) = unable(&self.cluster, self.config.limits.proposals_waiting) {
-                return self.refuse(waiter.asker, shard, error);
+            match unable(&self.cluster, waiting_max) {
+                Some(error) => self.refuse(waiter.asker, shard, error),
+                None => self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request)),
             }
-            self.cluster_request(waiter, from, envelope.request);
         } else {
-            if let Some(error) = unable(&self.volumes, self.config.limits.proposals_waiting) {
-                return self.refuse(waiter.asker, shard, error);
+            match unable(&self.volumes, waiting_max) {
+                Some(error) => self.refuse(waiter.asker, shard, error),
+                None => self.on_volumes(|cx| cx.volumes_request(waiter, envelope)),
             }
-            self.volumes_request(waiter, envelope);
         }
     }
 
-    /// Answers with an error, at the current applied index.
-    pub(crate) fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {
-        if self.leaving && matches!(error, MetadataError::NotLeader { .. }) && self.other_leader(shard).is_none() {
-            return self.to_redirect.push((asker, shard));
-        }
-        self.answer(asker, shard, None, Err(error));
-    }
-
-    /// Answers a request. `at` is the index at which the answer holds, by default the applied index.
-    pub(crate) fn answer(
-        &mut self,
-        asker: Asker,
-        shard: ShardId,
-        at: Option<LogIndex>,
-        result: Result<Response, MetadataError>,
-    ) {
-        self.answer_leased(asker, shard, at, result, (None, None));
-    }
-
-    /// Like `answer`, but also sets [`Answer::leased`] and [`Answer::delegated`].
-    pub(crate) fn answer_leased(
-        &mut self,
-        asker: Asker,
-        shard: ShardId,
-        at: Option<LogIndex>,
-        result: Result<Response, MetadataError>,
-        (leased, delegated): (Option<Leased>, Option<LogIndex>),
-    ) {
-        let (term, applied) = if shard == ShardId::CLUSTER {
-            (self.cluster.term(), self.cluster.applied_index())
+    fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {
+        if shard == ShardId::CLUSTER {
+            self.replies.refuse(&self.cluster, asker, error, &mut self.out);
         } else {
-            (self.volumes.term(), self.volumes.applied_index())
-        };
-        let answer = Answer { term, applied: at.unwrap_or(applied), result, leased, delegated };
-        match asker {
-            Asker::Shell(request) => {
-                if self.open.remove(&request).is_some() {
-                    self.out.push(Effect::Answer { request, answer });
-                }
-            }
-            Asker::Peer { server, id } => {
-                self.out.push(Effect::Send { to: server, message: PeerMessage::Forwarded { id, answer } });
-            }
-            Asker::Own(id) => self.forwarded(id, answer),
+            self.replies.refuse(&self.volumes, asker, error, &mut self.out);
         }
     }
 
@@ -452,17 +321,18 @@ impl MetadataCore {
             PeerMessage::History(report) => {
                 if self.is_known(from, ShardId::CLUSTER, (report.from_incarnation, report.to_incarnation)) {
                     let shards = Shards(&mut self.cluster, &mut self.volumes);
-                    self.admission.receive(self.now, from, &report, shards, &mut self.out);
+                    self.admission.receive(self.clock.now(), from, &report, shards, &mut self.out);
                 }
             }
-            PeerMessage::LittleRoom => self.little_room_there(from),
-            PeerMessage::Space(space) => self.space_told(space),
-            PeerMessage::Stranger { incarnation } => self.is_stranger(from, incarnation),
-            PeerMessage::Forward { id, envelope } => {
-                let waiter = Waiter { asker: Asker::Peer { server: from, id }, deadline: self.now + FORWARD_PATIENCE };
-                self.request(waiter, Caller::Server(from), envelope);
+            PeerMessage::LittleRoom => self.room.hear_low(from, self.clock.ticks()),
+            PeerMessage::Space(space) => self.space.hear(space),
+            PeerMessage::Stranger { incarnation } => {
+                self.peers.refused(&self.config, &self.cluster, (from, incarnation), &mut self.out)
             }
-            PeerMessage::Forwarded { id, answer } => self.forwarded(id, answer),
+            PeerMessage::Forward { id, envelope } => {
+                self.forward_request(Asker::Peer { server: from, id }, from, envelope)
+            }
+            PeerMessage::Forwarded { id, answer } => self.forward_answered(id, &answer),
             PeerMessage::Snapshot(part) => {
                 let mut events = Vec::new();
                 if part.shard == ShardId::CLUSTER {
@@ -484,82 +354,89 @@ impl MetadataCore {
         }
     }
 
+    /// Whether to accept a server's message with these sender and receiver incarnations.
+    fn is_known(&mut self, from: ServerId, shard: ShardId, incarnations: (u64, u64)) -> bool {
+        let shards = (&self.cluster, &self.volumes);
+        let known = self.peers.is_known(&self.config, shards, (from, shard), incarnations, &mut self.out);
+        if known {
+            self.cluster_lead.hear_server(&self.cluster.machine, from, incarnations.0);
+        }
+        known
+    }
+
     fn cluster_events(&mut self, events: Vec<Event>) {
-        events.into_iter().for_each(|event| self.cluster_event(event));
+        for event in events {
+            let changed = matches!(event, Event::Changed);
+            self.on_cluster(|lead, cx| lead.event(cx, event));
+            if changed {
+                self.on_volumes(|cx| cx.sessions_changed());
+            }
+        }
     }
 
     fn volumes_events(&mut self, events: Vec<Event>) {
-        events.into_iter().for_each(|event| self.volumes_event(event));
+        events.into_iter().for_each(|event| self.on_volumes(|cx| cx.volumes_event(event)));
     }
 
-    /// Asks shard 0 to fence a session. Retries until it succeeds.
-    pub(crate) fn forward_fence(&mut self, session: SessionId) {
-        self.forward(ShardRequest::Fence(session), Request::FenceSession { session });
+    /// Calls shard 0's leader.
+    fn on_cluster(&mut self, call: impl FnOnce(&mut ClusterLead, &mut ClusterContext<'_>)) {
+        let mut cx = ClusterContext {
+            config: &self.config,
+            builds: &self.builds,
+            replica: &mut self.cluster,
+            sessions: self.volumes.machine.sessions(),
+            dropped: self.volumes.machine.dropped(),
+            clock: self.clock,
+            tokens: &mut self.tokens,
+            replies: &mut self.replies,
+            counters: &mut self.counters,
+            out: &mut self.out,
+        };
+        call(&mut self.cluster_lead, &mut cx);
+        self.deliver_locally();
     }
 
-    /// Asks shard 0 to tell the storage nodes the term of shard 1's leader. Retries until it succeeds.
-    pub(crate) fn forward_lead(&mut self, term: Term) {
-        self.forward(ShardRequest::Lead(term), Request::LeadVolumes { term });
-    }
-
-    /// Tells shard 0 that shard 1's membership matches a server's recorded state. Retries until it succeeds.
-    pub(crate) fn forward_arrival(&mut self, server: ServerId, place: ServerPlace) {
-        self.forward(ShardRequest::Arrived(server), Request::ServerArrived { server, place });
-    }
-
-    fn forward(&mut self, shard_request: ShardRequest, request: Request) {
-        if self.forwards.values().any(|forward| forward.shard_request == shard_request) {
-            return;
-        }
-        let envelope = Envelope::outside(ShardId::CLUSTER, request);
-        let id = self.forward_next;
-        self.forward_next += 1;
-        self.forwards.insert(id, Forward { shard_request, envelope, sent: None });
-        self.send_forwards();
-    }
-
-    /// Ends all local waits for shard 0.
-    pub(crate) fn forget_forwards(&mut self) {
-        self.forwards.clear();
-    }
-
-    fn send_forwards(&mut self) {
-        // If its replica of shard 0 has halted, this server learns of no leader, so it tries each voter in turn.
-        let leader = self.cluster.leader().or_else(|| {
-            let voters = self.cluster.halted().map(|_| self.cluster.members().voters)?;
-            let turn = (self.ticks / FORWARD_AGAIN_TICKS) as usize % voters.len().max(1);
-            voters.get(turn).copied().map(ServerId).filter(|id| *id != self.config.id)
+    /// Calls shard 1's leader.
+    fn on_volumes(&mut self, call: impl FnOnce(&mut VolumesContext<'_>)) {
+        call(&mut VolumesContext {
+            config: &self.config,
+            volumes: &mut self.volumes,
+            volumes_lead: &mut self.volumes_lead,
+            cluster: &self.cluster,
+            pool: self.space.gauge(&self.cluster.machine, self.cluster_lead.heard()),
+            now: self.clock.now(),
+            ticks: self.clock.ticks(),
+            wall: self.clock.stamp(),
+            tokens: &mut self.tokens,
+            replies: &mut self.replies,
+            forwards: &mut self.forwards,
+            counters: &mut self.counters,
+            out: &mut self.out,
         });
-        let due = |forward: &Forward| forward.sent.is_none_or(|sent| self.ticks >= sent + FORWARD_AGAIN_TICKS);
-        let due: Vec<u64> = self.forwards.iter().filter(|(_, forward)| due(forward)).map(|(id, _)| *id).collect();
-        for id in due {
-            let Some(forward) = self.forwards.get_mut(&id) else { continue };
-            forward.sent = Some(self.ticks);
-            let envelope = forward.envelope.clone();
-            match leader {
-                Some(to) if to == self.config.id => {
-                    let waiter = Waiter { asker: Asker::Own(id), deadline: self.now + FORWARD_PATIENCE };
-                    self.request(waiter, Caller::Server(to), envelope);
-                }
-                Some(to) => self.out.push(Effect::Send { to, message: PeerMessage::Forward { id, envelope } }),
-                None => {}
+        self.deliver_locally();
+    }
+
+    /// Delivers the requests and answers between this server's two shards.
+    fn deliver_locally(&mut self) {
+        loop {
+            if let Some((id, answer)) = self.replies.next_own() {
+                self.forward_answered(id, &answer);
+            } else if let Some((id, envelope)) = self.forwards.next_local() {
+                self.forward_request(Asker::Own(id), self.config.id, envelope);
+            } else {
+                return;
             }
         }
     }
 
-    fn forwarded(&mut self, id: u64, answer: Answer) {
-        // Only success removes the request. `send_forwards` resends the others when they are due.
-        let Some(shard_request) = self.forwards.get(&id).map(|forward| forward.shard_request) else { return };
-        match (shard_request, answer.result) {
-            (ShardRequest::Fence(session), Ok(Response::Fenced { .. })) => {
-                self.forwards.remove(&id);
-                self.session_fenced(session);
-            }
-            (ShardRequest::Lead(_) | ShardRequest::Arrived(_), Ok(Response::Done)) => {
-                // The result becomes visible when this server's replica of shard 0 applies it.
-                self.forwards.remove(&id);
-            }
-            _ => {}
+    fn forward_request(&mut self, asker: Asker, from: ServerId, envelope: Envelope) {
+        self.request(Waiter { asker, deadline: self.clock.now() + FORWARD_PATIENCE }, Caller::Server(from), envelope);
+    }
+
+    fn forward_answered(&mut self, id: u64, answer: &Answer) {
+        // The other results become visible when this server's replica of shard 0 applies them.
+        if let Some(ShardRequest::Fence(session)) = self.forwards.answered(id, answer) {
+            self.on_volumes(|cx| cx.session_fenced(session));
         }
     }
 }

@@ -9,10 +9,9 @@
 //! * Operations that free space or only change existing rows continue: remove, truncate, write and ending a session.
 
 use crate::api::Effect;
-use crate::command::VolumesCommand;
-use crate::core::MetadataCore;
-use crate::tables::mark;
-use crate::volumes::lead::Work;
+use crate::cluster::Cluster;
+use crate::replica::Replica;
+use crate::volumes::Volumes;
 use holdfast_types::ServerId;
 use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
@@ -66,56 +65,43 @@ impl Room {
         let with_room = others.iter().filter(|(id, _)| self.has_room(now, *id)).count() + usize::from(!self.low_here);
         with_room <= others.len().div_ceil(2)
     }
-}
 
-impl MetadataCore {
     /// Records that this server's free space crossed the threshold.
-    pub(crate) fn has_little_room(&mut self, low: bool) {
-        self.room.low_here = low;
-        self.room.said = None;
+    pub(crate) fn set_low(&mut self, low: bool) {
+        self.low_here = low;
+        self.said = None;
     }
 
     /// Records another server's low-space report.
-    pub(crate) fn little_room_there(&mut self, from: ServerId) {
-        self.room.low_there.insert(from, self.ticks);
+    pub(crate) fn hear_low(&mut self, from: ServerId, now: u64) {
+        self.low_there.insert(from, now);
     }
 
-    pub(crate) fn tick_room(&mut self) {
-        let now = self.ticks;
-        let due = self.room.said.is_none_or(|said| now >= said + SAY_TICKS);
-        if self.room.low_here && due {
-            self.room.said = Some(now);
-            let others = self.cluster.machine.servers.keys().copied().filter(|id| *id != self.config.id);
-            let others: Vec<ServerId> = others.collect();
-            self.out.extend(others.into_iter().map(|to| Effect::Send { to, message: PeerMessage::LittleRoom }));
+    /// Tells the other servers once a second while this one is low on space.
+    pub(crate) fn report(&mut self, me: ServerId, cluster: &Cluster, now: u64, out: &mut Vec<Effect>) {
+        let due = self.said.is_none_or(|said| now >= said + SAY_TICKS);
+        if self.low_here && due {
+            self.said = Some(now);
+            let others = cluster.servers.keys().copied().filter(|id| *id != me);
+            out.extend(others.map(|to| Effect::Send { to, message: PeerMessage::LittleRoom }));
         }
-        self.tell_room();
     }
 
-    /// As leader of shard 1, proposes a change of the low-space flag when one is due.
-    fn tell_room(&mut self) {
-        let now = self.ticks;
-        if !self.volumes.is_ready_to_lead() || self.volumes.halted().is_some() {
-            self.room.leads_since = None;
-            return;
+    /// As leader of shard 1, returns the new value of the low-space flag when a change is due.
+    pub(crate) fn flag_change(&mut self, me: ServerId, volumes: &Replica<Volumes>, now: u64) -> Option<bool> {
+        if !volumes.is_ready_to_lead() || volumes.halted().is_some() {
+            self.leads_since = None;
+            return None;
         }
-        let since = *self.room.leads_since.get_or_insert(now);
-        let voters = self.volumes.members().voters.into_iter().map(ServerId);
-        let others: Vec<(ServerId, bool)> =
-            voters.filter(|id| *id != self.config.id).map(|id| (id, self.volumes.hears(id.0))).collect();
-        self.room.look(now, &others);
-        let short = self.room.is_short(now, &others);
+        let since = *self.leads_since.get_or_insert(now);
+        let voters = volumes.members().voters.into_iter().map(ServerId);
+        let others: Vec<(ServerId, bool)> = voters.filter(|id| *id != me).map(|id| (id, volumes.hears(id.0))).collect();
+        self.look(now, &others);
+        let short = self.is_short(now, &others);
         // A new leader has not yet heard every report, so it may set the flag but not clear it.
         let may = short || now >= since + SILENT_TICKS;
-        if may && short != self.volumes.machine.is_short_of_room() {
-            self.propose_own(Work::Room, VolumesCommand::Room { short });
-        }
+        (may && short != volumes.machine.is_short_of_room()).then_some(short)
     }
-}
-
-/// The key of the row that exists while space is short.
-pub(crate) fn key() -> Vec<u8> {
-    vec![mark::SHORT_OF_ROOM]
 }
 
 #[cfg(test)]

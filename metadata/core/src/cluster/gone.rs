@@ -5,8 +5,8 @@
 //!   reporters, or one reporter and a missed heartbeat, so that one mistaken node cannot remove another.
 //! * Decisions that rely on elapsed time (a primary without peers, see `first_unsettled`) never use these reports.
 
+use super::Cluster;
 use crate::api::ticks;
-use crate::core::MetadataCore;
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use std::time::Duration;
 const HEARTBEAT_TICKS: u64 = ticks(NODE_HEARTBEAT) + 2;
 
 /// A disk and its incarnation.
-type DiskIncarnation = (DiskId, Incarnation);
+pub(super) type DiskIncarnation = (DiskId, Incarnation);
 
 /// The reports about one node.
 #[derive(Debug, Default)]
@@ -66,32 +66,35 @@ impl Gone {
         }
         false
     }
-}
 
-impl MetadataCore {
     /// Handles a report that `node`, known to the reporter with these disk incarnations, refuses connections.
-    pub(super) fn report_gone(&mut self, node: NodeId, incarnations: &[DiskIncarnation], reporter: NodeId) {
-        let known = self.cluster.machine.nodes.get(&node);
+    /// `silent_for` is the age of the node's last heartbeat. Returns whether the node is now believed dead.
+    pub(super) fn report(
+        &mut self,
+        machine: &Cluster,
+        (node, incarnations): (NodeId, &[DiskIncarnation]),
+        reporter: NodeId,
+        (now, silent_for): (u64, u64),
+    ) -> bool {
+        let known = machine.nodes.get(&node);
         let same = known.is_some_and(|row| row.record.incarnations().eq(incarnations.iter().copied()));
-        let from = self.cluster.machine.nodes.get(&reporter).is_some_and(|row| row.record.alive);
+        let from = machine.nodes.get(&reporter).is_some_and(|row| row.record.alive);
         // Ignore reports about another incarnation, and reports from a node that is itself dead.
-        if !same || !from || reporter == node || self.cluster_lead.gone.has(reporter) {
-            return;
+        if !same || !from || reporter == node || self.has(reporter) {
+            return false;
         }
-        let silent = self.silent_for(node) > HEARTBEAT_TICKS;
-        let now = self.ticks;
-        let mistaken = self.cluster_lead.gone.mistaken.get(&node);
-        if mistaken.is_some_and(|(of, since)| of == incarnations && now < since + MISTAKEN_TICKS) {
-            return;
+        if self.mistaken.get(&node).is_some_and(|(of, since)| of == incarnations && now < since + MISTAKEN_TICKS) {
+            return false;
         }
-        let report = self.cluster_lead.gone.reports.entry(node).or_default();
+        let report = self.reports.entry(node).or_default();
         if report.incarnations != incarnations {
             *report = Report { incarnations: incarnations.to_vec(), ..Report::default() };
         }
         report.reporters.insert(reporter);
-        if report.since.is_none() && (report.reporters.len() > 1 || silent) {
+        let believed = report.since.is_none() && (report.reporters.len() > 1 || silent_for > HEARTBEAT_TICKS);
+        if believed {
             report.since = Some(now);
-            self.cluster_lead.dirty = true;
         }
+        believed
     }
 }

@@ -8,25 +8,33 @@
 //! * Every view is valid (`views::is_valid`), and follows from its predecessor by steps that `views` allows.
 
 mod admission;
-pub(crate) mod gone;
+pub(crate) mod context;
+mod fences;
+mod formation;
+mod gone;
 pub(crate) mod groups;
 mod heard;
 pub(crate) mod homes;
 pub(crate) mod lead;
 mod level;
+mod liveness;
 pub(crate) mod map;
-pub(crate) mod nodes;
+mod membership;
+mod nodes;
 mod paths;
 pub(crate) mod placement;
-pub(crate) mod progress;
-pub(crate) mod rebuild;
+mod progress;
+mod rebuild;
 pub(crate) mod servers;
-pub(crate) mod slow;
+mod slow;
 mod source;
 pub(crate) mod space;
+mod status;
+mod steps;
+mod subscribers;
 pub(crate) mod views;
 mod volumes;
-pub(crate) mod watch;
+mod watch;
 
 use crate::command::{ClusterCommand, Command, NodeChange, ViewChange, ViewStep, home};
 use crate::error::{Applied, Fail, ensure};
@@ -36,8 +44,8 @@ use crate::tables::cluster::{
 };
 use crate::tables::level::ensure_known;
 use crate::tables::number_at;
+use crate::tables::session::superseding;
 use crate::txn::{Txn, decode};
-use crate::volumes::sessions::superseding;
 use groups::Groups;
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};

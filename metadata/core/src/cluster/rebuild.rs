@@ -7,13 +7,13 @@
 //! * A replica is rebuilt on another disk once its disk has been absent for `out_after`, or is removed.
 
 use super::heard::DiskHealth;
-use super::lead::Work;
+use super::liveness::Liveness;
 use super::placement::moves::{Pace, Placed, Plan, plan};
 use super::placement::{Disk, LEVELS, Place, PlacementState, Topology, named_domain};
 use super::progress::{Progress, Stock};
+use super::slow::Slow;
 use crate::api::ticks;
-use crate::command::{ClusterCommand, Move, ViewStep, home};
-use crate::core::MetadataCore;
+use crate::command::Move;
 use crate::tables::cluster::{GroupRow, NodeRow};
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
@@ -52,15 +52,15 @@ struct Question {
     rows: u64,
 }
 
-impl MetadataCore {
+impl Rebuild {
     /// Counts for how long disks have been away; called every `passed` ticks.
-    pub(super) fn count_away(&mut self, passed: u64) {
-        let believed = self.is_silence_believed();
+    pub(super) fn count_away(&mut self, live: Liveness<'_>, slow: &Slow, passed: u64) {
+        let believed = self.is_silence_believed(live);
         let mut away = BTreeMap::new();
-        for place in self.places().into_keys() {
-            let before = self.cluster_lead.rebuild.away.get(&place).copied();
-            match self.disk_health(place) {
-                DiskHealth::Serves | DiskHealth::OtherIncarnation if !self.is_out_for_slowness(place) => {}
+        for place in places(live).into_keys() {
+            let before = self.away.get(&place).copied();
+            match disk_health(live, place) {
+                DiskHealth::Serves | DiskHealth::OtherIncarnation if !slow.is_out_for_slowness(place) => {}
                 DiskHealth::Unknown => drop(before.map(|ticks| away.insert(place, ticks))),
                 // A disk that stays slow is replaced like one that stays absent.
                 DiskHealth::Serves | DiskHealth::OtherIncarnation | DiskHealth::Hangs | DiskHealth::Gone => {
@@ -69,29 +69,27 @@ impl MetadataCore {
                 }
             }
         }
-        self.cluster_lead.rebuild.away = away;
+        self.away = away;
     }
 
     /// Whether silent nodes are considered lost, as opposed to partitioned from this server.
-    fn is_silence_believed(&self) -> bool {
-        let leaving = |node: NodeId| self.cluster_lead.heard.get(&node).is_some_and(|heard| heard.leaving);
+    fn is_silence_believed(&self, live: Liveness<'_>) -> bool {
+        let leaving = |node: NodeId| live.heard().get(&node).is_some_and(|heard| heard.leaving);
         let given_up = |node: NodeId| {
-            let out = self.out_ticks();
-            self.cluster_lead
-                .rebuild
-                .away
+            let out = out_ticks(live);
+            self.away
                 .range((node, DiskId(0))..)
                 .take_while(|(at, _)| at.0 == node)
                 .map(|(_, away)| *away)
                 .min()
                 .is_some_and(|least| least >= out)
         };
-        let lost = |node: NodeId| self.is_silent(node) && !leaving(node) && !given_up(node);
+        let lost = |node: NodeId| live.is_silent(node) && !leaving(node) && !given_up(node);
         // Nodes without groups do not count.
-        let machine = &self.cluster.machine;
+        let machine = live.machine;
         let present = || machine.present().filter(|(node, _)| machine.is_used(**node));
         // If at most half of the pool is reachable, this server is partitioned or the whole pool was stopped.
-        let heard: Vec<&NodeRow> = present().filter(|(node, _)| !self.is_silent(**node)).map(|(_, row)| row).collect();
+        let heard: Vec<&NodeRow> = present().filter(|(node, _)| !live.is_silent(**node)).map(|(_, row)| row).collect();
         if heard.len() * 2 <= present().count() {
             return false;
         }
@@ -101,76 +99,53 @@ impl MetadataCore {
         silent.len() * 4 <= in_use.len() || is_one_loss(&silent, &heard)
     }
 
-    /// All disks with their capacities. A disk that holds groups but that its node could not open (a late mount, for
-    /// example) has capacity 0.
-    fn places(&self) -> BTreeMap<Place, u64> {
-        let machine = &self.cluster.machine;
-        let named = machine
-            .present()
-            .flat_map(|(node, row)| row.record.disks.iter().map(move |disk| ((*node, disk.id), disk.capacity)));
-        let mut places: BTreeMap<Place, u64> = named.collect();
-        for place in machine.groups.kept().keys() {
-            if !machine.is_gone(place.0) {
-                places.entry(*place).or_insert(0);
-            }
-        }
-        places
-    }
-
-    fn out_ticks(&self) -> u64 {
-        ticks(self.config.out_after).max(1)
-    }
-
-    /// A disk's health, regardless of incarnation.
-    fn disk_health(&self, (node, disk): Place) -> DiskHealth {
-        self.health(MemberId { node, disk, incarnation: Incarnation(0) })
-    }
-
     /// Whether a disk has been absent long enough to be considered lost.
-    fn is_given_up(&self, place: Place) -> bool {
-        self.cluster_lead.rebuild.away.get(&place).is_some_and(|away| *away >= self.out_ticks())
+    fn is_given_up(&self, live: Liveness<'_>, place: Place) -> bool {
+        self.away.get(&place).is_some_and(|away| *away >= out_ticks(live))
     }
 
     /// Whether all of a node's disks are considered lost.
-    pub(super) fn is_node_given_up(&self, row: &NodeRow) -> bool {
+    pub(super) fn is_node_given_up(&self, live: Liveness<'_>, row: &NodeRow) -> bool {
         let disks = &row.record.disks;
-        !disks.is_empty() && disks.iter().all(|disk| self.is_given_up((row.record.id, disk.id)))
+        !disks.is_empty() && disks.iter().all(|disk| self.is_given_up(live, (row.record.id, disk.id)))
     }
 
     /// Whether draining onto a successor may start: it accepts groups now, or never will. Any earlier, the groups would
     /// move to other nodes first and then again to the successor.
-    fn is_succeeded(&self, node: NodeId) -> bool {
-        let Some(row) = self.cluster.machine.nodes.get(&node) else { return false };
-        row.place != StoragePlace::In || self.is_node_given_up(row) || (self.is_steady(node) && !self.is_silent(node))
+    fn is_succeeded(&self, live: Liveness<'_>, node: NodeId) -> bool {
+        let Some(row) = live.machine.nodes.get(&node) else { return false };
+        row.place != StoragePlace::In
+            || self.is_node_given_up(live, row)
+            || (live.is_steady(node) && !live.is_silent(node))
     }
 
     /// Each disk's placement state, and whether no disk is temporarily absent.
-    fn disks(&self) -> (Vec<Disk>, bool) {
+    fn disks(&self, live: Liveness<'_>, slow: &Slow) -> (Vec<Disk>, bool) {
         let (mut disks, mut calm) = (Vec::new(), true);
-        for (place, capacity) in self.places() {
+        for (place, capacity) in places(live) {
             let (node, disk) = place;
-            let Some(row) = self.cluster.machine.nodes.get(&node) else { continue };
-            let heard = self.cluster_lead.heard.get(&node);
-            let steady = self.is_steady(node);
-            let serves = matches!(self.disk_health(place), DiskHealth::Serves | DiskHealth::OtherIncarnation);
+            let Some(row) = live.machine.nodes.get(&node) else { continue };
+            let heard = live.heard().get(&node);
+            let steady = live.is_steady(node);
+            let serves = matches!(disk_health(live, place), DiskHealth::Serves | DiskHealth::OtherIncarnation);
             let full = heard.and_then(|heard| heard.disks.iter().find(|state| state.id == disk));
             let full = full.is_some_and(|state| state.free < state.capacity / FREE_PART);
             let emptied = match row.place {
                 StoragePlace::In => false,
                 StoragePlace::Draining | StoragePlace::Leaving { successor: None } => true,
-                StoragePlace::Leaving { successor: Some(successor) } => self.is_succeeded(successor),
+                StoragePlace::Leaving { successor: Some(successor) } => self.is_succeeded(live, successor),
                 StoragePlace::Gone => continue,
             };
             let removed = emptied && matches!(row.place, StoragePlace::Leaving { .. });
             let stand = match (emptied, serves) {
-                _ if self.is_given_up(place) => PlacementState::Out,
-                (true, false) if removed && self.is_silent(node) => PlacementState::Out,
+                _ if self.is_given_up(live, place) => PlacementState::Out,
+                (true, false) if removed && live.is_silent(node) => PlacementState::Out,
                 (true, _) => PlacementState::Draining,
-                (false, true) if self.is_out_for_slowness(place) => {
+                (false, true) if slow.is_out_for_slowness(place) => {
                     calm = false;
                     PlacementState::Keeps
                 }
-                (false, true) if self.is_slow(place) => PlacementState::Keeps,
+                (false, true) if slow.is_slow(place) => PlacementState::Keeps,
                 (false, true) if steady && !full && row.place == StoragePlace::In => PlacementState::In,
                 (false, true) => PlacementState::Keeps,
                 (false, false) => {
@@ -187,48 +162,46 @@ impl MetadataCore {
         (disks, calm)
     }
 
-    /// Plans moves and proposes the most urgent ones. Returns whether it proposed a command.
-    pub(super) fn drive_homes(&mut self) -> bool {
-        let due = self.ticks >= self.cluster_lead.rebuild.planned + PLAN_TICKS;
-        if !due || self.cluster.machine.groups.is_empty() {
-            return false;
+    /// Plans once a second, and returns the most urgent moves.
+    pub(super) fn next_moves(&mut self, live: Liveness<'_>, slow: &Slow) -> Vec<Move> {
+        if live.ticks < self.planned + PLAN_TICKS || live.machine.groups.is_empty() {
+            return Vec::new();
         }
-        self.cluster_lead.rebuild.planned = self.ticks;
-        let moves = self.plan_moves();
-        let stocks = self.stocks();
-        let Rebuild { plan, progress, .. } = &mut self.cluster_lead.rebuild;
-        progress.learn(self.ticks, plan, &stocks);
-        if moves.is_empty() {
-            return false;
-        }
-        self.propose_work(Work::Update, ClusterCommand::Rehome { moves });
-        true
+        self.planned = live.ticks;
+        let moves = self.plan_moves(live, slow);
+        let stocks = self.stocks(live);
+        self.progress.learn(live.ticks, &self.plan, &stocks);
+        moves
+    }
+
+    /// The rebuild's progress, up to a second old.
+    pub(super) fn status(&self) -> &RebuildStatus {
+        self.progress.status()
     }
 
     /// Returns the next moves and stores the rest of the plan.
-    fn plan_moves(&mut self) -> Vec<Move> {
-        let (disks, calm) = self.disks();
-        let machine = &self.cluster.machine;
+    fn plan_moves(&mut self, live: Liveness<'_>, slow: &Slow) -> Vec<Move> {
+        let (disks, calm) = self.disks(live, slow);
+        let machine = live.machine;
         let question = Question { disks, calm, rows: machine.groups.changes() };
-        if self.cluster_lead.rebuild.rests.as_ref() == Some(&question) {
+        if self.rests.as_ref() == Some(&question) {
             return Vec::new();
         }
         let topology = Topology::new(question.disks.clone(), machine.groups.len(), machine.settings.replicas);
         let groups: Vec<Placed<'_>> = machine.groups.iter().map(GroupRow::placed).collect();
-        let pace = Pace { per_node: self.config.limits.moves_per_node, at_once: MOVES_AT_ONCE };
+        let pace = Pace { per_node: live.config.limits.moves_per_node, at_once: MOVES_AT_ONCE };
         let mut found = plan(&topology, &groups, pace, calm);
         let moves = std::mem::take(&mut found.moves);
-        let rebuild = &mut self.cluster_lead.rebuild;
-        rebuild.plan = found;
-        rebuild.rests = moves.is_empty().then_some(question);
+        self.plan = found;
+        self.rests = moves.is_empty().then_some(question);
         moves
     }
 
     /// The bytes and replicas stored on each serving disk.
-    fn stocks(&self) -> Vec<Stock> {
-        let (kept, filling) = (self.cluster.machine.groups.kept(), &self.cluster_lead.rebuild.plan.filling);
+    fn stocks(&self, live: Liveness<'_>) -> Vec<Stock> {
+        let (kept, filling) = (live.machine.groups.kept(), &self.plan.filling);
         let mut stocks = Vec::new();
-        for (node, heard) in self.cluster_lead.heard.iter().filter(|(node, _)| !self.is_silent(**node)) {
+        for (node, heard) in live.heard().iter().filter(|(node, _)| !live.is_silent(**node)) {
             for disk in heard.disks.iter().filter(|disk| !disk.failed) {
                 let place = (*node, disk.id);
                 let copies = kept.get(&place).map_or(0, |kept| kept.homes + kept.leaving);
@@ -238,28 +211,31 @@ impl MetadataCore {
         }
         stocks
     }
+}
 
-    /// Removes the members on former homes once every home is in sync and serving.
-    pub(super) fn departing(&self, row: &GroupRow) -> Vec<ViewStep> {
-        if row.leaving.is_empty() {
-            return Vec::new();
+/// All disks with their capacities. A disk that holds groups but that its node could not open (a late mount, for
+/// example) has capacity 0.
+fn places(live: Liveness<'_>) -> BTreeMap<Place, u64> {
+    let machine = live.machine;
+    let named = machine
+        .present()
+        .flat_map(|(node, row)| row.record.disks.iter().map(move |disk| ((*node, disk.id), disk.capacity)));
+    let mut places: BTreeMap<Place, u64> = named.collect();
+    for place in machine.groups.kept().keys() {
+        if !machine.is_gone(place.0) {
+            places.entry(*place).or_insert(0);
         }
-        let holds = |place: &Place| {
-            let member = row.view.in_sync.iter().find(|member| home(**member) == *place);
-            member.is_some_and(|member| self.health(*member) == DiskHealth::Serves)
-        };
-        if !row.homes.iter().all(holds) {
-            return Vec::new();
-        }
-        let gone = row.view.members().filter(|member| !row.homes.contains(&home(*member)));
-        gone.map(|member| ViewStep::Remove { member }).collect()
     }
+    places
+}
 
-    /// The rebuild's progress, up to a second old. `None` if this server does not lead shard 0.
-    pub fn rebuild_status(&self) -> Option<RebuildStatus> {
-        self.cluster_lead.since?;
-        Some(self.cluster_lead.rebuild.progress.status().clone())
-    }
+fn out_ticks(live: Liveness<'_>) -> u64 {
+    ticks(live.config.out_after).max(1)
+}
+
+/// A disk's health, regardless of incarnation.
+fn disk_health(live: Liveness<'_>, (node, disk): Place) -> DiskHealth {
+    live.health(MemberId { node, disk, incarnation: Incarnation(0) })
 }
 
 /// Whether the loss of one node, or of one whole failure domain, explains which nodes are silent.

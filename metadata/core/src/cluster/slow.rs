@@ -8,7 +8,7 @@
 //!   no better disk to use.
 //! * Reads go only to primaries, so a slow disk loses that role. A write waits for every in-sync member, so a disk with
 //!   slow writes is removed from the view. Slow reads alone remove no member.
-//! * A disk is never removed from a view that needs it ([`MetadataCore::slow_to_leave`]), or while too many nodes are
+//! * A disk is never removed from a view that needs it ([`Slow::slow_to_leave`]), or while too many nodes are
 //!   already out.
 //! * A syncing disk is slow because of its resync and delays no write. Removing it would restart the resync forever.
 //! * A node that data cannot reach ([`super::paths`]) leaves the views that can write without it. In the others it
@@ -16,12 +16,12 @@
 //! * All state is in the leader's memory and counted in its ticks. A mistake costs a resync, never acknowledged data.
 
 use super::heard::DiskHealth;
+use super::liveness::Liveness;
 use super::paths::Paths;
 use super::placement::Place;
 use super::views::next_view;
-use crate::api::{Caller, ticks};
+use crate::api::{Caller, Counters, ticks};
 use crate::command::{ViewStep, home};
-use crate::core::MetadataCore;
 use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::NODE_TTL;
 use holdfast_types::{MemberId, NodeId};
@@ -249,85 +249,78 @@ impl Slow {
         self.cases.retain(|place, _| known(place));
         self.out.retain(known);
     }
-}
 
-impl MetadataCore {
-    /// Re-evaluates which disks are slow. Called periodically.
-    pub(super) fn judge_slowness(&mut self) {
+    /// Re-evaluates which disks are slow. Called periodically. Returns whether a verdict changed.
+    pub(super) fn judge_slowness(&mut self, live: Liveness<'_>, counters: &mut Counters) -> bool {
         let mut all: BTreeMap<Place, Readings> = BTreeMap::new();
-        let present = self.cluster.machine.present().map(|(node, _)| *node);
-        for node in present.filter(|node| !self.is_silent(*node)) {
-            let Some(heard) = self.cluster_lead.heard.get(&node) else { continue };
+        let present = live.machine.present().map(|(node, _)| *node);
+        for node in present.filter(|node| !live.is_silent(*node)) {
+            let Some(heard) = live.heard().get(&node) else { continue };
             for disk in heard.disks.iter().filter(|disk| !disk.failed) {
                 all.insert((node, disk.id), [disk.read_us, disk.write_us, heard.round_trip_us]);
             }
         }
-        let machine = &self.cluster.machine;
+        let machine = live.machine;
         let nodes = machine.present().count();
         let syncing = machine.groups.unsettled().flat_map(|(_, row)| &row.view.syncing);
         let syncing: BTreeSet<Place> = syncing.map(|member| home(*member)).collect();
-        let slow = &mut self.cluster_lead.slow;
-        slow.forget_but(|place| {
+        self.forget_but(|place| {
             machine.nodes.get(&place.0).is_some_and(|row| row.record.disks.iter().any(|disk| disk.id == place.1))
         });
-        let before = (slow.found, slow.taken_out);
-        self.cluster_lead.dirty |= slow.judge(self.ticks, &all, &syncing, nodes);
-        self.counters.disks_slow += slow.found - before.0;
-        self.counters.disks_slow_out += slow.taken_out - before.1;
-        let on_time = self.cluster_lead.heard.iter().filter(|(node, _)| self.silent_for(**node) <= ticks(NODE_TTL) / 2);
+        let before = (self.found, self.taken_out);
+        let changed = self.judge(live.ticks, &all, &syncing, nodes);
+        counters.disks_slow += self.found - before.0;
+        counters.disks_slow_out += self.taken_out - before.1;
+        let on_time = live.heard().iter().filter(|(node, _)| live.silent_for(**node) <= ticks(NODE_TTL) / 2);
         let on_time = on_time.map(|(node, heard)| (*node, heard.incarnations_since)).collect();
-        self.cluster_lead.dirty |= self.cluster_lead.slow.paths.judge(self.ticks, &on_time);
+        changed | self.paths.judge(live.ticks, &on_time)
     }
 
-    /// Takes a report on the paths to storage nodes, if this server leads.
-    pub(crate) fn hear_paths(&mut self, from: Caller, report: PathReport) {
-        if self.cluster_lead.since.is_some() {
-            self.cluster_lead.slow.paths.hear(self.ticks, from, report);
-        }
+    /// Takes a report on the paths to storage nodes.
+    pub(super) fn hear_paths(&mut self, tick: u64, from: Caller, report: PathReport) {
+        self.paths.hear(tick, from, report);
+    }
+
+    /// The nodes that data cannot reach, and why.
+    pub(super) fn path_faults(&self) -> impl Iterator<Item = (NodeId, String)> + '_ {
+        self.paths.faults()
     }
 
     /// Whether a node sends heartbeats, but its peers cannot exchange data with it.
     pub(super) fn is_impaired(&self, node: NodeId) -> bool {
-        self.cluster_lead.slow.paths.is_impaired(node)
-    }
-
-    /// The running nodes that the leader refuses or keeps out of their views, and why.
-    pub(super) fn excluded_nodes(&self) -> Vec<(NodeId, String)> {
-        let impaired = self.cluster_lead.slow.paths.faults().filter(|(node, _)| !self.is_silent(*node));
-        self.cluster_lead.admission.refusals(self.ticks).into_iter().chain(impaired).collect()
+        self.paths.is_impaired(node)
     }
 
     /// Whether a disk is too slow to be a primary.
     pub(super) fn is_slow(&self, place: Place) -> bool {
-        let slow = &self.cluster_lead.slow;
-        slow.cases.get(&place).is_some_and(|case| case.lead.slow || case.out.slow) || slow.paths.is_avoided(place.0)
+        self.cases.get(&place).is_some_and(|case| case.lead.slow || case.out.slow) || self.paths.is_avoided(place.0)
     }
 
     /// Whether a disk is out of the views that can spare it.
     pub(super) fn is_out_for_slowness(&self, place: Place) -> bool {
-        self.cluster_lead.slow.out.contains(&place) || self.is_impaired(place.0)
+        self.out.contains(&place) || self.is_impaired(place.0)
     }
 
     /// A disk's slowness, for the cluster status.
     pub(super) fn slowness(&self, place: Place) -> Option<Slowness> {
-        let case = self.cluster_lead.slow.cases.get(&place).filter(|case| case.lead.slow || case.out.slow)?;
+        let case = self.cases.get(&place).filter(|case| case.lead.slow || case.out.slow)?;
         let on_probation = case.lead.on_probation() || case.out.on_probation();
         Some(Slowness { out: self.is_out_for_slowness(place), on_probation, ..case.worst })
     }
 
     /// The in-sync members that remain after the steps in `but` and whose health is in `stand`.
-    fn left(&self, row: &GroupRow, but: &[ViewStep], stand: &[DiskHealth]) -> Vec<MemberId> {
+    fn left(&self, live: Liveness<'_>, row: &GroupRow, but: &[ViewStep], stand: &[DiskHealth]) -> Vec<MemberId> {
         let goes = |member: &MemberId| but.contains(&ViewStep::Remove { member: *member });
         let there = row.view.in_sync.iter().filter(|member| !goes(member) && !self.is_impaired(member.node));
-        there.copied().filter(|member| stand.contains(&self.health(*member))).collect()
+        there.copied().filter(|member| stand.contains(&live.health(*member))).collect()
     }
 
     /// Removes slow and hung members, as long as enough others serve for writes to continue.
-    pub(super) fn slow_to_leave(&self, row: &GroupRow, steps: &[ViewStep]) -> Vec<ViewStep> {
-        let needed = self.cluster.machine.settings.min_in_sync as usize;
-        let mut serving = self.left(row, steps, &[DiskHealth::Serves]);
+    pub(super) fn slow_to_leave(&self, live: Liveness<'_>, row: &GroupRow, steps: &[ViewStep]) -> Vec<ViewStep> {
+        let needed = live.machine.settings.min_in_sync as usize;
+        let mut serving = self.left(live, row, steps, &[DiskHealth::Serves]);
         let mut leave = Vec::new();
-        let hangs = |member: &MemberId| self.health(*member) == DiskHealth::Hangs;
+        let hangs = |member: &MemberId| live.health(*member) == DiskHealth::Hangs;
         // Remove hung members first, because slow ones still serve.
         let slow = |member: &MemberId| !hangs(member) && self.is_out_for_slowness(home(*member));
         let members = || row.view.members();
@@ -343,18 +336,25 @@ impl MetadataCore {
 
     /// Whether a group has enough members without a disk that is too slow to resync into it. A new leader also
     /// uses the latency in the disk's last heartbeat, because it has no other information yet.
-    pub(super) fn is_better_without(&self, row: &GroupRow, steps: &[ViewStep], place: Place) -> bool {
+    pub(super) fn is_better_without(
+        &self,
+        live: Liveness<'_>,
+        row: &GroupRow,
+        steps: &[ViewStep],
+        place: Place,
+    ) -> bool {
         // A member that a new leader has not heard from yet was alive a moment ago.
         let there = [DiskHealth::Serves, DiskHealth::Unknown];
-        self.is_late(place) && self.left(row, steps, &there).len() >= self.cluster.machine.settings.min_in_sync as usize
+        self.is_late(live, place)
+            && self.left(live, row, steps, &there).len() >= live.machine.settings.min_in_sync as usize
     }
 
     /// Whether a disk is likely to delay writes.
-    pub(super) fn is_late(&self, place: Place) -> bool {
-        let case = self.cluster_lead.slow.cases.get(&place);
-        let new = self.cluster_lead.since.is_some_and(|since| self.ticks < since + LEAD_AFTER);
+    pub(super) fn is_late(&self, live: Liveness<'_>, place: Place) -> bool {
+        let case = self.cases.get(&place);
+        let new = live.since().is_some_and(|since| live.ticks < since + LEAD_AFTER);
         let said = || {
-            let heard = self.cluster_lead.heard.get(&place.0)?;
+            let heard = live.heard().get(&place.0)?;
             let disk = heard.disks.iter().find(|disk| disk.id == place.1)?;
             disk.write_us.max(heard.round_trip_us)
         };
@@ -364,17 +364,17 @@ impl MetadataCore {
     }
 
     /// Hands the primary role to a fast member if a slow or hung disk would have it after `steps`.
-    pub(super) fn lead_elsewhere(&self, row: &GroupRow, steps: &[ViewStep]) -> Option<ViewStep> {
+    pub(super) fn lead_elsewhere(&self, live: Liveness<'_>, row: &GroupRow, steps: &[ViewStep]) -> Option<ViewStep> {
         let next = next_view(&row.view, steps, &row.homes);
         let next = next.as_ref().unwrap_or(&row.view);
-        if !self.is_slow(home(next.primary)) && self.health(next.primary) != DiskHealth::Hangs {
+        if !self.is_slow(home(next.primary)) && live.health(next.primary) != DiskHealth::Hangs {
             return None;
         }
         let fits = |member: &&MemberId| {
             next.in_sync.contains(member)
                 && !self.is_slow(home(**member))
-                && self.health(**member) == DiskHealth::Serves
-                && self.cluster_lead.heard.get(&member.node).is_some_and(|heard| !heard.leaving)
+                && live.health(**member) == DiskHealth::Serves
+                && live.heard().get(&member.node).is_some_and(|heard| !heard.leaving)
         };
         let rank = |member: &&MemberId| row.homes.iter().position(|place| *place == home(**member));
         let best = next.in_sync.iter().filter(fits).min_by_key(|member| rank(member).unwrap_or(usize::MAX))?;

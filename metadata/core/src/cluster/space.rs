@@ -9,8 +9,7 @@
 use super::Cluster;
 use super::heard::Heard;
 use crate::api::{Effect, ticks};
-use crate::core::MetadataCore;
-use holdfast_types::NodeId;
+use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use std::collections::BTreeMap;
@@ -27,45 +26,58 @@ pub(crate) struct Space {
     said: u64,
 }
 
-impl MetadataCore {
+impl Space {
+    /// Answers questions about space. `heard` is each node's last heartbeat, if this server leads shard 0.
+    pub(crate) fn gauge<'a>(&self, machine: &'a Cluster, heard: Option<&'a BTreeMap<NodeId, Heard>>) -> PoolGauge<'a> {
+        PoolGauge { machine, heard, known: self.known }
+    }
+
+    /// Stores the value sent by shard 0's leader.
+    pub(crate) fn hear(&mut self, space: PoolSpace) {
+        self.known = Some(space);
+    }
+
+    /// As leader of shard 0, sends the current value to the other servers when it is due.
+    pub(crate) fn tick(&mut self, gauge: PoolGauge<'_>, me: ServerId, now: u64, out: &mut Vec<Effect>) {
+        // The first value goes out at once: until then, each `close` waits for its data.
+        if self.known.is_some() && now < self.said + SAY_TICKS {
+            return;
+        }
+        self.said = now;
+        let Some(space) = gauge.measure() else { return };
+        self.known = Some(space);
+        let others = gauge.machine.servers.keys().copied().filter(|to| *to != me);
+        out.extend(others.map(|to| Effect::Send { to, message: PeerMessage::Space(space) }));
+    }
+}
+
+/// Computes the pool's space on demand.
+#[derive(Clone, Copy)]
+pub(crate) struct PoolGauge<'a> {
+    machine: &'a Cluster,
+    heard: Option<&'a BTreeMap<NodeId, Heard>>,
+    known: Option<PoolSpace>,
+}
+
+impl PoolGauge<'_> {
     /// The pool's space, as far as this server knows.
-    pub(crate) fn pool_space(&self) -> PoolSpace {
-        self.look_for_space().or(self.space.known).unwrap_or_else(|| {
+    pub(crate) fn space(&self) -> PoolSpace {
+        self.measure().or(self.known).unwrap_or_else(|| {
             // The leader is new and no value has arrived yet.
-            let total = self.cluster.machine.pool_bytes();
+            let total = self.machine.pool_bytes();
             PoolSpace { total, free: total, available: total }
         })
     }
 
-    /// The space that each session may count on, or 0 while the pool's space is unknown. Half is held back for sessions
-    /// that write without asking, and for disks that fill unevenly.
-    pub(crate) fn pool_share(&self) -> u64 {
-        let sessions = self.volumes.machine.sessions().len().max(1) as u64;
-        self.look_for_space().or(self.space.known).map_or(0, |space| space.available / 2 / sessions)
+    /// The space that each of so many sessions may count on, or 0 while the pool's space is unknown. Half is held back
+    /// for sessions that write without asking, and for disks that fill unevenly.
+    pub(crate) fn share(&self, sessions: usize) -> u64 {
+        self.measure().or(self.known).map_or(0, |space| space.available / 2 / sessions.max(1) as u64)
     }
 
-    /// Stores the value sent by shard 0's leader.
-    pub(crate) fn space_told(&mut self, space: PoolSpace) {
-        self.space.known = Some(space);
-    }
-
-    pub(crate) fn tick_space(&mut self) {
-        // The first value goes out at once: until then, each `close` waits for its data.
-        if self.space.known.is_some() && self.ticks < self.space.said + SAY_TICKS {
-            return;
-        }
-        self.space.said = self.ticks;
-        let Some(space) = self.look_for_space() else { return };
-        self.space.known = Some(space);
-        let others = self.cluster.machine.servers.keys().copied().filter(|to| *to != self.config.id);
-        self.out.extend(others.map(|to| Effect::Send { to, message: PeerMessage::Space(space) }));
-    }
-
-    /// Computes the pool's space. `None` unless the pool is formed, and this server leads shard 0 and has heard from
-    /// all live nodes.
-    fn look_for_space(&self) -> Option<PoolSpace> {
-        self.cluster_lead.since.filter(|_| self.cluster.machine.settings.groups > 0)?;
-        space(&self.cluster.machine, &self.cluster_lead.heard)
+    /// `None` unless the pool is formed, and this server leads shard 0 and has heard from all live nodes.
+    fn measure(&self) -> Option<PoolSpace> {
+        space(self.machine, self.heard.filter(|_| self.machine.settings.groups > 0)?)
     }
 }
 

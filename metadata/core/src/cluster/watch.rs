@@ -14,16 +14,18 @@
 
 use super::groups;
 use super::heard::DISK_HANGS_MS;
-use super::nodes::LOOK_TICKS;
+use super::liveness::Liveness;
+use super::slow::Slow;
+use super::steps::ViewPlanner;
 use super::views::next_view;
-use crate::api::ticks;
+use crate::api::Counters;
 use crate::command::ViewChange;
-use crate::core::MetadataCore;
-use holdfast_types::limits::REFORM_PATIENCE;
 use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, NodeId};
 use holdfast_wire::metadata::DiskState;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Ticks between periodic checks of all nodes.
+pub(super) const LOOK_TICKS: u64 = 10;
 /// Groups per step of the full scan. One step covers a typical pool, and the largest takes under two minutes.
 const TURNS: usize = 256;
 
@@ -98,106 +100,110 @@ impl Watch {
         self.turn = (first + turns) % groups.max(1);
         (first..first + turns).map(move |number| GroupId((number % groups) as u32))
     }
-}
 
-impl MetadataCore {
     /// The view changes called for by `nodes`, changed rows and ended waits. `all` means that `nodes` lists every node.
-    pub(super) fn view_changes(&mut self, nodes: &BTreeSet<NodeId>, all: bool) -> Vec<ViewChange> {
-        let due = self.groups_due(nodes);
-        let mut watch = std::mem::take(&mut self.cluster_lead.watch);
-        let mut reforming = std::mem::take(&mut self.cluster_lead.reforming);
+    pub(super) fn view_changes(
+        &mut self,
+        live: Liveness<'_>,
+        slow: &Slow,
+        planner: &mut ViewPlanner,
+        (nodes, all): (&BTreeSet<NodeId>, bool),
+        counters: &mut Counters,
+    ) -> Vec<ViewChange> {
+        let mut due = self.groups_due(live, slow, nodes);
+        due.extend(planner.waits_ended(live.ticks));
         if !all {
-            self.forget_passing(&due, nodes, &mut watch);
+            self.forget_passing(live, slow, &due, nodes);
         }
         let mut changes = Vec::new();
-        changes.extend(due.iter().filter_map(|group| self.look_at(*group, &mut watch, &mut reforming)));
+        changes.extend(due.iter().filter_map(|group| self.look_at(live, slow, planner, *group)));
         let found = changes.len();
-        if all && self.ticks.is_multiple_of(LOOK_TICKS) {
-            let turns = watch.take_turns(self.cluster.machine.groups.len()).filter(|group| !due.contains(group));
-            changes.extend(turns.filter_map(|group| self.look_at(group, &mut watch, &mut reforming)));
+        if all && live.ticks.is_multiple_of(LOOK_TICKS) {
+            let turns = self.take_turns(live.machine.groups.len()).filter(|group| !due.contains(group));
+            changes.extend(turns.filter_map(|group| self.look_at(live, slow, planner, group)));
         }
-        self.counters.views_overlooked += (changes.len() - found) as u64;
-        self.cluster_lead.watch = watch;
-        self.cluster_lead.reforming = reforming;
+        counters.views_overlooked += (changes.len() - found) as u64;
         changes
     }
 
     /// Returns the groups to examine now, and updates the recorded node states and map version.
-    fn groups_due(&mut self, nodes: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
-        let node_healths: Vec<(NodeId, NodeHealth)> =
-            nodes.iter().map(|node| (*node, self.node_health(*node))).collect();
-        let (machine, now) = (&self.cluster.machine, self.ticks);
-        let watch = &mut self.cluster_lead.watch;
-        let news = std::mem::take(&mut watch.news);
-        let mut due = std::mem::take(&mut watch.due);
-        match watch.seen.and_then(|seen| machine.groups_changed_since(seen)) {
+    fn groups_due(&mut self, live: Liveness<'_>, slow: &Slow, nodes: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
+        let machine = live.machine;
+        let news = std::mem::take(&mut self.news);
+        let mut due = std::mem::take(&mut self.due);
+        match self.seen.and_then(|seen| machine.groups_changed_since(seen)) {
             Some(changed) => due.extend(changed),
             None => due.extend((0..machine.groups.len() as u32).map(GroupId)),
         }
-        watch.seen = Some(machine.version());
-        for (node, node_health) in node_healths {
+        self.seen = Some(machine.version());
+        for &node in nodes {
+            let health = node_health(live, slow, node);
             let groups = machine.groups.of(node).map(|(group, _)| group);
-            if watch.stood.get(&node) != Some(&node_health) {
+            if self.stood.get(&node) != Some(&health) {
                 due.extend(groups);
-                watch.stood.insert(node, node_health);
+                self.stood.insert(node, health);
             } else if news.contains(&node) {
-                due.extend(groups.filter(|group| watch.waiting.contains(group)));
+                due.extend(groups.filter(|group| self.waiting.contains(group)));
             }
         }
-        let ended = self.cluster_lead.reforming.iter().filter(|(_, since)| now >= **since + ticks(REFORM_PATIENCE));
-        due.extend(ended.map(|(group, _)| *group));
         due
     }
 
     /// Examining a group reads the current state of all its nodes. If that differs from a node's recorded state, drops
     /// the record, so that the node's groups are examined again even if the state reverts in the meantime.
-    fn forget_passing(&self, due: &BTreeSet<GroupId>, but: &BTreeSet<NodeId>, watch: &mut Watch) {
-        let rows = due.iter().map(|group| &self.cluster.machine.groups[group.0 as usize]);
+    fn forget_passing(&mut self, live: Liveness<'_>, slow: &Slow, due: &BTreeSet<GroupId>, but: &BTreeSet<NodeId>) {
+        let rows = due.iter().map(|group| &live.machine.groups[group.0 as usize]);
         let others: BTreeSet<NodeId> = rows.flat_map(groups::nodes).filter(|node| !but.contains(node)).collect();
         for node in others {
-            if watch.stood.get(&node).is_some_and(|stood| *stood != self.node_health(node)) {
-                watch.stood.remove(&node);
+            if self.stood.get(&node).is_some_and(|stood| *stood != node_health(live, slow, node)) {
+                self.stood.remove(&node);
             }
-        }
-    }
-
-    /// A node's state, as far as views depend on it.
-    fn node_health(&self, node: NodeId) -> NodeHealth {
-        let disk = |disk: &DiskState| {
-            let place = (node, disk.id);
-            DiskSummary {
-                id: disk.id,
-                incarnation: disk.incarnation,
-                failed: disk.failed,
-                hangs: disk.oldest_operation_ms > DISK_HANGS_MS,
-                slow: (self.is_slow(place), self.is_out_for_slowness(place), self.is_late(place)),
-            }
-        };
-        let heard = self.cluster_lead.heard.get(&node);
-        NodeHealth {
-            silent: self.is_silent(node),
-            impaired: self.is_impaired(node),
-            leaving: heard.is_some_and(|heard| heard.leaving),
-            disks: heard.map(|heard| heard.disks.iter().map(disk).collect()),
         }
     }
 
     /// The change that a group's view needs, if any.
-    fn look_at(&self, group: GroupId, watch: &mut Watch, reforming: &mut BTreeMap<GroupId, u64>) -> Option<ViewChange> {
-        let row = &self.cluster.machine.groups[group.0 as usize];
+    fn look_at(
+        &mut self,
+        live: Liveness<'_>,
+        slow: &Slow,
+        planner: &mut ViewPlanner,
+        group: GroupId,
+    ) -> Option<ViewChange> {
+        let row = &live.machine.groups[group.0 as usize];
         let mut waits = false;
-        let steps = self.steps(group, row, reforming, &mut waits);
-        if waits || reforming.contains_key(&group) {
-            watch.waiting.insert(group);
+        let steps = planner.steps(live, slow, group, row, &mut waits);
+        if waits || planner.is_reforming(group) {
+            self.waiting.insert(group);
         } else {
-            watch.waiting.remove(&group);
+            self.waiting.remove(&group);
         }
         if steps.is_empty() {
             return None;
         }
         // Keep the group due until the change is seen to be applied.
-        watch.due.insert(group);
+        self.due.insert(group);
         next_view(&row.view, &steps, &row.homes)?;
         Some(ViewChange { group, epoch: row.view.epoch, steps })
+    }
+}
+
+/// A node's state, as far as views depend on it.
+fn node_health(live: Liveness<'_>, slow: &Slow, node: NodeId) -> NodeHealth {
+    let disk = |disk: &DiskState| {
+        let place = (node, disk.id);
+        DiskSummary {
+            id: disk.id,
+            incarnation: disk.incarnation,
+            failed: disk.failed,
+            hangs: disk.oldest_operation_ms > DISK_HANGS_MS,
+            slow: (slow.is_slow(place), slow.is_out_for_slowness(place), slow.is_late(live, place)),
+        }
+    };
+    let heard = live.heard().get(&node);
+    NodeHealth {
+        silent: live.is_silent(node),
+        impaired: slow.is_impaired(node),
+        leaving: heard.is_some_and(|heard| heard.leaving),
+        disks: heard.map(|heard| heard.disks.iter().map(disk).collect()),
     }
 }

@@ -200,7 +200,7 @@ impl Op<'_, '_> {
 
     /// Refuses to grow the tables while too few servers have disk space. See `room.rs`.
     pub(crate) fn needs_room(&self) -> Applied<()> {
-        match self.txn.get_raw(&crate::room::key())? {
+        match self.txn.get_raw(&crate::tables::mark::short_of_room())? {
             Some(_) if self.given.is_none() => Err(NamespaceError::NoSpace.into()),
             _ => Ok(()),
         }

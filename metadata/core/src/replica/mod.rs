@@ -199,6 +199,11 @@ impl<M: Machine> Replica<M> {
         (leader != 0 && self.halted.is_none()).then_some(ServerId(leader))
     }
 
+    /// The leader, if it is known and is another server.
+    pub(crate) fn other_leader(&self) -> Option<ServerId> {
+        self.leader().filter(|leader| *leader != self.config.id)
+    }
+
     pub(crate) fn term(&self) -> Term {
         Term(self.node.raft.term)
     }

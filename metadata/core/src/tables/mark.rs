@@ -138,6 +138,11 @@ pub(crate) fn volume_and_inode(key: &[u8]) -> (VolumeId, InodeId) {
     (VolumeId(number_at(key, 1)), InodeId(number_at(key, 2)))
 }
 
+/// The key of the row that exists while space is short.
+pub(crate) fn short_of_room() -> Vec<u8> {
+    vec![SHORT_OF_ROOM]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

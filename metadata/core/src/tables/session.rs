@@ -112,6 +112,12 @@ pub(crate) fn ended_floor() -> Vec<u8> {
     vec![ENDED_FLOOR]
 }
 
+/// The generation of `newer` if it supersedes `older` as a later generation of the same instance.
+pub(crate) fn superseding(newer: &ClientRecord, older: &ClientRecord) -> Option<holdfast_types::InstanceGeneration> {
+    let same = !newer.instance.is_empty() && newer.instance == older.instance;
+    (same && newer.instance_generation > older.instance_generation).then_some(newer.instance_generation)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

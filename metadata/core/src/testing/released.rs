@@ -199,7 +199,7 @@ fn namespace_rows(lines: &mut Lines) {
     lines.raw("opened", &[&mark::opened(SESSION, VOLUME, INODE), &mark::opened_at(time(1))]);
     lines.raw("orphan", &[&mark::orphan(VOLUME, INODE), mark::MAY_BE_NAMED]);
     lines.raw("bound", &[&mark::bound(SESSION, VOLUME, INODE), &mark::writer(SessionId(11))]);
-    lines.raw("short-of-room", &[&crate::room::key()]);
+    lines.raw("short-of-room", &[&crate::tables::mark::short_of_room()]);
     lines.row("purge", purge::purge(VOLUME, INODE, GENERATION), purge::PurgeRow { end: 11 });
     lines.row("trim", purge::trim(VOLUME, INODE), purge::TrimRow { generation: GENERATION, from: 11, to: 12 });
     let row = lock::LockRow { start: 11, exclusive: true, pid: 77, since: time(2) };

@@ -221,7 +221,7 @@ fn a_forgotten_vote_is_not_cast_again() {
     world.roll_back(voter, snapshot);
     [a, voter].into_iter().for_each(|id| world.start(id));
     let is_history = |(_, _, message): &(u64, u64, PeerMessage)| matches!(message, PeerMessage::History(_));
-    world.step(voter, Input::Tick { wall: world.core(voter).stamp() });
+    world.step(voter, Input::Tick { wall: world.core(voter).clock.stamp() });
     world.deliver_while(|world| {
         world.messages.retain(is_history);
         true
@@ -372,7 +372,7 @@ fn old_copy_learns_the_membership_from_its_peers() {
         world.run(2);
         // Its election timeout passes first.
         for _ in 0..30 {
-            world.step(1, Input::Tick { wall: world.core(1).stamp() });
+            world.step(1, Input::Tick { wall: world.core(1).clock.stamp() });
         }
         assert!(!world.core(1).leads(VOLUMES) && !world.core(1).leads(ShardId::CLUSTER), "{before}, {trust:?}");
         world.until_caught_up(1);

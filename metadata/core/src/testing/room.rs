@@ -73,5 +73,5 @@ fn every_server_knows_a_new_pools_space() {
     world.storage.get_mut(&3).unwrap().alive = true;
     world.until("formed", |world| world.leader(ShardId::CLUSTER).is_some() && !world.map().views.is_empty());
     world.run(2);
-    assert!((1..=3).all(|id| world.core(id).pool_share() > 0));
+    assert!((1..=3).all(|id| world.core(id).pool().share(1) > 0));
 }

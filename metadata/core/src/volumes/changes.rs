@@ -11,12 +11,13 @@
 //! * While one session caches a volume, nothing is looked up and nobody asked: another one is attached only after it has stopped, and what
 //!   was proposed before that is applied before.
 
+use super::context::VolumesContext;
 use super::leases::{Change, Place};
 use crate::api::{Effect, ticks};
 use crate::command::VolumesCommand;
-use crate::core::{MetadataCore, Waiter};
 use crate::machine::Output;
 use crate::ops::{find_inode, policy};
+use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::mark;
@@ -24,7 +25,7 @@ use crate::tables::session::{Phase, SessionRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
-use holdfast_types::{FileName, InjectedBug, InodeId, Instant, Sequence, SessionId, ShardId, Term, VolumeId};
+use holdfast_types::{FileName, InjectedBug, InodeId, Instant, Sequence, SessionId, Term, VolumeId};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::lease::Leased;
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -69,7 +70,7 @@ impl Delayed {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Proposes a mutation when nobody keeps what it changes.
     pub(super) fn change(&mut self, asked: Asked) {
         let new = Delayed { asked, change: None, awaited: BTreeMap::new(), called: self.now, delegated: None };
@@ -109,7 +110,7 @@ impl MetadataCore {
             if let Err(error) = self.concerns_measured(&delayed.asked) {
                 let key = (delayed.asked.session, delayed.asked.sequence);
                 for waiter in self.volumes_lead.mutations.remove(&key).unwrap_or_default() {
-                    self.refuse(waiter.asker, ShardId::VOLUMES, error.clone());
+                    self.refuse(waiter.asker, error.clone());
                 }
                 return None;
             }
@@ -395,7 +396,7 @@ impl MetadataCore {
         }
         for waiter in refused {
             let reason = "another host has not answered the recall of its lease".into();
-            self.refuse(waiter.asker, holdfast_types::ShardId::VOLUMES, MetadataError::Unavailable { reason });
+            self.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
     }
 

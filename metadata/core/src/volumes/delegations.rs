@@ -12,17 +12,18 @@
 //! * A listing goes without the attributes of such files: whoever lists a directory disturbs nobody who writes there.
 
 use super::changes::Asked;
+use super::context::VolumesContext;
 use super::lead::ReadFor;
 use super::leases::Place;
 use super::takeovers::Claim;
 use crate::api::{Effect, ticks};
 use crate::command::VolumesCommand;
-use crate::core::{MetadataCore, Waiter};
 use crate::machine::Output;
 use crate::ops::in_the_way_of_opening;
+use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, SessionId, ShardId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, SessionId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::BTreeMap;
@@ -88,7 +89,7 @@ impl Delegations {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Who has a file to itself.
     fn holder_of(&self, place: Place) -> Option<SessionId> {
         self.volumes.machine.delegated().get(&place).map(|(holder, _)| *holder)
@@ -192,7 +193,7 @@ impl MetadataCore {
     /// Tells the holder of a file that it is wanted. `needed`: by this session, which wants more than to look at it.
     fn want_back(&mut self, place: Place, needed: Option<SessionId>) {
         let Some(holder) = self.holder_of(place) else { return };
-        let (asked, begun, counters) = (self.ticks, self.now, &mut self.counters);
+        let (asked, begun, counters) = (self.ticks, self.now, &mut *self.counters);
         let wanted = self.volumes_lead.delegations.wanted.entry(place).or_insert_with(|| {
             counters.delegations_recalled += 1;
             Wanted { since: asked, begun, asked, needed: None, told: false }
@@ -249,7 +250,7 @@ impl MetadataCore {
 
     /// Files were opened, closed or returned: who waited for that goes on.
     pub(super) fn decide_returns(&mut self) {
-        let (delegated, out, now) = (self.volumes.machine.delegated(), &mut self.out, self.now);
+        let (delegated, out, now) = (self.volumes.machine.delegated(), &mut *self.out, self.now);
         self.volumes_lead.delegations.wanted.retain(|place, wanted| {
             let there = delegated.contains_key(place);
             if !there {
@@ -276,7 +277,7 @@ impl MetadataCore {
             }
             if read.waiter.is_due(self.now) {
                 let reason = "another host has not returned its write delegation for this file yet".into();
-                self.refuse(read.waiter.asker, ShardId::VOLUMES, MetadataError::Unavailable { reason });
+                self.refuse(read.waiter.asker, MetadataError::Unavailable { reason });
             } else if self.published(read.place).is_some() {
                 self.volumes_read(ReadFor::Query(read.waiter, read.session, read.query));
             } else {

@@ -1,8 +1,8 @@
 //! Reports to administrators which sessions have an inode open, leased or locked, and which are waiting. Combines the
 //! replicated tables with the leader's in-memory state.
 
+use super::context::VolumesContext;
 use crate::api::TICK;
-use crate::core::MetadataCore;
 use crate::error::Applied;
 use crate::ops::{find_inode, policy};
 use crate::tables::entry::{self, EntryRow};
@@ -28,7 +28,7 @@ fn milliseconds(ticks: u64) -> u32 {
     u32::try_from(u128::from(ticks) * TICK.as_millis()).unwrap_or(u32::MAX)
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// The holders of the inode at `path`.
     pub(super) fn holders(&self, volume: VolumeId, path: &[FileName]) -> Result<Vec<Holders>, MetadataError> {
         self.look(|txn| {

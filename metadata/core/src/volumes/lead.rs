@@ -3,6 +3,7 @@
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
 use super::changes::{Asked, Delayed};
+use super::context::VolumesContext;
 use super::delegations::{Delegations, Told};
 use super::leases::{Change, Leases};
 use super::locks::LockWaits;
@@ -12,15 +13,15 @@ use super::reply_cache::live;
 use super::takeovers::{FENCED, Takeovers};
 use super::waiting::{Leaving, Superseded, Waiting};
 use crate::command::{Command, VolumesCommand};
-use crate::core::{Asker, MetadataCore, Waiter};
 use crate::error::{Applied, Fail};
 use crate::replica::{Event, Outcome, Token, describe};
+use crate::replies::{Asker, Waiter};
 use crate::tables::session::EndedFloorRow;
 use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{InjectedBug, InodeId, Instant, Sequence, SessionId, ShardId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, Instant, Sequence, SessionId, VolumeId};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome as Output, Query};
@@ -28,8 +29,6 @@ use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-
-const SHARD: ShardId = ShardId::VOLUMES;
 
 /// What a proposed command is for.
 #[derive(Debug)]
@@ -124,7 +123,7 @@ impl VolumesLead {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     pub(crate) fn volumes_request(&mut self, waiter: Waiter, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, aside, .. } = envelope;
         if matches!(request, Request::InspectInodes { .. } | Request::ListHolders { .. } | Request::ListLocks { .. }) {
@@ -138,7 +137,7 @@ impl MetadataCore {
         }
         if session == SessionId::NONE || session == SessionId::SERVICE {
             let reason = "a request to a volume needs a session".into();
-            return self.refuse(waiter.asker, SHARD, MetadataError::Invalid { reason });
+            return self.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
         self.heard_session(session);
         match request {
@@ -149,7 +148,7 @@ impl MetadataCore {
                         // This shard follows shard 0 through its own log, a moment later.
                         error = MetadataError::Unavailable { reason: "the feature level is rising; try again".into() };
                     }
-                    return self.refuse(waiter.asker, SHARD, error);
+                    return self.refuse(waiter.asker, error);
                 }
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
                 self.mutate(waiter, Asked { session, sequence, command, aside });
@@ -187,7 +186,7 @@ impl MetadataCore {
         if session > self.cluster.machine.settings.session_newest {
             // A future session must not be ended before it begins.
             let reason = format!("session {session} is not known here yet; try again");
-            return self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
+            return self.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         self.request_end(session, None, self.now);
         let command = VolumesCommand::End { sessions: vec![(session, FENCED.into())] };
@@ -197,7 +196,7 @@ impl MetadataCore {
     fn raise_generation(&mut self, waiter: Waiter, by: Superseded) {
         if by.instance.is_empty() || by.instance.len() > NAME_BYTES_MAX {
             let reason = format!("the instance name must be 1 to {NAME_BYTES_MAX} bytes long");
-            return self.refuse(waiter.asker, SHARD, MetadataError::Invalid { reason });
+            return self.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
         for session in self.lesser_than(&by) {
             self.request_end(session, None, self.now);
@@ -210,7 +209,7 @@ impl MetadataCore {
     fn mutate(&mut self, waiter: Waiter, asked: Asked) {
         if asked.sequence.0 == 0 {
             let reason = "a mutation needs a sequence number".into();
-            return self.refuse(waiter.asker, SHARD, MetadataError::Invalid { reason });
+            return self.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
         let key = (asked.session, asked.sequence);
         let is_under_way = self.volumes_lead.mutations.contains_key(&key);
@@ -236,16 +235,16 @@ impl MetadataCore {
 
     /// Injected bug: answers with the predicted result.
     fn answer_too_early(&mut self, key: (SessionId, Sequence), command: &VolumesCommand) {
-        if let Some(output) = self.volumes.foresee(&Command::Volumes(command.clone()), &mut self.counters) {
+        if let Some(output) = self.volumes.foresee(&Command::Volumes(command.clone()), self.counters) {
             for waiter in self.volumes_lead.mutations.get(&key).cloned().unwrap_or_default() {
-                self.answer(waiter.asker, SHARD, Some(output.at), output.result.clone());
+                self.answer(waiter.asker, Some(output.at), output.result.clone());
             }
         }
     }
 
     /// Answers a read with `Done`.
     pub(super) fn answer_done(&mut self, waiter: Waiter) {
-        self.answer(waiter.asker, SHARD, None, Ok(Response::Outcome(Output::Done)));
+        self.answer(waiter.asker, None, Ok(Response::Outcome(Output::Done)));
     }
 
     pub(super) fn volumes_read(&mut self, read: ReadFor) {
@@ -351,7 +350,7 @@ impl MetadataCore {
                 }
                 for waiter in self.volumes_lead.mutations.remove(&(session, sequence)).unwrap_or_default() {
                     let kept = (leased.clone(), delegated);
-                    self.answer_leased(waiter.asker, SHARD, Some(output.at), output.result.clone(), kept);
+                    self.answer_leased(waiter.asker, Some(output.at), output.result.clone(), kept);
                 }
                 // The mutation may have released a reservation that another one waits for.
                 self.volumes_lead.cleaner.look |= !self.volumes_lead.held.is_empty();
@@ -362,13 +361,13 @@ impl MetadataCore {
             (Purpose::Mutation { session, sequence, change, .. }, Outcome::Lost | Outcome::Wait) => {
                 self.end_change(change.as_deref(), None);
                 for waiter in self.volumes_lead.mutations.remove(&(session, sequence)).unwrap_or_default() {
-                    self.refuse(waiter.asker, SHARD, lost());
+                    self.refuse(waiter.asker, lost());
                 }
             }
             (Purpose::Answer(asker), Outcome::Applied(output)) => {
-                self.answer(asker, SHARD, Some(output.at), output.result);
+                self.answer(asker, Some(output.at), output.result);
             }
-            (Purpose::Answer(asker), Outcome::Lost | Outcome::Wait) => self.refuse(asker, SHARD, lost()),
+            (Purpose::Answer(asker), Outcome::Lost | Outcome::Wait) => self.refuse(asker, lost()),
             (Purpose::Attach(session), outcome) => self.attach_proposed(session, outcome),
             (Purpose::End(leaving), Outcome::Applied(_)) => self.end_applied(leaving),
             (Purpose::Raise(waiter, by), Outcome::Applied(_)) => self.raise_applied(waiter, by),
@@ -379,7 +378,7 @@ impl MetadataCore {
                 Purpose::End(Leaving { waiter, .. }) | Purpose::Revive(waiter, ..) | Purpose::Raise(waiter, _),
                 Outcome::Lost | Outcome::Wait,
             ) => {
-                self.refuse(waiter.asker, SHARD, lost());
+                self.refuse(waiter.asker, lost());
             }
             (Purpose::Own(work), _) => {
                 self.volumes_lead.in_flight.remove(&work);
@@ -397,7 +396,7 @@ impl MetadataCore {
         };
         if !leads {
             let hint = self.volumes.leader();
-            return self.refuse(waiter.asker, SHARD, MetadataError::NotLeader { hint });
+            return self.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         match read {
             ReadFor::Query(_, _, query) => match self.query(session, &query) {
@@ -405,7 +404,7 @@ impl MetadataCore {
                     Told::All => self.answer_query(waiter, session, &query, Ok(response)),
                     Told::NotYet(file) => self.await_return(waiter, session, query, file),
                     Told::Published(since) => {
-                        self.answer_leased(waiter.asker, SHARD, None, Ok(response), (None, Some(since)));
+                        self.answer_leased(waiter.asker, None, Ok(response), (None, Some(since)));
                     }
                 },
                 Err(Fail::Refused(error) | Fail::Unkept(error)) => {
@@ -423,7 +422,7 @@ impl MetadataCore {
                 Err(fail @ Fail::Broken(_)) => {
                     let reason = describe(&fail);
                     self.volumes.halt(self.volumes.applied_index(), reason.clone());
-                    self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
+                    self.refuse(waiter.asker, MetadataError::Unavailable { reason });
                 }
             },
             ReadFor::Renewal { seen, wait, .. } => self.renewal(waiter, session, seen, wait),
@@ -438,7 +437,7 @@ impl MetadataCore {
                     }
                     _ => unreachable!("no other request is an inspection"),
                 };
-                self.answer(waiter.asker, SHARD, None, result);
+                self.answer(waiter.asker, None, result);
             }
         }
     }
@@ -451,7 +450,7 @@ impl MetadataCore {
         answer: Result<Response, MetadataError>,
     ) {
         let leased = self.lease_answer(session, query, &answer);
-        self.answer_leased(waiter.asker, SHARD, None, answer, (leased, None));
+        self.answer_leased(waiter.asker, None, answer, (leased, None));
     }
 
     fn query(&self, session: SessionId, query: &Query) -> Applied<Response> {
@@ -459,7 +458,7 @@ impl MetadataCore {
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
         let row = live(&txn, session)?;
         let pool = if *query == Query::StatVolume {
-            (self.pool_space(), self.pool_share())
+            (self.pool.space(), self.pool.share(self.volumes.machine.sessions().len()))
         } else {
             (PoolSpace::default(), 0)
         };
@@ -496,7 +495,7 @@ impl MetadataCore {
 
     fn volumes_deposed(&mut self) {
         let hint = self.volumes.leader();
-        let lead = std::mem::take(&mut self.volumes_lead);
+        let lead = std::mem::take(self.volumes_lead);
         let held = lead.held.iter().map(|held| (held.session, held.sequence));
         let delayed = lead.delayed.iter().map(|delayed| (delayed.asked.session, delayed.asked.sequence));
         let unproposed: BTreeSet<_> = held.chain(delayed).collect();
@@ -507,13 +506,13 @@ impl MetadataCore {
         let reads = reads.chain(lead.delegations.waiters());
         let waiters: Vec<Waiter> = held.chain(reads).chain(lead.waiting.waiters()).collect();
         for waiter in waiters {
-            self.refuse(waiter.asker, SHARD, MetadataError::NotLeader { hint });
+            self.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         // Commands and reads in flight each get their own completion event.
         self.volumes_lead.mutations = lead.mutations.into_iter().filter(|(key, _)| !unproposed.contains(key)).collect();
         self.volumes_lead.purposes = lead.purposes;
         self.volumes_lead.reads = lead.reads;
-        self.forget_forwards();
+        self.forwards.clear();
     }
 
     pub(crate) fn tick_volumes(&mut self) {
@@ -562,8 +561,11 @@ impl MetadataCore {
         }
     }
 
-    /// Advances session changes and chunk removal.
+    /// Follows shard 0's feature level, and advances session changes and chunk removal.
     pub(crate) fn drive_volumes(&mut self) {
+        if self.volumes.machine.level() < self.level() && self.volumes.is_ready_to_lead() {
+            self.propose_own(Work::Level, VolumesCommand::RaiseLevel { to: self.level() });
+        }
         if self.volumes_lead.since.is_none() || !self.volumes.is_ready_to_lead() {
             return;
         }

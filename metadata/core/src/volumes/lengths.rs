@@ -11,10 +11,10 @@
 //! * Only the holder of the volume lease leaves such files, so no other session is attached when they appear.
 
 use super::changes::Asked;
+use super::context::VolumesContext;
 use super::purge::groups_of;
 use crate::api::ticks;
 use crate::command::{Measured, VolumesCommand};
-use crate::core::MetadataCore;
 use crate::error::{Applied, Fail};
 use crate::ops::{Op, settle_bounds};
 use crate::tables::inode::{self, InodeRow};
@@ -77,7 +77,7 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
     Ok(())
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Whether any of a volume's files is in length recovery.
     pub(super) fn is_measuring(&self, volume: VolumeId) -> bool {
         let first = (volume, InodeId(0));

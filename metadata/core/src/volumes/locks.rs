@@ -5,17 +5,18 @@
 //! * A wait that would complete a cycle of owners, on any hosts, is refused as a deadlock. Whole-file locks are exempt,
 //!   as on Linux.
 
+use super::context::VolumesContext;
 use super::lead::ReadFor;
 use super::takeovers::Claim;
 use crate::api::ticks;
-use crate::core::{MetadataCore, Waiter};
 use crate::error::Applied;
 use crate::ops::lock::{Owner, first_conflict, owners_in_the_way};
+use crate::replies::Waiter;
 use crate::tables::lock::Place;
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InodeId, Instant, SessionId, ShardId, VolumeId};
+use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lock::{Lock, LockSpace, closes_circle};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{NamespaceError, Query};
@@ -80,7 +81,7 @@ impl LockWait {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Queues a conflicting lock request, unless waiting would deadlock.
     pub(super) fn await_lock(&mut self, waiter: Waiter, session: SessionId, inode: InodeId, lock: Lock) {
         let Some(volume) = self.volumes.machine.sessions().get(&session).map(|row| row.volume) else { return };
@@ -88,10 +89,10 @@ impl MetadataCore {
         self.forget_lock_waits();
         match self.would_wait_for_itself(&wait) {
             Ok(false) => self.volumes_lead.lock_waits.push(wait),
-            Ok(true) => self.refuse(waiter.asker, ShardId::VOLUMES, NamespaceError::Deadlock.into()),
+            Ok(true) => self.refuse(waiter.asker, NamespaceError::Deadlock.into()),
             Err(fail) => {
                 let reason = crate::replica::describe(&fail);
-                self.refuse(waiter.asker, ShardId::VOLUMES, MetadataError::Unavailable { reason });
+                self.refuse(waiter.asker, MetadataError::Unavailable { reason });
             }
         }
     }
@@ -180,10 +181,10 @@ impl MetadataCore {
         let LockWaits { waits, look_again } = std::mem::take(&mut self.volumes_lead.lock_waits);
         for wait in waits.into_values().flatten() {
             if let Err(error) = self.session_state(wait.session) {
-                self.refuse(wait.waiter.asker, ShardId::VOLUMES, error);
+                self.refuse(wait.waiter.asker, error);
             } else if wait.waiter.is_due(self.now) {
                 let reason = "another owner still holds the lock".into();
-                self.refuse(wait.waiter.asker, ShardId::VOLUMES, MetadataError::Unavailable { reason });
+                self.refuse(wait.waiter.asker, MetadataError::Unavailable { reason });
             } else {
                 self.volumes_lead.lock_waits.push(wait);
             }

@@ -8,6 +8,7 @@
 //! * A mutation takes effect once per `(session, sequence)`. Its first reply is kept until the session acknowledges it.
 
 mod changes;
+pub(crate) mod context;
 mod delegations;
 pub(crate) mod deletion;
 mod generations;
@@ -26,7 +27,6 @@ pub(crate) mod waiting;
 use crate::command::{Command, Trimmed, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
-use crate::room;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
@@ -211,11 +211,11 @@ impl Machine for Volumes {
                 Response::Done
             }
             VolumesCommand::Room { short: true } => {
-                txn.put_raw(room::key(), bytes::Bytes::new());
+                txn.put_raw(mark::short_of_room(), bytes::Bytes::new());
                 Response::Done
             }
             VolumesCommand::Room { short: false } => {
-                txn.remove(room::key());
+                txn.remove(mark::short_of_room());
                 Response::Done
             }
             VolumesCommand::Cleaned { purged, trimmed, measured } => {

@@ -8,16 +8,17 @@
 //!   costs the opener two round trips. A dead one is fenced when its session times out.
 //! * As with locks, a wait is a read and uses no sequence, however long it takes.
 
+use super::context::VolumesContext;
 use super::lead::ReadFor;
 use super::takeovers::Claim;
 use crate::api::ticks;
-use crate::core::{MetadataCore, Waiter};
 use crate::error::Applied;
 use crate::ops::{find_inode, in_the_way_of_opening, policy};
+use crate::replies::Waiter;
 use crate::tables::session::Phase;
 use crate::txn::Txn;
 use holdfast_store::Batch;
-use holdfast_types::{InodeId, Instant, SessionId, ShardId, VolumeId};
+use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +46,7 @@ impl OpenWait {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Queues a request whose open conflicts with other sessions.
     pub(super) fn await_open(
         &mut self,
@@ -125,7 +126,7 @@ impl MetadataCore {
         }
         self.volumes_lead.open_waits = kept;
         for waiter in refused {
-            self.refuse(waiter.asker, ShardId::VOLUMES, NamespaceError::Busy.into());
+            self.refuse(waiter.asker, NamespaceError::Busy.into());
         }
         for wait in free {
             let query = Query::AwaitOpen { inode: wait.inode, access: wait.access, waited_ms: 0 };
@@ -140,7 +141,7 @@ impl MetadataCore {
         }
         for wait in std::mem::take(&mut self.volumes_lead.open_waits) {
             if let Err(error) = self.session_state(wait.session) {
-                self.refuse(wait.waiter.asker, ShardId::VOLUMES, error);
+                self.refuse(wait.waiter.asker, error);
             } else if !self.is_open(wait.waiter.asker) {
                 // The caller has cancelled.
             } else if wait.waiter.is_due(self.now) {

@@ -13,12 +13,12 @@
 //! * No client waits for a purge. Purges are sent and reported in one burst per tick, so that one disk sync covers many
 //!   and foreground requests are not delayed. Clients wait for trims, so those are sent at once.
 
+use super::context::VolumesContext;
 use super::lead::{Held, Work};
 use super::lengths;
 use super::takeovers::Claim;
 use crate::api::{ChunkFailure, Effect, ticks};
 use crate::command::{Measured, Trimmed, VolumesCommand};
-use crate::core::MetadataCore;
 use crate::ops::{in_the_way, reserve_waits};
 use crate::tables::Key;
 use crate::tables::inode::{self, InodeRow};
@@ -28,8 +28,7 @@ use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
-    ChunkIndex, ChunkKey, Generation, GroupId, InjectedBug, InodeId, Sequence, SessionId, ShardId, SnapshotNumber,
-    VolumeId,
+    ChunkIndex, ChunkKey, Generation, GroupId, InjectedBug, InodeId, Sequence, SessionId, SnapshotNumber, VolumeId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::MetadataError;
@@ -114,7 +113,7 @@ impl Cleaner {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Starts what can be started, and commits what is done.
     pub(super) fn drive_cleaning(&mut self) {
         if !std::mem::take(&mut self.volumes_lead.cleaner.look) {
@@ -367,7 +366,7 @@ impl MetadataCore {
         self.volumes_lead.held_reads = kept;
         for (waiter, ..) in due {
             let reason = "truncated data is still being removed".into();
-            self.refuse(waiter.asker, ShardId::VOLUMES, MetadataError::Unavailable { reason });
+            self.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let (late, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.volumes_lead.held)
             .into_iter()

@@ -10,7 +10,7 @@ use crate::tables::entry::COOKIE_FIRST;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::lock;
 use crate::tables::mark;
-use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, Told};
+use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, Told, superseding};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, number_at};
 use crate::txn::Txn;
@@ -80,12 +80,6 @@ pub(super) fn attach(
         generations::raise(txn, context, record.id, &client.instance, client.instance_generation)?;
     }
     attached(txn, context, session, &row)
-}
-
-/// The generation of `newer` if it supersedes `older` as a later generation of the same instance.
-pub(crate) fn superseding(newer: &ClientRecord, older: &ClientRecord) -> Option<holdfast_types::InstanceGeneration> {
-    let same = !newer.instance.is_empty() && newer.instance == older.instance;
-    (same && newer.instance_generation > older.instance_generation).then_some(newer.instance_generation)
 }
 
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {

@@ -4,8 +4,8 @@
 //!   memory, so a later leader reports the takeover without them.
 //! * Each takeover is reported once, by the server that leads when the last resource is released.
 
+use super::context::VolumesContext;
 use crate::api::{Effect, ticks};
-use crate::core::MetadataCore;
 use crate::report::{Cause, Report, Takeover};
 use crate::tables::session::Phase;
 use holdfast_types::{InstanceGeneration, Instant, SessionId, VolumeId};
@@ -67,7 +67,7 @@ pub(super) struct Takeovers {
     ending: BTreeMap<SessionId, Ending>,
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Records that a session's resources, or its end, are wanted. `by` is the requesting session, if any.
     pub(super) fn request_end(&mut self, session: SessionId, by: Option<SessionId>, since: Instant) {
         let seen = self.ticks;

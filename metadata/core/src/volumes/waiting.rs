@@ -13,21 +13,21 @@
 
 mod attaching;
 
+use super::context::VolumesContext;
 use super::generations;
 use super::lead::Work;
 use super::takeovers::{FENCED, WANTED};
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
-use crate::core::{MetadataCore, Waiter};
+use crate::replies::Waiter;
 use crate::tables::session::{Phase, SessionRow, Told};
 use attaching::Attaching;
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InjectedBug, InstanceGeneration, SessionId, ShardId, VolumeId};
+use holdfast_types::{InjectedBug, InstanceGeneration, SessionId, VolumeId};
 use holdfast_wire::metadata::{Event, MetadataError, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const SHARD: ShardId = ShardId::VOLUMES;
 /// A session that is parked for longer ends even if its resources are not wanted.
 const PARKED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a volume's only active session waits before the parked ones are ended. No other host has replaced the
@@ -114,7 +114,7 @@ impl Waiting {
     }
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     /// Records that a session is alive.
     pub(super) fn heard_session(&mut self, session: SessionId) {
         self.volumes_lead.waiting.heard.insert(session, self.ticks);
@@ -174,7 +174,7 @@ impl MetadataCore {
     /// Answers a renewal after leadership is confirmed: now if there are events, otherwise when one occurs.
     pub(super) fn renewal(&mut self, waiter: Waiter, session: SessionId, seen: u64, wait: bool) {
         if let Err(error) = self.session_state(session) {
-            return self.refuse(waiter.asker, SHARD, error);
+            return self.refuse(waiter.asker, error);
         }
         let Some(row) = self.volumes.machine.sessions().get(&session) else { return };
         let hold = wait && !self.is_sign_wanted(session) && !self.volumes_lead.leases.has_recalls(session);
@@ -189,7 +189,7 @@ impl MetadataCore {
     fn answer_renewal(&mut self, renewing: &Renewing) {
         let asker = renewing.waiter.asker;
         if let Err(error) = self.session_state(renewing.session) {
-            return self.refuse(asker, SHARD, error);
+            return self.refuse(asker, error);
         }
         let wanted = self.wanted_from(renewing.session);
         let Some(row) = self.volumes.machine.sessions().get(&renewing.session) else { return };
@@ -197,7 +197,7 @@ impl MetadataCore {
         let caching = row.caching && row.told != Told::Stop;
         let recalls = self.volumes_lead.leases.recalls_of(renewing.session);
         let response = Response::Renewed { events, recalls, wanted, caching, now: self.stamp() };
-        self.answer(asker, SHARD, None, Ok(response));
+        self.answer(asker, None, Ok(response));
     }
 
     /// Probes sessions for liveness by answering their pending renewals, so that they renew.
@@ -226,14 +226,14 @@ impl MetadataCore {
             .partition(|leaving| self.volumes.machine.sessions().contains_key(&leaving.session));
         self.volumes_lead.waiting.leaving = kept;
         for Leaving { waiter, .. } in done {
-            self.answer(waiter.asker, SHARD, None, Ok(Response::Done));
+            self.answer(waiter.asker, None, Ok(Response::Done));
         }
         let (kept, done): (Vec<_>, Vec<_>) = std::mem::take(&mut self.volumes_lead.waiting.raising)
             .into_iter()
             .partition(|(_, by)| self.volumes.machine.sessions().values().any(|row| by.is(row)));
         self.volumes_lead.waiting.raising = kept;
         for (waiter, _) in done {
-            self.answer(waiter.asker, SHARD, None, Ok(Response::Done));
+            self.answer(waiter.asker, None, Ok(Response::Done));
         }
     }
 
@@ -250,10 +250,10 @@ impl MetadataCore {
         for Leaving { waiter, forced, .. } in due {
             if forced {
                 let reason = "the session has ended, but its locks and open files are not released yet".into();
-                self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
+                self.refuse(waiter.asker, MetadataError::Unavailable { reason });
             } else {
                 // The end is committed, so any later leader completes the release.
-                self.answer(waiter.asker, SHARD, None, Ok(Response::Done));
+                self.answer(waiter.asker, None, Ok(Response::Done));
             }
         }
         let (due, kept): (Vec<_>, Vec<_>) =
@@ -263,7 +263,7 @@ impl MetadataCore {
             let reason =
                 "sessions of older generations are fenced, but not every storage node has acknowledged the fence yet"
                     .into();
-            self.refuse(waiter.asker, SHARD, MetadataError::Unavailable { reason });
+            self.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         self.tick_attaching();
         if self.ticks.is_multiple_of(LOOK_TICKS) && self.volumes.is_ready_to_lead() {

@@ -8,18 +8,17 @@
 //!
 //! `apply` checks again, so mutual exclusion does not depend on this module.
 
-use super::SHARD;
 use crate::api::ticks;
 use crate::command::VolumesCommand;
-use crate::core::{MetadataCore, Waiter};
 use crate::error::Fail;
 use crate::replica::Outcome;
-use crate::tables::session::{Phase, SessionRow, Told};
+use crate::replies::Waiter;
+use crate::tables::session::{Phase, SessionRow, Told, superseding};
 use crate::txn::Txn;
+use crate::volumes::context::VolumesContext;
 use crate::volumes::generations;
 use crate::volumes::lead::Work;
 use crate::volumes::lengths::PATIENCE_TICKS;
-use crate::volumes::sessions::superseding;
 use crate::volumes::takeovers::{WANTED, superseded};
 use holdfast_store::Batch;
 use holdfast_types::{Instant, SessionId, VolumeId};
@@ -46,7 +45,7 @@ pub(super) struct Attaching {
     pub(super) proposed: bool,
 }
 
-impl MetadataCore {
+impl VolumesContext<'_> {
     pub(in crate::volumes) fn attach_request(&mut self, waiter: Waiter, session: SessionId, command: VolumesCommand) {
         let VolumesCommand::Attach { volume, client, .. } = &command else { return };
         let (volume, client) = (volume.id, client.clone());
@@ -55,7 +54,7 @@ impl MetadataCore {
         self.volumes_lead.waiting.look = true;
         if let Some(before) = self.volumes_lead.waiting.attaching.insert(session, attaching) {
             let reason = "a newer attach request of the session replaced this one".into();
-            self.refuse(before.waiter.asker, SHARD, MetadataError::Unavailable { reason });
+            self.refuse(before.waiter.asker, MetadataError::Unavailable { reason });
         }
     }
 
@@ -67,7 +66,7 @@ impl MetadataCore {
                 self.volumes_lead.waiting.attaching.remove(&session);
                 // The session sent nothing while it waited. Mark it as heard, or a newcomer would find it silent.
                 self.volumes_lead.waiting.heard.insert(session, self.ticks);
-                self.answer(asker, SHARD, Some(output.at), output.result);
+                self.answer(asker, Some(output.at), output.result);
             }
             Outcome::Wait => {
                 attaching.proposed = false;
@@ -76,7 +75,7 @@ impl MetadataCore {
             Outcome::Lost => {
                 self.volumes_lead.waiting.attaching.remove(&session);
                 let reason = "leadership was lost before the session was attached".into();
-                self.refuse(asker, SHARD, MetadataError::Unavailable { reason });
+                self.refuse(asker, MetadataError::Unavailable { reason });
             }
         }
     }
@@ -97,7 +96,7 @@ impl MetadataCore {
         for session in late {
             if let Some(attaching) = self.volumes_lead.waiting.attaching.remove(&session) {
                 let reason = "another session has not released the volume lease yet".into();
-                self.refuse(attaching.waiter.asker, SHARD, MetadataError::Unavailable { reason });
+                self.refuse(attaching.waiter.asker, MetadataError::Unavailable { reason });
             }
         }
     }
@@ -125,7 +124,7 @@ impl MetadataCore {
             let asker = attaching.waiter.asker;
             self.volumes_lead.waiting.attaching.remove(&session);
             self.volumes_lead.waiting.to_end.insert(session, error.to_string());
-            return self.refuse(asker, SHARD, error);
+            return self.refuse(asker, error);
         }
         let may_stay =
             |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !self.is_session_silent(*other, row);

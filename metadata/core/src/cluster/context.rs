@@ -1,0 +1,47 @@
+//! Everything that shard 0's leader may use during one input, borrowed from the core.
+
+use super::Cluster;
+use crate::api::{Config, Counters, Effect};
+use crate::builds::Builds;
+use crate::clock::Clock;
+use crate::replica::{Replica, Token};
+use crate::replies::{self, Asker, Replies};
+use crate::tables::session::SessionRow;
+use crate::tables::volume::DroppedRow;
+use holdfast_types::{LogIndex, SessionId, VolumeId};
+use holdfast_wire::metadata::{MetadataError, Response};
+use std::collections::BTreeMap;
+
+/// The context of shard 0's leader.
+pub(crate) struct ClusterContext<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) builds: &'a Builds,
+    pub(crate) replica: &'a mut Replica<Cluster>,
+    /// The sessions in this server's replica of shard 1, which may be stale.
+    pub(crate) sessions: &'a BTreeMap<SessionId, SessionRow>,
+    /// The deleted volumes in that replica.
+    pub(crate) dropped: &'a BTreeMap<VolumeId, DroppedRow>,
+    pub(crate) clock: Clock,
+    pub(crate) tokens: &'a mut Token,
+    pub(crate) replies: &'a mut Replies,
+    pub(crate) counters: &'a mut Counters,
+    pub(crate) out: &'a mut Vec<Effect>,
+}
+
+impl ClusterContext<'_> {
+    /// A new token, which identifies a proposal or read until it completes.
+    pub(super) fn token(&mut self) -> Token {
+        *self.tokens += 1;
+        *self.tokens
+    }
+
+    /// Answers with an error, at the current applied index.
+    pub(super) fn refuse(&mut self, asker: Asker, error: MetadataError) {
+        self.replies.refuse(self.replica, asker, error, self.out);
+    }
+
+    /// Answers a request. `at` is the index at which the answer holds, by default the applied index.
+    pub(super) fn answer(&mut self, asker: Asker, at: Option<LogIndex>, result: Result<Response, MetadataError>) {
+        self.replies.send(asker, replies::answer(self.replica, at, result), self.out);
+    }
+}

@@ -1,0 +1,107 @@
+//! Requests that wait until every storage node refuses a session.
+
+use super::Cluster;
+use super::liveness::Liveness;
+use crate::api::ticks;
+use crate::replies::{Asker, Waiter};
+use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
+use holdfast_types::{InjectedBug, Instant, MapVersion, NodeId, SessionId};
+use holdfast_wire::metadata::MetadataError;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A request that waits until storage nodes enforce a session's fence.
+#[derive(Debug)]
+struct FenceWaiter {
+    waiter: Waiter,
+    session: SessionId,
+    /// A map version that includes the fence. `None` until the fence is committed.
+    version: Option<MapVersion>,
+}
+
+/// The waiting requests, in arrival order.
+#[derive(Debug, Default)]
+pub(super) struct Fences {
+    waiting: Vec<FenceWaiter>,
+}
+
+impl Fences {
+    /// The senders of all waiting requests.
+    pub(super) fn askers(&self) -> impl ExactSizeIterator<Item = Asker> + '_ {
+        self.waiting.iter().map(|fence| fence.waiter.asker)
+    }
+
+    /// Queues a request. A retry replaces the earlier request.
+    pub(super) fn add(&mut self, machine: &Cluster, waiter: Waiter, session: SessionId) -> Result<(), MetadataError> {
+        if session > machine.settings.session_newest {
+            return Err(MetadataError::Invalid { reason: format!("no session {session} was ever opened") });
+        }
+        self.waiting.retain(|fence| fence.waiter.asker != waiter.asker);
+        self.waiting.push(FenceWaiter { waiter, session, version: None });
+        Ok(())
+    }
+
+    /// Notes which fences are committed, and returns the sessions whose fence is not.
+    pub(super) fn uncommitted(&mut self, machine: &Cluster) -> Vec<SessionId> {
+        let mut wanted = BTreeSet::new();
+        for fence in self.waiting.iter_mut().filter(|fence| fence.version.is_none()) {
+            if machine.live.contains_key(&fence.session) {
+                wanted.insert(fence.session);
+            } else {
+                // The session has already ended, so the current version includes its fence.
+                fence.version = Some(machine.version());
+            }
+        }
+        wanted.into_iter().collect()
+    }
+
+    /// Takes the requests whose fence the storage nodes enforce, each with a map version that includes it.
+    pub(super) fn take_enforced(&mut self, live: Liveness<'_>) -> Vec<(Asker, MapVersion)> {
+        let mut settled = BTreeMap::new();
+        let mut is_enforced = |version| *settled.entry(version).or_insert_with(|| is_settled(live, version));
+        let done = self.waiting.extract_if(.., |fence| fence.version.is_some_and(&mut is_enforced));
+        done.filter_map(|fence| Some((fence.waiter.asker, fence.version?))).collect()
+    }
+
+    /// Takes the requests that have reached their deadline, each with the reason.
+    pub(super) fn take_due(&mut self, live: Liveness<'_>, now: Instant) -> Vec<(Asker, String)> {
+        let due = self.waiting.extract_if(.., |fence| fence.waiter.is_due(now));
+        due.map(|fence| (fence.waiter.asker, unsettled(live, fence.version))).collect()
+    }
+}
+
+/// Whether all storage nodes refuse the sessions that ended at or before `version`.
+///
+/// That holds once every member of every view has acknowledged both `version` and its current view. A member that
+/// was removed meanwhile then has no peer left that would accept its operations.
+fn is_settled(live: Liveness<'_>, version: MapVersion) -> bool {
+    first_unsettled(live, version).is_none()
+}
+
+fn first_unsettled(live: Liveness<'_>, version: MapVersion) -> Option<NodeId> {
+    let machine = live.machine;
+    for row in machine.groups.iter() {
+        let needed =
+            if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { version.max(row.changed) };
+        for member in row.view.members() {
+            let heard = live.heard().get(&member.node);
+            if heard.is_some_and(|heard| heard.acknowledged >= needed) {
+                continue;
+            }
+            // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
+            let alone = machine.settings.min_in_sync == 1;
+            if alone && live.silent_for(member.node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
+                continue;
+            }
+            return Some(member.node);
+        }
+    }
+    None
+}
+
+fn unsettled(live: Liveness<'_>, version: Option<MapVersion>) -> String {
+    let node = version.and_then(|version| first_unsettled(live, version));
+    match node {
+        Some(node) => format!("storage node {node} has not acknowledged the fence yet"),
+        None => "the fence is not committed yet".into(),
+    }
+}

@@ -1,0 +1,167 @@
+//! Storage node liveness: the heartbeats that the leader has accepted, and the health that follows from them.
+//!
+//! Silence is counted in this server's ticks, starting no earlier than its leadership.
+
+use super::Cluster;
+use super::admission::{Admission, INCUMBENT_TICKS, Incumbent};
+use super::context::ClusterContext;
+use super::gone::{DiskIncarnation, Gone};
+use super::heard::{DiskHealth, Heard};
+use crate::api::{Config, ticks};
+use crate::clock::Clock;
+use holdfast_types::limits::NODE_TTL;
+use holdfast_types::{InjectedBug, Instant, MemberId, NodeId};
+use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::metadata::{Heartbeat, MetadataError};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a node must be up before it gets groups or regains primaries, so that a flapping node moves nothing.
+const STEADY_TICKS: u64 = ticks(Duration::from_secs(10));
+
+/// The leader's record of heartbeats.
+#[derive(Debug, Default)]
+pub(super) struct Heartbeats {
+    /// The tick at which this server became leader, or `None` if it does not lead.
+    since: Option<u64>,
+    heard: BTreeMap<NodeId, Heard>,
+    gone: Gone,
+    admission: Admission,
+}
+
+/// What a heartbeat has told the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Beat {
+    /// It may have been in flight when the process died, and is ignored.
+    Late,
+    /// The node is as before.
+    Same,
+    /// The node has changed in a way that may affect a view.
+    Changed,
+}
+
+impl Heartbeats {
+    /// Forgets all heartbeats when this server becomes leader.
+    pub(super) fn begin(&mut self, tick: u64) {
+        self.since = Some(tick);
+        self.heard.clear();
+    }
+
+    /// Each node's last heartbeat, or `None` if this server does not lead.
+    pub(super) fn if_leading(&self) -> Option<&BTreeMap<NodeId, Heard>> {
+        self.since.map(|_| &self.heard)
+    }
+
+    /// The nodes' health at the time of `clock`.
+    pub(super) fn at<'a>(&'a self, machine: &'a Cluster, config: &'a Config, clock: Clock) -> Liveness<'a> {
+        Liveness { heartbeats: self, machine, config, ticks: clock.ticks(), now: clock.now() }
+    }
+
+    /// Accepts a node's heartbeat, unless another process runs as that node.
+    pub(super) fn hear(
+        &mut self,
+        cx: &ClusterContext<'_>,
+        heartbeat: Heartbeat,
+        evidence: Option<NodeEvidence>,
+    ) -> Result<Beat, MetadataError> {
+        let (node, machine, tick) = (heartbeat.node, &cx.replica.machine, cx.clock.ticks());
+        if self.gone.is_late_word(node, heartbeat.disks.iter().map(|disk| (disk.id, disk.incarnation)), tick) {
+            return Ok(Beat::Late);
+        }
+        let record = machine.nodes.get(&node).map(|row| &row.record).filter(|record| record.alive);
+        let is_active = self.at(machine, cx.config, cx.clock).silent_for(node) <= INCUMBENT_TICKS;
+        let before = self.heard.get(&node);
+        self.admission.admit(&heartbeat, evidence.as_ref(), Incumbent::of(before, record, is_active), tick)?;
+        let heard = Heard::new(heartbeat, evidence, before, (tick, cx.clock.now()));
+        let changed = before.is_none_or(|old| heard.differs_from(old)) || record.is_none();
+        self.heard.insert(node, heard);
+        Ok(if changed { Beat::Changed } else { Beat::Same })
+    }
+
+    /// Handles a report that a node refuses connections. Returns whether the node is now believed dead.
+    pub(super) fn report_gone(
+        &mut self,
+        cx: &ClusterContext<'_>,
+        (node, incarnations): (NodeId, &[DiskIncarnation]),
+        reporter: NodeId,
+    ) -> bool {
+        let silent_for = self.at(&cx.replica.machine, cx.config, cx.clock).silent_for(node);
+        self.gone.report(&cx.replica.machine, (node, incarnations), reporter, (cx.clock.ticks(), silent_for))
+    }
+
+    /// Records that a node is about to stop.
+    pub(super) fn leave(&mut self, node: NodeId) {
+        if let Some(heard) = self.heard.get_mut(&node) {
+            heard.leaving = true;
+        }
+    }
+
+    /// Refuses a node that has seen a newer map than the leader.
+    pub(super) fn refuse_ahead(&mut self, heartbeat: &Heartbeat, tick: u64) -> MetadataError {
+        self.admission.refuse_ahead(heartbeat, tick)
+    }
+
+    /// The refused nodes.
+    pub(super) fn admission(&self) -> &Admission {
+        &self.admission
+    }
+}
+
+/// The pool at one moment: its replicated state, and the health of its nodes.
+#[derive(Clone, Copy)]
+pub(super) struct Liveness<'a> {
+    pub(super) machine: &'a Cluster,
+    pub(super) config: &'a Config,
+    pub(super) ticks: u64,
+    now: Instant,
+    heartbeats: &'a Heartbeats,
+}
+
+impl<'a> Liveness<'a> {
+    /// Each node's last heartbeat.
+    pub(super) fn heard(&self) -> &'a BTreeMap<NodeId, Heard> {
+        &self.heartbeats.heard
+    }
+
+    /// The tick at which this server became leader, or `None` if it does not lead.
+    pub(super) fn since(&self) -> Option<u64> {
+        self.heartbeats.since
+    }
+
+    /// Whether a node's peers have reported that its process has ended.
+    pub(super) fn is_reported_gone(&self, node: NodeId) -> bool {
+        self.heartbeats.gone.has(node)
+    }
+
+    /// The ticks since a node's last heartbeat, or since this server became leader.
+    pub(super) fn silent_for(&self, node: NodeId) -> u64 {
+        if self.config.bugs.has(InjectedBug::PauseCountedAsSilence)
+            && let Some(heard) = self.heard().get(&node)
+        {
+            return ticks(self.now.since(heard.at));
+        }
+        let since = self.since().unwrap_or(self.ticks);
+        let heard = self.heard().get(&node).map_or(since, |heard| heard.tick.max(since));
+        self.ticks - heard
+    }
+
+    pub(super) fn is_silent(&self, node: NodeId) -> bool {
+        self.silent_for(node) > ticks(NODE_TTL) || self.is_reported_gone(node)
+    }
+
+    /// Whether a node has been up long enough to receive groups or primaries.
+    pub(super) fn is_steady(&self, node: NodeId) -> bool {
+        let heard = self.heard().get(&node);
+        heard.is_some_and(|heard| !heard.leaving && self.ticks >= heard.incarnations_since + STEADY_TICKS)
+    }
+
+    pub(super) fn health(&self, member: MemberId) -> DiskHealth {
+        if self.is_silent(member.node) {
+            return DiskHealth::Gone;
+        }
+        let heard = self.heard().get(&member.node);
+        heard.map_or(DiskHealth::Unknown, |heard| {
+            heard.health(member, self.config.bugs.has(InjectedBug::OtherIncarnationAccepted))
+        })
+    }
+}

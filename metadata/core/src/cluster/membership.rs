@@ -1,0 +1,90 @@
+//! The part of shard 0's leader in changing the metadata servers: it checks that a change keeps a majority, and records
+//! founders, log incarnations and completed changes. See `servers.rs` for the states.
+
+use super::Cluster;
+use crate::api::Config;
+use crate::command::ClusterCommand;
+use crate::replica::Replica;
+use holdfast_types::ServerId;
+use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::metadata::MetadataError;
+use std::collections::BTreeMap;
+
+/// What the leader has learned about servers and may still have to record.
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    /// Log incarnations learned from peer messages.
+    incarnations: BTreeMap<ServerId, u64>,
+    /// Membership changes that shard 1's leader has reported as complete in its shard.
+    arrived: BTreeMap<ServerId, ServerPlace>,
+}
+
+impl Membership {
+    /// Remembers the incarnation in a server's message, if the server's row has none yet.
+    pub(super) fn learn(&mut self, machine: &Cluster, server: ServerId, incarnation: u64) {
+        if incarnation != 0 && machine.servers.get(&server).is_some_and(|row| row.incarnation == 0) {
+            self.incarnations.insert(server, incarnation);
+        }
+    }
+
+    /// Remembers that shard 1's membership matches a server's state.
+    pub(super) fn arrive(&mut self, server: ServerId, place: ServerPlace) {
+        self.arrived.insert(server, place);
+    }
+
+    /// The next command that records something about the servers.
+    pub(super) fn next_command(&mut self, config: &Config, cluster: &Replica<Cluster>) -> Option<ClusterCommand> {
+        let machine = &cluster.machine;
+        if config.incarnation != 0 && machine.incarnation_of(config.id) == 0 {
+            self.incarnations.insert(config.id, config.incarnation);
+        }
+        if machine.servers.is_empty() && !config.servers.is_empty() {
+            return Some(ClusterCommand::Found { servers: config.servers.clone() });
+        }
+        let unknown = |(id, _): &(&ServerId, &u64)| machine.servers.get(id).is_some_and(|row| row.incarnation == 0);
+        let incarnations: Vec<(ServerId, u64)> =
+            self.incarnations.iter().filter(unknown).map(|(id, incarnation)| (*id, *incarnation)).collect();
+        if !incarnations.is_empty() {
+            return Some(ClusterCommand::Incarnations { incarnations });
+        }
+        machine.wanted().into_iter().find_map(|goal| {
+            let server = goal.server();
+            let arrived = self.arrived.get(&server) == Some(&machine.place(server)?);
+            (arrived && cluster.is_as_wanted(goal)).then_some(ClusterCommand::ServerSettled { server })
+        })
+    }
+}
+
+/// Checks that removing a server leaves a reachable majority.
+pub(super) fn may_leave(cluster: &Replica<Cluster>, server: ServerId) -> Result<(), MetadataError> {
+    let voters: Vec<u64> = cluster.members().voters.into_iter().filter(|id| *id != server.0).collect();
+    let heard = cluster.voters_heard().into_iter().filter(|id| *id != server).count();
+    if !voters.is_empty() && heard * 2 <= voters.len() {
+        let reason = format!(
+            "only {heard} of the {} remaining servers are reachable, which is no majority. Start the others, \
+             or replace them first",
+            voters.len()
+        );
+        return Err(MetadataError::Invalid { reason });
+    }
+    Ok(())
+}
+
+/// Checks for a reachable majority after a replacement. The voter count is unchanged, and the newcomer counts.
+pub(super) fn may_replace(cluster: &Replica<Cluster>, old: ServerId) -> Result<(), MetadataError> {
+    let voters = cluster.members().voters.len();
+    let heard = cluster.voters_heard().into_iter().filter(|id| *id != old).count() + 1;
+    if heard * 2 <= voters {
+        let reason = format!(
+            "with the new server, only {heard} of {voters} would be reachable, which is no majority. Start \
+             the others first"
+        );
+        return Err(MetadataError::Invalid { reason });
+    }
+    Ok(())
+}
+
+/// Whether every reachable voter's incarnation is recorded. That is briefly false after a cluster forms.
+pub(super) fn are_servers_on_record(config: &Config, cluster: &Replica<Cluster>) -> bool {
+    config.incarnation == 0 || cluster.voters_heard().into_iter().all(|id| cluster.machine.incarnation_of(id) != 0)
+}

@@ -1,0 +1,121 @@
+//! Requests of shard 1's leader to shard 0's, which may be another server. Each is repeated until it succeeds.
+
+use crate::api::{Effect, ticks};
+use crate::cluster::Cluster;
+use crate::replica::Replica;
+use holdfast_types::{ServerId, SessionId, ShardId, Term};
+use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
+use holdfast_wire::peer::PeerMessage;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Ticks after which an unanswered request to the other shard is sent again.
+const FORWARD_AGAIN_TICKS: u64 = ticks(Duration::from_millis(500));
+
+/// What shard 1's leader asks shard 0's leader to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ShardRequest {
+    /// Fence a session on all storage nodes.
+    Fence(SessionId),
+    /// Record in the map that the sender leads shard 1 in this term.
+    Lead(Term),
+    /// Note that shard 1's membership now matches this server's recorded state.
+    Arrived(ServerId, ServerPlace),
+}
+
+impl ShardRequest {
+    /// Whether the two must not be in flight together.
+    fn duplicates(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::Arrived(server, _), Self::Arrived(other, _)) => server == other,
+            _ => self == other,
+        }
+    }
+
+    fn envelope(self) -> Envelope {
+        let request = match self {
+            Self::Fence(session) => Request::FenceSession { session },
+            Self::Lead(term) => Request::LeadVolumes { term },
+            Self::Arrived(server, place) => Request::ServerArrived { server, place },
+        };
+        Envelope::outside(ShardId::CLUSTER, request)
+    }
+}
+
+/// An unanswered request.
+struct Forward {
+    request: ShardRequest,
+    /// The tick of the last attempt.
+    sent: Option<u64>,
+}
+
+/// The unanswered requests to shard 0.
+pub(crate) struct Forwards {
+    me: ServerId,
+    waiting: BTreeMap<u64, Forward>,
+    next: u64,
+    /// Attempts addressed to this server, until the core delivers them.
+    local: VecDeque<(u64, Envelope)>,
+}
+
+impl Forwards {
+    pub(crate) fn new(me: ServerId, seed: u64) -> Self {
+        // Start at a random id, or a late reply to an earlier process could confirm another session's fence.
+        let next = holdfast_types::prng::mix(seed) >> 1;
+        Self { me, waiting: BTreeMap::new(), next, local: VecDeque::new() }
+    }
+
+    /// Sends a request, unless the same one is in flight.
+    pub(crate) fn ask(&mut self, request: ShardRequest, cluster: &Replica<Cluster>, tick: u64, out: &mut Vec<Effect>) {
+        if self.waiting.values().any(|forward| forward.request.duplicates(request)) {
+            return;
+        }
+        self.waiting.insert(self.next, Forward { request, sent: None });
+        self.next += 1;
+        self.send_due(cluster, tick, out);
+    }
+
+    /// Stops repeating all requests.
+    pub(crate) fn clear(&mut self) {
+        self.waiting.clear();
+    }
+
+    /// Sends the requests that are new or have had no answer for a while.
+    pub(crate) fn send_due(&mut self, cluster: &Replica<Cluster>, tick: u64, out: &mut Vec<Effect>) {
+        // If its replica of shard 0 has halted, this server learns of no leader, so it tries each voter in turn.
+        let leader = cluster.leader().or_else(|| {
+            let voters = cluster.halted().map(|_| cluster.members().voters)?;
+            let turn = (tick / FORWARD_AGAIN_TICKS) as usize % voters.len().max(1);
+            voters.get(turn).copied().map(ServerId).filter(|id| *id != self.me)
+        });
+        for (&id, forward) in &mut self.waiting {
+            if forward.sent.is_some_and(|sent| tick < sent + FORWARD_AGAIN_TICKS) {
+                continue;
+            }
+            forward.sent = Some(tick);
+            let envelope = forward.request.envelope();
+            match leader {
+                Some(to) if to == self.me => self.local.push_back((id, envelope)),
+                Some(to) => out.push(Effect::Send { to, message: PeerMessage::Forward { id, envelope } }),
+                None => {}
+            }
+        }
+    }
+
+    /// Takes the oldest attempt that is addressed to this server.
+    pub(crate) fn next_local(&mut self) -> Option<(u64, Envelope)> {
+        self.local.pop_front()
+    }
+
+    /// Handles an answer, and returns the request if it has succeeded. A failed request is sent again when it is due.
+    pub(crate) fn answered(&mut self, id: u64, answer: &Answer) -> Option<ShardRequest> {
+        match (self.waiting.get(&id)?.request, &answer.result) {
+            (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
+            | (ShardRequest::Lead(_) | ShardRequest::Arrived(..), Ok(Response::Done)) => {
+                self.waiting.remove(&id).map(|forward| forward.request)
+            }
+            _ => None,
+        }
+    }
+}
