@@ -1,12 +1,13 @@
-//! Metadata servers that wait for their peers before they vote: their lines in `admin status`, and `admin metadata
-//! proceed`.
+//! Metadata servers that wait for their peers before they vote: `admin metadata proceed`.
 
 use super::common::PROBE_TIMEOUT;
+use super::output::Output;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, Member};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::level::Level;
+use serde_json::json;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,7 @@ const PROCEED_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Returns the reason for each of these servers that is waiting.
-pub async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> Vec<String> {
+async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> Vec<String> {
     let mut reasons = Vec::new();
     for server in servers {
         // Release 0.1 never waits, and would log the request as a warning.
@@ -32,7 +33,7 @@ pub async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>)
 }
 
 /// Tells the waiting servers to continue without the lost ones.
-pub async fn proceed(cluster: &Cluster, without: &[u64]) -> Result<ExitCode> {
+pub async fn proceed(cluster: &Cluster, without: &[u64], output: Output) -> Result<ExitCode> {
     let lost: Vec<ServerId> = without.iter().copied().map(ServerId).collect();
     let (mut up, mut waiting) = (0, Vec::new());
     for server in cluster.servers() {
@@ -49,7 +50,10 @@ pub async fn proceed(cluster: &Cluster, without: &[u64]) -> Result<ExitCode> {
     }
     ensure!(up > 0, "no metadata server is reachable; start the remaining servers, then run this command again");
     if waiting.is_empty() {
-        println!("no metadata server is waiting; nothing was changed");
+        output.print(
+            &json!({ "proceeded": [], "without": without }),
+            "no metadata server is waiting; nothing was changed",
+        )?;
         return Ok(ExitCode::SUCCESS);
     }
     for server in waiting.iter().copied() {
@@ -64,9 +68,12 @@ pub async fn proceed(cluster: &Cluster, without: &[u64]) -> Result<ExitCode> {
         ensure!(Instant::now() < deadline, "a metadata server is still waiting: {reason}");
         tokio::time::sleep(POLL).await;
     }
-    println!("the metadata servers are no longer waiting");
+    let mut text = "the metadata servers are no longer waiting".to_owned();
     for id in without {
-        println!("when `admin status` shows a leader, run: holdfast admin metadata replace {id} NEW-ID HOST:PORT");
+        text += &format!(
+            "\nwhen `admin status` shows a leader, run: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+        );
     }
+    output.print(&json!({ "proceeded": waiting, "without": without }), text)?;
     Ok(ExitCode::SUCCESS)
 }

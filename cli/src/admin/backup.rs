@@ -7,7 +7,9 @@
 //! restore:  check that no metadata server runs ──▶ verify FILE ──▶ query storage nodes ──▶ write the data directory
 //! ```
 
+use super::clock::{date, now};
 use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status};
+use super::output::Output;
 use super::progress::Progress;
 use crate::args::MetadataCommand;
 use crate::error::format_chain;
@@ -18,13 +20,14 @@ use holdfast_metadata_server::backup::{Head, Totals, Writer};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::restore::Before;
 use holdfast_metadata_server::{format, restore};
-use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId, Term, Timestamp};
+use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode, HeldTable};
 use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -42,12 +45,19 @@ const BEHIND_PAUSE: Duration = Duration::from_millis(20);
 const ATTEMPTS: u32 = 5;
 
 /// Runs `backup` or `restore`, which can start without a leader. Returns `None` for any other command.
-pub async fn run(file: &ClusterFile, cluster: &Cluster, command: &MetadataCommand) -> Option<Result<ExitCode>> {
+pub async fn run(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: &MetadataCommand,
+    output: Output,
+) -> Option<Result<ExitCode>> {
     Some(match command {
-        MetadataCommand::Backup { file: to, unconfirmed } => backup(file, cluster, to, unconfirmed.map(ServerId)).await,
+        MetadataCommand::Backup { file: to, unconfirmed } => {
+            backup(file, cluster, to, unconfirmed.map(ServerId), output).await
+        }
         MetadataCommand::Restore { file: from, config, without_storage, accept_unknown } => {
             let lost = without_storage.iter().copied().map(NodeId).collect();
-            run_restore(file, cluster, (from, config), &lost, *accept_unknown).await
+            run_restore(file, cluster, (from, config), &lost, *accept_unknown, output).await
         }
         MetadataCommand::Add { .. }
         | MetadataCommand::Proceed { .. }
@@ -58,7 +68,14 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, command: &MetadataComman
 }
 
 /// Takes a backup from the first server that can provide one. Followers are tried first, as they have less load.
-async fn backup(file: &ClusterFile, cluster: &Cluster, to: &Path, unconfirmed: Option<ServerId>) -> Result<ExitCode> {
+async fn backup(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    to: &Path,
+    unconfirmed: Option<ServerId>,
+    output: Output,
+) -> Result<ExitCode> {
+    ensure!(!(output.json && to.as_os_str() == "-"), "the backup and --json cannot share standard output; name a file");
     ensure!(
         to.as_os_str() == "-" || !to.exists(),
         "cannot write the backup: {} exists; choose a new file name",
@@ -86,6 +103,7 @@ async fn backup(file: &ClusterFile, cluster: &Cluster, to: &Path, unconfirmed: O
                 release_snapshots(cluster, server, held[1].backup).await;
                 let totals = copied?;
                 eprintln!("{}", summary(&head, totals, to));
+                output.print(&facts(&head, totals, to), "")?;
                 return Ok(ExitCode::SUCCESS);
             }
             Err(error) => refusals.push(format!("metadata server {}: {}", server.0, format_chain(&error))),
@@ -268,6 +286,7 @@ async fn run_restore(
     (from, config): (&Path, &Path),
     lost: &BTreeSet<NodeId>,
     accept_unknown: bool,
+    output: Output,
 ) -> Result<ExitCode> {
     let at = config;
     let config = Config::read(config)?;
@@ -308,33 +327,51 @@ async fn run_restore(
     let outcome =
         restore::restore(&config, (from, &head), survey, plan, &mut |bytes| written.at(0, bytes >> 10, length))?;
     written.end();
-    println!("restored: {inodes} files and directories in {volumes} volumes, as of {}", date(head.created));
+    let first = format!("restored: {inodes} files and directories in {volumes} volumes, as of {}", date(head.created));
+    let result = json!({
+        "backup": facts(&head, totals, from),
+        "volumes": volumes,
+        "inodes": inodes,
+        "server": config.id,
+        "sessions_ended": outcome.sessions,
+        "groups_compared": outcome.compared.len(),
+        "groups_unknown": outcome.unknown.len(),
+    });
+    output.print(&result, format!("{first}\n{}", next_steps(&outcome, config.id, at).join("\n")))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What a restore has decided, and what the operator does next. `at` is the configuration of the server `id`.
+fn next_steps(outcome: &restore::Outcome, id: u64, at: &Path) -> Vec<String> {
+    let mut lines = Vec::new();
     match outcome.learned_from {
-        Some(node) => println!("group placement comes from the cluster map of storage node {}", node.0),
-        None => println!("group placement comes from the backup: no storage node has a newer cluster map"),
+        Some(node) => lines.push(format!("group placement comes from the cluster map of storage node {}", node.0)),
+        None => lines.push("group placement comes from the backup: no storage node has a newer cluster map".into()),
     }
     if !outcome.compared.is_empty() {
-        println!(
+        lines.push(format!(
             "{} of {} groups had unknown membership changes after the backup: each restarts from its most recently written replica, and the other replicas resync from it",
             outcome.compared.len(),
             outcome.groups
-        );
+        ));
     }
     if !outcome.unknown.is_empty() {
-        println!(
+        lines.push(format!(
             "in {} of these groups that replica may be incomplete: check with `holdfast admin fsck`",
             outcome.unknown.len()
-        );
+        ));
     }
-    println!("{} earlier sessions were ended: mount their volumes again", outcome.sessions);
-    println!(
+    lines.push(format!("{} earlier sessions were ended: mount their volumes again", outcome.sessions));
+    lines.push(format!(
         "metadata server {} is now the only metadata server; copy its directory to its host, then start it:",
-        config.id
+        id
+    ));
+    lines.push(format!("holdfast metadata --config {}", at.display()));
+    lines.push(
+        "then add each further server with an id that was never used: holdfast admin metadata add ID HOST:PORT".into(),
     );
-    println!("holdfast metadata --config {}", at.display());
-    println!("then add each further server with an id that was never used: holdfast admin metadata add ID HOST:PORT");
-    println!("then check for data written or removed after the backup: holdfast admin fsck");
-    Ok(ExitCode::SUCCESS)
+    lines.push("then check for data written or removed after the backup: holdfast admin fsck".into());
+    lines
 }
 
 /// Fails if one of the metadata servers is running, because its state is newer than any backup.
@@ -400,14 +437,14 @@ fn was_removed<'a>(node: NodeId, backup: MapVersion, maps: impl Iterator<Item = 
 }
 
 /// Reads and verifies a whole backup, and prints its summary.
-pub fn verify(from: &Path) -> Result<ExitCode> {
+pub fn verify(from: &Path, output: Output) -> Result<ExitCode> {
     let length = std::fs::metadata(from).map(|meta| meta.len() >> 10).unwrap_or(0);
     let progress = Progress::new("verifying, in KiB");
     let (head, survey, totals) = restore::survey(from, &mut |bytes| progress.at(0, bytes >> 10, length))?;
     progress.end();
     let (volumes, inodes) = survey.totals();
-    println!("{}", summary(&head, totals, from));
-    println!("whole: {inodes} files and directories in {volumes} volumes");
+    let text = format!("{}\nwhole: {inodes} files and directories in {volumes} volumes", summary(&head, totals, from));
+    output.print(&json!({ "backup": facts(&head, totals, from), "volumes": volumes, "inodes": inodes }), text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -427,16 +464,17 @@ fn summary(head: &Head, totals: Totals, at: &Path) -> String {
     )
 }
 
-fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_nanos(since.as_nanos() as i128)
-}
-
-/// Formats a time in UTC as RFC 3339, to the second.
-fn date(at: Timestamp) -> String {
-    let at = time::OffsetDateTime::from_unix_timestamp(at.seconds).unwrap_or(time::OffsetDateTime::UNIX_EPOCH);
-    let (year, month, day, (hour, minute, second)) = (at.year(), u8::from(at.month()), at.day(), at.to_hms());
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+/// The JSON form of a backup's summary.
+fn facts(head: &Head, totals: Totals, at: &Path) -> serde_json::Value {
+    json!({
+        "file": at.to_string_lossy(),
+        "cluster": head.cluster.to_string(),
+        "created": date(head.created),
+        "server": head.server,
+        "confirmed": head.confirmed,
+        "rows": totals.rows.iter().sum::<u64>(),
+        "bytes": totals.bytes,
+    })
 }
 
 #[cfg(test)]
@@ -465,15 +503,5 @@ mod tests {
         let removed = |maps: &[ClusterMap]| was_removed(NodeId(4), MapVersion(9), maps.iter());
         assert!(!removed(&[]) && !removed(&[map(0)]) && !removed(&[map(8), map(9)]));
         assert!(removed(&[map(8), map(10)]));
-    }
-
-    #[test]
-    fn dates_are_formatted_as_rfc_3339() {
-        let format_date = |seconds| date(Timestamp { seconds, nanos: 9 });
-        assert_eq!(format_date(0), "1970-01-01T00:00:00Z");
-        assert_eq!(format_date(951_782_399), "2000-02-28T23:59:59Z");
-        assert_eq!(format_date(951_782_400), "2000-02-29T00:00:00Z");
-        assert_eq!(format_date(1_795_761_287), "2026-11-27T06:34:47Z");
-        assert_eq!(format_date(-1), "1969-12-31T23:59:59Z");
     }
 }

@@ -2,14 +2,16 @@
 
 use super::compat;
 use anyhow::{Result, bail};
-use holdfast_client::{Cluster, RequestError};
+use holdfast_client::{Cluster, Member, RequestError};
 use holdfast_types::{MapVersion, ShardId, escape};
-use holdfast_wire::admin::ClusterStatus;
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 /// How long the cluster's leader may take to answer.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -58,6 +60,51 @@ pub async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
         Response::Volumes(volumes) => Ok(volumes),
         other => unexpected_response(&other),
     }
+}
+
+/// The answers of the metadata servers to a request of protocol level 2.
+#[derive(Default)]
+pub struct Answers {
+    pub answers: Vec<AdminAnswer>,
+    /// Whether a server runs release 0.1.0, which was not asked.
+    any_older: bool,
+}
+
+impl Answers {
+    /// The answers, or an error that says why there is none. `what` names what was asked for.
+    pub fn require(self, what: &str) -> Result<Vec<AdminAnswer>> {
+        match self.answers.first() {
+            Some(AdminAnswer::Refused(reason)) => bail!("cannot list the {what}: {reason}"),
+            Some(_) => Ok(self.answers),
+            None if self.any_older => bail!("metadata servers of release 0.1.0 keep no {what}; upgrade them first"),
+            None => bail!("no metadata server answers; see `holdfast admin status`"),
+        }
+    }
+}
+
+/// Asks all metadata servers concurrently. An answer that `is_final` ends the wait, and is the only one returned.
+pub async fn ask_all(cluster: &Cluster, request: AdminRequest, is_final: impl Fn(&AdminAnswer) -> bool) -> Answers {
+    let mut asked = JoinSet::new();
+    for id in cluster.servers() {
+        let (cluster, request) = (cluster.clone(), request.clone());
+        asked.spawn(async move {
+            match cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await {
+                Some(build) if build.speaks(Level::V2) => {
+                    (cluster.ask_server(id, request, SERVER_TIMEOUT).await, false)
+                }
+                build => (None, build.is_some()),
+            }
+        });
+    }
+    let mut all = Answers::default();
+    while let Some(Ok((answer, is_older))) = asked.join_next().await {
+        if answer.as_ref().is_some_and(&is_final) {
+            return Answers { answers: answer.into_iter().collect(), any_older: false };
+        }
+        all.answers.extend(answer);
+        all.any_older |= is_older;
+    }
+    all
 }
 
 /// Prints rows in aligned columns. The first row is the header. Cells may hold any name.

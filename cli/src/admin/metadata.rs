@@ -2,6 +2,7 @@
 
 use super::backup;
 use super::common::{LEADER_TIMEOUT, ask_status};
+use super::output::Output;
 use crate::args::MetadataCommand;
 use crate::setup::layout;
 use anyhow::{Context, Result, bail};
@@ -9,6 +10,7 @@ use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, ServerRecord};
 use holdfast_wire::metadata::Request;
+use serde_json::json;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,17 +27,25 @@ async fn records(cluster: &Cluster) -> Result<Vec<ServerRecord>> {
 }
 
 /// Runs a metadata subcommand other than `proceed` and `verify`. `path` is that of the cluster file.
-pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, command: MetadataCommand) -> Result<ExitCode> {
-    if let Some(done) = backup::run(file, cluster, &command).await {
+pub async fn run(
+    path: &Path,
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: MetadataCommand,
+    output: Output,
+) -> Result<ExitCode> {
+    if let Some(done) = backup::run(file, cluster, &command, output).await {
         return done;
     }
     let directory =
         std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf();
     update_local_files(&directory, (path, file), &records(cluster).await?)?;
     match command {
-        MetadataCommand::Add { id, address } => join(&directory, path, (file, cluster), (id, &address), None).await,
+        MetadataCommand::Add { id, address } => {
+            join(&directory, path, (file, cluster), (id, &address), None, output).await
+        }
         MetadataCommand::Replace { old, new, address } => {
-            join(&directory, path, (file, cluster), (new, &address), Some(old)).await
+            join(&directory, path, (file, cluster), (new, &address), Some(old), output).await
         }
         MetadataCommand::Remove { id } => {
             let request = Request::RemoveServer { server: ServerId(id) };
@@ -50,9 +60,10 @@ pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, command: Me
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
             update_local_files(&directory, (path, file), &records(cluster).await?)?;
-            println!(
+            let text = format!(
                 "metadata server {id} was removed permanently; its process exits, and you can delete its directory"
             );
+            output.print(&json!({ "id": id, "place": "gone" }), text)?;
             Ok(ExitCode::SUCCESS)
         }
         MetadataCommand::Proceed { .. }
@@ -85,6 +96,7 @@ async fn join(
     (file, cluster): (&ClusterFile, &Cluster),
     (id, address): (u64, &str),
     replaces: Option<u64>,
+    output: Output,
 ) -> Result<ExitCode> {
     let known = records(cluster).await?;
     if known.iter().any(|r| r.id.0 == id && !matches!(r.place, ServerPlace::Joining { .. })) {
@@ -102,13 +114,19 @@ async fn join(
     let mut servers: Vec<MetadataAddress> = here.metadata.into_iter().filter(|s| s.id != id).collect();
     servers.push(MetadataAddress { id, address: address.to_owned() });
     layout::rewrite(path, &servers)?;
-    println!("metadata server {id} can now join; copy its directory to its host, then start it:");
-    println!("holdfast metadata --config {}", config.display());
+    let config = config.display().to_string();
+    let mut text = format!(
+        "metadata server {id} can now join; copy its directory to its host, then start it:\nholdfast metadata --config {config}"
+    );
     if let Some(old) = replaces {
-        println!(
-            "server {old} is removed once server {id} votes; then run `admin metadata remove {old}` to update the local files"
+        text += &format!(
+            "\nserver {old} is removed once server {id} votes; then run `admin metadata remove {old}` to update the local files\n\
+             to cancel the replacement before then, run `admin metadata remove {id}`"
         );
-        println!("to cancel the replacement before then, run `admin metadata remove {id}`");
     }
+    output.print(
+        &json!({ "id": id, "address": address, "place": "joining", "config": config, "replaces": replaces }),
+        text,
+    )?;
     Ok(ExitCode::SUCCESS)
 }

@@ -2,11 +2,14 @@
 
 mod admission;
 mod backup;
+mod clock;
 mod common;
 mod compat;
+mod events;
 mod fsck;
 mod holders;
 mod metadata;
+mod output;
 mod progress;
 mod recover;
 mod scrub;
@@ -21,11 +24,12 @@ use crate::error::format_chain;
 use crate::setup::layout;
 use anyhow::{Context, Result};
 use holdfast_client::{Cluster, ClusterFile};
+use output::Output;
 use std::process::ExitCode;
 
 /// Runs an admin command. `status` and `fence` give exit status 1 a meaning of their own, so their errors exit with 2.
 pub async fn run(admin: Admin) -> Result<ExitCode> {
-    let errors_exit_with_2 = matches!(admin.command, AdminCommand::Status { .. } | AdminCommand::Fence { .. });
+    let errors_exit_with_2 = matches!(admin.command, AdminCommand::Status | AdminCommand::Fence { .. });
     match dispatch(admin).await {
         Err(error) if errors_exit_with_2 => {
             eprintln!("holdfast: {}", format_chain(&error));
@@ -36,26 +40,30 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
 }
 
 async fn dispatch(admin: Admin) -> Result<ExitCode> {
+    let (json, output) = (admin.json, Output { json: admin.json });
     if let AdminCommand::Metadata(MetadataCommand::Verify { file }) = &admin.command {
         // Needs only the file, not a cluster.
-        return backup::verify(file);
+        return backup::verify(file, output);
     }
     let path = admin.cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
     let mut file = ClusterFile::load(&path)?;
     layout::prefer_admin_certificate(&mut file);
     let cluster = Cluster::connect(&file)?;
     match admin.command {
-        AdminCommand::Status { json } => status::run(&file, &cluster, json).await,
-        AdminCommand::Fsck { json, quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,
-        AdminCommand::Scrub { json, now } => scrub::run(&cluster, json, now).await,
-        AdminCommand::Sessions { json, which } => sessions::list(&cluster, &which, json).await,
-        AdminCommand::Leases { path, json } => holders::of_path(&cluster, &path, json).await,
-        AdminCommand::Locks { volume, json } => holders::locks(&cluster, volume.as_deref(), json).await,
-        AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which).await,
-        AdminCommand::Volume(command) => volume::run(&cluster, command).await,
-        AdminCommand::Metadata(MetadataCommand::Proceed { without }) => admission::proceed(&cluster, &without).await,
-        AdminCommand::Metadata(command) => metadata::run(&path, &file, &cluster, command).await,
-        AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command).await,
-        AdminCommand::Upgrade(command) => upgrade::run(&cluster, command).await,
+        AdminCommand::Status => status::run(&file, &cluster, output).await,
+        AdminCommand::Events(options) => events::run(&cluster, options, output).await,
+        AdminCommand::Fsck { quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,
+        AdminCommand::Scrub { now } => scrub::run(&cluster, json, now).await,
+        AdminCommand::Sessions { which } => sessions::list(&cluster, &which, json).await,
+        AdminCommand::Leases { path } => holders::of_path(&cluster, &path, json).await,
+        AdminCommand::Locks { volume } => holders::locks(&cluster, volume.as_deref(), json).await,
+        AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, output).await,
+        AdminCommand::Volume(command) => volume::run(&cluster, command, output).await,
+        AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
+            admission::proceed(&cluster, &without, output).await
+        }
+        AdminCommand::Metadata(command) => metadata::run(&path, &file, &cluster, command, output).await,
+        AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,
+        AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, output).await,
     }
 }

@@ -1,9 +1,10 @@
 //! `holdfast admin scrub`: reports each group's last scrub, its findings, and the progress of a running scrub.
 
 use super::common::{SERVER_TIMEOUT, ask_map};
+use super::progress::Progress;
 use anyhow::Result;
 use holdfast_client::Cluster;
-use holdfast_types::{GroupId, NodeId};
+use holdfast_types::{GroupId, NodeId, readable};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, GroupScrub};
 use holdfast_wire::group::ScrubResult;
 use serde::Serialize;
@@ -13,8 +14,6 @@ use std::time::{Duration, Instant};
 
 /// Polling interval for the nodes' progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between progress lines.
-const PRINT_INTERVAL: Duration = Duration::from_secs(2);
 /// `--now` stops waiting after this many consecutive polls in which a primary did not answer.
 const MISSED_POLLS_MAX: u32 = 60;
 
@@ -85,7 +84,7 @@ async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<S
 
 /// Waits until every group has completed a scrub, and prints the progress.
 async fn wait(cluster: &Cluster, started: Instant) -> Result<()> {
-    let (mut printed, mut missed_polls) = (Instant::now(), 0);
+    let (progress, mut missed_polls) = (Progress::new("scrub, groups"), 0);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (scrubs, _, groups) = ask(cluster, &AdminRequest::ScrubStatus).await?;
@@ -97,18 +96,13 @@ async fn wait(cluster: &Cluster, started: Instant) -> Result<()> {
         let counted = done.iter().filter_map(|(_, scrub)| scrub.last.map(|(_, result)| result));
         let in_progress = scrubs.values().filter_map(|(_, scrub)| scrub.running);
         let total = counted.chain(in_progress).fold(ScrubResult::default(), sum);
-        if printed.elapsed() > PRINT_INTERVAL || done.len() == groups {
-            printed = Instant::now();
-            eprintln!(
-                "scrub: {} of {groups} groups, {} MiB read, {} bad blocks, {} repaired",
-                done.len(),
-                total.bytes >> 20,
-                total.bad,
-                total.repaired
-            );
-        }
+        let found = format!("{} MiB read, {} bad blocks, {} repaired", total.bytes >> 20, total.bad, total.repaired);
+        progress.describe(found.clone(), None);
+        progress.at(0, done.len() as u64, groups as u64);
         missed_polls = if scrubs.len() == groups { 0 } else { missed_polls + 1 };
         if done.len() == groups || missed_polls > MISSED_POLLS_MAX {
+            drop(progress);
+            eprintln!("scrub: {} of {groups} groups, {found}", done.len());
             return Ok(());
         }
     }
@@ -151,9 +145,9 @@ impl Report {
     fn print_text(&self) {
         for group in &self.groups {
             let ScrubResult { chunks, bytes, bad, repaired, different, equalized } = group.result;
-            let when = group.ended_ago_seconds.map_or("never".into(), |ago| format!("{} ago", format_seconds(ago)));
+            let when = group.ended_ago_seconds.map_or("never".into(), |ago| format!("{} ago", readable::seconds(ago)));
             let next =
-                if group.running { "now".into() } else { format!("in {}", format_seconds(group.due_in_seconds)) };
+                if group.running { "now".into() } else { format!("in {}", readable::seconds(group.due_in_seconds)) };
             println!(
                 "group {}: last {when}, next {next}; {chunks} chunks, {} MiB, {bad} bad blocks, {repaired} repaired, \
                  {different} differences, {equalized} settled",
@@ -173,16 +167,6 @@ impl Report {
     }
 }
 
-/// Formats seconds in a readable unit.
-fn format_seconds(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,9 +183,5 @@ mod tests {
         let healthy = Report::of([scrub(0, Some((9, ScrubResult::default())))].into(), Vec::new(), 1);
         assert!(healthy.clean);
         assert!(!Report::of([scrub(0, None)].into(), Vec::new(), 1).clean, "never scrubbed");
-        assert_eq!(
-            [format_seconds(3), format_seconds(200), format_seconds(8000), format_seconds(604_800)],
-            ["3 s", "3 min", "2 h", "7 days"]
-        );
     }
 }

@@ -1,6 +1,8 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
+use super::clock::now;
 use super::common::{ask_status, print_table, unexpected_response, volumes};
+use super::output::Output;
 use super::upgrade::mount_builds;
 use crate::args::SessionFilter;
 use crate::error::format_chain;
@@ -11,9 +13,10 @@ use holdfast_wire::admin::{ClusterStatus, SessionState, SessionStatus};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::upgrade::{MountBuild, TakeoverFailure};
 use serde::Serialize;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to evict an unresponsive node.
@@ -102,8 +105,7 @@ pub fn age(seconds: u64) -> String {
 
 /// Seconds since `then` by this host's clock, which may differ from the leader's.
 pub fn seconds_since(then: Timestamp) -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from((now.as_nanos() as i128 - then.as_nanos()) / 1_000_000_000).unwrap_or(0)
+    u64::try_from((now().as_nanos() - then.as_nanos()) / 1_000_000_000).unwrap_or(0)
 }
 
 /// Fetches the status with only the matching sessions, and the volume names.
@@ -147,7 +149,7 @@ pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Resul
 }
 
 /// Fences sessions concurrently.
-pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter) -> Result<ExitCode> {
+pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter, output: Output) -> Result<ExitCode> {
     let has_filter = which.volume.is_some() || which.host.is_some() || which.instance.is_some();
     if ids.is_empty() && !has_filter {
         bail!("no sessions selected; give session ids (see `holdfast admin sessions`), --volume, --host or --instance");
@@ -162,6 +164,7 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter) -> Res
     };
     if selected.is_empty() {
         eprintln!("nothing to fence: no open session matches (an ended session cannot resume)");
+        output.print(&json!([]), "")?;
         return Ok(ExitCode::from(1));
     }
     let started = Instant::now();
@@ -170,7 +173,7 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter) -> Res
         let cluster = cluster.clone();
         fences.spawn(async move { (session, status, fence_one(&cluster, session).await) });
     }
-    let mut code = ExitCode::SUCCESS;
+    let (mut code, mut results) = (ExitCode::SUCCESS, Vec::new());
     while let Some(done) = fences.join_next().await {
         let (session, status, fenced) = done?;
         let description = status.as_ref().map_or_else(
@@ -181,7 +184,12 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter) -> Res
                     .into_owned()
             },
         );
+        let (known, error) = (status.as_ref().map(|status| SessionReport::new(status, &names)), fenced.as_ref().err());
+        results.push(
+            json!({ "id": session, "fenced": error.is_none(), "error": error.map(format_chain), "session": known }),
+        );
         match fenced {
+            Ok(()) if output.json => {}
             Ok(()) => println!(
                 "fenced {description} in {} ms: the cluster refuses its writes and namespace changes",
                 started.elapsed().as_millis()
@@ -194,6 +202,7 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter) -> Res
             }
         }
     }
+    output.print(&results, "")?;
     Ok(code)
 }
 

@@ -1,52 +1,64 @@
 //! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `admin status`.
 
 use super::common::{LEADER_TIMEOUT, ask_status};
+use super::output::Output;
+use super::progress::Progress;
 use super::recover;
 use crate::args::StorageCommand;
 use crate::setup::layout;
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_types::{NodeId, ShardId};
-use holdfast_wire::admin::{RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
+use holdfast_metadata_server::health;
+use holdfast_types::{NodeId, ShardId, readable};
+use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
 use serde::Serialize;
+use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Polling interval for progress, which is printed at every `POLLS_PER_REPORT`th poll.
+/// Polling interval for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const POLLS_PER_REPORT: u32 = 10;
+/// `wait` ends after this many polls in a row without work, because the leader plans moves only once a second.
+const IDLE_POLLS: u32 = 4;
 
 /// Runs a storage subcommand.
-pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, command: StorageCommand) -> Result<ExitCode> {
+pub async fn run(
+    path: &Path,
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: StorageCommand,
+    output: Output,
+) -> Result<ExitCode> {
     let directory =
         std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf();
-    match command {
-        StorageCommand::List => {
-            let status = ask_status(cluster).await?;
-            for node in status.storage.iter().map(StorageReport::of) {
-                println!("{}", node.line());
-            }
-            if let Some(note) = RebuildReport::of(&status.rebuild).note() {
-                println!("{note}");
-            }
+    let placed = |id: u64, place: &str, text: String| (json!({ "id": id, "place": place }), text);
+    let (value, text) = match command {
+        StorageCommand::List => list(&ask_status(cluster).await?),
+        StorageCommand::Wait => {
+            let text = "every group has all its replicas, and no data is moving";
+            (list(&wait_until_rebuilt(cluster).await?).0, text.into())
         }
-        StorageCommand::Add { id, address } => {
-            prepare(&directory, (file, cluster), id, &address).await?;
-        }
+        StorageCommand::Add { id, address } => prepare(&directory, (file, cluster), id, &address).await?,
         StorageCommand::Drain { id, undo: true, .. } => {
             place(cluster, id, StoragePlace::In).await?;
-            println!("storage node {id} is back in use");
+            placed(id, "in", format!("storage node {id} is back in use"))
         }
         StorageCommand::Drain { id, wait, .. } => {
             place(cluster, id, StoragePlace::Draining).await?;
             if wait {
                 wait_until_drained(cluster, id).await?;
-                println!("storage node {id} is drained; `admin storage drain {id} --undo` puts it back in use");
+                let text =
+                    format!("storage node {id} is drained; `admin storage drain {id} --undo` puts it back in use");
+                placed(id, "drained", text)
             } else {
-                println!("storage node {id} is draining; `admin storage list` shows the progress");
+                placed(
+                    id,
+                    "draining",
+                    format!("storage node {id} is draining; `admin storage wait` shows the progress"),
+                )
             }
         }
         StorageCommand::Remove { id, wait } => {
@@ -58,26 +70,38 @@ pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, command: St
             }
             if ask_status(cluster).await?.storage_gone.contains(&NodeId(id)) {
                 layout::retire(&directory, "storage", id)?;
-                println!(
-                    "storage node {id} was removed permanently; you can stop its process and delete its directory"
-                );
+                let text = "was removed permanently; you can stop its process and delete its directory";
+                placed(id, "gone", format!("storage node {id} {text}"))
             } else {
-                println!("storage node {id} is draining and will then be removed; run this command again to check");
+                let text = "is draining and will then be removed; run this command again to check";
+                placed(id, "leaving", format!("storage node {id} {text}"))
             }
         }
         StorageCommand::Recover { accept_data_loss } => {
-            recover::run(cluster, if accept_data_loss { Risk::DataLoss } else { Risk::Unconfirmed }).await?;
+            recover::run(cluster, if accept_data_loss { Risk::DataLoss } else { Risk::Unconfirmed }, output).await?;
+            return Ok(ExitCode::SUCCESS);
         }
         StorageCommand::Replace { old, new, address } => {
-            prepare(&directory, (file, cluster), new, &address).await?;
+            let (mut value, text) = prepare(&directory, (file, cluster), new, &address).await?;
             place(cluster, old, StoragePlace::Leaving { successor: Some(NodeId(new)) }).await?;
-            println!(
-                "node {old} drains once node {new} has joined; then run `admin storage remove {old}` to update the local files"
+            value["replaces"] = old.into();
+            let text = format!(
+                "{text}\nnode {old} drains once node {new} has joined; then run `admin storage remove {old}` to update \
+                 the local files\nto cancel the replacement before then, run `admin storage drain {old} --undo`"
             );
-            println!("to cancel the replacement before then, run `admin storage drain {old} --undo`");
+            (value, text)
         }
-    }
+    };
+    output.print(&value, text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The nodes and the rebuild, as JSON and as text.
+fn list(status: &ClusterStatus) -> (Value, String) {
+    let nodes: Vec<StorageReport> = status.storage.iter().map(StorageReport::of).collect();
+    let lines: Vec<String> =
+        nodes.iter().map(StorageReport::line).chain(health::rebuild_summary(&status.rebuild)).collect();
+    (json!({ "storage": nodes, "rebuild": RebuildReport::of(&status.rebuild) }), lines.join("\n"))
 }
 
 async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
@@ -85,8 +109,13 @@ async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
     Ok(())
 }
 
-/// Writes a new node's directory and prints the command that starts it.
-async fn prepare(directory: &Path, (file, cluster): (&ClusterFile, &Cluster), id: u64, address: &str) -> Result<()> {
+/// Writes a new node's directory. Returns how to start the node, as JSON and as text.
+async fn prepare(
+    directory: &Path,
+    (file, cluster): (&ClusterFile, &Cluster),
+    id: u64,
+    address: &str,
+) -> Result<(Value, String)> {
     let known = ask_status(cluster).await?;
     if known.storage.iter().any(|node| node.id.0 == id) || known.storage_gone.contains(&NodeId(id)) || id == 0 {
         bail!("cannot add storage node {id}: the id is 0, or this cluster uses or has used it; choose a new one");
@@ -94,33 +123,79 @@ async fn prepare(directory: &Path, (file, cluster): (&ClusterFile, &Cluster), id
     if let Some(other) = known.storage.iter().find(|node| node.address == address) {
         bail!("cannot add storage node {id}: {address} is the address of storage node {}; choose another", other.id);
     }
-    let config = layout::add_storage(directory, file, id, address)?;
-    println!(
-        "storage node {id} can now join; copy its directory to its host, set its labels and disks in config.toml, then start it:"
+    let config = layout::add_storage(directory, file, id, address)?.display().to_string();
+    let text = format!(
+        "storage node {id} can now join; copy its directory to its host, set its labels and disks in config.toml, then \
+         start it:\nholdfast storage --config {config}"
     );
-    println!("holdfast storage --config {}", config.display());
-    Ok(())
+    Ok((json!({ "id": id, "address": address, "config": config }), text))
 }
 
-/// Waits until a node is empty, and prints the progress.
+/// Shows a count that falls to zero, with the leader's estimate of the time left.
+struct Countdown {
+    progress: Progress,
+    most: u64,
+}
+
+impl Countdown {
+    fn new(phase: &'static str) -> Self {
+        Self { progress: Progress::new(phase), most: 0 }
+    }
+
+    fn show(&mut self, left: u64, status: &ClusterStatus) {
+        let RebuildStatus { bytes_left, seconds_left, .. } = status.rebuild;
+        let down = status.storage.iter().find(|node| !node.alive && !node.given_up);
+        let detail = match down {
+            Some(node) => format!("storage node {} is down", node.id.0),
+            None => format!("{} to copy", readable::bytes(bytes_left)),
+        };
+        self.most = self.most.max(left);
+        self.progress.describe(detail, seconds_left.map(Duration::from_secs));
+        self.progress.at(0, self.most - left, self.most);
+    }
+}
+
+/// Waits until a node is empty, and shows the progress.
 async fn wait_until_drained(cluster: &Cluster, id: u64) -> Result<()> {
-    for poll in 0u32.. {
+    let mut countdown = Countdown::new("drain, groups");
+    loop {
         let status = ask_status(cluster).await?;
-        let Some(node) = status.storage.iter().find(|node| node.id.0 == id) else { return Ok(()) };
-        let leaves = matches!(node.place, StoragePlace::Leaving { .. });
+        let Some(node) = status.storage.iter().find(|node| node.id.0 == id) else { break };
         if node.place == StoragePlace::In {
             bail!("storage node {id} is back in use: another command cancelled the drain");
         }
-        if node.leaving_of == 0 && !leaves {
-            return Ok(());
+        if node.leaving_of == 0 && !matches!(node.place, StoragePlace::Leaving { .. }) {
+            break;
         }
-        if poll.is_multiple_of(POLLS_PER_REPORT) {
-            let rebuild = RebuildReport::of(&status.rebuild);
-            eprintln!("{} groups remain on the node; {}", node.leaving_of, rebuild.remaining());
+        countdown.show(node.leaving_of.into(), &status);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    countdown.progress.end();
+    Ok(())
+}
+
+/// Waits until no replica is missing or moving, and shows the progress. Returns the last status.
+async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatus> {
+    let (mut countdown, mut idle_polls) = (Countdown::new("rebuild, replicas"), 0);
+    loop {
+        let status = ask_status(cluster).await?;
+        if status.groups_total == 0 {
+            bail!("the pool is not formed yet; start the storage nodes first");
+        }
+        // A replica that catches up on its own disk is not part of the rebuild.
+        let left = status.rebuild.copies_left().max(status.groups_degraded.into());
+        idle_polls = if left == 0 { idle_polls + 1 } else { 0 };
+        if idle_polls == IDLE_POLLS {
+            if countdown.most > 0 {
+                countdown.progress.end();
+            }
+            return Ok(status);
+        }
+        if left > 0 {
+            countdown.show(left, &status);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// A storage node in `status --json`.
@@ -149,7 +224,8 @@ struct DiskReport {
     /// `up`, `slow` (compared with its peers) or `failed`.
     state: &'static str,
     capacity: u64,
-    free: u64,
+    /// `None` if the leader has not heard from the node.
+    free: Option<u64>,
     slow: Option<SlowReport>,
 }
 
@@ -175,24 +251,6 @@ impl SlowReport {
         let Slowness { takes_us, peers_us, out, on_probation, .. } = *slow;
         Self { what, takes_ms: takes_us / 1000, peers_ms: peers_us.div_ceil(1000), out, on_probation }
     }
-
-    /// A readable description.
-    fn describe(&self) -> String {
-        let Self { takes_ms, peers_ms, .. } = self;
-        let what = match self.what {
-            "reads" => "reads take",
-            "writes" => "writes take",
-            _ => "its node's replies take",
-        };
-        let done = if self.out {
-            "other disks lead its groups and bypass it where possible"
-        } else {
-            "other disks lead its groups"
-        };
-        let probation =
-            if self.on_probation { "; it is fast again and returns to normal use if it stays fast" } else { "" };
-        format!("{what} {takes_ms} ms, against {peers_ms} ms on its peers; {done}{probation}")
-    }
 }
 
 impl StorageReport {
@@ -206,7 +264,7 @@ impl StorageReport {
                 (false, false) => "up",
             },
             capacity: disk.capacity,
-            free: disk.free,
+            free: (node.pid != 0).then_some(disk.free),
             slow: disk.slow.as_ref().map(SlowReport::of),
         };
         Self {
@@ -233,100 +291,42 @@ impl StorageReport {
         }
     }
 
-    /// Why the node makes the cluster unhealthy. `None` if it is up, or all its groups are rebuilt elsewhere.
-    pub fn unhealthy_reason(&self) -> Option<String> {
-        let harmless = self.state == "up" || (self.state == "away" && self.home_of == 0 && self.leaving_of == 0);
-        (!harmless).then(|| format!("storage node {} ({}) is {}", self.id, self.address, self.state))
-    }
-
-    /// For each slow disk, the reason why it makes the cluster unhealthy.
-    pub fn disk_unhealthy_reasons(&self) -> Vec<String> {
-        let Self { id, address, .. } = self;
-        let slow = |disk: &DiskReport| {
-            let slow = disk.slow.as_ref().filter(|_| self.state == "up" && disk.state == "slow")?;
-            Some(format!("disk {} of storage node {id} ({address}) is slow: {}", disk.id, slow.describe()))
-        };
-        self.disks.iter().filter_map(slow).collect()
-    }
-
-    /// One note per failed disk. The operator should replace it; its data is rebuilt automatically.
-    pub fn disk_notes(&self) -> Vec<String> {
-        let failed = self.disks.iter().filter(|disk| disk.state == "failed");
-        failed
-            .map(|disk| format!("disk {} of storage node {} ({}) has failed", disk.id, self.id, self.address))
-            .collect()
-    }
-
-    /// A note on a node that is away, draining or leaving.
-    pub fn note(&self) -> Option<String> {
-        let Self { id, address, leaving_of, .. } = self;
-        match (self.state, self.place) {
-            ("away", "in") => Some(format!(
-                "storage node {id} ({address}) is down, and its data is on other nodes: restart it, or run `admin storage remove {id}`"
-            )),
-            (_, "draining") if *leaving_of == 0 => Some(format!("storage node {id} is drained: it holds no data")),
-            (_, "draining" | "leaving") => Some(format!("storage node {id} is draining: {leaving_of} groups are left")),
-            _ => None,
-        }
-    }
-
     /// The node's line in `admin status`.
     pub fn line(&self) -> String {
-        let (free, capacity) = self.disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.free, sum.1 + disk.capacity));
+        let free =
+            self.disks.iter().map(|disk| disk.free).sum::<Option<u64>>().map_or("unknown".into(), readable::bytes);
+        let capacity = readable::bytes(self.disks.iter().map(|disk| disk.capacity).sum());
+        let pid = if self.pid == 0 { "-".into() } else { self.pid.to_string() };
         let state = if self.place == "in" { self.state.to_owned() } else { format!("{}, {}", self.state, self.place) };
         let left = if self.leaving_of > 0 { format!(", {} to leave it", self.leaving_of) } else { String::new() };
         format!(
-            "  {:>3}  {:<22} pid {:<8} {state:<12} primary of {:>4}, in sync {:>4}, catching up {:>4}{left}; {} of {} GiB free",
-            self.id,
-            self.address,
-            self.pid,
-            self.primary_of,
-            self.in_sync_of,
-            self.syncing_of,
-            free >> 30,
-            capacity >> 30,
+            "  {:>3}  {:<22} pid {pid:<8} {state:<12} primary of {:>4}, in sync {:>4}, catching up {:>4}{left}; {free} of {capacity} free",
+            self.id, self.address, self.primary_of, self.in_sync_of, self.syncing_of,
         )
     }
 }
 
-/// Rebuild and rebalancing progress in `status --json`.
+/// Rebuild and rebalancing progress in `status --json`. By default, all is unknown.
 #[derive(Default, Serialize)]
 pub struct RebuildReport {
-    lost: u32,
-    draining: u32,
-    moving: u32,
-    under_way: u32,
-    bytes_left: u64,
+    lost: Option<u32>,
+    draining: Option<u32>,
+    moving: Option<u32>,
+    under_way: Option<u32>,
+    bytes_left: Option<u64>,
     seconds_left: Option<u64>,
 }
 
 impl RebuildReport {
     /// Converts the leader's rebuild status.
     pub fn of(status: &RebuildStatus) -> Self {
-        let RebuildStatus { lost, draining, moving, under_way, bytes_left, seconds_left } = *status;
-        Self { lost, draining, moving, under_way, bytes_left, seconds_left }
-    }
-
-    fn remaining(&self) -> String {
-        let time = match self.seconds_left {
-            None => "no time estimate yet".to_owned(),
-            Some(seconds) if seconds < 120 => format!("about {seconds} s"),
-            Some(seconds) if seconds < 7200 => format!("about {} min", seconds / 60),
-            Some(seconds) => format!("about {} h", seconds / 3600),
-        };
-        format!("about {} MiB left to copy, {time}", self.bytes_left >> 20)
-    }
-
-    /// A one-line summary, or `None` if no data is moving.
-    pub fn note(&self) -> Option<String> {
-        let Self { lost, draining, moving, under_way, .. } = self;
-        let all = lost + draining + moving + under_way;
-        (all > 0).then(|| {
-            format!(
-                "replicas to rebuild: {lost} lost, {draining} on draining nodes, {moving} for rebalancing; \
-                 {under_way} in progress; {}",
-                self.remaining()
-            )
-        })
+        Self {
+            lost: Some(status.lost),
+            draining: Some(status.draining),
+            moving: Some(status.moving),
+            under_way: Some(status.under_way),
+            bytes_left: Some(status.bytes_left),
+            seconds_left: status.seconds_left,
+        }
     }
 }

@@ -1,77 +1,168 @@
-//! `holdfast admin volume`: creates, lists, changes and deletes volumes.
+//! `holdfast admin volume`: creates, lists, describes, changes and deletes volumes.
 
-use super::common::{LEADER_TIMEOUT, unexpected_response, volumes};
+use super::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
+use super::output::Output;
+use super::sessions::SessionReport;
+use super::status::{FindingReport, finding_lines};
 use crate::args::{Limit, LimitArguments, VolumeCommand};
-use anyhow::{Result, bail};
+use anyhow::{Context, Result};
 use holdfast_client::Cluster;
 use holdfast_config::Size;
-use holdfast_types::{ShardId, escape};
+use holdfast_types::{ShardId, VolumeId, escape, readable};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::health::{Health, VolumeUse};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::process::ExitCode;
 
+/// A volume in JSON, documented in docs/monitoring.md. Fields may only be added.
+#[derive(Serialize)]
+pub struct VolumeReport {
+    pub id: u64,
+    pub name: String,
+    /// `None`: no limit.
+    pub bytes_limit: Option<u64>,
+    pub inodes_limit: Option<u64>,
+    pub open: String,
+    pub open_wait_seconds: u16,
+    /// `None`: unknown, as with servers of release 0.1.0.
+    pub bytes_used: Option<u64>,
+    pub inodes_used: Option<u64>,
+    pub sessions: Option<u32>,
+}
+
 /// Runs a volume subcommand.
-pub async fn run(cluster: &Cluster, command: VolumeCommand) -> Result<ExitCode> {
+pub async fn run(cluster: &Cluster, command: VolumeCommand, output: Output) -> Result<ExitCode> {
     let ask = async |request| cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await;
+    let change = async |request| match ask(request).await? {
+        Response::Volume(volume) if output.json => Ok(described(cluster, &volume).await),
+        Response::Volume(volume) => Ok(VolumeReport::new(&volume, None)),
+        other => unexpected_response(&other),
+    };
     match command {
         VolumeCommand::Create { name, limits, open } => {
             let limits = limits_after(Limits::default(), limits);
             let open = open.after(OpenPolicy::default());
-            let answer = ask(Request::CreateVolume { name, limits, open, labels: Labels::new() }).await?;
-            let Response::Volume(volume) = answer else { return unexpected_response(&answer) };
-            println!("created volume {}", escape::name(&volume.name));
+            let volume = change(Request::CreateVolume { name, limits, open, labels: Labels::new() }).await?;
+            output.print(&volume, format!("created volume {}", escape::name(&volume.name)))?;
         }
         VolumeCommand::Limit { name, limits } => {
-            let known = volumes(cluster).await?.into_iter().find(|volume| volume.name == name);
-            let Some(known) = known else {
-                bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`")
-            };
-            let limits = limits_after(known.limits(), limits);
-            let answer = ask(Request::LimitVolume { name, limits }).await?;
-            let Response::Volume(volume) = answer else { return unexpected_response(&answer) };
-            println!("{}", line(&volume));
+            let limits = limits_after(named(cluster, &name).await?.limits(), limits);
+            let volume = change(Request::LimitVolume { name, limits }).await?;
+            output.print(&volume, volume.settings())?;
         }
         VolumeCommand::Open { name, open } => {
-            let known = volumes(cluster).await?.into_iter().find(|volume| volume.name == name);
-            let Some(known) = known else {
-                bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`")
+            let open = open.after(named(cluster, &name).await?.open);
+            let volume = change(Request::SetOpenPolicy { name, open }).await?;
+            output.print(&volume, volume.settings())?;
+        }
+        VolumeCommand::List { long, usage } if usage || output.json || std::io::stdout().is_terminal() => {
+            print_usage(&list(cluster).await?, long, output)?;
+        }
+        // Scripts read these lines.
+        VolumeCommand::List { long, .. } => {
+            let line = |volume: &VolumeRecord| {
+                if long { VolumeReport::new(volume, None).settings() } else { escape::name(&volume.name).into_owned() }
             };
-            let answer = ask(Request::SetOpenPolicy { name, open: open.after(known.open) }).await?;
-            let Response::Volume(volume) = answer else { return unexpected_response(&answer) };
-            println!("{}", line(&volume));
+            output.print(&(), volumes(cluster).await?.iter().map(line).collect::<Vec<_>>().join("\n"))?;
         }
-        VolumeCommand::List { long } => {
-            for volume in volumes(cluster).await? {
-                println!("{}", if long { line(&volume) } else { escape::name(&volume.name).into_owned() });
-            }
-        }
+        VolumeCommand::Info { name } => info(cluster, &name, output).await?,
         VolumeCommand::Delete { name } => {
-            let answer = ask(Request::DeleteVolume { name, seen: None }).await?;
+            let answer = ask(Request::DeleteVolume { name: name.clone(), seen: None }).await?;
             let Response::Done = answer else { return unexpected_response(&answer) };
-            println!("deleted; its space is freed in the background");
+            output.print(&json!({ "name": name, "deleted": true }), "deleted; its space is freed in the background")?;
         }
-        VolumeCommand::Prune { node } => return prune(cluster, &node).await,
+        VolumeCommand::Prune { node } => return prune(cluster, &node, output).await,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Deletes the inline volumes that a node left behind, and prints the result for each.
-async fn prune(cluster: &Cluster, node: &str) -> Result<ExitCode> {
-    let pruned = holdfast_csi_driver::prune(cluster.clone(), node).await?;
-    if pruned.is_empty() {
-        println!("node {node} has no inline volumes");
+/// All volumes with their usage: the value of `volume list --json`.
+pub async fn list(cluster: &Cluster) -> Result<Vec<VolumeReport>> {
+    let records = volumes(cluster).await?;
+    let usage = usage(cluster, None).await;
+    Ok(records.iter().map(|record| VolumeReport::new(record, usage.get(&record.id))).collect())
+}
+
+async fn usage(cluster: &Cluster, name: Option<String>) -> BTreeMap<VolumeId, VolumeUse> {
+    let is_current = |answer: &AdminAnswer| matches!(answer, AdminAnswer::Usage { current: true, .. });
+    match ask_all(cluster, AdminRequest::Usage { name }, is_current).await.answers.pop() {
+        Some(AdminAnswer::Usage { volumes, .. }) => volumes.into_iter().map(|used| (used.record.id, used)).collect(),
+        Some(_) | None => BTreeMap::new(),
     }
-    let mut code = ExitCode::SUCCESS;
+}
+
+async fn named(cluster: &Cluster, name: &str) -> Result<VolumeRecord> {
+    let found = volumes(cluster).await?.into_iter().find(|volume| volume.name == name);
+    found.with_context(|| format!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`"))
+}
+
+async fn described(cluster: &Cluster, record: &VolumeRecord) -> VolumeReport {
+    VolumeReport::new(record, usage(cluster, Some(record.name.clone())).await.get(&record.id))
+}
+
+fn print_usage(volumes: &[VolumeReport], long: bool, output: Output) -> Result<()> {
+    if long || output.json {
+        let line = |volume: &VolumeReport| {
+            let (bytes, inodes) = (known(volume.bytes_used), known(volume.inodes_used));
+            format!("{} bytes_used={bytes} inodes_used={inodes}", volume.settings())
+        };
+        return output.print(&volumes, volumes.iter().map(line).collect::<Vec<_>>().join("\n"));
+    }
+    let row = |volume: &VolumeReport| [volume.name.clone(), volume.bytes(), volume.inodes(), known(volume.sessions)];
+    let head = ["NAME", "USED", "INODES", "MOUNTS"].map(str::to_owned);
+    print_table(&std::iter::once(head).chain(volumes.iter().map(row)).collect::<Vec<_>>());
+    Ok(())
+}
+
+async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
+    let record = named(cluster, name).await?;
+    let (volume, status) = tokio::join!(described(cluster, &record), ask_status_v2(cluster));
+    let (status, names) = (status?, [(record.id, record.name.clone())].into());
+    let sessions = status.status.sessions.iter().filter(|session| session.volume == record.id);
+    let mounts: Vec<SessionReport<'_>> = sessions.map(|session| SessionReport::new(session, &names)).collect();
+    let health: Option<Health> = status.extensions.get()?;
+    let findings: Option<Vec<FindingReport>> =
+        health.map(|health| health.affecting(name).cloned().map(FindingReport::of).collect());
+    let mut lines = vec![
+        format!("volume    {} (id {})", escape::name(name), volume.id),
+        format!("used      {}", volume.bytes()),
+        format!("inodes    {}", volume.inodes()),
+        format!("open      {}, waits {} s", volume.open, volume.open_wait_seconds),
+        format!("mounts    {}", mounts.len()),
+    ];
+    lines.extend(mounts.iter().map(|m| format!("  {} on {} pid {}: {}", m.mount_point, m.host, m.pid, m.state())));
+    lines.push(format!("findings  {}", known(findings.as_ref().map(Vec::len))));
+    lines.extend(findings.iter().flatten().flat_map(finding_lines));
+    let mut value = serde_json::to_value(&volume)?;
+    (value["mounts"], value["findings"]) = (json!(mounts), json!(findings));
+    output.print(&value, lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n"))
+}
+
+/// Deletes the inline volumes that a node left behind, and prints the result for each.
+async fn prune(cluster: &Cluster, node: &str, output: Output) -> Result<ExitCode> {
+    let pruned = holdfast_csi_driver::prune(cluster.clone(), node).await?;
+    let (mut code, mut results, mut lines) = (ExitCode::SUCCESS, Vec::new(), Vec::new());
+    if pruned.is_empty() {
+        lines.push(format!("node {} has no inline volumes", escape::name(node)));
+    }
     for (name, done) in pruned {
-        match done {
-            Ok(()) => println!("deleted {}", escape::name(&name)),
-            Err(reason) => {
-                eprintln!("holdfast: kept {}: {}", escape::name(&name), escape::line(&reason.to_string()));
+        let error = done.err().map(|reason| reason.to_string());
+        match &error {
+            None => lines.push(format!("deleted {}", escape::name(&name))),
+            Some(reason) => {
+                eprintln!("holdfast: kept {}: {}", escape::name(&name), escape::line(reason));
                 code = ExitCode::from(1);
             }
         }
+        results.push(json!({ "name": name, "deleted": error.is_none(), "error": error }));
     }
+    output.print(&results, lines.join("\n"))?;
     Ok(code)
 }
 
@@ -83,9 +174,44 @@ fn limits_after(before: Limits, given: LimitArguments) -> Limits {
     }
 }
 
-/// Formats a volume's name, limits and open policy as one line, for scripts.
-fn line(volume: &VolumeRecord) -> String {
-    let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
-    let (bytes, inodes, open) = (shown(volume.bytes_max), shown(volume.inodes_max), volume.open);
-    format!("{} bytes={bytes} inodes={inodes} open={} open_wait={}", escape::name(&volume.name), open.rule, open.wait)
+fn known(number: Option<impl ToString>) -> String {
+    number.map_or_else(|| "unknown".into(), |number| number.to_string())
+}
+
+/// A usage with its limit, such as `3 of 4 (75 %)`.
+fn share(used: Option<u64>, limit: Option<u64>, show: fn(u64) -> String) -> String {
+    let percent = used.zip(limit).and_then(|(used, limit)| (u128::from(used) * 100).checked_div(limit.into()));
+    let limit = limit.map(|limit| format!(" of {}", show(limit))).unwrap_or_default();
+    format!("{}{limit}{}", known(used.map(show)), percent.map(|percent| format!(" ({percent} %)")).unwrap_or_default())
+}
+
+impl VolumeReport {
+    fn new(record: &VolumeRecord, used: Option<&VolumeUse>) -> Self {
+        Self {
+            id: record.id.0,
+            name: record.name.clone(),
+            bytes_limit: record.bytes_max,
+            inodes_limit: record.inodes_max,
+            open: record.open.rule.to_string(),
+            open_wait_seconds: record.open.wait,
+            bytes_used: used.map(|used| used.bytes),
+            inodes_used: used.map(|used| used.inodes),
+            sessions: used.map(|used| used.sessions),
+        }
+    }
+
+    fn bytes(&self) -> String {
+        share(self.bytes_used, self.bytes_limit, readable::bytes)
+    }
+
+    fn inodes(&self) -> String {
+        share(self.inodes_used, self.inodes_limit, |inodes| inodes.to_string())
+    }
+
+    /// The name, limits and open policy as one line, for scripts.
+    fn settings(&self) -> String {
+        let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
+        let (name, bytes, inodes) = (escape::name(&self.name), shown(self.bytes_limit), shown(self.inodes_limit));
+        format!("{name} bytes={bytes} inodes={inodes} open={} open_wait={}", self.open, self.open_wait_seconds)
+    }
 }

@@ -10,6 +10,9 @@ pub struct Admin {
     /// The cluster's cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE", global = true)]
     pub cluster: Option<PathBuf>,
+    /// Print the result as JSON. Errors and progress go to standard error as text.
+    #[arg(long, global = true)]
+    pub json: bool,
     /// The command to run.
     #[command(subcommand)]
     pub command: AdminCommand,
@@ -19,18 +22,13 @@ pub struct Admin {
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
     /// Show the cluster's health. Exits with 0 if it is healthy, 1 if not, and 2 if it cannot be queried.
-    Status {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
-    },
+    Status,
+    /// List failures, recoveries, takeovers and administrative changes, oldest first. Works without a quorum.
+    Events(EventOptions),
     /// Check names, links, totals, chunks and replicas while the cluster is in use.
     ///
     /// Exits with 0 if all is clean, 1 if there are findings, and 2 if the check is incomplete.
     Fsck {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
         /// Compare only lengths and digests; do not read the data to verify its checksums.
         #[arg(long)]
         quick: bool,
@@ -39,18 +37,12 @@ pub enum AdminCommand {
     ///
     /// Exits with 0 if all is well, 1 if damage remains unrepaired, and 2 if a storage node is unreachable.
     Scrub {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
         /// Scrub all groups now, and wait until that has finished.
         #[arg(long)]
         now: bool,
     },
     /// List the sessions (one per mount) with their volume, host, mount point and state.
     Sessions {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
         #[command(flatten)]
         which: SessionFilter,
     },
@@ -58,18 +50,12 @@ pub enum AdminCommand {
     Leases {
         /// A path in a volume that is mounted on this host, or VOLUME:PATH for any volume.
         path: PathBuf,
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
     },
     /// List the flock(2) and fcntl(2) locks with their holders and waiters.
     Locks {
         /// Show only the locks in this volume.
         #[arg(long, value_name = "NAME")]
         volume: Option<String>,
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
     },
     /// End sessions immediately. On success, storage nodes refuse their writes and their leases and locks are free.
     ///
@@ -94,6 +80,17 @@ pub enum AdminCommand {
     Upgrade(UpgradeCommand),
 }
 
+/// The options of `holdfast admin events`.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct EventOptions {
+    /// Keep running, and print each new event. With --json, print one object per line.
+    #[arg(long, short)]
+    pub follow: bool,
+    /// Start with the last N events instead of all.
+    #[arg(long, value_name = "N")]
+    pub last: Option<usize>,
+}
+
 /// Selects the sessions that match all the given filters.
 #[derive(Clone, Debug, Default, Args)]
 pub struct SessionFilter {
@@ -113,6 +110,8 @@ pub struct SessionFilter {
 pub enum StorageCommand {
     /// List the storage nodes, their groups, the groups still to move off them, and the estimated time left.
     List,
+    /// Wait until every group has all its replicas and no data is moving, and show the progress.
+    Wait,
     /// Add a storage node, which then receives its share of the groups.
     ///
     /// Writes the node's directory beside cluster.toml and prints the command that starts it.
@@ -233,11 +232,7 @@ pub enum MetadataCommand {
 #[derive(Debug, Subcommand)]
 pub enum UpgradeCommand {
     /// Show the feature level, the build of each server and mount, and the next step.
-    Status {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
-    },
+    Status,
     /// Raise the feature level once every server is upgraded.
     ///
     /// Afterwards no server can go back to the previous release, but mounts of that release keep working. Exits with 1

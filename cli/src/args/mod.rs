@@ -7,7 +7,7 @@ mod mount;
 mod plugins;
 mod volume;
 
-pub use admin::{Admin, AdminCommand, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
+pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Up};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;

@@ -82,6 +82,14 @@ pub enum VolumeCommand {
         /// Also show each volume's limits (`none` for no limit) and open policy.
         #[arg(long)]
         long: bool,
+        /// Also show each volume's usage. This is the default on a terminal.
+        #[arg(long)]
+        usage: bool,
+    },
+    /// Show a volume's usage, limits, open policy, mounts and health.
+    Info {
+        /// Name of the volume.
+        name: String,
     },
     /// Delete a volume and everything in it.
     Delete {

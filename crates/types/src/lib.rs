@@ -9,6 +9,7 @@ pub mod injected;
 pub mod limits;
 pub mod name;
 pub mod prng;
+pub mod readable;
 pub mod size;
 pub mod time;
 pub mod version;

@@ -92,6 +92,20 @@ pub enum AdminRequest {
     },
     /// A storage node or a mount tells a metadata server which storage nodes it can reach. Answer: `Noted`.
     ReportPaths(crate::reach::PathReport),
+    /// What a metadata server finds wrong with itself, such as the lack of a quorum. Answer: `Findings`.
+    Findings,
+    /// The events that a metadata server knows. Answer: `Events`.
+    Events {
+        /// Leave out the recorded events up to this position.
+        after: u64,
+    },
+    /// The usage of volumes, from a metadata server's own tables. Answer: `Usage`.
+    Usage {
+        /// Only the volume with this name.
+        name: Option<String>,
+    },
+    /// A storage node that cannot start tells a metadata server why. Answer: `Noted`.
+    ReportDisks(crate::health::DiskReports),
 }
 
 /// Answers to [`AdminRequest`].
@@ -140,6 +154,17 @@ pub enum AdminAnswer {
     Admission {
         /// If not: what it waits for, and what the operator can do.
         waiting: Option<String>,
+    },
+    /// A metadata server's own findings.
+    Findings(Vec<crate::health::Finding>),
+    /// A metadata server's events.
+    Events(crate::events::EventPage),
+    /// The usage of volumes.
+    Usage {
+        /// The volumes, by id.
+        volumes: Vec<crate::health::VolumeUse>,
+        /// The server leads shard 1, so no other has newer figures.
+        current: bool,
     },
 }
 

@@ -24,6 +24,10 @@ pub mod tag {
     pub const DISK_FAULTS: u16 = 11;
     /// [`crate::upgrade::IgnoredSettings`]
     pub const IGNORED_SETTINGS: u16 = 70;
+    /// [`crate::health::Health`]
+    pub const HEALTH: u16 = 80;
+    /// [`crate::health::DiskReports`]
+    pub const DISK_REPORTS: u16 = 81;
 }
 
 /// A value that travels or is stored under a tag.

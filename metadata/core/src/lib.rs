@@ -26,6 +26,7 @@ mod error;
 mod forwards;
 pub mod fsck;
 mod handover;
+pub mod health;
 pub mod inspect;
 pub mod invariants;
 mod machine;

@@ -29,4 +29,5 @@ mod service;
 mod snapshots;
 
 pub use holdfast_journal::private::create_files_private;
+pub use holdfast_metadata_core::health;
 pub use run::{Error, Listening, run};

@@ -82,6 +82,10 @@ impl Service {
                 return in_the_background(respond, move || checks.files(after, limit));
             }
             AdminRequest::ServerStatus
+            | AdminRequest::Findings
+            | AdminRequest::Events { .. }
+            | AdminRequest::Usage { .. }
+            | AdminRequest::ReportDisks(_)
             | AdminRequest::ListChunks { .. }
             | AdminRequest::HeldMap
             | AdminRequest::ScrubStatus

@@ -109,6 +109,10 @@ impl Inspector {
             | AdminRequest::UpgradeStatus
             | AdminRequest::ReportMount(_)
             | AdminRequest::ReportPaths(_)
+            | AdminRequest::Findings
+            | AdminRequest::Events { .. }
+            | AdminRequest::Usage { .. }
+            | AdminRequest::ReportDisks(_)
             | AdminRequest::Admission
             | AdminRequest::Proceed { .. }
             | AdminRequest::CheckBegin

@@ -5,6 +5,7 @@ mod survey;
 pub use survey::{Survey, mount_builds};
 
 use crate::admin::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
+use crate::admin::output::Output;
 use crate::args::UpgradeCommand;
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, RequestError};
@@ -15,25 +16,29 @@ use std::process::ExitCode;
 use survey::Probe;
 
 /// Runs an upgrade subcommand.
-pub async fn run(cluster: &Cluster, command: UpgradeCommand) -> Result<ExitCode> {
+pub async fn run(cluster: &Cluster, command: UpgradeCommand, output: Output) -> Result<ExitCode> {
     let status = ask_status_v2(cluster).await?;
     let survey = Survey::take(cluster, &status, Probe::All).await;
     match command {
-        UpgradeCommand::Status { json: true } => println!("{}", serde_json::to_string_pretty(&survey)?),
-        UpgradeCommand::Status { json: false } => {
+        UpgradeCommand::Status if output.json => output.print(&survey, "")?,
+        UpgradeCommand::Status => {
             println!("feature level {}: {}", survey.feature_level, survey.next_step());
             print_table(&survey.table());
         }
-        UpgradeCommand::Finalize { yes } => finalize(cluster, &survey, yes).await?,
+        UpgradeCommand::Finalize { yes } => {
+            let text = finalize(cluster, &survey, yes).await?;
+            let level = survey.feature_level.max(survey.newest_level);
+            output.print(&serde_json::json!({ "feature_level": level, "changed": !survey.finalized }), text)?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<()> {
+/// Raises the feature level, and returns the result as text.
+async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<String> {
     let (from, to) = (survey.feature_level, survey.newest_level);
     if survey.finalized {
-        println!("the cluster is already at feature level {from}");
-        return Ok(());
+        return Ok(format!("the cluster is already at feature level {from}"));
     }
     if !survey.obstacles.is_empty() {
         bail!("cannot finalize: {}. Upgrade, start or remove these servers first", survey.obstacles.join(", "));
@@ -45,14 +50,11 @@ async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<()> {
     }
     // The leader checks the servers again and makes the final decision.
     match cluster.request(ShardId::CLUSTER, Request::RaiseLevel { to }, LEADER_TIMEOUT).await {
-        Ok(Response::Done) => println!("finalized: the cluster is at feature level {to}"),
-        Ok(other) => return unexpected_response(&other),
+        Ok(Response::Done) => Ok(format!("finalized: the cluster is at feature level {to}")),
+        Ok(other) => unexpected_response(&other),
         Err(RequestError::Refused(MetadataError::Invalid { reason })) => bail!("cannot finalize: {reason}"),
-        Err(error) => {
-            return Err(error).context("the upgrade may not be finalized; see `holdfast admin upgrade status`");
-        }
+        Err(error) => Err(error).context("the upgrade may not be finalized; see `holdfast admin upgrade status`"),
     }
-    Ok(())
 }
 
 fn confirm(consequence: &str) -> Result<()> {

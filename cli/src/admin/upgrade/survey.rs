@@ -2,9 +2,11 @@
 
 use crate::admin::common::PROBE_TIMEOUT;
 use holdfast_client::{Cluster, Member};
+use holdfast_metadata_server::health::Code;
 use holdfast_types::{ServerId, SessionId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, SessionStatus};
 use holdfast_wire::build::Build;
+use holdfast_wire::health::{CLUSTER, Finding};
 use holdfast_wire::level::Level;
 use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, TakeoverFailure};
 use serde::{Serialize, Serializer};
@@ -105,22 +107,29 @@ impl Survey {
     }
 
     /// Notices for `admin status`. None of them makes the cluster unhealthy.
-    pub fn notices(&self) -> Vec<String> {
+    pub fn notices(&self) -> Vec<Finding> {
+        let see = "See which process runs which build: holdfast admin upgrade status";
         let mut notices = Vec::new();
         if self.server_builds().len() > 1 {
-            notices.push("the servers run mixed builds; see `holdfast admin upgrade status`".into());
+            notices.push(Code::MixedBuilds.finding(CLUSTER, "the servers run mixed builds", see));
         }
         if self.server_builds().iter().any(|build| build.highest > self.feature_level) {
-            notices.push(format!("feature level {}: {}", self.feature_level, self.next_step()));
+            let summary = format!("feature level {}: the upgrade is not finalized", self.feature_level);
+            let action = match self.obstacles.as_slice() {
+                [] => "When no rollback is needed, run `holdfast admin upgrade finalize`".into(),
+                obstacles => format!("Upgrade or start these first: {}", obstacles.join(", ")),
+            };
+            notices.push(Code::UpgradeNotFinalized.finding(CLUSTER, summary, action));
         }
         let too_old = |server: &&Server| server.level.is_some_and(|level| level < self.feature_level);
         notices.extend(self.servers.iter().filter(too_old).map(|Server { role, id, build, .. }| {
-            format!("{role} server {id} runs {}, which is too old for the feature level: upgrade it", shown(*build))
+            let subject = format!("{role} server {id}");
+            let summary = format!("{subject} runs {}, which is too old for the feature level", shown(*build));
+            Code::MixedBuilds.finding(subject, summary, "Upgrade it.")
         }));
         if let older @ 1.. = self.older_mounts() {
-            notices.push(format!(
-                "{older} mount(s) run an older build than the servers; see `holdfast admin upgrade status`"
-            ));
+            let summary = format!("{older} mount(s) run an older build than the servers");
+            notices.push(Code::MixedBuilds.finding("mounts", summary, see));
         }
         notices
     }

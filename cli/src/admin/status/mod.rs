@@ -1,0 +1,119 @@
+//! `holdfast admin status`: collects the cluster's health and prints it as text or JSON.
+
+mod report;
+mod text;
+
+pub use report::{FindingReport, Report};
+pub use text::finding_lines;
+
+use super::common::{PROBE_TIMEOUT, ask_status_v2};
+use super::output::Output;
+use super::upgrade::Survey;
+use anyhow::Result;
+use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
+use holdfast_metadata_server::health::{self, Code, Observation, Probe};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
+use holdfast_wire::health::{Finding, Health};
+use holdfast_wire::level::Level;
+use holdfast_wire::upgrade::{ClusterStatusV2, IgnoredSettings};
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// How long to wait for a leader before the servers are asked whether there is one. An election takes up to a second.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(4);
+
+/// Prints the status. Exits with 0 if the cluster is healthy, 1 if not, and 2 if no leader answers.
+pub async fn run(file: &ClusterFile, cluster: &Cluster, output: Output) -> Result<ExitCode> {
+    let report = gather(file, cluster).await?;
+    output.print(&report, text::format(&report))?;
+    Ok(ExitCode::from(report.exit_status()))
+}
+
+/// Collects the value of `status --json`. A cluster without a leader is a report, not an error.
+pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
+    let voter =
+        |at: &MetadataAddress| ServerRecord { id: at.server(), address: at.address.clone(), place: ServerPlace::Voter };
+    let listed: Vec<ServerRecord> = file.metadata.iter().map(voter).collect();
+    let (error, probed) = tokio::select! {
+        answer = ask_status_v2(cluster) => match answer {
+            Ok(status) => return with_leader(cluster, status, listed).await,
+            Err(error @ RequestError::Unavailable { .. }) => (error.to_string(), probe_all(cluster, &listed).await),
+            Err(error) => return Err(error.into()),
+        },
+        probed = until_leaderless(cluster, &listed) => ("no metadata leader answered".into(), probed),
+    };
+    let (probes, own) = probed;
+    let findings = health::merge(own, health::of_probes(&probes, Some(&error)));
+    Ok(Report::without_leader(&probes, findings))
+}
+
+/// Ends only if no server in the list knows a leader, so that the caller need not wait for one any longer.
+async fn until_leaderless(cluster: &Cluster, listed: &[ServerRecord]) -> (Vec<Probe>, Vec<Finding>) {
+    loop {
+        tokio::time::sleep(ELECTION_PATIENCE).await;
+        let (probes, own) = probe_all(cluster, listed).await;
+        let mut answers = probes.iter().filter_map(|probe| probe.status.as_ref()?.shards.first());
+        if answers.all(|shard| shard.leader.is_none()) {
+            return (probes, own);
+        }
+    }
+}
+
+async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<ServerRecord>) -> Result<Report> {
+    // Prefer the leader's list, since the cluster file may be outdated.
+    let mut known = if status.status.metadata.is_empty() { listed } else { status.status.metadata.clone() };
+    known.retain(|server| server.place != ServerPlace::Gone);
+    cluster.learn(&known.iter().map(|server| (server.id, server.address.clone())).collect());
+    let ((probes, own), survey) = tokio::join!(probe_all(cluster, &known), Survey::brief(cluster, &status));
+    let mut health = match status.extensions.get::<Health>()? {
+        Some(health) => health,
+        None => {
+            let faults = status.extensions.get()?.unwrap_or_default();
+            let seen = Observation { faults, ..Observation::of_status(status.status.clone()) };
+            Health { findings: health::assess(&seen), ..Health::default() }
+        }
+    };
+    // The leader has answered, so a server without one is cut off, which the probes report.
+    let own = own.into_iter().filter(|finding| !Code::NoQuorum.matches(finding));
+    let seen_here = health::of_probes(&probes, None).into_iter().chain(own).chain(survey.notices()).collect();
+    health.findings = health::merge(health.findings, seen_here);
+    Ok(Report::new(&probes, &status.status, health, survey))
+}
+
+/// Asks the servers concurrently. Also returns what they find wrong with themselves.
+async fn probe_all(cluster: &Cluster, known: &[ServerRecord]) -> (Vec<Probe>, Vec<Finding>) {
+    let asked: JoinSet<_> = known.iter().map(|record| probe(cluster.clone(), record.clone())).collect();
+    let mut answers = asked.join_all().await;
+    answers.sort_by_key(|(probe, _)| probe.record.id);
+    let (probes, findings): (Vec<_>, Vec<_>) = answers.into_iter().unzip();
+    (probes, findings.concat())
+}
+
+async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) {
+    let id = record.id;
+    let ask = |request| cluster.ask_server(id, request, PROBE_TIMEOUT);
+    let (mut probe, mut findings) = (Probe { record, status: None, waiting: None }, Vec::new());
+    let Some(AdminAnswer::Server(status)) = ask(AdminRequest::ServerStatus).await else { return (probe, findings) };
+    probe.status = Some(status);
+    // Release 0.1.0 would log each of the other requests as a warning.
+    if !cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await.is_some_and(|build| build.speaks(Level::V2)) {
+        return (probe, findings);
+    }
+    let answers =
+        tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings), ask(AdminRequest::UpgradeStatus));
+    if let Some(AdminAnswer::Admission { waiting }) = answers.0 {
+        probe.waiting = waiting;
+    }
+    if let Some(AdminAnswer::Findings(own)) = answers.1 {
+        findings = own;
+    }
+    if let Some(AdminAnswer::Upgrade(server)) = answers.2
+        && let Ok(Some(IgnoredSettings { notices })) = server.extensions.get()
+    {
+        let subject = format!("metadata server {}", id.0);
+        let summary = format!("{subject}: {}", notices.join("; "));
+        findings.push(Code::SettingIgnored.finding(subject, summary, "Correct its config.toml, and restart it."));
+    }
+    (probe, findings)
+}

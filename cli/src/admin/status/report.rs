@@ -1,0 +1,186 @@
+//! The value of `status --json`, documented in docs/monitoring.md. Fields may only be added. An unknown number is null.
+
+use crate::admin::clock::date;
+use crate::admin::sessions::seconds_since;
+use crate::admin::storage::{RebuildReport, StorageReport};
+use crate::admin::upgrade::Survey;
+use holdfast_metadata_server::health::Probe;
+use holdfast_wire::admin::{ClusterStatus, ServerPlace, SessionStatus};
+use holdfast_wire::health::{Finding, GroupState, Health, Severity, State};
+use holdfast_wire::peer::PoolSpace;
+use serde::Serialize;
+
+/// The cluster's status.
+#[derive(Serialize)]
+pub struct Report {
+    pub healthy: bool,
+    pub state: State,
+    /// Worst first.
+    pub findings: Vec<FindingReport>,
+    /// The findings that make the cluster unhealthy, as text.
+    pub reasons: Vec<String>,
+    /// The other findings, as text.
+    pub notes: Vec<String>,
+    pub metadata: Vec<MetadataReport>,
+    pub storage: Vec<StorageReport>,
+    /// In bytes of file data.
+    pub pool: Option<PoolSpace>,
+    pub groups: GroupsReport,
+    /// Data that is moving between storage nodes.
+    pub rebuild: RebuildReport,
+    /// The number of sessions.
+    pub sessions: Option<usize>,
+    pub session_list: Vec<SessionReport>,
+    /// Builds and the feature level; `None` without a leader.
+    pub upgrade: Option<Survey>,
+}
+
+#[derive(Serialize)]
+pub struct FindingReport {
+    pub code: String,
+    pub subject: String,
+    pub severity: Severity,
+    pub summary: String,
+    pub effect: String,
+    pub action: String,
+    /// RFC 3339, in UTC.
+    pub since: Option<String>,
+    pub age_seconds: Option<u64>,
+}
+
+#[derive(Serialize)]
+pub struct MetadataReport {
+    pub id: u64,
+    pub address: String,
+    /// `voter`, `joining` or `leaving`.
+    pub place: &'static str,
+    pub pid: Option<u32>,
+    /// `up`, `halted` or `unreachable`.
+    pub state: &'static str,
+    /// `leader` or `follower`; `unknown` if the server is unreachable.
+    pub role: &'static str,
+    /// Shards that this server leads.
+    pub leads: Vec<usize>,
+}
+
+#[derive(Default, Serialize)]
+pub struct GroupsReport {
+    pub total: Option<u32>,
+    /// Includes the waiting groups.
+    pub degraded: Option<u32>,
+    pub waiting: Option<u32>,
+    /// One letter per group: `h` healthy, `m` moving, `r` rebuilding, `d` degraded, `b` blocked.
+    pub map: Option<String>,
+}
+
+#[derive(Serialize)]
+pub struct SessionReport {
+    pub id: u64,
+    pub volume: u64,
+    pub host: String,
+    pub pid: u32,
+    pub mount_point: String,
+}
+
+impl Report {
+    /// The status as the leader reports it.
+    pub(super) fn new(probes: &[Probe], status: &ClusterStatus, health: Health, survey: Survey) -> Self {
+        let letter = |state: &GroupState| match state {
+            GroupState::Healthy => 'h',
+            GroupState::Moving => 'm',
+            GroupState::Rebuilding => 'r',
+            GroupState::Degraded => 'd',
+            GroupState::Blocked => 'b',
+        };
+        Self {
+            storage: status.storage.iter().map(StorageReport::of).collect(),
+            pool: health.pool,
+            groups: GroupsReport {
+                total: Some(status.groups_total),
+                degraded: Some(status.groups_degraded),
+                waiting: Some(status.groups_waiting),
+                map: (!health.groups.is_empty()).then(|| health.groups.iter().map(letter).collect()),
+            },
+            rebuild: RebuildReport::of(&status.rebuild),
+            sessions: Some(status.sessions.len()),
+            session_list: status.sessions.iter().map(SessionReport::of).collect(),
+            upgrade: Some(survey),
+            ..Self::without_leader(probes, health.findings)
+        }
+    }
+
+    /// The status with everything unknown that only a leader knows.
+    pub(super) fn without_leader(probes: &[Probe], findings: Vec<Finding>) -> Self {
+        let state = State::of(&findings);
+        let is_blind = state == State::Unavailable && probes.iter().all(|probe| probe.status.is_none());
+        let texts = |unhealthy: bool| {
+            let some = findings.iter().filter(|finding| (finding.severity >= Severity::Degraded) == unhealthy);
+            some.map(|finding| format!("{}. {}", finding.summary, finding.action)).collect()
+        };
+        Self {
+            healthy: state == State::Healthy,
+            state: if is_blind { State::Unknown } else { state },
+            reasons: texts(true),
+            notes: texts(false),
+            findings: findings.into_iter().map(FindingReport::of).collect(),
+            metadata: probes.iter().map(MetadataReport::of).collect(),
+            storage: Vec::new(),
+            pool: None,
+            groups: GroupsReport::default(),
+            rebuild: RebuildReport::default(),
+            sessions: None,
+            session_list: Vec::new(),
+            upgrade: None,
+        }
+    }
+
+    pub(super) fn exit_status(&self) -> u8 {
+        if self.upgrade.is_none() { 2 } else { u8::from(!self.healthy) }
+    }
+}
+
+impl FindingReport {
+    /// Converts a finding.
+    pub fn of(finding: Finding) -> Self {
+        let Finding { code, subject, severity, summary, effect, action, since } = finding;
+        let (since, age_seconds) = (since.map(date), since.map(seconds_since));
+        Self { code, subject, severity, summary, effect, action, since, age_seconds }
+    }
+}
+
+impl MetadataReport {
+    fn of(Probe { record, status, .. }: &Probe) -> Self {
+        let leads: Vec<usize> =
+            status.iter().flat_map(|s| (0..s.shards.len()).filter(|at| s.shards[*at].leader == Some(s.id))).collect();
+        Self {
+            id: record.id.0,
+            address: record.address.clone(),
+            place: match record.place {
+                ServerPlace::Voter => "voter",
+                ServerPlace::Joining { .. } => "joining",
+                ServerPlace::Leaving => "leaving",
+                ServerPlace::Gone => "gone",
+            },
+            pid: status.as_ref().map(|status| status.pid),
+            state: match status {
+                None => "unreachable",
+                Some(status) if status.halted.is_some() => "halted",
+                Some(_) => "up",
+            },
+            // Shard 0 decides views, so its leader is the one that operators call "the leader".
+            role: match status {
+                None => "unknown",
+                Some(_) if leads.contains(&0) => "leader",
+                Some(_) => "follower",
+            },
+            leads,
+        }
+    }
+}
+
+impl SessionReport {
+    fn of(session: &SessionStatus) -> Self {
+        let (host, mount_point) = (session.host.clone(), session.mount_point.clone());
+        Self { id: session.id.0, volume: session.volume.0, host, pid: session.pid, mount_point }
+    }
+}

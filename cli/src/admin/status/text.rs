@@ -1,0 +1,80 @@
+//! The text of `admin status`.
+
+use super::report::{FindingReport, Report};
+use holdfast_types::{escape, readable};
+use holdfast_wire::health::Severity;
+use std::collections::BTreeMap;
+
+/// Findings shown per code, and sessions shown, so that the headline stays on the screen.
+const FINDINGS_SHOWN: usize = 5;
+const SESSIONS_SHOWN: usize = 20;
+
+/// Formats a report, without a final newline.
+pub(super) fn format(report: &Report) -> String {
+    let state: &str = report.state.into();
+    let mut lines = vec![if report.healthy { state.to_owned() } else { format!("NOT HEALTHY: {state}") }];
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for finding in &report.findings {
+        let count = counts.entry(&finding.code).or_default();
+        *count += 1;
+        if *count <= FINDINGS_SHOWN {
+            lines.extend(finding_lines(finding));
+        }
+    }
+    let hidden = counts.iter().filter(|(_, count)| **count > FINDINGS_SHOWN);
+    lines.extend(
+        hidden.map(|(code, count)| format!("  and {} more of {code}; --json lists them", count - FINDINGS_SHOWN)),
+    );
+    lines.push("metadata".into());
+    for server in &report.metadata {
+        let pid = server.pid.map_or("-".to_owned(), |pid| pid.to_string());
+        let (id, address, state, role) = (server.id, &server.address, server.state, server.role);
+        lines.push(format!("  {id:>3}  {address:<22} pid {pid:<8} {state:<12} {role}"));
+    }
+    lines.extend(
+        leader_lines(report).unwrap_or_else(|| {
+            ["storage", "pool", "groups", "sessions"].map(|part| format!("{part:<9} unknown")).into()
+        }),
+    );
+    lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// A notice takes one line. Anything worse also shows its start, its effect and the next step.
+pub fn finding_lines(finding: &FindingReport) -> Vec<String> {
+    let FindingReport { code, summary, effect, action, .. } = finding;
+    if finding.severity == Severity::Notice {
+        return vec![format!("  - {summary}. {action} [{code}]")];
+    }
+    let since = finding.since.as_ref().zip(finding.age_seconds);
+    let since = since.map_or("unknown".into(), |(time, age)| format!("{time} ({} ago)", readable::seconds(age)));
+    let first = if finding.severity == Severity::Warning { "- warning:" } else { "!" };
+    vec![
+        format!("  {first} {summary} [{code}]"),
+        format!("      since   {since}"),
+        format!("      effect  {effect}"),
+        format!("      next    {action}"),
+    ]
+}
+
+/// The lines for what only a leader knows.
+fn leader_lines(report: &Report) -> Option<Vec<String>> {
+    let (groups, sessions) = (&report.groups, report.sessions?);
+    let mut lines = vec!["storage".to_owned()];
+    lines.extend(report.storage.iter().map(|node| node.line()));
+    lines.push(report.pool.map_or("pool      unknown".into(), |pool| {
+        format!("pool      {} of {} available", readable::bytes(pool.available), readable::bytes(pool.total))
+    }));
+    lines.push(format!(
+        "groups    {} in all, {} degraded, {} waiting",
+        groups.total?, groups.degraded?, groups.waiting?
+    ));
+    lines.push(format!("version   {}", report.upgrade.as_ref()?.summary()));
+    lines.push(format!("sessions  {sessions}"));
+    for session in report.session_list.iter().take(SESSIONS_SHOWN) {
+        lines.push(format!("  {:>3}  {} on {} pid {}", session.id, session.mount_point, session.host, session.pid));
+    }
+    if sessions > SESSIONS_SHOWN {
+        lines.push(format!("  and {} more: holdfast admin sessions", sessions - SESSIONS_SHOWN));
+    }
+    Some(lines)
+}

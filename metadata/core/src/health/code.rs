@@ -1,0 +1,83 @@
+//! The catalogue of findings. Each code has a row in docs/runbooks.md and, unless it is a notice, an alert rule.
+
+use holdfast_wire::health::{Finding, Severity};
+
+macro_rules! codes {
+    ($($variant:ident $name:literal $severity:ident $effect:literal;)+) => {
+        /// A kind of finding.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Code {
+            $(#[doc = $effect] $variant,)+
+        }
+
+        impl Code {
+            /// Every code.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            /// The stable name.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)+ }
+            }
+
+            /// The usual severity. A finding may have a lower one.
+            pub const fn severity(self) -> Severity {
+                match self { $(Self::$variant => Severity::$severity,)+ }
+            }
+
+            const fn effect(self) -> &'static str {
+                match self { $(Self::$variant => $effect,)+ }
+            }
+        }
+    };
+}
+
+codes! {
+    NoQuorum "no_quorum" Unavailable "Mounts wait for every call that needs the metadata service, and new mounts wait.";
+    MetadataServerDown "metadata_server_down" Degraded "None while a majority of the metadata servers runs.";
+    MetadataServerHalted "metadata_server_halted" Degraded "None while a majority of the metadata servers works.";
+    MetadataServerWaiting "metadata_server_waiting" Degraded "The server does not count towards the quorum yet.";
+    NoSpareMetadataServer "no_spare_metadata_server" Degraded "If one more metadata server fails, all mounts wait.";
+    SingleMetadataServer "single_metadata_server" Notice "While that server is down, all mounts wait.";
+    MetadataMembershipChange "metadata_membership_change" Degraded "No other metadata server can join or leave meanwhile.";
+    MetadataDiskLow "metadata_disk_low" Warning "None while a majority of the metadata servers has space.";
+    MetadataFull "metadata_full" Unavailable "New files, names and extended attributes fail with ENOSPC.";
+    PoolNotFormed "pool_not_formed" Unavailable "No volume can be created or mounted.";
+    NodeDown "node_down" Degraded "Its groups have one replica fewer.";
+    NodeRefused "node_refused" Degraded "That process serves no data, or only where no other replica can.";
+    NodeDraining "node_draining" Notice "None.";
+    DiskFailed "disk_failed" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
+    DiskEmpty "disk_empty" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
+    DiskSlow "disk_slow" Degraded "Writes are slow in the groups that cannot spare the disk.";
+    BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
+    GroupsDegraded "groups_degraded" Degraded "The data in these groups survives fewer further failures.";
+    GroupsBlocked "groups_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up.";
+    GroupsNeedRecovery "groups_need_recovery" Unavailable "Reads and writes in these groups wait.";
+    Rebuilding "rebuilding" Notice "The copying takes some disk and network bandwidth.";
+    PoolNearlyFull "pool_nearly_full" Warning "Writes will fail with ENOSPC once any one disk is full.";
+    PoolFull "pool_full" Unavailable "Writes that need space fail with ENOSPC. Reading and removing work.";
+    VolumeNearlyFull "volume_nearly_full" Warning "The volume will stop growing at its limit.";
+    VolumeFull "volume_full" Warning "Calls that would grow this volume fail. Other volumes are not affected.";
+    MixedBuilds "mixed_builds" Notice "None.";
+    UpgradeNotFinalized "upgrade_not_finalized" Notice "Features of the new release are off, and a rollback is possible.";
+    SettingIgnored "setting_ignored" Notice "The cluster keeps the value that it was formed with.";
+}
+
+impl Code {
+    /// A finding of this kind, without a start time.
+    pub fn finding(self, subject: impl Into<String>, summary: impl Into<String>, action: impl Into<String>) -> Finding {
+        Finding {
+            code: self.name().into(),
+            subject: subject.into(),
+            severity: self.severity(),
+            summary: summary.into(),
+            effect: self.effect().into(),
+            action: action.into(),
+            since: None,
+        }
+    }
+
+    /// Whether a finding is of this kind.
+    pub fn matches(self, finding: &Finding) -> bool {
+        finding.code == self.name()
+    }
+}

@@ -1,0 +1,50 @@
+//! The health model: what is wrong with the cluster, what users notice, and what the operator does next.
+//!
+//! [`assess`] is a function of an [`Observation`]. Shard 0's leader calls it for status, metrics, logs and events.
+//! `holdfast admin status` adds what only a caller can see ([`of_probes`]), and assesses a leader of release 0.1.0.
+//!
+//! Invariant: no two findings of an assessment have the same code and subject.
+
+mod code;
+mod observation;
+mod servers;
+mod space;
+mod storage;
+
+pub use code::Code;
+pub use observation::{Absence, DiskFacts, Observation};
+pub use servers::{Probe, of_probes};
+pub use storage::{of_blocked, rebuild_summary};
+
+use holdfast_wire::health::Finding;
+use std::collections::BTreeMap;
+
+/// The most findings of one code. It bounds a status to a few megabytes and the metrics to a few thousand series.
+pub const FINDINGS_PER_CODE_MAX: usize = 1000;
+
+/// The findings for an observation, worst first and without start times.
+pub fn assess(seen: &Observation) -> Vec<Finding> {
+    let mut findings = servers::findings(seen);
+    findings.extend(storage::findings(seen));
+    findings.extend(space::findings(seen));
+    merge(Vec::new(), findings)
+}
+
+/// Combines two lists, worst first. A finding that is in both has the text of `newer` and the start time of `older`.
+pub fn merge(older: Vec<Finding>, newer: Vec<Finding>) -> Vec<Finding> {
+    let mut merged: Vec<Finding> = Vec::new();
+    let mut by_code: BTreeMap<String, BTreeMap<String, usize>> = BTreeMap::new();
+    for finding in older.into_iter().chain(newer) {
+        let subjects = by_code.entry(finding.code.clone()).or_default();
+        match subjects.get(&finding.subject) {
+            Some(&at) => merged[at] = Finding { since: merged[at].since.or(finding.since), ..finding },
+            None if subjects.len() < FINDINGS_PER_CODE_MAX => {
+                subjects.insert(finding.subject.clone(), merged.len());
+                merged.push(finding);
+            }
+            None => {}
+        }
+    }
+    merged.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    merged
+}

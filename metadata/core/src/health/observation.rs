@@ -1,0 +1,115 @@
+//! The input of the health model, and the names of its subjects.
+
+use holdfast_types::{DiskId, NodeId, ServerId};
+use holdfast_wire::admin::ClusterStatus;
+use holdfast_wire::build::Build;
+use holdfast_wire::evidence::DiskFaults;
+use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
+use holdfast_wire::level::Level;
+use holdfast_wire::peer::PoolSpace;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What shard 0's leader knows at one moment. Whatever is left empty causes no finding.
+#[derive(Clone, Debug)]
+pub struct Observation {
+    /// Servers, nodes and groups. The model does not read the sessions.
+    pub status: ClusterStatus,
+    /// Groups and processes that wait for an operator.
+    pub faults: DiskFaults,
+    /// The state of each group.
+    pub groups: Vec<GroupState>,
+    /// The pool's space.
+    pub pool: Option<PoolSpace>,
+    /// The disks of the nodes that this leader has heard from.
+    pub disks: BTreeMap<(NodeId, DiskId), DiskFacts>,
+    /// What the nodes have reported about their disks.
+    pub reports: BTreeMap<NodeId, DiskReports>,
+    /// Why nodes are down.
+    pub absences: BTreeMap<NodeId, Absence>,
+    /// The metadata servers that do not answer the leader.
+    pub unheard: BTreeSet<ServerId>,
+    /// The metadata servers that are low on disk space.
+    pub low_on_space: BTreeSet<ServerId>,
+    /// Whether shard 1 refuses growth, because too few metadata servers have space.
+    pub metadata_full: bool,
+    /// The volumes.
+    pub volumes: Vec<VolumeUse>,
+    /// The builds of the servers and nodes.
+    pub builds: BTreeSet<Build>,
+    /// The feature level.
+    pub level: Level,
+}
+
+impl Observation {
+    /// The part that a leader of any release reports.
+    pub fn of_status(status: ClusterStatus) -> Self {
+        Self {
+            status,
+            faults: DiskFaults::default(),
+            groups: Vec::new(),
+            pool: None,
+            disks: BTreeMap::new(),
+            reports: BTreeMap::new(),
+            absences: BTreeMap::new(),
+            unheard: BTreeSet::new(),
+            low_on_space: BTreeSet::new(),
+            metadata_full: false,
+            volumes: Vec::new(),
+            builds: BTreeSet::new(),
+            level: Level::V1,
+        }
+    }
+}
+
+/// What a heartbeat says about a disk beyond its status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskFacts {
+    /// The free bytes below which it refuses writes.
+    pub reserve: u64,
+    /// The bytes that its replicas use.
+    pub stored: u64,
+    /// Whether an operation is stuck on it.
+    pub hangs: bool,
+}
+
+/// Why a storage node counts as down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// It announced a planned stop.
+    Stopped,
+    /// Its peers found its port closed.
+    Exited,
+    /// Its heartbeats have stopped.
+    Silent,
+}
+
+impl Absence {
+    pub(crate) const fn cause(self) -> &'static str {
+        match self {
+            Self::Stopped => "it was stopped",
+            Self::Exited => "its process has exited",
+            Self::Silent => "it sends no heartbeats",
+        }
+    }
+}
+
+pub(crate) fn server_subject(id: ServerId) -> String {
+    format!("metadata server {}", id.0)
+}
+
+pub(crate) fn node_subject(id: NodeId) -> String {
+    format!("storage node {}", id.0)
+}
+
+pub(crate) fn disk_subject(node: NodeId, disk: DiskId) -> String {
+    format!("disk {} of storage node {}", disk.0, node.0)
+}
+
+/// Joins the first few names, and counts the rest.
+pub(super) fn some_of(names: &[String]) -> String {
+    const SHOWN: usize = 8;
+    match names.split_at_checked(SHOWN) {
+        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        Some(_) | None => names.join(", "),
+    }
+}

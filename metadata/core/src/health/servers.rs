@@ -1,0 +1,140 @@
+//! Findings about the metadata servers, their quorum, and the builds.
+
+use super::code::Code;
+use super::observation::{Observation, server_subject, some_of};
+use holdfast_types::ServerId;
+use holdfast_wire::admin::{ServerPlace, ServerRecord, ServerStatus};
+use holdfast_wire::health::{CLUSTER, Finding, Severity};
+
+/// A metadata server as a caller finds it.
+#[derive(Clone, Debug)]
+pub struct Probe {
+    /// The server.
+    pub record: ServerRecord,
+    /// Its answer; `None` if it is unreachable.
+    pub status: Option<ServerStatus>,
+    /// What it waits for before it votes.
+    pub waiting: Option<String>,
+}
+
+/// The findings of shard 0's leader.
+pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
+    let servers: Vec<&ServerRecord> = seen.status.metadata.iter().filter(|s| s.place != ServerPlace::Gone).collect();
+    let mut findings: Vec<Finding> = servers.iter().copied().filter_map(membership_change).collect();
+    findings.extend(availability(&servers, &|id| seen.unheard.contains(&id)));
+    for server in servers.iter().filter(|server| seen.low_on_space.contains(&server.id)) {
+        let summary = format!("{} is low on disk space", named(server));
+        let action = "Free or add space on the file system of its data directory.";
+        findings.push(Code::MetadataDiskLow.finding(server_subject(server.id), summary, action));
+    }
+    if seen.metadata_full {
+        let summary = "too few of the running metadata servers have disk space";
+        let action = "Free or add space on their data directories, and start those that are down.";
+        findings.push(Code::MetadataFull.finding(CLUSTER, summary, action));
+    }
+    if seen.builds.len() > 1 {
+        let action = "See which server runs which build: holdfast admin upgrade status";
+        findings.push(Code::MixedBuilds.finding(CLUSTER, "the servers run mixed builds", action));
+    }
+    if seen.status.groups_total > 0 && seen.builds.iter().any(|build| build.highest > seen.level) {
+        let summary = format!("feature level {}: the upgrade is not finalized", seen.level);
+        let action = "Upgrade every server. When no rollback is needed, run: holdfast admin upgrade finalize";
+        findings.push(Code::UpgradeNotFinalized.finding(CLUSTER, summary, action));
+    }
+    findings
+}
+
+/// The findings of a caller that has asked each metadata server. `no_leader` is the error if no leader has answered.
+pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
+    let servers: Vec<&ServerRecord> = probes.iter().map(|probe| &probe.record).collect();
+    let unreachable = |id| probes.iter().any(|probe| probe.record.id == id && probe.status.is_none());
+    let mut findings = availability(&servers, &unreachable);
+    for Probe { record, status, waiting } in probes {
+        let (Some(status), subject) = (status, server_subject(record.id)) else { continue };
+        if let Some(reason) = &status.halted {
+            let summary = format!("{} is halted: {reason}", named(record));
+            let action = format!("Read its log. If its files are damaged, run: {}", replacement(record.id));
+            findings.push(Code::MetadataServerHalted.finding(subject, summary, action));
+        } else if let Some(reason) = waiting {
+            let action = "Start the metadata servers that it waits for.";
+            findings.push(Code::MetadataServerWaiting.finding(subject, reason, action));
+        } else if no_leader.is_none() && status.shards.iter().any(|shard| shard.leader.is_none()) {
+            // A server that has just started answers before it has rejoined. A rolling restart must not continue yet.
+            let summary = format!("{subject} has no leader");
+            let action = "If this lasts, check the network between it and the other metadata servers.";
+            findings.push(Code::MetadataServerWaiting.finding(subject, summary, action));
+        }
+    }
+    if let Some(error) = no_leader {
+        // The caller's list of servers may be outdated, and what remains of the redundancy no longer matters.
+        findings
+            .retain(|found| !Code::NoSpareMetadataServer.matches(found) && !Code::SingleMetadataServer.matches(found));
+        findings.push(without_leader(probes, error));
+    }
+    findings
+}
+
+fn without_leader(probes: &[Probe], error: &str) -> Finding {
+    let down: Vec<String> = probes.iter().filter(|p| p.status.is_none()).map(|p| named(&p.record)).collect();
+    let (all, needed) = (probes.len(), probes.len() / 2 + 1);
+    let up = all - down.len();
+    let summary = format!("no quorum: {up} of {all} metadata servers answer, and {needed} must agree; {error}");
+    let action = match up {
+        0 => format!("Start {}. If they run, check the network and the addresses in the cluster file.", some_of(&down)),
+        _ if up < needed => format!("Start {}: holdfast metadata --config FILE", some_of(&down)),
+        _ => "Follow the findings about single servers. If there are none, check the network between them.".into(),
+    };
+    Code::NoQuorum.finding(CLUSTER, summary, action)
+}
+
+/// The servers that are down, and how many more the quorum can lose.
+fn availability(servers: &[&ServerRecord], is_down: &dyn Fn(ServerId) -> bool) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for server in servers.iter().filter(|server| is_down(server.id)) {
+        let summary = format!("{} is unreachable", named(server));
+        let action = format!(
+            "Start it on its host: holdfast metadata --config FILE. If its data is lost, run: {}",
+            replacement(server.id)
+        );
+        findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
+    }
+    let voters = || servers.iter().filter(|server| server.place == ServerPlace::Voter);
+    let (all, up) = (voters().count(), voters().filter(|server| !is_down(server.id)).count());
+    let add = "holdfast admin metadata add ID HOST:PORT";
+    if all == 1 {
+        let action = format!("To survive its failure, add two more: {add}");
+        findings.push(Code::SingleMetadataServer.finding(CLUSTER, "the cluster has a single metadata server", action));
+    } else if up == all / 2 + 1 {
+        let summary = format!("no spare metadata server: {up} of {all} run, and the quorum needs {up}");
+        let finding = |action: &str| Code::NoSpareMetadataServer.finding(CLUSTER, summary, action);
+        findings.push(if up < all {
+            finding("Start or replace the servers that are down, and stop no other meanwhile.")
+        } else {
+            Finding { severity: Severity::Warning, ..finding(&format!("Add a third server: {add}")) }
+        });
+    }
+    findings
+}
+
+fn membership_change(server: &ServerRecord) -> Option<Finding> {
+    let subject = server_subject(server.id);
+    let start =
+        format!("Start it if it is not running. To cancel, run: holdfast admin metadata remove {}", server.id.0);
+    let (what, action) = match server.place {
+        ServerPlace::Joining { replaces: Some(old) } => {
+            (format!("will replace {} once it has caught up", old.0), start)
+        }
+        ServerPlace::Joining { replaces: None } => ("is joining and copying the metadata".into(), start),
+        ServerPlace::Leaving => ("is leaving".into(), "Keep a majority of the other servers running.".into()),
+        ServerPlace::Voter | ServerPlace::Gone => return None,
+    };
+    Some(Code::MetadataMembershipChange.finding(&subject, format!("{subject} {what}"), action))
+}
+
+fn named(server: &ServerRecord) -> String {
+    format!("{} ({})", server_subject(server.id), server.address)
+}
+
+fn replacement(id: ServerId) -> String {
+    format!("holdfast admin metadata replace {} NEW-ID HOST:PORT", id.0)
+}

@@ -1,0 +1,191 @@
+//! Findings about storage nodes, disks and groups.
+
+use super::code::Code;
+use super::observation::{Absence, Observation, disk_subject, node_subject, some_of};
+use holdfast_types::{DiskId, NodeId, readable};
+use holdfast_wire::admin::{DiskStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
+use holdfast_wire::evidence::{BlockedGroups, Risk};
+use holdfast_wire::health::{CLUSTER, Finding, Severity};
+
+pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for node in &seen.status.storage {
+        findings.extend(down(seen, node));
+        findings.extend(draining(node));
+        for disk in &node.disks {
+            findings.extend(disk_fault(seen, node, disk));
+            findings.extend(damage(seen, node, disk.id));
+        }
+    }
+    for (node, reason) in &seen.faults.refused {
+        findings.push(Code::NodeRefused.finding(
+            node_subject(*node),
+            reason,
+            "Do that, then run: holdfast admin status",
+        ));
+    }
+    let groups = groups(seen, &findings);
+    findings.extend(groups);
+    findings.extend(seen.faults.blocked.iter().map(of_blocked));
+    let action = "Follow its progress: holdfast admin storage wait";
+    findings.extend(rebuild_summary(&seen.status.rebuild).map(|text| Code::Rebuilding.finding(CLUSTER, text, action)));
+    findings
+}
+
+fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
+    if node.alive {
+        return None;
+    }
+    let (subject, id) = (node_subject(node.id), node.id.0);
+    let cause = seen.absences.get(&node.id).copied().unwrap_or(Absence::Silent).cause();
+    let action = format!(
+        "Start it on its host: holdfast storage --config FILE. If it is lost for good, run: holdfast admin storage \
+         replace {id} NEW-ID HOST:PORT"
+    );
+    let finding = Code::NodeDown.finding(&subject, format!("{subject} ({}) is down: {cause}", node.address), action);
+    if !(node.given_up && node.home_of == 0 && node.leaving_of == 0) {
+        return Some(finding);
+    }
+    Some(Finding {
+        severity: Severity::Warning,
+        effect: "None: its data is on other nodes.".into(),
+        action: format!("Start it, or run: holdfast admin storage remove {id}"),
+        ..finding
+    })
+}
+
+fn draining(node: &StorageStatus) -> Option<Finding> {
+    let (subject, id) = (node_subject(node.id), node.id.0);
+    let what = match node.place {
+        StoragePlace::In | StoragePlace::Gone => return None,
+        StoragePlace::Draining if node.leaving_of == 0 => "is drained: it holds no data".into(),
+        StoragePlace::Draining | StoragePlace::Leaving { .. } => {
+            format!("is draining: {} groups are left", node.leaving_of)
+        }
+    };
+    let action = format!("To put it back in use, run: holdfast admin storage drain {id} --undo");
+    Some(Code::NodeDraining.finding(&subject, format!("{subject} {what}"), action))
+}
+
+fn disk_fault(seen: &Observation, node: &StorageStatus, disk: &DiskStatus) -> Option<Finding> {
+    let finding = |code: Code, what: &str, action: &str| {
+        let subject = disk_subject(node.id, disk.id);
+        Some(code.finding(&subject, format!("{subject} ({}) {what}", node.address), action))
+    };
+    let check = "Check the disk and the load and network of its host. It returns by itself once it is fast.";
+    if seen.reports.get(&node.id).is_some_and(|reports| reports.empty.contains(&disk.id)) {
+        let action = "Mount the disk, and restart the node. If it is a new disk, first create the file `new-disk` in its \
+                      directory.";
+        finding(Code::DiskEmpty, "is empty: its directory holds no data", action)
+    } else if disk.failed {
+        let action = "Read the reason in the node's log. Repair or replace the disk, then restart the node.";
+        finding(Code::DiskFailed, "has failed", action)
+    } else if !node.alive {
+        None
+    } else if let Some(slow) = &disk.slow {
+        finding(Code::DiskSlow, &format!("is slow: {}", slowness(slow)), check)
+    } else if seen.disks.get(&(node.id, disk.id)).is_some_and(|facts| facts.hangs) {
+        finding(Code::DiskSlow, "hangs: an operation has taken more than 5 s", check)
+    } else {
+        None
+    }
+}
+
+fn slowness(slow: &Slowness) -> String {
+    let (takes_ms, peers_ms) = (slow.takes_us / 1000, slow.peers_us.div_ceil(1000));
+    let what = match slow.what {
+        SlowIn::Reads => "reads take",
+        SlowIn::Writes => "writes take",
+        SlowIn::Answers => "its node's replies take",
+    };
+    let bypass = if slow.out { " and bypass it where possible" } else { "" };
+    let probation =
+        if slow.on_probation { "; it is fast again and returns to normal use if it stays fast" } else { "" };
+    format!("{what} {takes_ms} ms, against {peers_ms} ms on its peers; other disks lead its groups{bypass}{probation}")
+}
+
+fn damage(seen: &Observation, node: &StorageStatus, disk: DiskId) -> Option<Finding> {
+    let damage =
+        seen.reports.get(&node.id)?.damage.iter().find(|damage| damage.disk == disk && damage.unrepaired > 0)?;
+    let subject = disk_subject(node.id, disk);
+    let summary =
+        format!("{subject} ({}) has {} damaged blocks that are not repaired", node.address, damage.unrepaired);
+    let action = "Start any node that is down, and run: holdfast admin scrub --now. If damage remains, find the files to \
+                  restore: holdfast admin fsck";
+    Some(Code::BlocksDamaged.finding(subject, summary, action))
+}
+
+/// The findings about groups. They name the nodes and disks among `faults` that can be the cause.
+fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
+    let status = &seen.status;
+    let (all, degraded, blocked) = (status.groups_total, status.groups_degraded, status.groups_waiting);
+    if all == 0 {
+        let summary = "the pool is not formed yet: some storage nodes have not joined";
+        let action = "Start every storage node that `holdfast init` wrote: holdfast storage --config FILE";
+        return vec![Code::PoolNotFormed.finding(CLUSTER, summary, action)];
+    }
+    let is_cause = |fault: &&Finding| {
+        (Code::NodeDown.matches(fault) && fault.severity > Severity::Warning)
+            || [Code::NodeRefused, Code::DiskFailed, Code::DiskEmpty, Code::DiskSlow]
+                .iter()
+                .any(|code| code.matches(fault))
+    };
+    let causes: Vec<String> = faults.iter().filter(is_cause).map(|fault| fault.subject.clone()).collect();
+    let follow = "the replicas catch up: holdfast admin storage wait";
+    let action = match causes.as_slice() {
+        [] => format!("Wait until {follow}"),
+        causes => format!("Bring back {}. Then wait until {follow}", some_of(causes)),
+    };
+    let mut findings = Vec::new();
+    if blocked > 0 {
+        let summary = format!("{blocked} groups have too few members in sync: their writes wait");
+        findings.push(Code::GroupsBlocked.finding(CLUSTER, summary, &action));
+    }
+    if degraded > 0 {
+        let summary = format!("{degraded} of {all} groups have too few replicas");
+        findings.push(Code::GroupsDegraded.finding(CLUSTER, summary, action));
+    }
+    findings
+}
+
+/// The finding for groups that wait for an operator after all their members have stopped.
+pub fn of_blocked(groups: &BlockedGroups) -> Finding {
+    let disks = |disks: &[(NodeId, DiskId)]| {
+        some_of(&disks.iter().map(|(node, disk)| disk_subject(*node, *disk)).collect::<Vec<_>>())
+    };
+    let (subject, why, otherwise) = match groups.risk {
+        Risk::Unconfirmed => (
+            "unconfirmed groups",
+            "their members stopped, and too few have returned to rule out a disk restored from an older copy",
+            "or, if no disk was restored, continue with fewer members: holdfast admin storage recover",
+        ),
+        Risk::DataLoss => (
+            "outdated groups",
+            "no reachable disk is known to hold all their data",
+            "or give up the newer writes: holdfast admin storage recover --accept-data-loss",
+        ),
+    };
+    let mut summary = format!("{} groups are unavailable: {why}", groups.groups);
+    if !groups.outdated.is_empty() {
+        summary += &format!(". These disks returned outdated or empty: {}", disks(&groups.outdated));
+    }
+    let action = match groups.absent.as_slice() {
+        [] => format!("Put the current data back; {otherwise}"),
+        absent => format!("Start {}; {otherwise}", disks(absent)),
+    };
+    Code::GroupsNeedRecovery.finding(subject, summary, action)
+}
+
+/// A rebuild's progress in one line, or `None` if no data is moving.
+pub fn rebuild_summary(rebuild: &RebuildStatus) -> Option<String> {
+    let RebuildStatus { lost, draining, moving, under_way, bytes_left, seconds_left } = rebuild;
+    (rebuild.copies_left() > 0).then(|| {
+        let time =
+            seconds_left.map_or("no time estimate yet".into(), |left| format!("about {}", readable::seconds(left)));
+        format!(
+            "replicas to rebuild: {lost} lost, {draining} on draining nodes, {moving} for rebalancing; {under_way} in \
+             progress; about {} MiB left to copy, {time}",
+            bytes_left >> 20
+        )
+    })
+}
