@@ -4,7 +4,8 @@
 //! Signing needs only the cluster id and the key, because the authority's parameters are derived from them.
 
 use crate::error::IdentityError;
-use crate::identity::{Identity, PeerIdentity};
+use crate::identity::Identity;
+use crate::role::PeerIdentity;
 use holdfast_types::ClusterId;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -147,4 +148,28 @@ fn name(common: &str) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common);
     name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::role::Role;
+
+    #[test]
+    fn invalid_certificate_fails_to_load_with_its_path() {
+        let (cluster, me) = (ClusterId(0xfeed), PeerIdentity { role: Role::Metadata, id: 1 });
+        let folder = tempfile::tempdir().expect("a folder");
+        let ours = Authority::create(cluster).expect("made");
+        let load = |issued: &Issued| {
+            issued.write(folder.path()).expect("written");
+            Issued::load(folder.path())
+        };
+        assert_eq!(load(&ours.issue(me).expect("issued")).expect("good").me(), me);
+        let expired = load(&ours.issue_expired(me).expect("issued")).expect_err("over").to_string();
+        assert!(expired.contains("cert.pem") && expired.contains("expired") && !expired.contains("peer"), "{expired}");
+        let other = Authority::create(cluster).expect("made");
+        let mixed = Issued { authority: other.certificate().to_owned(), ..ours.issue(me).expect("issued") };
+        let foreign = load(&mixed).expect_err("another authority's").to_string();
+        assert!(foreign.contains("cert.pem") && foreign.contains("ca.pem"), "{foreign}");
+    }
 }

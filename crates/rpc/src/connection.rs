@@ -1,14 +1,15 @@
 //! One connection: the hello exchange, then frames in both directions until either end closes. A single task reads,
 //! writes and runs the timers.
 
+use crate::delay::Delay;
 use crate::dial::quic_refused;
 use crate::error::{ConnectError, Refusal};
-use crate::handler::{Handler, Hold, Incoming, Link, Responder, Response};
-use crate::identity::{Expect, PeerIdentity, Role};
+use crate::handler::{Handler, Hold, Incoming, Link, Responder};
 use crate::reader::{ReadError, Reader};
+use crate::role::{Expect, PeerIdentity, Role};
 use crate::shared::Shared;
 use crate::stream::Stream;
-use crate::table::{End, Out, units};
+use crate::table::{End, Out, Response, units};
 use crate::writer::Writer;
 use bytes::Bytes;
 use holdfast_wire::build::Build;
@@ -256,7 +257,9 @@ async fn read_frame<R: AsyncRead + Unpin>(
         FrameKind::Hello => return Err(Broken::Rule("the peer sent a second hello")),
         FrameKind::Alive => {}
         FrameKind::Cancel => shared.cancelled(header.request),
-        FrameKind::Response => shared.answered(header.request, Ok(Response { message, payload })),
+        FrameKind::Response => {
+            shared.answered(header.request, Ok(Response { message, payload, delay: Delay::decode(header.trace) }))
+        }
         FrameKind::Failure => shared.answered(header.request, Err(Refusal::from_u16(header.method))),
         FrameKind::Request => serve(shared, peer, handler, &header, message, payload).map_err(Broken::Rule)?,
         FrameKind::OneWay => {

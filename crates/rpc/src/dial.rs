@@ -1,7 +1,8 @@
 //! Outgoing connections over QUIC, TLS, plain TCP and Unix sockets.
 
 use crate::error::ConnectError;
-use crate::identity::{Expect, Identity, PeerIdentity};
+use crate::identity::Identity;
+use crate::role::{Expect, PeerIdentity};
 use crate::stream::{Address, Stream, Transport};
 use quinn::crypto::rustls::QuicClientConfig;
 use std::io;

@@ -8,12 +8,9 @@
 //! * An address is only a guess. The handshake proves the server's identity, so a wrong guess costs only time.
 //! * A process passes on only what it has seen itself.
 
-use crate::handler::Link;
-use crate::identity::{PeerIdentity, Role};
-use crate::shared::Shared;
+use crate::role::{PeerIdentity, Role};
 use bytes::Bytes;
 use holdfast_wire::codec;
-use holdfast_wire::kind::Kind;
 use holdfast_wire::reach::{Locate, Located};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,6 +21,12 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// Most addresses kept or tried for one server. A name that all metadata servers share has one for each.
 const ADDRESSES_MAX: usize = 8;
+
+/// A connection over which the directory can ask a server.
+pub(crate) trait Informant: Send + Sync {
+    /// Sends an encoded [`Locate`]. `then` gets the reply, or `None` after `patience` or a failure.
+    fn locate(&self, request: Bytes, patience: Duration, then: Box<dyn FnOnce(Option<Bytes>) + Send>);
+}
 
 /// Where this process has seen servers. It has one entry for each server certificate that it has met.
 #[derive(Default)]
@@ -38,7 +41,7 @@ struct Seen {
     /// The source of its last connection to us.
     accepted: Option<IpAddr>,
     /// Our last connection to it.
-    connection: Weak<Shared>,
+    connection: Option<Weak<dyn Informant>>,
 }
 
 impl Directory {
@@ -46,17 +49,23 @@ impl Directory {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update(&self, connection: &Shared, change: impl FnOnce(&mut Seen)) {
-        if let Some(peer) = connection.peer().filter(|peer| matches!(peer.role, Role::Metadata | Role::Storage)) {
+    fn update(&self, peer: Option<PeerIdentity>, change: impl FnOnce(&mut Seen)) {
+        if let Some(peer) = peer.filter(|peer| matches!(peer.role, Role::Metadata | Role::Storage)) {
             change(self.servers().entry(peer).or_default());
         }
     }
 
     /// Records an outgoing connection and the server's addresses, the most likely first.
-    pub fn dialled(&self, connection: &Arc<Shared>, addresses: impl Iterator<Item = IpAddr>) {
+    pub fn dialled(
+        &self,
+        peer: Option<PeerIdentity>,
+        connection: &Arc<impl Informant + 'static>,
+        addresses: impl Iterator<Item = IpAddr>,
+    ) {
         let addresses = distinct(addresses);
-        self.update(connection, |seen| {
-            seen.connection = Arc::downgrade(connection);
+        let connection = Arc::downgrade(connection);
+        self.update(peer, |seen| {
+            seen.connection = Some(connection);
             if !addresses.is_empty() {
                 seen.dialled = addresses;
             }
@@ -64,8 +73,8 @@ impl Directory {
     }
 
     /// Records an incoming connection.
-    pub fn accepted(&self, connection: &Shared, from: IpAddr) {
-        self.update(connection, |seen| seen.accepted = Some(from.to_canonical()));
+    pub fn accepted(&self, peer: Option<PeerIdentity>, from: IpAddr) {
+        self.update(peer, |seen| seen.accepted = Some(from.to_canonical()));
     }
 
     fn seen(&self, server: PeerIdentity) -> Vec<IpAddr> {
@@ -86,13 +95,13 @@ impl Directory {
         let request = codec::encode(&Locate { role: wanted.role as u16, id: wanted.id });
         for (server, link) in self.metadata_links() {
             let sender = sender.clone();
-            let then = move |answer| drop(sender.send((server, answer)));
-            link.call_then(Kind::Locate as u16, request.clone(), Bytes::new(), PATIENCE, then);
+            let then = move |answer: Option<Bytes>| drop(sender.send((server, answer)));
+            link.locate(request.clone(), PATIENCE, Box::new(then));
         }
         drop(sender);
         let mut found = Vec::new();
         while let Some((server, answer)) = answers.recv().await {
-            let located = answer.ok().and_then(|answer| codec::decode::<Located>(&answer.message).ok());
+            let located = answer.and_then(|answer| codec::decode::<Located>(&answer).ok());
             for address in located.into_iter().flat_map(|located| located.addresses) {
                 if address.is_loopback() {
                     found.extend(self.seen(server));
@@ -103,10 +112,10 @@ impl Directory {
         distinct(found.into_iter().chain(self.seen(wanted)))
     }
 
-    fn metadata_links(&self) -> Vec<(PeerIdentity, Link)> {
+    fn metadata_links(&self) -> Vec<(PeerIdentity, Arc<dyn Informant>)> {
         let servers = self.servers();
         let metadata = servers.iter().filter(|(server, _)| server.role == Role::Metadata);
-        metadata.filter_map(|(server, seen)| Some((*server, Link { shared: seen.connection.upgrade()? }))).collect()
+        metadata.filter_map(|(server, seen)| Some((*server, seen.connection.as_ref()?.upgrade()?))).collect()
     }
 }
 

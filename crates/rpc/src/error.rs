@@ -1,6 +1,6 @@
 //! Error types. [`RpcError`] says whether a failed request may have been executed.
 
-use crate::identity::{Expect, PeerIdentity};
+use crate::role::{Expect, PeerIdentity};
 use holdfast_types::ClusterId;
 use holdfast_wire::build::Incompatible;
 use holdfast_wire::frame::FrameError;

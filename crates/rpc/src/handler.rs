@@ -1,9 +1,10 @@
 //! The receiving side: [`Handler`], and the types for replying to a peer and calling it back.
 
+use crate::delay::Delay;
 use crate::error::{CastError, Refusal, RpcError};
-use crate::identity::PeerIdentity;
+use crate::role::PeerIdentity;
 use crate::shared::Shared;
-use crate::table::{Completion, Draft};
+use crate::table::{Completion, Draft, Response};
 use bytes::Bytes;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
@@ -53,7 +54,7 @@ pub struct Incoming {
     pub payload: Bytes,
     /// When the caller stops waiting. Meaningless for one-way messages.
     pub deadline: Instant,
-    /// The trace that it belongs to.
+    /// The trace that it belongs to, or a [`Delay`].
     pub trace: TraceContext,
     /// The connection it came over.
     pub link: Link,
@@ -80,15 +81,6 @@ impl Drop for Hold {
     }
 }
 
-/// An answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Response {
-    /// The message.
-    pub message: Bytes,
-    /// The payload.
-    pub payload: Bytes,
-}
-
 /// A handle for answering one request. Dropping it unanswered sends [`Refusal::Abandoned`].
 #[derive(Debug)]
 pub struct Responder {
@@ -104,9 +96,15 @@ impl Responder {
     }
 
     /// Sends the response without blocking. It is queued, or dropped if the caller no longer waits.
-    pub fn send(mut self, message: impl Into<Bytes>, payload: Bytes) {
+    pub fn send(self, message: impl Into<Bytes>, payload: Bytes) {
+        self.send_timed(message, payload, None);
+    }
+
+    /// Like [`Self::send`], and tells the caller where the request spent most of its time.
+    pub fn send_timed(mut self, message: impl Into<Bytes>, payload: Bytes, delay: Option<Delay>) {
         self.answered = true;
-        self.hold.shared.answer(self.request, self.kind, message.into(), payload);
+        let trace = delay.map(Delay::encode).unwrap_or_default();
+        self.hold.shared.answer(self.request, self.kind, message.into(), payload, trace);
     }
 
     /// Refuses the request at the RPC level. Use it only before any work has been done.
@@ -197,16 +195,6 @@ impl Link {
         deadline: Duration,
         then: impl FnOnce(Result<Response, RpcError>) + Send + 'static,
     ) {
-        let draft = Draft::new(kind, message, payload, deadline);
-        let completion = Completion::Callback(Box::new(then));
-        match self.shared.try_units(&draft) {
-            Err(error) => completion.run(Err(error)),
-            Ok(permit) => {
-                if let Err(returned) = self.shared.submit(draft, completion, permit) {
-                    let (error, _, completion, _) = *returned;
-                    completion.run(Err(error));
-                }
-            }
-        }
+        self.shared.call(Draft::new(kind, message, payload, deadline), Completion::Callback(Box::new(then)));
     }
 }

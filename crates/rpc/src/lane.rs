@@ -15,10 +15,11 @@
 use crate::connection::{Connection, Side};
 use crate::dial::{dial, quic_endpoint};
 use crate::error::{ConnectError, RpcError};
-use crate::identity::{Expect, Identity};
+use crate::identity::Identity;
 use crate::local;
-use crate::peer::PeerOptions;
+use crate::options::PeerOptions;
 use crate::retry::Backoff;
+use crate::role::Expect;
 use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::{Completion, Draft, End};
@@ -333,7 +334,7 @@ impl Driver {
                 Ok(found) => places.extend(found),
                 Err(source) => {
                     if let Local::Up(connection) = self.attempt_local(shared, address).await {
-                        target.identity.directory().dialled(shared, std::iter::empty());
+                        target.identity.directory().dialled(shared.peer(), shared, std::iter::empty());
                         return Ok(*connection);
                     }
                     failures.push(ConnectError::Io { address: address.to_string(), source });
@@ -375,7 +376,11 @@ impl Driver {
             let one = self.attempt_one(shared, address);
             match tokio::time::timeout(timeout, one).await.unwrap_or(Err(ConnectError::Timeout(timeout))) {
                 Ok(connection) => {
-                    target.identity.directory().dialled(shared, places[at..].iter().filter_map(Address::ip));
+                    target.identity.directory().dialled(
+                        shared.peer(),
+                        shared,
+                        places[at..].iter().filter_map(Address::ip),
+                    );
                     return Ok(Some(connection));
                 }
                 Err(error @ ConnectError::Incompatible(_)) => return Err(error),

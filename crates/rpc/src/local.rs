@@ -19,8 +19,9 @@
 
 use crate::dial::proven;
 use crate::error::ConnectError;
-use crate::identity::{Identity, PeerIdentity};
-use crate::stream::Stream;
+use crate::identity::Identity;
+use crate::role::{Expect, PeerIdentity};
+use crate::stream::{Direct, Stream};
 use holdfast_types::ClusterId;
 use socket2::SockRef;
 use std::ffi::OsStr;
@@ -58,7 +59,7 @@ pub(crate) async fn dial(identity: &Identity, server: PeerIdentity, port: u16) -
     let broken = |source| ConnectError::Io { address: shown(server), source };
     let socket = UnixStream::connect(OsStr::from_bytes(name.as_bytes())).await.map_err(broken)?;
     let connector = TlsConnector::from(identity.tls()?.local_client.clone());
-    let expected = crate::Expect::Exactly(server).server_name(identity.cluster());
+    let expected = Expect::Exactly(server).server_name(identity.cluster());
     let mut tls = connector.connect(expected, socket).await.map_err(broken)?;
     if tls.read_u8().await.map_err(broken)? != LET_IN {
         return Err(ConnectError::Hello("the local socket speaks another protocol"));
@@ -141,19 +142,5 @@ impl AsyncWrite for Half {
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(SockRef::from(&*self.0).shutdown(Shutdown::Write))
-    }
-}
-
-/// Sends a small frame on the caller's thread while the writer is idle, which saves waking the connection's task.
-#[derive(Debug)]
-pub(crate) struct Direct(Arc<UnixStream>);
-
-impl Direct {
-    /// Sends as much as the socket accepts without blocking, and returns the number of bytes.
-    pub fn send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self.0.try_write_vectored(slices) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
-            done => done,
-        }
     }
 }

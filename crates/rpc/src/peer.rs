@@ -1,12 +1,14 @@
 //! The calling side: a [`Peer`] holds a few connections ([`crate::lane`]), opened on demand and reopened when lost.
 
 use crate::error::{CastError, RpcError};
-use crate::handler::{Handler, Link, Response};
-use crate::identity::{Expect, Identity, PeerIdentity};
+use crate::handler::Link;
+use crate::identity::Identity;
 use crate::lane::{Lane, Names, Target};
+use crate::options::PeerOptions;
+use crate::role::{Expect, PeerIdentity};
 use crate::shared::Bounds;
 use crate::stream::{Address, Transport};
-use crate::table::{Completion, Draft};
+use crate::table::{Completion, Draft, Response};
 use bytes::Bytes;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
@@ -15,58 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
-
-/// Connection options of a [`Peer`].
-#[derive(Clone)]
-pub struct PeerOptions {
-    /// Number of connections. Frames are ordered within a lane, but not across lanes. Default: 1.
-    pub lanes: usize,
-    /// Connect and reconnect immediately, without waiting for a call. Default: false.
-    pub keep_connected: bool,
-    /// Try the server's local Unix socket first. Applies only if the transport is not plain and one specific peer is
-    /// expected. Default: false.
-    pub local: bool,
-    /// Time for one attempt, hello included. Default: 2 s.
-    pub connect_timeout: Duration,
-    /// First pause after a failed attempt; doubles. Default: 20 ms.
-    pub pause_least: Duration,
-    /// Longest pause. Default: 1 s.
-    pub pause_most: Duration,
-    /// Maximum bytes of calls in flight per lane, and of queued one-way messages. Default: 64 MiB.
-    pub bytes_max: u64,
-    /// Maximum time without sending a frame or a heartbeat. Default: 1 s.
-    pub heartbeat: Duration,
-    /// The connection is closed after this long without receiving anything. Default: 5 s.
-    pub idle_timeout: Duration,
-    /// Receives the peer's own requests and messages, and connection events. Default: none.
-    pub handler: Option<Arc<dyn Handler>>,
-    /// Seed of the pauses' jitter. Default: from the peer's name and ours.
-    pub seed: Option<u64>,
-}
-
-impl Default for PeerOptions {
-    fn default() -> Self {
-        Self {
-            lanes: 1,
-            keep_connected: false,
-            local: false,
-            connect_timeout: Duration::from_secs(2),
-            pause_least: Duration::from_millis(20),
-            pause_most: Duration::from_secs(1),
-            bytes_max: 64 << 20,
-            heartbeat: Duration::from_secs(1),
-            idle_timeout: Duration::from_secs(5),
-            handler: None,
-            seed: None,
-        }
-    }
-}
-
-impl fmt::Debug for PeerOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PeerOptions({} lanes, {} bytes)", self.lanes, self.bytes_max)
-    }
-}
 
 /// A call with all its options.
 #[derive(Clone, Debug)]
@@ -233,7 +183,7 @@ impl Peer {
     }
 
     /// Queues a one-way message on lane 0, in order. It is lost if the connection or the connection attempt fails.
-    /// [`Handler`]'s `connected` and `disconnected` tell when to resend, and [`Self::dropped_casts`] counts the losses.
+    /// [`crate::Handler`]'s `connected` and `disconnected` tell when to resend, and [`Self::dropped_casts`] counts the losses.
     ///
     /// # Errors
     /// [`CastError`] if the message was dropped immediately.

@@ -4,8 +4,10 @@
 //! Probes have connections of their own, so that they never wait behind data.
 
 use crate::error::RpcError;
-use crate::identity::{Identity, PeerIdentity, Role};
-use crate::peer::{Peer, PeerOptions};
+use crate::identity::Identity;
+use crate::options::PeerOptions;
+use crate::peer::Peer;
+use crate::role::{PeerIdentity, Role};
 use crate::stream::Transport;
 use bytes::Bytes;
 use holdfast_types::NodeId;

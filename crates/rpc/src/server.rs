@@ -246,7 +246,7 @@ impl Host {
             Err(ConnectError::Incompatible(builds)) => tracing::warn!(remote, "incompatible peer: {builds}"),
             Err(error) => tracing::info!(remote, %error, "handshake failed"),
             Ok(connection) => {
-                self.identity.directory().accepted(&shared, source);
+                self.identity.directory().accepted(shared.peer(), source);
                 connection.run(Some(&*self.handler), |end| shared.close(&end)).await;
             }
         }

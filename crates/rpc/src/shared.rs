@@ -10,15 +10,17 @@
 //! * Code that queues a frame wakes the writer or sends the frame itself. Code that frees capacity wakes the reader.
 //! * Bytes are sent in queue order. A frame bypasses the writer only while the writer is idle.
 
+use crate::directory::Informant;
 use crate::error::{CastError, Refusal, RpcError};
-use crate::handler::Response;
-use crate::identity::{Identity, PeerIdentity};
-use crate::local::Direct;
-use crate::table::{Completion, DEADLINE_MAX, Draft, End, Out, Phase, Returned, Table, UNIT_BYTES, units};
+use crate::identity::Identity;
+use crate::role::PeerIdentity;
+use crate::stream::Direct;
+use crate::table::{Completion, DEADLINE_MAX, Draft, End, Out, Phase, Response, Returned, Table, UNIT_BYTES, units};
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameError, FrameKind, Header, TraceContext};
+use holdfast_wire::kind::Kind;
 use std::fmt;
 use std::io::IoSlice;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -72,6 +74,14 @@ pub(crate) struct Shared {
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Shared({} {})", self.id, self.name())
+    }
+}
+
+impl Informant for Shared {
+    fn locate(&self, request: Bytes, patience: Duration, then: Box<dyn FnOnce(Option<Bytes>) + Send>) {
+        let then = move |answer: Result<Response, RpcError>| then(answer.ok().map(|answer| answer.message));
+        let draft = Draft::new(Kind::Locate as u16, request, Bytes::new(), patience);
+        self.call(draft, Completion::Callback(Box::new(then)));
     }
 }
 
@@ -228,6 +238,19 @@ impl Shared {
         Ok(request)
     }
 
+    /// Queues a call without waiting for capacity, or completes it with the reason why it cannot be queued.
+    pub fn call(&self, draft: Draft, completion: Completion) {
+        match self.try_units(&draft) {
+            Err(error) => completion.run(Err(error)),
+            Ok(permit) => {
+                if let Err(returned) = self.submit(draft, completion, permit) {
+                    let (error, _, completion, _) = *returned;
+                    completion.run(Err(error));
+                }
+            }
+        }
+    }
+
     /// Cancels one of our calls.
     pub fn cancel(&self, request: u64) {
         let mut table = self.lock();
@@ -325,12 +348,12 @@ impl Shared {
         self.wake_if_drained();
     }
 
-    pub fn answer(&self, request: u64, kind: u16, message: Bytes, payload: Bytes) {
+    pub fn answer(&self, request: u64, kind: u16, message: Bytes, payload: Bytes, trace: TraceContext) {
         if let Err(error) = check_lengths(&message, &payload) {
             tracing::error!(peer = %self.name(), kind, %error, "answer is too large to be sent");
             return self.refuse(request, Refusal::Other);
         }
-        let header = self.header(FrameKind::Response, kind, request);
+        let header = Header { trace, ..self.header(FrameKind::Response, kind, request) };
         self.finish(request, Out { header, deadline: None, message, payload });
     }
 

@@ -5,8 +5,8 @@
 //! * A call is marked as sent before its first byte is handed to the transport.
 //! * `deadlines` holds exactly the calls of `calls`.
 
+use crate::delay::Delay;
 use crate::error::{ConnectError, RpcError};
-use crate::handler::Response;
 use bytes::Bytes;
 use holdfast_wire::frame::{HEADER_BYTES, Header, TraceContext};
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -21,6 +21,17 @@ pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(3600);
 /// Limits of one batch for the writer: enough to fill a socket, yet small enough that cancelled calls stay unsent.
 const BATCH_BYTES: u64 = 1 << 20;
 const BATCH_FRAMES: usize = 256;
+
+/// An answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Response {
+    /// The message.
+    pub message: Bytes,
+    /// The payload.
+    pub payload: Bytes,
+    /// Where the request spent most of its time, if the server reports it.
+    pub delay: Option<Delay>,
+}
 
 /// A call about to be made.
 pub(crate) struct Draft {

@@ -1,0 +1,58 @@
+//! The options of outgoing connections, and their defaults.
+
+use crate::handler::Handler;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Connection options of a [`crate::Peer`].
+#[derive(Clone)]
+pub struct PeerOptions {
+    /// Number of connections. Frames are ordered within a lane, but not across lanes. Default: 1.
+    pub lanes: usize,
+    /// Connect and reconnect immediately, without waiting for a call. Default: false.
+    pub keep_connected: bool,
+    /// Try the server's local Unix socket first. Applies only if the transport is not plain and one specific peer is
+    /// expected. Default: false.
+    pub local: bool,
+    /// Time for one attempt, hello included. Default: 2 s.
+    pub connect_timeout: Duration,
+    /// First pause after a failed attempt; doubles. Default: 20 ms.
+    pub pause_least: Duration,
+    /// Longest pause. Default: 1 s.
+    pub pause_most: Duration,
+    /// Maximum bytes of calls in flight per lane, and of queued one-way messages. Default: 64 MiB.
+    pub bytes_max: u64,
+    /// Maximum time without sending a frame or a heartbeat. Default: 1 s.
+    pub heartbeat: Duration,
+    /// The connection is closed after this long without receiving anything. Default: 5 s.
+    pub idle_timeout: Duration,
+    /// Receives the peer's own requests and messages, and connection events. Default: none.
+    pub handler: Option<Arc<dyn Handler>>,
+    /// Seed of the pauses' jitter. Default: from the peer's name and ours.
+    pub seed: Option<u64>,
+}
+
+impl Default for PeerOptions {
+    fn default() -> Self {
+        Self {
+            lanes: 1,
+            keep_connected: false,
+            local: false,
+            connect_timeout: Duration::from_secs(2),
+            pause_least: Duration::from_millis(20),
+            pause_most: Duration::from_secs(1),
+            bytes_max: 64 << 20,
+            heartbeat: Duration::from_secs(1),
+            idle_timeout: Duration::from_secs(5),
+            handler: None,
+            seed: None,
+        }
+    }
+}
+
+impl fmt::Debug for PeerOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "PeerOptions({} lanes, {} bytes)", self.lanes, self.bytes_max)
+    }
+}
