@@ -11,7 +11,7 @@ use holdfast_tests::command::repository;
 /// The arrows of ARCHITECTURE.md: a crate may depend on what its row names, and on what those may depend on.
 const ARROWS: &[(&str, &[&str])] = &[
     ("types", &[]),
-    ("telemetry", &["types"]),
+    ("telemetry", &["wire"]),
     ("config", &["types"]),
     ("wire", &["types"]),
     ("journal", &["types"]),

@@ -30,6 +30,7 @@ pub fn main() -> ExitCode {
     version::announce();
     let arguments: Vec<_> = std::env::args_os().collect();
     let done = if helper::is_called(&arguments) { helper::run(arguments) } else { run(Cli::parse(), &arguments) };
+    holdfast_telemetry::trace::flush();
     match done {
         Ok(code) => code,
         Err(error) => {

@@ -1,5 +1,5 @@
-//! Logging to standard error, metrics and health checks over HTTP ([`http`], [`metrics`]), and the slow-operation log
-//! ([`slow`]).
+//! Logging to standard error, metrics and health checks over HTTP ([`http`], [`metrics`]), the slow-operation log
+//! ([`slow`]), and traces ([`trace`]).
 //!
 //! `HOLDFAST_LOG` sets the log filter, in `tracing-subscriber` syntax (`info,holdfast_rpc=debug`).
 //! `HOLDFAST_LOG_FORMAT=json` writes one JSON object per line instead of text.
@@ -8,6 +8,7 @@ pub mod build;
 pub mod http;
 pub mod metrics;
 pub mod slow;
+pub mod trace;
 
 use std::io::Write;
 use tracing_subscriber::EnvFilter;

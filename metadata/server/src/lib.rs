@@ -27,6 +27,7 @@ mod room;
 mod run;
 mod service;
 mod snapshots;
+mod timings;
 
 pub use holdfast_journal::private::create_files_private;
 pub use holdfast_metadata_core::health;

@@ -5,6 +5,7 @@ use crate::metrics::Metrics;
 use holdfast_journal::disk::Disk;
 use holdfast_metadata_core::{Input, LogPosition, LogRecord};
 use holdfast_types::ShardId;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
@@ -25,7 +26,8 @@ pub enum Job {
     Cut(LogPosition),
 }
 
-/// Starts the thread. It exits after a final sync when the sender is dropped.
+/// Starts the thread. It exits after a final sync when the sender is dropped. `confirm` gets each outcome, and when
+/// its sync ran.
 ///
 /// # Errors
 /// If the thread cannot be spawned.
@@ -33,7 +35,7 @@ pub fn start<D: Disk>(
     shard: ShardId,
     log: LogStore<D>,
     metrics: Arc<Metrics>,
-    confirm: impl Fn(Input) + Send + 'static,
+    confirm: impl Fn(Input, Option<Range<Instant>>) + Send + 'static,
 ) -> std::io::Result<(Sender<Job>, JoinHandle<()>)> {
     let (jobs, queue) = channel();
     let thread = std::thread::Builder::new()
@@ -47,7 +49,7 @@ fn write<D: Disk>(
     mut log: LogStore<D>,
     queue: &Receiver<Job>,
     metrics: &Metrics,
-    confirm: &impl Fn(Input),
+    confirm: &impl Fn(Input, Option<Range<Instant>>),
 ) {
     while let Ok(first) = queue.recv() {
         let mut tickets = Vec::new();
@@ -67,14 +69,15 @@ fn write<D: Disk>(
         let appended = Instant::now();
         metrics.stage("log_append", appended - begun);
         let result = result.and_then(|()| if must_sync { log.sync() } else { Ok(()) });
-        if must_sync {
-            metrics.stage("log_sync", appended.elapsed());
+        let sync = must_sync.then(|| appended..Instant::now());
+        if let Some(sync) = &sync {
+            metrics.stage("log_sync", sync.end - sync.start);
         }
         if let Err(error) = result {
             return fail(shard, &error, confirm);
         }
         for ticket in tickets {
-            confirm(Input::Persisted { shard, ticket });
+            confirm(Input::Persisted { shard, ticket }, sync.clone());
         }
     }
     if let Err(error) = log.sync() {
@@ -82,7 +85,7 @@ fn write<D: Disk>(
     }
 }
 
-fn fail(shard: ShardId, error: &LogError, confirm: &impl Fn(Input)) {
+fn fail(shard: ShardId, error: &LogError, confirm: &impl Fn(Input, Option<Range<Instant>>)) {
     tracing::error!(%shard, %error, "cannot write the log; this shard stops on this server");
-    confirm(Input::PersistFailed { shard, reason: crate::disk::with_causes(error) });
+    confirm(Input::PersistFailed { shard, reason: crate::disk::with_causes(error) }, None);
 }

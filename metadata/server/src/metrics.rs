@@ -1,19 +1,12 @@
-//! The metadata server's metrics, and the per-stage timing of requests.
-//!
-//! ```text
-//! arrives ──queue──▶ taken by the loop ──log──▶ on this disk ──commit──▶ applied, answered   a mutation
-//!                                      ──────────────commit──────────▶ read, answered        a read: one quorum round
-//! ```
+//! The metadata server's metrics.
 
 use holdfast_metadata_core::Counters;
 use holdfast_metadata_core::report::{Cause, Recalled, Report, Takeover};
 use holdfast_telemetry::metrics::{self, Counter, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
-use holdfast_types::ShardId;
 use holdfast_wire::admin::{RebuildStatus, ServerStatus};
 use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::namespace::{Mutation, Query};
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -33,7 +26,7 @@ fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Stages of a request, and work of the server's threads.
-const STAGES: &[&str] = &["queue", "log", "commit", "log_append", "log_sync", "table_persist", "step"];
+const STAGES: &[&str] = &["queue", "recall", "log", "commit", "log_append", "log_sync", "table_persist", "step"];
 
 macro_rules! totals {
     ($($field:ident, $help:literal;)+) => {
@@ -198,6 +191,23 @@ impl Metrics {
         }
     }
 
+    /// Records an answered request.
+    pub fn request(&self, name: &'static str, took: Duration, failed: bool) {
+        self.requests.observe(name, took, failed);
+    }
+
+    /// Records the error of a reply.
+    pub fn refused(&self, error: &MetadataError) {
+        if matches!(error, MetadataError::SessionEnded { .. }) {
+            self.ended_sessions_refused.inc();
+        }
+    }
+
+    /// Decides which requests are logged as slow.
+    pub fn slow_log(&self) -> &SlowLog {
+        &self.slow
+    }
+
     /// Records the duration of a stage.
     pub fn stage(&self, stage: &'static str, took: Duration) {
         self.stages.observe(stage, took, false);
@@ -292,106 +302,12 @@ impl holdfast_telemetry::http::Health for Metrics {
     }
 }
 
-/// The timestamps of an in-flight request.
-struct OnItsWay {
-    name: &'static str,
-    shard: ShardId,
-    arrived: Instant,
-    taken: Instant,
-    /// When its command became durable on this server.
-    logged: Option<Instant>,
-}
-
-/// Times requests through the stages of the event loop.
-#[derive(Default)]
-pub struct RequestTimings {
-    requests: BTreeMap<u64, OnItsWay>,
-    /// Mutations whose command is not yet part of a log write.
-    unwritten: Vec<(ShardId, u64)>,
-    /// The mutations in each in-flight log write, by shard and ticket.
-    writing: BTreeMap<(ShardId, u64), Vec<u64>>,
-}
-
-impl RequestTimings {
-    /// Records that the loop has taken a request.
-    pub fn taken(&mut self, request: u64, asked: &Request, shard: ShardId, arrived: Instant) {
-        if matches!(asked, Request::Mutate(_)) {
-            self.unwritten.push((shard, request));
-        }
-        let timing = OnItsWay { name: name(asked), shard, arrived, taken: Instant::now(), logged: None };
-        self.requests.insert(request, timing);
-    }
-
-    /// Records the start of a log write, which holds all proposals since the previous one.
-    pub fn writes(&mut self, shard: ShardId, ticket: u64) {
-        let requests: Vec<u64> =
-            self.unwritten.extract_if(.., |(of, _)| *of == shard).map(|(_, request)| request).collect();
-        if !requests.is_empty() {
-            self.writing.insert((shard, ticket), requests);
-        }
-    }
-
-    /// Records that a log write is durable.
-    pub fn written(&mut self, shard: ShardId, ticket: u64) {
-        let now = Instant::now();
-        for request in self.writing.remove(&(shard, ticket)).unwrap_or_default() {
-            if let Some(timing) = self.requests.get_mut(&request) {
-                timing.logged = Some(now);
-            }
-        }
-    }
-
-    /// Forgets a request that ended without a reply.
-    pub fn gone(&mut self, request: u64) {
-        self.requests.remove(&request);
-        self.unwritten.retain(|(_, other)| *other != request);
-    }
-
-    /// Records a reply, and logs the request if it was slow.
-    pub fn answered(&mut self, request: u64, error: Option<&MetadataError>, metrics: &Metrics) {
-        if matches!(error, Some(MetadataError::SessionEnded { .. })) {
-            metrics.ended_sessions_refused.inc();
-        }
-        let Some(timing) = self.requests.remove(&request) else { return };
-        self.unwritten.retain(|(_, other)| *other != request);
-        let (now, OnItsWay { name, shard, arrived, taken, logged }) = (Instant::now(), timing);
-        let total = now - arrived;
-        // A namespace error is a normal reply. Only a request that could not be served counts as failed.
-        let failed = matches!(error, Some(MetadataError::Unavailable { .. } | MetadataError::Backpressure));
-        metrics.requests.observe(name, total, failed);
-        let (queue, log) = (taken - arrived, logged.map(|logged| logged - taken));
-        let commit = now - logged.unwrap_or(taken);
-        metrics.stage("queue", queue);
-        metrics.stage("commit", commit);
-        if let Some(log) = log {
-            metrics.stage("log", log);
-        }
-        // These requests wait by design.
-        if matches!(name, "renew" | "get_map" | "attach" | "await_trim" | "await_lock" | "fence_session") {
-            return;
-        }
-        if let Some(suppressed) = metrics.slow.wants(total) {
-            tracing::warn!(
-                operation = name,
-                %shard,
-                total_ms = total.as_millis() as u64,
-                queue_ms = queue.as_millis() as u64,
-                log_ms = log.map(|log| log.as_millis() as u64),
-                commit_ms = commit.as_millis() as u64,
-                error = error.map(tracing::field::display),
-                suppressed,
-                "slow request"
-            );
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use holdfast_telemetry::http::Health;
     use holdfast_telemetry::metrics::{offences, text};
-    use holdfast_types::{FileName, InodeId, LogIndex, ServerId, SessionId, Term, VolumeId};
+    use holdfast_types::{LogIndex, ServerId, SessionId, Term, VolumeId};
     use holdfast_wire::admin::ShardStatus;
     use holdfast_wire::metadata::ClientRecord;
 
@@ -417,32 +333,6 @@ mod tests {
     }
 
     #[test]
-    fn request_is_timed_through_queue_log_and_commit() {
-        let (metrics, registry) = metrics();
-        let mut timings = RequestTimings::default();
-        let name = FileName::new(b"f").expect("a name");
-        let unlink = Request::Mutate(Mutation::Unlink { parent: InodeId::ROOT, name, open: None });
-        timings.taken(7, &unlink, ShardId::VOLUMES, Instant::now());
-        timings.taken(8, &Request::Status, ShardId::CLUSTER, Instant::now());
-        timings.writes(ShardId::CLUSTER, 1);
-        timings.writes(ShardId::VOLUMES, 1);
-        timings.written(ShardId::VOLUMES, 1);
-        timings.answered(7, None, &metrics);
-        timings.answered(8, Some(&MetadataError::Backpressure), &metrics);
-        let text = text(&registry);
-        for line in [
-            "holdfast_metadata_request_seconds_count{operation=\"unlink\"} 1",
-            "holdfast_metadata_request_failures_total{operation=\"status\"} 1",
-            "holdfast_metadata_stage_seconds_count{stage=\"queue\"} 2",
-            "holdfast_metadata_stage_seconds_count{stage=\"log\"} 1",
-            "holdfast_metadata_stage_seconds_count{stage=\"commit\"} 2",
-        ] {
-            assert!(text.lines().any(|other| other == line), "no {line} in\n{text}");
-        }
-        assert!(timings.requests.is_empty() && timings.unwritten.is_empty() && timings.writing.is_empty());
-    }
-
-    #[test]
     fn takeovers_and_recalls_are_counted_by_kind() {
         let (metrics, registry) = metrics();
         let (client, took) = (ClientRecord::default(), Duration::from_millis(70));
@@ -458,7 +348,7 @@ mod tests {
         metrics.reported(&Report::TakenOver(Box::new(takeover)));
         metrics.reported(&Report::Recalled { what: Recalled::File, took });
         let over = MetadataError::SessionEnded { reason: "fenced by an administrator".into() };
-        RequestTimings::default().answered(1, Some(&over), &metrics);
+        metrics.refused(&over);
         let text = text(&registry);
         for line in [
             "holdfast_metadata_takeover_seconds_count{cause=\"fence\"} 1",

@@ -12,17 +12,20 @@
 //! * A panic in the loop leaves the core's state unknown. The node is then dead, and the server stops.
 
 use crate::log_writer::Job;
-use crate::metrics::{Metrics, RequestTimings};
+use crate::metrics::Metrics;
 use crate::peers::Peers;
 use crate::rebuild_log::RebuildLog;
+use crate::timings::{Answered, RequestTimings, Trigger};
 use holdfast_metadata_core::{Effect, History, Input, MetadataCore};
-use holdfast_rpc::Responder;
-use holdfast_types::{LogIndex, ShardId, Timestamp};
+use holdfast_rpc::{Responder, TraceContext};
+use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, ServerStatus};
 use holdfast_wire::codec;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Envelope;
+use holdfast_wire::peer::PeerMessage;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
@@ -46,7 +49,13 @@ pub enum Arrival {
         deadline: std::time::Instant,
         /// Where the answer goes.
         respond: Responder,
+        /// The trace that it belongs to.
+        trace: TraceContext,
     },
+    /// A peer's message, and the trace fields of its frame.
+    Peer(ServerId, PeerMessage, TraceContext),
+    /// The outcome of a log write, and when its sync ran.
+    Logged(Input, Option<Range<std::time::Instant>>),
     /// An input that goes to the core unchanged.
     Input(Input),
     /// An administrator asks for this server's own state.
@@ -130,6 +139,8 @@ struct Machine {
     waiting: BTreeMap<u64, Responder>,
     next_request: u64,
     effects: Vec<Effect>,
+    /// For each effect, the trace fields that it carries if it is a Raft message.
+    headers: Vec<TraceContext>,
     metrics: Arc<Metrics>,
     timings: RequestTimings,
     rebuilds: RebuildLog,
@@ -168,14 +179,16 @@ impl Node {
     pub fn new(core: MetadataCore, workers: Workers, metrics: Arc<Metrics>, inlet: &Inlet) -> Arc<Self> {
         let level = watch::channel(core.level()).0;
         let (halted, halts) = watch::channel(Vec::new());
+        let timings = RequestTimings::new(core.id());
         let machine = Machine {
             core,
             workers: Some(workers),
             waiting: BTreeMap::new(),
             next_request: 1,
             effects: Vec::new(),
+            headers: Vec::new(),
             metrics,
-            timings: RequestTimings::default(),
+            timings,
             rebuilds: RebuildLog::default(),
             halts: halted,
             expelled: None,
@@ -309,18 +322,24 @@ impl Node {
 impl Machine {
     fn take(&mut self, arrival: Arrival) {
         let ticked = matches!(arrival, Arrival::Tick);
+        let mut trigger = Trigger::Other;
         let input = match arrival {
-            Arrival::Input(input) => {
+            Arrival::Input(input) => input,
+            Arrival::Logged(input, sync) => {
                 if let Input::Persisted { shard, ticket } = &input {
-                    self.timings.written(*shard, *ticket);
+                    trigger = self.timings.logged(*shard, *ticket, sync);
                 }
                 input
             }
-            Arrival::Request { from, envelope, arrived, deadline, respond } => {
+            Arrival::Peer(from, message, header) => {
+                trigger = Trigger::Peer(from, header);
+                Input::Peer { from, message }
+            }
+            Arrival::Request { from, envelope, arrived, deadline, respond, trace } => {
                 let request = self.next_request;
                 self.next_request += 1;
                 self.waiting.insert(request, respond);
-                self.timings.taken(request, &envelope.request, envelope.shard, arrived);
+                trigger = self.timings.taken(request, &envelope, arrived, trace);
                 let left = deadline.saturating_duration_since(std::time::Instant::now());
                 Input::Request { request, from, envelope: *envelope, deadline: now() + left }
             }
@@ -339,6 +358,8 @@ impl Machine {
         let begun = std::time::Instant::now();
         self.core.step(now(), input, &mut self.effects);
         self.metrics.stage("step", begun.elapsed());
+        let header = self.timings.stepped(trigger, begun, &self.effects[self.headers.len()..]);
+        self.headers.resize(self.effects.len(), header);
         if ticked {
             self.metrics.heard(self.status(), &self.core.counters(), self.waiting.len());
             let rebuild = self.core.rebuild_status();
@@ -367,11 +388,12 @@ impl Machine {
     }
 
     fn start_effects(&mut self) {
-        let Some(workers) = &mut self.workers else { return self.effects.clear() };
-        for effect in self.effects.drain(..) {
+        let effects =
+            self.effects.drain(..).zip(self.headers.drain(..).chain(std::iter::repeat(TraceContext::default())));
+        let Some(workers) = &mut self.workers else { return };
+        for (effect, header) in effects {
             match effect {
                 Effect::Persist { shard, ticket, records, must_sync } => {
-                    self.timings.writes(shard, ticket);
                     // A writer that is gone has reported its failure already.
                     let _ = log_of(&workers.logs, shard).send(Job::Append { ticket, records, must_sync });
                 }
@@ -382,12 +404,15 @@ impl Machine {
                     let _ = log_of(&workers.tables, shard).send(applied);
                 }
                 Effect::PersistHistory(history) => drop(workers.history.send(*history)),
-                Effect::Send { to, message } => workers.peers.send(to, &message),
+                Effect::Send { to, message } => workers.peers.send(to, &message, header),
                 Effect::Answer { request, answer } => {
-                    self.timings.answered(request, answer.result.as_ref().err(), &self.metrics);
+                    let (answered, error) = (self.timings.answered(request, &answer), answer.result.as_ref().err());
                     if let Some(respond) = self.waiting.remove(&request) {
-                        respond.send(codec::encode(&answer), bytes::Bytes::new());
+                        let delay = answered.as_ref().map(Answered::delay);
+                        respond.send_timed(codec::encode(&answer), bytes::Bytes::new(), delay);
                     }
+                    error.into_iter().for_each(|error| self.metrics.refused(error));
+                    answered.into_iter().for_each(|answered| answered.record(error, &self.metrics));
                 }
                 Effect::Chunk { job, member, address, request, .. } => {
                     workers.peers.chunk(job, member.node, &address, &request);

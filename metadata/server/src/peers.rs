@@ -3,7 +3,7 @@
 use crate::node::{Arrival, CHUNK_DEADLINE, Inlet};
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
-use holdfast_rpc::{Address, Identity, Peer, PeerIdentity, PeerOptions, Role, Transport};
+use holdfast_rpc::{Address, Identity, Peer, PeerIdentity, PeerOptions, Role, TraceContext, Transport};
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
@@ -72,7 +72,7 @@ impl Peers {
     }
 
     /// Sends a message to another server. If it is lost, the core resends it or sends a newer one.
-    pub fn send(&mut self, to: ServerId, message: &PeerMessage) {
+    pub fn send(&mut self, to: ServerId, message: &PeerMessage, header: TraceContext) {
         // A removed server may not know it yet. Connect to tell it, but do not keep the connection up.
         if !self.servers.contains_key(&to)
             && let Some((_, address)) = self.gone.iter().find(|(id, _)| *id == to).cloned()
@@ -85,7 +85,7 @@ impl Peers {
             !matches!(message, PeerMessage::History(_)) || peer.build().is_some_and(|build| build.speaks(Level::V2))
         };
         if let Some(peer) = self.servers.get(&to).filter(understands)
-            && let Err(error) = peer.cast(Kind::Peer as u16, codec::encode(message), Bytes::new())
+            && let Err(error) = peer.cast_traced(Kind::Peer as u16, codec::encode(message), Bytes::new(), header)
         {
             tracing::trace!(%to, %error, "message to peer dropped");
         }

@@ -348,8 +348,12 @@ fn assemble(
         let inlet = inlet.clone();
         move |input: Input| inlet.send(Arrival::Input(input))
     };
-    let (log_0, thread_0) = log_writer::start(ShardId::CLUSTER, cluster.log, metrics.clone(), confirm())?;
-    let (log_1, thread_1) = log_writer::start(ShardId::VOLUMES, volumes.log, metrics.clone(), confirm())?;
+    let logged = || {
+        let inlet = inlet.clone();
+        move |input, sync| inlet.send(Arrival::Logged(input, sync))
+    };
+    let (log_0, thread_0) = log_writer::start(ShardId::CLUSTER, cluster.log, metrics.clone(), logged())?;
+    let (log_1, thread_1) = log_writer::start(ShardId::VOLUMES, volumes.log, metrics.clone(), logged())?;
     let [table_0, table_1] = tables;
     let (persist_0, thread_2) = table_persister(ShardId::CLUSTER, table_0, metrics.clone(), confirm())?;
     let (persist_1, thread_3) = table_persister(ShardId::VOLUMES, table_1, metrics.clone(), confirm())?;

@@ -125,7 +125,8 @@ impl Handler for Service {
                         self.mounts.renewed(envelope.session, request.link.id(), request.link.build());
                     }
                     let (envelope, arrived) = (Box::new(envelope), std::time::Instant::now());
-                    Arrival::Request { from: caller(from), envelope, arrived, deadline: request.deadline, respond }
+                    let Incoming { deadline, trace, .. } = request;
+                    Arrival::Request { from: caller(from), envelope, arrived, deadline, respond, trace }
                 }
                 Err(error) => return unsupported(from, &error, respond),
             },
@@ -146,9 +147,7 @@ impl Handler for Service {
             return tracing::warn!(%from, kind = message.kind, "ignoring a one-way message of an unexpected kind");
         }
         match codec::decode(&message.message) {
-            Ok(decoded) => {
-                self.inlet.send(Arrival::Input(Input::Peer { from: ServerId(from.id), message: decoded }));
-            }
+            Ok(decoded) => self.inlet.send(Arrival::Peer(ServerId(from.id), decoded, message.trace)),
             Err(error) => tracing::warn!(%from, %error, "cannot decode a peer's message"),
         }
     }

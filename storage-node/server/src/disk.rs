@@ -13,6 +13,7 @@ use crate::metrics::{Metrics, add};
 use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
+use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
 use std::collections::BTreeMap;
@@ -109,7 +110,7 @@ impl Vitals {
 }
 
 enum Job {
-    Apply(Ticket, LocalOp),
+    Apply(Ticket, LocalOp, TraceContext),
     CheckpointRan(CheckpointJob<Medium>, Result<(), LocalError>),
     Stop,
 }
@@ -179,10 +180,10 @@ impl Disk {
     }
 
     /// Starts a command; its outcome is reported, perhaps before this returns.
-    pub fn start(&self, ticket: Ticket, command: LocalCommand) {
+    pub fn start(&self, ticket: Ticket, command: LocalCommand, trace: TraceContext) {
         // Sending fails only after the threads have ended, when the outcome is no longer needed.
         let command = match command {
-            LocalCommand::Apply(op) => return drop(self.changes.send(Job::Apply(ticket, op))),
+            LocalCommand::Apply(op) => return drop(self.changes.send(Job::Apply(ticket, op, trace))),
             command => command,
         };
         let given = std::time::Instant::now();
@@ -414,9 +415,9 @@ impl Writer {
             };
             while let Some(job) = next {
                 match job {
-                    Job::Apply(ticket, op) => {
+                    Job::Apply(ticket, op, trace) => {
                         bytes += op.change.bytes();
-                        tickets.push(ticket);
+                        tickets.push((ticket, trace));
                         ops.push(op);
                     }
                     Job::CheckpointRan(job, result) => self.checkpoint_ran(&job, result),
@@ -445,12 +446,17 @@ impl Writer {
         }
     }
 
-    fn apply(&mut self, tickets: &[Ticket], ops: &[LocalOp], bytes: usize) {
+    fn apply(&mut self, tickets: &[(Ticket, TraceContext)], ops: &[LocalOp], bytes: usize) {
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
         let results = self.store.apply(ops);
         let took = begun.elapsed();
         self.metrics.stage("batch", took);
+        for (_, trace) in tickets {
+            let mut span = Span::child(*trace, Kind::Internal, "disk_sync");
+            span.during(begun..begun + took).number("holdfast.disk", self.id.0.into());
+            span.number("holdfast.batch.changes", ops.len() as u64).number("holdfast.batch.bytes", bytes as u64);
+        }
         lock(&self.vitals.writes).add_sized(now(), took, bytes);
         self.vitals.busy_since.store(0, Ordering::Relaxed);
         let failures = results.iter().filter(|result| result.is_err()).count();
@@ -463,8 +469,11 @@ impl Writer {
         }
         let done = tickets.iter().zip(results);
         (self.report)(
-            done.map(|(&ticket, result)| Input::LocalDone { ticket, result: result.map(|()| LocalOutcome::Applied) })
-                .collect(),
+            done.map(|(&(ticket, _), result)| Input::LocalDone {
+                ticket,
+                result: result.map(|()| LocalOutcome::Applied),
+            })
+            .collect(),
         );
     }
 

@@ -29,6 +29,7 @@ mod scrub_file;
 mod servers_file;
 mod service;
 mod shell;
+mod timings;
 
 pub use error::Error;
 pub use run::{Listening, run};

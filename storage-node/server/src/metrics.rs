@@ -1,17 +1,11 @@
-//! The storage node's metrics, with their units and meanings, and the stage timings of slow requests.
-//!
-//! ```text
-//! arrival ──queue──▶ in the core ──turn──▶ given to the disk ──disk──▶ durable here ──members──▶ committed, answered
-//! ```
+//! The storage node's metrics, with their units and meanings.
 
 use crate::shell::SharedStatus;
 use holdfast_journal::IoBackend;
-use holdfast_storage_core::Input;
-use holdfast_storage_core::local::{LocalCommand, Ticket};
 use holdfast_telemetry::http::Health;
 use holdfast_telemetry::metrics::{self, Counter, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
+use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::group::ScrubResult;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -133,6 +127,16 @@ impl Metrics {
         }
     }
 
+    /// Records an answered request.
+    pub(crate) fn request(&self, name: &'static str, took: Duration, refused: bool) {
+        self.requests.observe(name, took, refused);
+    }
+
+    /// Decides which requests are logged as slow.
+    pub(crate) fn slow_log(&self) -> &SlowLog {
+        &self.slow
+    }
+
     /// How long a stage, or a piece of work, took.
     pub fn stage(&self, stage: &'static str, took: Duration) {
         self.stages.observe(stage, took, false);
@@ -209,70 +213,21 @@ pub(crate) fn add(counter: &Counter, amount: u64) {
     counter.inc_by(amount);
 }
 
-/// What is known of a request when it arrives.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Arrived {
-    pub name: &'static str,
-    pub group: u32,
-    pub at: Instant,
-}
-
-/// A request in the core.
-struct OnItsWay {
-    taken: Instant,
-    to_disk: Option<Instant>,
-    local: Option<Instant>,
-}
-
-/// Times requests as they pass through the core. Owned by the shell.
-pub(crate) struct RequestTimings {
+/// Copies what one core reports into the metrics. Owned by the shell.
+pub(crate) struct CoreTotals {
     metrics: Arc<Metrics>,
-    requests: BTreeMap<u64, OnItsWay>,
-    tickets: BTreeMap<Ticket, u64>,
-    /// The request being stepped. Disk commands issued now belong to it.
-    stepping: Option<u64>,
-    /// The current core's total of copied bytes at the last update.
+    /// The core's total of copied bytes at the last update.
     copied: u64,
 }
 
-impl RequestTimings {
+impl CoreTotals {
     pub fn new(metrics: Arc<Metrics>) -> Self {
-        Self { metrics, requests: BTreeMap::new(), tickets: BTreeMap::new(), stepping: None, copied: 0 }
+        Self { metrics, copied: 0 }
     }
 
-    /// An input is about to be stepped.
-    pub fn steps(&mut self, input: &Input) {
-        self.stepping = None;
-        match input {
-            Input::Request { id, .. } => {
-                self.requests.insert(*id, OnItsWay { taken: Instant::now(), to_disk: None, local: None });
-                self.stepping = Some(*id);
-            }
-            Input::Cancelled { id } => drop(self.requests.remove(id)),
-            Input::LocalDone { ticket, .. } => {
-                if let Some(timing) = self.tickets.remove(ticket).and_then(|id| self.requests.get_mut(&id)) {
-                    timing.local = Some(Instant::now());
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// The core gives a command to a disk.
-    pub fn given(&mut self, ticket: Ticket, command: &LocalCommand) {
-        let counts = matches!(
-            command,
-            LocalCommand::Apply(_)
-                | LocalCommand::Read { .. }
-                | LocalCommand::Highest { .. }
-                | LocalCommand::Allocated { .. }
-        );
-        if let Some(id) = self.stepping.filter(|_| counts)
-            && let Some(timing) = self.requests.get_mut(&id)
-        {
-            timing.to_disk.get_or_insert_with(Instant::now);
-            self.tickets.insert(ticket, id);
-        }
+    /// Records the number of requests in the core.
+    pub fn waiting(&self, requests: usize) {
+        self.metrics.waiting.set(i64::try_from(requests).unwrap_or(i64::MAX));
     }
 
     /// Updates the metrics from the core's counters.
@@ -300,68 +255,12 @@ impl RequestTimings {
         add(&self.metrics.counters.scrubs, 1);
         add(&self.metrics.counters.scrub_differences, result.different);
     }
-
-    /// The core answers.
-    pub fn answered(&mut self, id: u64, answer: &ChunkAnswer, arrived: Option<Arrived>) {
-        if matches!(answer, ChunkAnswer::Refused(Refusal::SessionEnded)) {
-            add(&self.metrics.counters.ended_sessions_refused, 1);
-        }
-        let timing = self.requests.remove(&id);
-        self.metrics.waiting.set(i64::try_from(self.requests.len()).unwrap_or(i64::MAX));
-        let (Some(timing), Some(arrived)) = (timing, arrived) else { return };
-        let now = Instant::now();
-        let total = now - arrived.at;
-        let refused = match answer {
-            ChunkAnswer::Refused(refusal) => Some(refusal),
-            ChunkAnswer::Done { .. }
-            | ChunkAnswer::Data { .. }
-            | ChunkAnswer::Highest { .. }
-            | ChunkAnswer::Allocated { .. }
-            | ChunkAnswer::End { .. }
-            | ChunkAnswer::Made { .. } => None,
-        };
-        let OnItsWay { taken, to_disk, local } = timing;
-        let queue = taken.saturating_duration_since(arrived.at);
-        let turn = to_disk.map(|to_disk| to_disk - taken);
-        let disk = to_disk.zip(local).map(|(to_disk, local)| local.saturating_duration_since(to_disk));
-        let members = local.map(|local| now - local);
-        self.metrics.requests.observe(arrived.name, total, refused.is_some());
-        self.metrics.stage("queue", queue);
-        for (stage, took) in [("turn", turn), ("disk", disk), ("members", members)] {
-            if let Some(took) = took {
-                self.metrics.stage(stage, took);
-            }
-        }
-        if let Some(suppressed) = self.metrics.slow.wants(total) {
-            let ms = |took: Duration| took.as_millis() as u64;
-            tracing::warn!(
-                operation = arrived.name,
-                group = arrived.group,
-                total_ms = ms(total),
-                queue_ms = ms(queue),
-                turn_ms = turn.map(ms),
-                disk_ms = disk.map(ms),
-                members_ms = members.map(ms),
-                error = refused.map(tracing::field::display),
-                suppressed,
-                "slow request"
-            );
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
-    use holdfast_storage_core::local::LocalOutcome;
     use holdfast_telemetry::metrics::{offences, text};
-    use holdfast_types::limits::CHUNK_BYTES;
-    use holdfast_types::{
-        ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
-        SnapshotNumber, Term, VolumeId,
-    };
-    use holdfast_wire::chunk::ChunkRequest;
 
     #[test]
     fn metric_names_are_unique_and_have_help() {
@@ -374,53 +273,5 @@ mod tests {
         assert_eq!(offences(&registry, "holdfast_storage_"), Vec::<String>::new());
         assert!(text(&registry).contains("holdfast_storage_batches_total 3\n"));
         assert!(metrics.ready().is_err_and(|reason| reason.contains("starting")));
-    }
-
-    #[test]
-    fn a_request_is_timed_through_queue_disk_and_members() {
-        let mut registry = Registry::default();
-        let metrics = Arc::new(Metrics::register(&mut registry, Duration::from_secs(1)));
-        let mut timings = RequestTimings::new(Arc::clone(&metrics));
-        let chunk = ChunkKey {
-            volume: VolumeId(1),
-            inode: InodeId(1),
-            generation: Generation(1),
-            index: ChunkIndex(0),
-            born: SnapshotNumber(0),
-        };
-        let request = ChunkRequest {
-            session: SessionId(1),
-            sequence: Sequence(0),
-            floor: Sequence(0),
-            map_min: MapVersion(0),
-            term: Term(0),
-            snapshot: SnapshotNumber(0),
-            group: GroupId(1),
-            epoch: Epoch(1),
-            contended: false,
-            ends: false,
-            repeated: false,
-            op: ChunkOp::Read { chunk, offset: 0, length: CHUNK_BYTES as u32 },
-        };
-        let arrived = Arrived { name: (&request.op).into(), group: 1, at: Instant::now() };
-        let deadline = holdfast_types::Instant(0);
-        timings.steps(&Input::Request { id: 5, request, payload: Bytes::new(), deadline });
-        let read = LocalCommand::Read { group: GroupId(1), chunk, offset: 0, length: 1 };
-        timings.given(Ticket(9), &read);
-        timings.steps(&Input::Tick);
-        // The core's own command, issued while no request is being stepped.
-        timings.given(Ticket(10), &read);
-        timings.steps(&Input::LocalDone { ticket: Ticket(9), result: Ok(LocalOutcome::Applied) });
-        timings.answered(5, &ChunkAnswer::Done { number: OpNumber::default() }, Some(arrived));
-        let text = text(&registry);
-        for line in [
-            "holdfast_storage_request_seconds_count{operation=\"read\"} 1",
-            "holdfast_storage_stage_seconds_count{stage=\"queue\"} 1",
-            "holdfast_storage_stage_seconds_count{stage=\"disk\"} 1",
-            "holdfast_storage_stage_seconds_count{stage=\"members\"} 1",
-        ] {
-            assert!(text.lines().any(|other| other == line), "no {line} in\n{text}");
-        }
-        assert!(timings.requests.is_empty() && timings.tickets.is_empty());
     }
 }

@@ -13,6 +13,7 @@
 
 use crate::clock::now;
 use crate::shell::{Shell, say_catching_up};
+use holdfast_rpc::TraceContext;
 use holdfast_storage_core::{Effect, Input, StorageCore};
 use holdfast_wire::admin::HeldByNode;
 use std::collections::VecDeque;
@@ -33,7 +34,8 @@ pub(crate) struct Owner {
 
 #[derive(Default)]
 struct Inbox {
-    inputs: VecDeque<Input>,
+    /// Each with the trace fields of its frame.
+    inputs: VecDeque<(Input, TraceContext)>,
     /// A worker is running and will drain the queue.
     busy: bool,
     closed: bool,
@@ -79,6 +81,15 @@ impl Owner {
 
     /// Queues inputs in order, and drains the queue unless another thread is already doing so.
     pub fn submit(&self, inputs: impl IntoIterator<Item = Input>) {
+        self.queue(inputs.into_iter().map(|input| (input, TraceContext::default())));
+    }
+
+    /// Like [`Self::submit`], for an input that came in a frame with these trace fields.
+    pub fn receive(&self, input: Input, header: TraceContext) {
+        self.queue([(input, header)]);
+    }
+
+    fn queue(&self, inputs: impl IntoIterator<Item = (Input, TraceContext)>) {
         {
             let mut inbox = self.inbox();
             if inbox.closed {
@@ -144,10 +155,10 @@ impl Owner {
 }
 
 impl Machine {
-    fn run(&mut self, inputs: &mut VecDeque<Input>) {
-        for input in inputs.drain(..) {
+    fn run(&mut self, inputs: &mut VecDeque<(Input, TraceContext)>) {
+        for (input, header) in inputs.drain(..) {
             let ticks = matches!(input, Input::Tick);
-            self.shell.timings.steps(&input);
+            self.shell.timings.steps(&input, header);
             self.core.step(now(), input, &mut self.effects);
             for effect in self.effects.drain(..) {
                 self.shell.start(effect);
@@ -159,7 +170,8 @@ impl Machine {
                 self.core.catching_up(now()).iter().for_each(say_catching_up);
             }
         }
-        self.shell.timings.copied(self.core.copied());
-        self.shell.timings.counted(&self.core.counters());
+        self.shell.totals.waiting(self.shell.timings.waiting());
+        self.shell.totals.copied(self.core.copied());
+        self.shell.totals.counted(&self.core.counters());
     }
 }

@@ -4,7 +4,9 @@
 //! * A full queue closes the connection, so that a message is never dropped unnoticed.
 
 use crate::owner::Owner;
-use holdfast_rpc::{Address, CastError, Handler, Identity, Link, Peer, PeerIdentity, PeerOptions, Role, Transport};
+use holdfast_rpc::{
+    Address, CastError, Handler, Identity, Link, Peer, PeerIdentity, PeerOptions, Role, TraceContext, Transport,
+};
 use holdfast_storage_core::Input;
 use holdfast_types::NodeId;
 use holdfast_wire::codec;
@@ -94,7 +96,7 @@ impl Peers {
 
     /// Queues a message for a node. The first message for a node starts connecting to it. Messages are dropped while
     /// the connection is down.
-    pub fn send(&mut self, to: NodeId, message: &GroupMessage, payload: bytes::Bytes) {
+    pub fn send(&mut self, to: NodeId, message: &GroupMessage, payload: bytes::Bytes, header: TraceContext) {
         if !self.streams.contains_key(&to) && !self.open(to) {
             return;
         }
@@ -102,7 +104,7 @@ impl Peers {
         if stream.peer.link().is_none() {
             return;
         }
-        match stream.peer.cast(Kind::Group as u16, codec::encode(message), payload) {
+        match stream.peer.cast_traced(Kind::Group as u16, codec::encode(message), payload, header) {
             Ok(()) | Err(CastError::NotConnected) => {}
             Err(error) => {
                 tracing::warn!(%to, %error, "cannot queue a message for the peer; reconnecting");

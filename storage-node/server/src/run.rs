@@ -17,7 +17,7 @@ use crate::failure::{self, Verdict};
 use crate::heartbeat::{Beat, Contact};
 use crate::inspect::Inspector;
 use crate::map_file::MapFile;
-use crate::metrics::{Metrics, RequestTimings};
+use crate::metrics::{CoreTotals, Metrics};
 use crate::open::open_disks;
 use crate::owner::Owner;
 use crate::peers::Peers;
@@ -25,6 +25,7 @@ use crate::scrub_file::ScrubFile;
 use crate::servers_file::ServersFile;
 use crate::service::{Requests, Service};
 use crate::shell::{SharedStatus, Shell};
+use crate::timings::RequestTimings;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_rpc::{Address, Identity, Role, Server, ServerOptions, Transport};
 use holdfast_storage_core::local::GroupState;
@@ -309,7 +310,9 @@ impl Node {
                 runtime: tokio::runtime::Handle::current(),
                 fetching: Arc::clone(&fetching),
                 map_file: Arc::clone(&map_file),
-                timings: RequestTimings::new(Arc::clone(&metrics)),
+                timings: RequestTimings::new(config.node_id()),
+                totals: CoreTotals::new(Arc::clone(&metrics)),
+                metrics: Arc::clone(&metrics),
                 scrubs: Arc::clone(&scrubs),
             };
             Owner::new(core, shell, owner)

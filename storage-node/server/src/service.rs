@@ -2,7 +2,7 @@
 
 use crate::clock::from_runtime;
 use crate::inspect::Inspector;
-use crate::metrics::{Arrived, Metrics, add};
+use crate::metrics::{Metrics, add};
 use crate::owner::Owner;
 use bytes::Bytes;
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal as RpcRefusal, Responder, Role};
@@ -21,13 +21,13 @@ use std::time::Instant;
 #[derive(Default)]
 pub(crate) struct Requests {
     next: AtomicU64,
-    waiting: Mutex<BTreeMap<u64, (Responder, Arrived)>>,
+    waiting: Mutex<BTreeMap<u64, (Responder, Instant)>>,
     /// Connections that a session's requests came over.
     links: Mutex<BTreeMap<SessionId, Vec<Link>>>,
 }
 
 impl Requests {
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, (Responder, Arrived)>> {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, (Responder, Instant)>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -35,7 +35,7 @@ impl Requests {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enter(&self, session: SessionId, arrived: Arrived, respond: Responder) -> u64 {
+    fn enter(&self, session: SessionId, arrived: Instant, respond: Responder) -> u64 {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         if session != SessionId::SERVICE {
             let link = respond.link();
@@ -49,11 +49,9 @@ impl Requests {
         id
     }
 
-    /// Answers a request, unless its caller has left. Returns how it arrived.
-    pub fn answer(&self, id: u64, answer: &ChunkAnswer, payload: Bytes) -> Option<Arrived> {
-        let (respond, arrived) = self.waiting().remove(&id)?;
-        respond.send(codec::encode(answer), payload);
-        Some(arrived)
+    /// Removes a request in order to answer it, and returns when it arrived. `None` if its caller has left.
+    pub fn take(&self, id: u64) -> Option<(Responder, Instant)> {
+        self.waiting().remove(&id)
     }
 
     /// Removes and returns the requests that their callers have cancelled.
@@ -120,10 +118,9 @@ impl Handler for Service {
             tracing::warn!(%from, session = %request.session, "refused a request for another caller's session");
             return respond.send(codec::encode(&ChunkAnswer::Refused(Refusal::Forbidden)), Bytes::new());
         }
-        let arrived = Arrived { name: (&request.op).into(), group: request.group.0, at: Instant::now() };
         let deadline = from_runtime(incoming.deadline);
-        let id = self.requests.enter(request.session, arrived, respond);
-        self.owner.submit([Input::Request { id, request, payload: incoming.payload, deadline }]);
+        let id = self.requests.enter(request.session, Instant::now(), respond);
+        self.owner.receive(Input::Request { id, request, payload: incoming.payload, deadline }, incoming.trace);
     }
 
     fn one_way(&self, from: &PeerIdentity, incoming: Incoming) {
@@ -133,7 +130,8 @@ impl Handler for Service {
         match codec::decode::<GroupMessage>(&incoming.message) {
             Ok(message) if message.from.node == NodeId(from.id) => {
                 add(&self.metrics.counters.messages, 1);
-                self.owner.submit([Input::Peer { from: NodeId(from.id), message, payload: incoming.payload }]);
+                let input = Input::Peer { from: NodeId(from.id), message, payload: incoming.payload };
+                self.owner.receive(input, incoming.trace);
             }
             Ok(message) => {
                 tracing::warn!(%from, claimed = %message.from, "dropped a message that claims to come from another node")

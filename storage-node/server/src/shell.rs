@@ -3,14 +3,17 @@
 use crate::control::Control;
 use crate::disk::{Disk, Vitals};
 use crate::map_file::MapFile;
-use crate::metrics::RequestTimings;
+use crate::metrics::{CoreTotals, Metrics, add};
 use crate::owner::Owner;
 use crate::peers::Peers;
 use crate::scrub_file::ScrubFile;
 use crate::service::Requests;
+use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::local::LocalError;
 use holdfast_storage_core::{CatchUp, Effect, Input, Moment, Scrubbed};
 use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId};
+use holdfast_wire::chunk::{ChunkAnswer, Refusal};
+use holdfast_wire::codec;
 use holdfast_wire::group::ScrubResult;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -57,6 +60,8 @@ pub(crate) struct Shell {
     pub fetching: Arc<AtomicBool>,
     pub map_file: Arc<MapFile>,
     pub timings: RequestTimings,
+    pub totals: CoreTotals,
+    pub metrics: Arc<Metrics>,
     pub scrubs: Arc<ScrubFile>,
 }
 
@@ -85,17 +90,16 @@ impl Shell {
     pub fn start(&mut self, effect: Effect) {
         match effect {
             Effect::Local { disk, ticket, command } => {
-                self.timings.given(ticket, &command);
+                let trace = self.timings.given(ticket, &command);
                 match self.disks.get(&disk) {
-                    Some(disk) => disk.start(ticket, command),
+                    Some(disk) => disk.start(ticket, command, trace),
                     None => self.tell(Input::LocalDone { ticket, result: Err(LocalError::Failed) }),
                 }
             }
-            Effect::SendPeer { to, message, payload } => self.peers.send(to, &message, payload),
-            Effect::Answer { id, answer, payload } => {
-                let arrived = self.requests.answer(id, &answer, payload);
-                self.timings.answered(id, &answer, arrived);
+            Effect::SendPeer { to, message, payload } => {
+                self.peers.send(to, &message, payload, self.timings.sent(to, &message))
             }
+            Effect::Answer { id, answer, payload } => self.answer(id, &answer, payload),
             Effect::AskView { token, request } => self.ask(token, request),
             Effect::FetchMap { .. } => {
                 fetch_map(&self.control, &self.shared_status, &self.owner, &self.fetching, &self.runtime)
@@ -107,7 +111,7 @@ impl Shell {
             Effect::ScrubNoted(noted) => {
                 self.scrubs.note(&noted);
                 if let Some(result) = noted.result {
-                    self.timings.scrubbed(&result);
+                    self.totals.scrubbed(&result);
                     say_scrubbed(&noted, &result);
                 }
             }
@@ -118,6 +122,21 @@ impl Shell {
                 }
                 self.shared_status.news.notify_one();
             }
+        }
+    }
+
+    fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes) {
+        let caller = self.requests.take(id);
+        let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived));
+        if let Some((respond, _)) = caller {
+            respond.send_timed(codec::encode(answer), payload, answered.as_ref().map(Answered::delay));
+        }
+        let refusal = if let ChunkAnswer::Refused(refusal) = answer { Some(refusal) } else { None };
+        if refusal == Some(&Refusal::SessionEnded) {
+            add(&self.metrics.counters.ended_sessions_refused, 1);
+        }
+        if let Some(answered) = answered {
+            answered.record(refusal, &self.metrics);
         }
     }
 

@@ -65,7 +65,7 @@ impl Running {
     fn all(&self, commands: Vec<LocalCommand>) -> Vec<Result<LocalOutcome, LocalError>> {
         let count = commands.len();
         for (ticket, command) in commands.into_iter().enumerate() {
-            self.disk.start(Ticket(ticket as u64), command);
+            self.disk.start(Ticket(ticket as u64), command, Default::default());
         }
         let mut ended = BTreeMap::new();
         while ended.len() < count {
