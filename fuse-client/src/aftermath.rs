@@ -1,13 +1,15 @@
 //! Cleanup after the cluster has ended a mount's session, or when no worker can resume the mount.
 
 use crate::device::{Channel, is_cut_off};
+use crate::error::Error;
 use crate::fs::{FileSystem, Volume};
+use crate::health::MountHealth;
+use crate::journal::Store;
 use crate::lost::{self, Ended, OnLost};
 use crate::mount::{self, MountError};
 use crate::options::Options;
-use crate::run::{Error, MountHealth};
 use crate::supervisor::Keeper;
-use crate::survival::{Found, Store};
+use crate::survival::Found;
 use holdfast_client::LostFile;
 use holdfast_client::memory::Kind;
 use std::path::{Path, PathBuf};

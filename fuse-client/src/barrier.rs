@@ -9,7 +9,7 @@
 //!   `on_lost`, because it may be a host-wide `sync`.
 
 use crate::device::{Answer, Operation, Reply, Request, Service, Sink};
-use crate::run::FLUSH_DEADLINE;
+use crate::error::FLUSH_DEADLINE;
 use crate::sync::lock;
 use rustix::io::Errno;
 use std::collections::HashMap;

@@ -4,7 +4,7 @@
 //! opposite `O_APPEND` setting is opened on demand, for two reasons: `fcntl` can change the flag later, and the kernel
 //! writes back mapped pages at their own offsets through any handle of the file, even one that appends.
 
-use crate::survival::Store;
+use crate::journal::Store;
 use crate::sync::lock;
 use holdfast_client::memory::{Key, Kind, Memory};
 use holdfast_client::{HandleId, OpenMode, Reopened};

@@ -4,26 +4,31 @@
 //! without FUSE, and `holdfast_client` talks to the cluster. A handler replies from memory or starts a call; it never
 //! blocks.
 //!
-//! * Life cycle: `run`, `config`, `options` (the text after `-o`), `mount`, `mounted`, `subdir`, `protection`.
+//! * Life cycle: `run`, `config`, `options` (the text after `-o`), `mount`, `mounted`, `subdir`, `protection`,
+//!   `health`, `error`.
 //! * Kernel caches: `inodes` and `pages` track them, `invalidate` clears them, `syncfs` flushes them.
 //! * Open files and directories: `handles`, `listings`.
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
-//! * Worker restarts: `supervisor`, `survival`.
+//! * Worker restarts: `supervisor`, `survival`, `journal`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
-//! * Utilities: `attrs`, `credentials`, `errno`, `sync`.
+//! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `sync`.
 
 mod aftermath;
 pub mod attrs;
 mod barrier;
+mod blocking;
 mod config;
 mod credentials;
 pub mod device;
 pub mod errno;
+mod error;
 pub mod fs;
 mod gate;
 mod handles;
+mod health;
 mod inodes;
 mod invalidate;
+mod journal;
 mod listings;
 mod lost;
 mod memfd;
@@ -41,11 +46,12 @@ mod syncfs;
 
 pub use aftermath::give_up;
 pub use config::Config;
+pub use error::{Error, FLUSH_DEADLINE};
 pub use invalidate::Invalidator;
 pub use lost::OnLost;
 pub use mount::{MountError, repair};
 pub use mounted::Mounted;
 pub use options::{OptionError, Options, Quarantine};
-pub use run::{Error, FLUSH_DEADLINE, Ready, Running, run, run_supervised};
+pub use run::{Ready, Running, run, run_supervised};
 pub use supervisor::{Keeper, supervise};
 pub use syncfs::{SYNCFS_SUBCOMMAND, sync_mount, syncfs};

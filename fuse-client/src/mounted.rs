@@ -2,13 +2,14 @@
 
 use crate::barrier::Barriers;
 use crate::device::{Caching, Keep, Notifier, Session, SessionError};
+use crate::error::Error;
 use crate::fs::{Server, Shared, View, Volume};
 use crate::gate;
+use crate::journal::Store;
 use crate::memfd::Arena;
 use crate::mount::Mount;
 use crate::options::Options;
-use crate::run::Error;
-use crate::survival::{Earlier, Store, Surviving};
+use crate::survival::{Earlier, Surviving};
 use bytes::Bytes;
 use holdfast_types::InodeId;
 use std::path::Path;

@@ -10,32 +10,31 @@
 
 use crate::aftermath::Aftermath;
 use crate::barrier::Barriers;
+use crate::blocking::apart;
 use crate::config::Config;
-use crate::device::{Notifier, SessionError, is_cut_off};
+use crate::device::{Notifier, is_cut_off};
+use crate::error::{Error, FLUSH_DEADLINE};
 use crate::fs::{FileSystem, KernelInvalidator, Shared, Volume};
+use crate::health::MountHealth;
 use crate::invalidate::Invalidator;
+use crate::journal::{LogError, Store};
 use crate::lost::OnLost;
 use crate::mount::{self, Mount, MountError};
 use crate::mounted::{Mounted, write_buffer};
 use crate::supervisor::Keeper;
-use crate::survival::{Earlier, LogError, Store, Surviving, reporting};
-use crate::sync::lock;
-use holdfast_client::{
-    Client, ClientError, Expired, Metrics, MountError as ConnectError, MountOptions, Notice, Notices,
-};
-use holdfast_telemetry::http::{self, ListenError};
+use crate::survival::{Earlier, Surviving, reporting};
+use holdfast_client::{Client, Expired, Metrics, MountOptions, Notice, Notices};
+use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The time limit of the final flush.
-pub const FLUSH_DEADLINE: Duration = Duration::from_secs(60);
 /// How long `umount` waits for the session to close once the data is durable. A closed session spares the next host a
 /// wait.
 const CLOSE_PATIENCE: Duration = Duration::from_millis(500);
@@ -46,65 +45,6 @@ const END_PATIENCE: Duration = Duration::from_secs(5);
 /// How often interrupted calls are checked. Together with the grace period for a terminating caller, this is well under
 /// a second.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Why a mount could not start, or ended with an error.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// Mounting or unmounting failed.
-    #[error(transparent)]
-    Mount(#[from] MountError),
-    /// The volume could not be attached.
-    #[error("cannot attach volume {volume:?}: {source}")]
-    Attach {
-        /// The volume's name.
-        volume: String,
-        /// The cause.
-        source: ConnectError,
-    },
-    /// The telemetry address could not be bound.
-    #[error(transparent)]
-    Telemetry(#[from] ListenError),
-    /// The path of `subdir=` does not lead to a directory.
-    #[error("mount option subdir: {name:?}: {reason}. Name a directory that exists in the volume")]
-    Subdir {
-        /// The part of the path that failed.
-        name: holdfast_types::FileName,
-        /// The cause.
-        reason: String,
-    },
-    /// The FUSE session could not be started.
-    #[error(transparent)]
-    Session(#[from] SessionError),
-    /// A thread could not be started.
-    #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
-    /// Some buffered writes could not be flushed.
-    #[error("cannot flush all buffered writes: {0}")]
-    Flush(ClientError),
-    /// The cluster did not accept the buffered writes within the deadline.
-    #[error("buffered writes could not be flushed within {FLUSH_DEADLINE:?}: {kept}")]
-    Unflushed {
-        /// Where the writes were quarantined, or why they were not.
-        kept: String,
-    },
-    /// The cluster did not reply within the deadline. No write or namespace change was pending.
-    #[error(
-        "the session could not be closed within {FLUSH_DEADLINE:?}; other mounts may have to wait until it expires"
-    )]
-    FlushDeadline,
-    /// The previous worker's recovery journal is unusable.
-    #[error(transparent)]
-    Earlier(#[from] LogError),
-    /// No worker could resume the mount.
-    #[error("no worker could resume the mount, so it was unmounted: {kept}")]
-    GivenUp {
-        /// What happened to the writes and changes that had not reached the cluster.
-        kept: String,
-    },
-    /// A thread panicked.
-    #[error("a thread of the mount panicked")]
-    Panicked,
-}
 
 /// Called with the absolute mount point and the telemetry address once the mount is usable.
 pub type Ready<'a> = Box<dyn FnOnce(&Path, Option<SocketAddr>) + Send + 'a>;
@@ -288,46 +228,6 @@ struct Served {
 /// The default threshold above which a call is logged as slow.
 const SLOW_OPERATION: Duration = Duration::from_secs(1);
 
-/// A mount's state for health checks.
-#[derive(Default)]
-pub(crate) struct MountHealth {
-    client: Mutex<Option<Client>>,
-    /// Why the session is over, and where lost writes are quarantined.
-    over: Mutex<Option<String>>,
-}
-
-impl MountHealth {
-    fn serves(&self, client: Client) {
-        *lock(&self.client) = Some(client);
-    }
-
-    pub(crate) fn is_over(&self, why: String) {
-        *lock(&self.over) = Some(why);
-    }
-
-    /// Drops the reference to the client, which must not outlive the mount.
-    fn ends(&self) {
-        lock(&self.client).take();
-    }
-}
-
-impl http::Health for MountHealth {
-    fn alive(&self) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn ready(&self) -> Result<(), String> {
-        if let Some(why) = &*lock(&self.over) {
-            return Err(format!("the session is over ({why}); mount again"));
-        }
-        match &*lock(&self.client) {
-            None => Err("attaching to the volume: is the cluster up?".into()),
-            Some(client) if !client.is_attached() => Err("the session is over; mount again".into()),
-            Some(_) => Ok(()),
-        }
-    }
-}
-
 /// Builds the client's options, its metrics registry and its kernel cache invalidator.
 fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalidator>) {
     let mut registry = Registry::default();
@@ -410,14 +310,6 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
     if timeout(END_PATIENCE, apart(move || mounted.session.join())).await.is_err() {
         tracing::warn!("files are still open in the mount; calls on them will fail once this process exits");
     }
-}
-
-/// Runs blocking work on its own thread. A task that hangs in the runtime's pool would prevent the process from
-/// exiting.
-pub(crate) async fn apart<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
-    let (sender, done) = oneshot::channel();
-    std::thread::Builder::new().name("mount".into()).spawn(move || drop(sender.send(work())))?;
-    done.await.map_err(|_| Error::Panicked)
 }
 
 /// Unmounts, with force if it stays in use.

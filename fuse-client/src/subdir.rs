@@ -3,8 +3,8 @@
 //! Invariant: the path is resolved once, before the mount. Later workers read the inode from the recovery journal, so
 //! the mount stays on its directory when that is renamed.
 
-use crate::run::Error;
-use crate::survival::{LogError, Store};
+use crate::error::Error;
+use crate::journal::{LogError, Store};
 use holdfast_client::Client;
 use holdfast_client::memory::{Key, Kind};
 use holdfast_types::{FileName, InodeId};

@@ -4,10 +4,10 @@
 //! killed during it could never exit.
 
 use crate::barrier::{Barriers, SYNC_ATTRIBUTE};
+use crate::blocking::apart;
 use crate::device::kernel;
 use crate::fs::{Shared, Volume};
 use crate::mount::Mount;
-use crate::run::apart;
 use rustix::fd::AsFd;
 use rustix::fs::{CWD, FileType, Mode, OFlags, XattrFlags};
 use rustix::mount::{OpenTreeFlags, open_tree};

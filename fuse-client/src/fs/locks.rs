@@ -15,7 +15,7 @@
 use super::waiting::Patience;
 use super::{FileSystem, Volume, unexpected};
 use crate::device::{Answer, Reply};
-use crate::survival::Store;
+use crate::journal::Store;
 use crate::sync::lock as locked;
 use holdfast_client::memory::{Key, Kind, Memory};
 use holdfast_client::{Call, Reply as Answered};

@@ -5,7 +5,7 @@
 //! ([`FileSystem::told_before`]). Pages need no such wait: they belong to open files, which are journalled.
 
 use super::{FileSystem, TIMEOUT_MAX, Volume};
-use crate::survival::Store;
+use crate::journal::Store;
 use holdfast_client::HandleId;
 use std::sync::Arc;
 use std::time::Instant;

@@ -138,7 +138,7 @@ impl Deref for Window {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: the range lies within the mapping, which lives as long as `self.region`. Each range has one window
-        // and no other use: `survival::store` gives one to each serving thread.
+        // and no other use: `journal::store` gives one to each serving thread.
         unsafe { std::slice::from_raw_parts(self.region.map.as_ptr().add(self.at), self.length) }
     }
 }

@@ -1,10 +1,10 @@
 //! Hands a mount to the next worker, and takes it over from the previous one.
 
-use super::{LogError, Store};
 use crate::device::{
     Channel, Negotiated, Operation, Request, Session, SessionError, Transport, Unanswered, decode, is_cut_off, is_left,
 };
 use crate::handles::{self, Handles};
+use crate::journal::{LogError, Store};
 use crate::mount::{self, Mount};
 use crate::supervisor::{Keeper, NAMESPACE_OF};
 use bytes::Bytes;
