@@ -15,6 +15,7 @@ use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::RenameMode;
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::reach::{Locate, Located, PathReport};
+use holdfast_wire::traffic::{Tally, Traffic};
 use holdfast_wire::upgrade::{ClusterStatusV2, IgnoredSettings, MountBuild, ServerUpgrade, TakeoverFailure};
 
 fn build() -> Build {
@@ -91,6 +92,11 @@ fn disks() -> Extensions {
     Extensions::default().with(&evidence).with(&DiskFaults { blocked, refused: vec![(NodeId(12), "why".into())] })
 }
 
+fn traffic() -> Traffic {
+    let [reads, writes, metadata] = [2, 5, 8].map(|n| Tally { bytes: n, latencies: vec![(n as u32 + 1, n + 2)] });
+    Traffic { uptime_us: 1, reads, writes, metadata, copied_bytes: 11, extensions: extensions() }
+}
+
 #[test]
 fn level_2_messages_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.2.0");
@@ -115,6 +121,8 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("admin.proceed", &AdminRequest::Proceed { without: vec![ServerId(7)] });
     let paths = PathReport { reached: vec![NodeId(7)], failed: vec![NodeId(8)] };
     fixtures.check("admin.report-paths", &AdminRequest::ReportPaths(paths));
+    fixtures.check("admin.traffic", &AdminRequest::Traffic);
+    fixtures.check("admin.traffic-answer", &AdminAnswer::Traffic(Box::new(traffic())));
     fixtures.check("locate", &Locate { role: 1, id: 7 });
     fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
     fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));

@@ -6,6 +6,7 @@
 
 pub mod build;
 pub mod http;
+pub mod meter;
 pub mod metrics;
 pub mod slow;
 pub mod trace;

@@ -106,6 +106,8 @@ pub enum AdminRequest {
     },
     /// A storage node that cannot start tells a metadata server why. Answer: `Noted`.
     ReportDisks(crate::health::DiskReports),
+    /// What a metadata server or a storage node has served since it started. Answer: `Traffic`.
+    Traffic,
 }
 
 /// Answers to [`AdminRequest`].
@@ -166,6 +168,8 @@ pub enum AdminAnswer {
         /// The server leads shard 1, so no other has newer figures.
         current: bool,
     },
+    /// What a server has served since it started.
+    Traffic(Box<crate::traffic::Traffic>),
 }
 
 /// The scrub status of a group, from its primary.

@@ -31,4 +31,5 @@ pub mod namespace;
 pub mod open;
 pub mod peer;
 pub mod reach;
+pub mod traffic;
 pub mod upgrade;

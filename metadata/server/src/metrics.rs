@@ -2,11 +2,13 @@
 
 use holdfast_metadata_core::Counters;
 use holdfast_metadata_core::report::{Cause, Recalled, Report, Takeover};
+use holdfast_telemetry::meter::Meter;
 use holdfast_telemetry::metrics::{self, Counter, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
 use holdfast_wire::admin::{RebuildStatus, ServerStatus};
 use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::namespace::{Mutation, Query};
+use holdfast_wire::traffic::{Tally, Traffic};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -86,6 +88,7 @@ pub struct Metrics {
     stages: Times,
     takeovers: Times,
     recalls: Times,
+    namespace: Meter,
     ended_sessions_refused: Counter,
     totals: Totals,
     waiting: Gauge,
@@ -175,6 +178,7 @@ impl Metrics {
                 "what",
                 Recalled::NAMES,
             ),
+            namespace: Meter::default(),
             ended_sessions_refused,
             totals: Totals::register(registry),
             waiting,
@@ -196,6 +200,11 @@ impl Metrics {
         self.requests.observe(name, took, failed);
     }
 
+    /// Records a query or mutation that this server has served as leader.
+    pub fn served(&self, took: Duration) {
+        self.namespace.observe(0, took);
+    }
+
     /// Records the error of a reply.
     pub fn refused(&self, error: &MetadataError) {
         if matches!(error, MetadataError::SessionEnded { .. }) {
@@ -211,6 +220,12 @@ impl Metrics {
     /// Records the duration of a stage.
     pub fn stage(&self, stage: &'static str, took: Duration) {
         self.stages.observe(stage, took, false);
+    }
+
+    /// The queries and mutations that this process has served.
+    pub fn traffic(&self) -> Traffic {
+        let metadata = Tally { bytes: 0, latencies: self.namespace.latencies() };
+        Traffic { uptime_us: self.started.elapsed().as_micros() as u64, metadata, ..Traffic::default() }
     }
 
     /// Counts an event that the core reports, and logs it if operators need it.

@@ -231,6 +231,7 @@ async fn run_once(
         mounts: Default::default(),
         level: node.level(),
         ignored,
+        metrics: Arc::clone(&metrics),
     });
     let options = ServerOptions { local: true, ..ServerOptions::default() };
     let server = match Server::bind(Transport::Quic, &address, identity, handler, options).await {

@@ -1,6 +1,7 @@
 //! Turns each message on the control transport into an [`Arrival`] for the node. Runs on the connections' tasks.
 
 use crate::check::Checks;
+use crate::metrics::Metrics;
 use crate::mounts::Mounts;
 use crate::node::{Arrival, Inlet};
 use crate::snapshots::Snapshots;
@@ -31,6 +32,8 @@ pub struct Service {
     pub level: watch::Receiver<Level>,
     /// Set once a setting is found to have no effect.
     pub ignored: Arc<OnceLock<IgnoredSettings>>,
+    /// What this server has counted.
+    pub metrics: Arc<Metrics>,
 }
 
 fn caller(peer: &PeerIdentity) -> Caller {
@@ -67,6 +70,7 @@ impl Service {
                 self.inlet.send(Arrival::Input(Input::Proceed { without }));
                 AdminAnswer::Noted
             }
+            AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::CheckBegin => self.checks.begin(),
             AdminRequest::CheckPoll { check } => self.checks.poll(check),
             AdminRequest::BackupBegin { at_least } => self.snapshots.begin(at_least),

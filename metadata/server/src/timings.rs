@@ -39,6 +39,7 @@ struct InFlight {
     name: &'static str,
     shard: ShardId,
     is_mutation: bool,
+    is_query: bool,
     /// Its command went to the log in the step that took it.
     proposed_at_once: bool,
     arrived: Instant,
@@ -101,6 +102,7 @@ impl RequestTimings {
             name,
             shard: envelope.shard,
             is_mutation: matches!(envelope.request, Request::Mutate(_)),
+            is_query: matches!(envelope.request, Request::Query(_)),
             proposed_at_once: false,
             arrived,
             taken: Instant::now(),
@@ -253,6 +255,10 @@ impl Answered {
         let failure =
             error.filter(|error| matches!(error, MetadataError::Unavailable { .. } | MetadataError::Backpressure));
         metrics.request(self.request.name, delay.total, failure.is_some());
+        let is_served = failure.is_none() && !matches!(error, Some(MetadataError::NotLeader { .. }));
+        if is_served && (self.request.is_mutation || self.request.is_query) && !self.request.waits_by_design() {
+            metrics.served(delay.total);
+        }
         let mut span = std::mem::take(&mut self.request.span);
         for (stage, times) in self.stages() {
             metrics.stage(stage.name(), length(&times));

@@ -9,6 +9,7 @@ use crate::clock::now;
 use crate::disk::Disk;
 use crate::map_file::MapFile;
 use crate::medium::Medium;
+use crate::metrics::Metrics;
 use crate::owner::Owner;
 use holdfast_rpc::{PeerIdentity, Responder, Role};
 use holdfast_storage_core::Input;
@@ -28,18 +29,26 @@ pub(crate) struct Inspector {
     turn: Mutex<()>,
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
+    metrics: Arc<Metrics>,
     runtime: tokio::runtime::Handle,
 }
 
 impl Inspector {
     /// Must be called within a tokio runtime. `owner` may be set later.
-    pub fn new(node: NodeId, disks: &[Disk], owner: Arc<OnceLock<Weak<Owner>>>, map_file: Arc<MapFile>) -> Self {
+    pub fn new(
+        node: NodeId,
+        disks: &[Disk],
+        owner: Arc<OnceLock<Weak<Owner>>>,
+        map_file: Arc<MapFile>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         Self {
             node,
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, disk.reader())).collect(),
             turn: Mutex::new(()),
             owner,
             map_file,
+            metrics,
             runtime: tokio::runtime::Handle::current(),
         }
     }
@@ -63,6 +72,8 @@ impl Inspector {
         }
         match codec::decode::<AdminRequest>(message) {
             Err(_) => respond.refuse(holdfast_rpc::Refusal::Unsupported),
+            // It reads no disk, so it need not wait for a running check.
+            Ok(request @ AdminRequest::Traffic) => send(&self.answer(&request), respond),
             Ok(request) => {
                 let inspector = Arc::clone(self);
                 self.runtime.spawn_blocking(move || {
@@ -91,6 +102,7 @@ impl Inspector {
                     Err(error) => AdminAnswer::Refused(format!("{member}: {error}")),
                 }
             }
+            AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::ScrubNow => self.scrubs(true),
             AdminRequest::ScrubStatus => self.scrubs(false),
             AdminRequest::HeldMap => match self.owner.get().and_then(Weak::upgrade) {

@@ -3,10 +3,12 @@
 use crate::shell::SharedStatus;
 use holdfast_journal::IoBackend;
 use holdfast_telemetry::http::Health;
+use holdfast_telemetry::meter::Meter;
 use holdfast_telemetry::metrics::{self, Counter, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::group::ScrubResult;
+use holdfast_wire::traffic::{Tally, Traffic};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -63,6 +65,8 @@ pub struct Metrics {
     pub counters: Counters,
     requests: Times,
     stages: Times,
+    reads: Meter,
+    writes: Meter,
     waiting: Gauge,
     disks: BTreeMap<&'static str, Gauge>,
     bytes_copied: Counter,
@@ -116,6 +120,8 @@ impl Metrics {
                 "stage",
                 STAGES.iter().copied(),
             ),
+            reads: Meter::default(),
+            writes: Meter::default(),
             waiting,
             disks,
             bytes_copied,
@@ -128,8 +134,13 @@ impl Metrics {
     }
 
     /// Records an answered request.
-    pub(crate) fn request(&self, name: &'static str, took: Duration, refused: bool) {
+    pub(crate) fn request(&self, name: &'static str, bytes: usize, took: Duration, refused: bool) {
         self.requests.observe(name, took, refused);
+        match (name, refused) {
+            ("read", false) => self.reads.observe(bytes, took),
+            ("write", false) => self.writes.observe(bytes, took),
+            _ => {}
+        }
     }
 
     /// Decides which requests are logged as slow.
@@ -140,6 +151,18 @@ impl Metrics {
     /// How long a stage, or a piece of work, took.
     pub fn stage(&self, stage: &'static str, took: Duration) {
         self.stages.observe(stage, took, false);
+    }
+
+    /// The reads and writes that this process has served.
+    pub(crate) fn traffic(&self) -> Traffic {
+        let tally = |meter: &Meter| Tally { bytes: meter.bytes(), latencies: meter.latencies() };
+        Traffic {
+            uptime_us: self.started.elapsed().as_micros() as u64,
+            reads: tally(&self.reads),
+            writes: tally(&self.writes),
+            copied_bytes: self.bytes_copied.get(),
+            ..Traffic::default()
+        }
     }
 
     /// Counts an opened disk under its I/O backend.

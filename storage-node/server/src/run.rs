@@ -263,7 +263,8 @@ impl Node {
         let lineage =
             Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let (disks, threads) = disk::start(stores, &report, &metrics)?;
-        let inspector = Inspector::new(config.node_id(), &disks, Arc::clone(&late), Arc::clone(&map_file));
+        let inspector =
+            Inspector::new(config.node_id(), &disks, Arc::clone(&late), Arc::clone(&map_file), Arc::clone(&metrics));
         let inspector = Arc::new(inspector);
         let kept = ServersFile::new(directories);
         let control = Arc::new(Control::new(identity, &config.metadata, kept)?);

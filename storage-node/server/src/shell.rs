@@ -126,7 +126,7 @@ impl Shell {
     }
 
     fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes) {
-        let caller = self.requests.take(id);
+        let (caller, bytes) = (self.requests.take(id), payload.len());
         let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived));
         if let Some((respond, _)) = caller {
             respond.send_timed(codec::encode(answer), payload, answered.as_ref().map(Answered::delay));
@@ -136,7 +136,7 @@ impl Shell {
             add(&self.metrics.counters.ended_sessions_refused, 1);
         }
         if let Some(answered) = answered {
-            answered.record(refusal, &self.metrics);
+            answered.record(refusal, bytes, &self.metrics);
         }
     }
 

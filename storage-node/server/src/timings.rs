@@ -28,6 +28,8 @@ struct InFlight {
     name: &'static str,
     group: GroupId,
     change: Option<Key>,
+    /// The length of its payload.
+    bytes: usize,
     taken: Instant,
     to_disk: Option<Instant>,
     local: Option<Instant>,
@@ -99,9 +101,11 @@ impl RequestTimings {
                 span.number("holdfast.session", request.session.0).number("holdfast.bytes", payload.len() as u64);
                 let change = request.op.is_change().then_some((request.session, request.sequence));
                 self.changes.extend(change.map(|key| (key, *id)));
-                let (taken, sent) = (Instant::now(), Vec::new());
-                self.requests
-                    .insert(*id, InFlight { name, group, change, taken, to_disk: None, local: None, sent, span });
+                let (bytes, taken, sent) = (payload.len(), Instant::now(), Vec::new());
+                self.requests.insert(
+                    *id,
+                    InFlight { name, group, change, bytes, taken, to_disk: None, local: None, sent, span },
+                );
                 Step::Request(*id)
             }
             Input::Cancelled { id } => {
@@ -236,9 +240,9 @@ impl Answered {
     }
 
     /// Counts the request, ends its span, and logs it if it was slow.
-    pub fn record(self, refusal: Option<&Refusal>, metrics: &Metrics) {
-        let Self { request: InFlight { name, group, mut span, .. }, times, stages, delay } = self;
-        metrics.request(name, delay.total, refusal.is_some());
+    pub fn record(self, refusal: Option<&Refusal>, reply_bytes: usize, metrics: &Metrics) {
+        let Self { request: InFlight { name, group, bytes, mut span, .. }, times, stages, delay } = self;
+        metrics.request(name, bytes + reply_bytes, delay.total, refusal.is_some());
         for (stage, times) in stages.iter().flatten() {
             metrics.stage(stage.name(), length(times));
             span.part(stage.name(), times.clone());
@@ -355,7 +359,7 @@ mod tests {
     fn a_request_is_counted_with_its_stages() {
         let mut registry = Registry::default();
         let metrics = Metrics::register(&mut registry, LONG);
-        answer(waiting_for_a_member(), &acknowledgement(3), TraceContext::default()).record(None, &metrics);
+        answer(waiting_for_a_member(), &acknowledgement(3), TraceContext::default()).record(None, 0, &metrics);
         let text = text(&registry);
         assert!(text.contains("holdfast_storage_request_seconds_count{operation=\"delete_volume\"} 1\n"), "{text}");
         for stage in ["queue", "turn", "disk", "members"] {
