@@ -3,16 +3,19 @@
 //! The servers run the same code as standalone ones, with their own directories, logs and sockets, and talk over
 //! loopback. `up` therefore behaves like a real cluster, and its directory can also be started as separate processes.
 
-use crate::args::Up;
+use crate::admin::console::{self, Console};
+use crate::args::{ConsoleAddress, Up};
 use crate::setup::layout;
 use crate::{role, signals};
 use anyhow::{Context, Result, anyhow, bail};
+use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::InstanceGeneration;
 use std::fs::{File, TryLockError};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -43,9 +46,15 @@ pub async fn run(up: Up) -> Result<ExitCode> {
         eprintln!("holdfast: {warning}");
     }
     let mount = std::path::absolute(up.mount.clone().unwrap_or_else(|| data.join("mnt")))?;
+    let console = match up.console {
+        Some(ConsoleAddress::Off) => None,
+        Some(ConsoleAddress::At(address)) => Some(console::bind(Some(address), "--console").await?),
+        // The cluster is useful without its console.
+        None => console::bind(None, "--console").await.inspect_err(|error| eprintln!("holdfast: {error:#}")).ok(),
+    };
     let (stop, stopped) = signals::shutdown()?;
     let servers = Servers::start(&data)?;
-    let result = serve(&data, &mount, stopped, servers).await;
+    let result = serve(&data, &mount, console, stopped, servers).await;
     drop(stop);
     result
 }
@@ -54,6 +63,7 @@ pub async fn run(up: Up) -> Result<ExitCode> {
 async fn serve(
     data: &Path,
     mount: &Path,
+    console: Option<TcpListener>,
     mut stopped: watch::Receiver<bool>,
     mut servers: Servers,
 ) -> Result<ExitCode> {
@@ -70,23 +80,33 @@ async fn serve(
         ..holdfast_fuse_client::Options::default()
     };
     let config = holdfast_fuse_client::Config::new(&cluster, "main", mount, options)?;
+    let console = console.map(|listener| start_console(listener, &cluster)).transpose()?;
+    let console_line = console.as_ref().map_or(String::new(), |console| format!("console at {}\n", console.url()));
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {
         let telemetry = role::telemetry_field(telemetry);
-        println!("ready mount={} cluster={}{telemetry}", at.display(), cluster.display());
+        let lines = format!("ready mount={} cluster={}{telemetry}\n{console_line}", at.display(), cluster.display());
         // A closed stdout is no reason to stop.
-        let _ = std::io::stdout().flush();
+        let _ = std::io::stdout().write_all(lines.as_bytes()).and_then(|()| std::io::stdout().flush());
     };
     let mounted = holdfast_fuse_client::run(config, stopped.clone(), Box::new(ready));
     let outcome = tokio::select! {
         mounted = mounted => mounted.map_err(anyhow::Error::from),
         died = servers.failed() => Err(died),
     };
+    drop(console);
     let code = servers.stop().await?;
     outcome?;
     if !*stopped.borrow() {
         tracing::info!("stopped because the volume was unmounted");
     }
     Ok(code)
+}
+
+fn start_console(listener: TcpListener, cluster_file: &Path) -> Result<Console> {
+    let mut file = ClusterFile::load(cluster_file)?;
+    layout::prefer_admin_certificate(&mut file);
+    let cluster = Cluster::connect(&file)?;
+    Console::start(listener, file, cluster)
 }
 
 /// Durably increments and returns the directory's run counter.

@@ -5,6 +5,7 @@
 //! * A test that cannot run calls [`skip`] and is counted. It never passes silently.
 //! * Tests wait for conditions ([`until`]) instead of sleeping wherever they can.
 
+pub mod browser;
 pub mod chaos;
 pub mod chart;
 pub mod cluster;

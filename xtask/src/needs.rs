@@ -35,6 +35,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("strace", "strace"),
     ("pgrep", "procps"),
     ("runc", "runc"),
+    ("chromium", "chromium"),
     DPKG_DEV,
     // The chart's renderer.
     ("go", "golang-go"),

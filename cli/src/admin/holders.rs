@@ -50,6 +50,10 @@ struct Report<'a> {
 
 impl Report<'_> {
     fn text(&self) -> String {
+        format!("{}{}", if self.waits { "WAITS: " } else { "" }, self.description())
+    }
+
+    fn description(&self) -> String {
         let what = match (self.what, self.mode) {
             ("open", mode) => format!("open for {}", if mode == "write" { "writing" } else { "reading" }),
             ("memory", "bytes") => "cached names, attributes and data".into(),
@@ -60,8 +64,7 @@ impl Report<'_> {
             ("volume", _) => "volume lease: only its host knows what is open or locked".into(),
             (what, mode) => format!("{what} lock, {mode}{}", bytes(self.range)),
         };
-        let process = self.process.map(|pid| format!(", process {pid}")).unwrap_or_default();
-        format!("{}{what}{process}", if self.waits { "WAITS: " } else { "" })
+        what + &self.process.map(|pid| format!(", process {pid}")).unwrap_or_default()
     }
 
     fn held_for(&self) -> String {
@@ -159,14 +162,22 @@ impl Lookup {
     }
 }
 
-fn show(reports: &[Report<'_>], json: bool) -> Result<ExitCode> {
+/// A note for each kind of holder of which the service may have left some out.
+fn truncations(reports: &[Report<'_>]) -> Vec<String> {
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     for report in reports {
         *counts.entry((report.volume, report.inode, report.what, report.waits)).or_default() += 1;
     }
-    for ((volume, inode, what, _), _) in counts.iter().filter(|(_, count)| **count >= HOLDERS_MAX) {
+    let note = |(volume, inode, what, _)| {
         let volume = holdfast_types::escape::name(volume);
-        eprintln!("showing only the first {HOLDERS_MAX} `{what}` entries for inode {inode} of volume {volume}");
+        format!("showing only the first {HOLDERS_MAX} `{what}` entries for inode {inode} of volume {volume}")
+    };
+    counts.into_iter().filter(|(_, count)| *count >= HOLDERS_MAX).map(|(key, _)| note(key)).collect()
+}
+
+fn show(reports: &[Report<'_>], json: bool) -> Result<ExitCode> {
+    for note in truncations(reports) {
+        eprintln!("{note}");
     }
     if json {
         println!("{}", serde_json::to_string_pretty(reports)?);
@@ -227,8 +238,13 @@ fn locate(path: &Path) -> Result<(String, Vec<FileName>)> {
             (volume.to_owned(), inside)
         }
     };
+    Ok((volume, names_in(&inside)?))
+}
+
+/// The names that lead from a volume's root to a path in it.
+fn names_in(path: &Path) -> Result<Vec<FileName>> {
     let mut names = Vec::new();
-    for part in inside.components() {
+    for part in path.components() {
         match part {
             Component::Normal(name) => names.push(FileName::new(name.as_bytes())?),
             Component::ParentDir => {
@@ -237,64 +253,110 @@ fn locate(path: &Path) -> Result<(String, Vec<FileName>)> {
             Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
         }
     }
-    Ok((volume, names))
+    Ok(names)
+}
+
+/// The holders and waiters of some inodes.
+struct Found {
+    lookup: Lookup,
+    inodes: Vec<(VolumeId, Holders)>,
+    /// What a path led to.
+    heading: Option<String>,
+}
+
+impl Found {
+    /// The holders of one inode. `path` is what the user typed, for errors.
+    async fn at(cluster: &Cluster, path: &Path, (name, names): (String, Vec<FileName>)) -> Result<Self> {
+        let mut lookup = Lookup::ask(cluster).await?;
+        let volume = lookup.volume(&name)?;
+        let answer =
+            cluster.request(ShardId::VOLUMES, Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
+        let answer = answer.with_context(|| format!("{} of volume {name}", path.display()))?;
+        let Response::Holders(found) = answer else { return unexpected_response(&answer) };
+        lookup.ask_sessions(cluster).await?;
+        let heading = found.first().map(|holders| match (holders.inode, holders.open) {
+            (InodeId(0), _) => {
+                "the metadata service does not have this path; the mount with the volume lease may have created it"
+                    .into()
+            }
+            (InodeId(inode), open) => {
+                let name = holdfast_types::escape::name(&name);
+                format!("inode {inode} of volume {name}; open policy: {}, wait {} s", open.rule, open.wait)
+            }
+        });
+        Ok(Self { lookup, inodes: found.into_iter().map(|holders| (volume, holders)).collect(), heading })
+    }
+
+    /// The locks of one volume, or of all.
+    async fn locks(cluster: &Cluster, only: Option<&str>) -> Result<Self> {
+        let mut lookup = Lookup::ask(cluster).await?;
+        let selected = match only {
+            Some(name) => vec![lookup.volume(name)?],
+            None => lookup.names.keys().copied().collect(),
+        };
+        let mut inodes = Vec::new();
+        for volume in selected {
+            let mut after = InodeId(0);
+            loop {
+                let request = Request::ListLocks { volume, after, limit: INODES_PER_REQUEST };
+                let answer = cluster.request(ShardId::VOLUMES, request, LEADER_TIMEOUT).await?;
+                let Response::Holders(more) = answer else { return unexpected_response(&answer) };
+                let Some(last) = more.last() else { break };
+                after = last.inode;
+                inodes.extend(more.into_iter().map(|holders| (volume, holders)));
+            }
+        }
+        lookup.ask_sessions(cluster).await?;
+        Ok(Self { lookup, inodes, heading: None })
+    }
+
+    fn reports(&self) -> Vec<Report<'_>> {
+        self.lookup.reports(&self.inodes)
+    }
 }
 
 /// Prints the holders and waiters of the inode at a path.
 pub async fn of_path(cluster: &Cluster, path: &Path, json: bool) -> Result<ExitCode> {
-    let (name, names) = locate(path)?;
-    let mut lookup = Lookup::ask(cluster).await?;
-    let volume = lookup.volume(&name)?;
-    let answer = cluster.request(ShardId::VOLUMES, Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
-    let answer = answer.with_context(|| format!("{} of volume {name}", path.display()))?;
-    let Response::Holders(found) = answer else { return unexpected_response(&answer) };
-    lookup.ask_sessions(cluster).await?;
-    if let Some(holders) = found.first().filter(|_| !json) {
-        match (holders.inode, holders.open) {
-            (InodeId(0), _) => {
-                println!(
-                    "the metadata service does not have this path; the mount with the volume lease may have created it"
-                )
-            }
-            (InodeId(inode), open) => {
-                let name = holdfast_types::escape::name(&name);
-                println!("inode {inode} of volume {name}; open policy: {}, wait {} s", open.rule, open.wait)
-            }
-        }
+    let found = Found::at(cluster, path, locate(path)?).await?;
+    if let Some(heading) = found.heading.as_ref().filter(|_| !json) {
+        println!("{heading}");
     }
-    if !json && found.iter().all(|holders| holders.held.is_empty() && holders.wanted.is_empty()) {
+    let reports = found.reports();
+    if reports.is_empty() && !json {
         println!("no session has it open, cached or locked");
         return Ok(ExitCode::SUCCESS);
     }
-    let found: Vec<_> = found.into_iter().map(|holders| (volume, holders)).collect();
-    show(&lookup.reports(&found), json)
+    show(&reports, json)
 }
 
 /// Shows all locks.
 pub async fn locks(cluster: &Cluster, only: Option<&str>, json: bool) -> Result<ExitCode> {
-    let mut lookup = Lookup::ask(cluster).await?;
-    let selected = match only {
-        Some(name) => vec![lookup.volume(name)?],
-        None => lookup.names.keys().copied().collect(),
-    };
-    let mut found: Vec<(VolumeId, Holders)> = Vec::new();
-    for volume in selected {
-        let mut after = InodeId(0);
-        loop {
-            let request = Request::ListLocks { volume, after, limit: INODES_PER_REQUEST };
-            let answer = cluster.request(ShardId::VOLUMES, request, LEADER_TIMEOUT).await?;
-            let Response::Holders(more) = answer else { return unexpected_response(&answer) };
-            let Some(last) = more.last() else { break };
-            after = last.inode;
-            found.extend(more.into_iter().map(|holders| (volume, holders)));
-        }
-    }
-    lookup.ask_sessions(cluster).await?;
-    if found.is_empty() && !json {
+    let found = Found::locks(cluster, only).await?;
+    if found.inodes.is_empty() && !json {
         println!("there are no locks");
         return Ok(ExitCode::SUCCESS);
     }
-    show(&lookup.reports(&found), json)
+    show(&found.reports(), json)
+}
+
+/// For the console: `holders`, each as in `leases --json` with its description as `text`, and `notes`.
+///
+/// An empty path selects the volume's locks. With an empty volume, the path is read as by `admin leases`.
+pub async fn describe(cluster: &Cluster, volume: &str, path: &Path) -> Result<serde_json::Value> {
+    let found = match volume {
+        _ if path.as_os_str().is_empty() => Found::locks(cluster, Some(volume)).await?,
+        "" => Found::at(cluster, path, locate(path)?).await?,
+        _ => Found::at(cluster, path, (volume.to_owned(), names_in(path)?)).await?,
+    };
+    let reports = found.reports();
+    let mut holders = Vec::new();
+    for report in &reports {
+        let mut holder = serde_json::to_value(report)?;
+        holder["text"] = report.description().into();
+        holders.push(holder);
+    }
+    let notes: Vec<String> = found.heading.iter().cloned().chain(truncations(&reports)).collect();
+    Ok(serde_json::json!({ "holders": holders, "notes": notes }))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod backup;
 mod clock;
 mod common;
 mod compat;
+pub mod console;
 mod events;
 mod fsck;
 mod holders;
@@ -52,6 +53,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     match admin.command {
         AdminCommand::Status => status::run(&file, &cluster, output).await,
         AdminCommand::Events(options) => events::run(&cluster, options, output).await,
+        AdminCommand::Console { listen } => console::run(file, cluster, listen, output).await,
         AdminCommand::Fsck { quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,
         AdminCommand::Scrub { now } => scrub::run(&cluster, json, now).await,
         AdminCommand::Sessions { which } => sessions::list(&cluster, &which, json).await,

@@ -148,6 +148,12 @@ pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Resul
     Ok(ExitCode::SUCCESS)
 }
 
+/// For the console: all sessions as in `sessions --json`, without their builds.
+pub async fn describe(cluster: &Cluster) -> Result<serde_json::Value> {
+    let (status, names) = find(cluster, &SessionFilter::default()).await?;
+    Ok(json!(status.sessions.iter().map(|session| SessionReport::new(session, &names)).collect::<Vec<_>>()))
+}
+
 /// Fences sessions concurrently.
 pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter, output: Output) -> Result<ExitCode> {
     let has_filter = which.volume.is_some() || which.host.is_some() || which.instance.is_some();

@@ -1,5 +1,6 @@
 //! The arguments of `holdfast admin`.
 
+use super::console::Loopback;
 use super::volume::VolumeCommand;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -25,6 +26,12 @@ pub enum AdminCommand {
     Status,
     /// List failures, recoveries, takeovers and administrative changes, oldest first. Works without a quorum.
     Events(EventOptions),
+    /// Serve a read-only, live web console on loopback until Ctrl-C. It uses this command's certificate.
+    Console {
+        /// The port, or a loopback address and port. By default 7410, or a free port if that is taken.
+        #[arg(long, value_name = "[HOST:]PORT")]
+        listen: Option<Loopback>,
+    },
     /// Check names, links, totals, chunks and replicas while the cluster is in use.
     ///
     /// Exits with 0 if all is clean, 1 if there are findings, and 2 if the check is incomplete.

@@ -1,5 +1,6 @@
 //! The arguments of the subcommands that create a cluster or run its servers.
 
+use super::console::ConsoleAddress;
 use crate::setup::hosts::Host;
 use clap::Args;
 use holdfast_config::Span;
@@ -42,6 +43,9 @@ pub struct Up {
     /// The mount point; by default `mnt` in the data directory.
     #[arg(long, value_name = "DIR")]
     pub mount: Option<PathBuf>,
+    /// The web console's port or loopback address, or `off`. By default 7410, or a free port if that is taken.
+    #[arg(long, value_name = "[HOST:]PORT")]
+    pub console: Option<ConsoleAddress>,
     /// Used only when the data directory is new.
     #[command(flatten)]
     pub sizes: Sizes,

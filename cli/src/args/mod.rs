@@ -2,6 +2,7 @@
 
 mod admin;
 mod cluster;
+mod console;
 mod kubernetes;
 mod mount;
 mod plugins;
@@ -9,6 +10,7 @@ mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Up};
+pub use console::{ConsoleAddress, Loopback};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};

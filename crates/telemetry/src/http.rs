@@ -1,4 +1,4 @@
-//! The HTTP endpoints `/healthz`, `/readyz` and `/metrics`.
+//! The HTTP endpoints `/healthz`, `/readyz` and `/metrics`, and the server that they share with the console.
 //!
 //! * `/healthz` reports liveness (restart the process if it fails) and `/readyz` readiness (send it no requests if it
 //!   fails). Both answer 200, or 503 with the reason.
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -48,7 +49,10 @@ pub trait Health: Send + Sync + 'static {
     fn ready(&self) -> Result<(), String>;
 }
 
-/// A running telemetry server. Dropping it stops the listener.
+/// A response with its whole body in memory.
+pub type Reply = Response<Full<Bytes>>;
+
+/// A running HTTP server. Dropping it stops the listener.
 #[derive(Debug)]
 pub struct Endpoint {
     address: SocketAddr,
@@ -56,6 +60,18 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Answers each request to `listener` with `answer`, which gets the request without its body.
+    ///
+    /// # Errors
+    /// If the listener has no address.
+    pub fn start<A, F>(listener: TcpListener, answer: A) -> io::Result<Self>
+    where
+        A: Fn(Parts) -> F + Clone + Send + 'static,
+        F: Future<Output = Reply> + Send + 'static,
+    {
+        Ok(Self { address: listener.local_addr()?, task: tokio::spawn(accept(listener, answer)) })
+    }
+
     /// Returns the bound address, with the actual port.
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -95,14 +111,14 @@ pub async fn serve(
     }
     let failed = |source| ListenError { address: address.into(), source };
     let listener = bind(address).await.map_err(failed)?;
-    let bound = listener.local_addr().map_err(failed)?;
-    if !bound.ip().is_loopback() {
-        tracing::info!(address = %bound, "telemetry is readable in the clear from other hosts");
-    }
     crate::build::register(&mut registry);
     let served = Arc::new(Served { registry, health });
-    let task = tokio::spawn(accept(listener, served));
-    Ok(Some(Endpoint { address: bound, task }))
+    let answer = move |request: Parts| std::future::ready(served.answer(&request.method, request.uri.path()));
+    let endpoint = Endpoint::start(listener, answer).map_err(failed)?;
+    if !endpoint.address.ip().is_loopback() {
+        tracing::info!(address = %endpoint.address, "telemetry is readable in the clear from other hosts");
+    }
+    Ok(Some(endpoint))
 }
 
 /// Binds `address`, falling back to IPv4 on hosts without IPv6.
@@ -125,41 +141,45 @@ fn without_ipv6(address: &str, error: &io::Error) -> Option<SocketAddr> {
     (!is_port_error).then(|| (Ipv4Addr::UNSPECIFIED, port).into())
 }
 
-async fn accept(listener: TcpListener, served: Arc<Served>) {
+async fn accept<A, F>(listener: TcpListener, answer: A)
+where
+    A: Fn(Parts) -> F + Clone + Send + 'static,
+    F: Future<Output = Reply> + Send + 'static,
+{
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         // The semaphore is never closed.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
-                let served = Arc::clone(&served);
+                let answer = answer.clone();
                 tokio::spawn(async move {
-                    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection(stream, served)).await;
+                    let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection(stream, answer)).await;
                     drop(permit);
                 });
             }
             Err(error) => {
                 // Probably out of file descriptors. Back off instead of spinning.
-                tracing::debug!(%error, "telemetry connection not accepted");
+                tracing::debug!(%error, "HTTP connection not accepted");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
     }
 }
 
-async fn connection(stream: TcpStream, served: Arc<Served>) {
+async fn connection<F: Future<Output = Reply>>(stream: TcpStream, answer: impl Fn(Parts) -> F) {
     let answer = service_fn(move |request: Request<Incoming>| {
-        let response = served.answer(request.method(), request.uri().path());
-        async move { Ok::<_, Infallible>(response) }
+        let reply = answer(request.into_parts().0);
+        async move { Ok::<_, Infallible>(reply.await) }
     });
     let server = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
     if let Err(error) = server.await {
-        tracing::debug!(%error, "telemetry connection ended");
+        tracing::debug!(%error, "HTTP connection ended");
     }
 }
 
 impl Served {
-    fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    fn answer(&self, method: &Method, path: &str) -> Reply {
         if method != Method::GET && method != Method::HEAD {
             return plain(StatusCode::METHOD_NOT_ALLOWED, "GET only\n".into());
         }
@@ -180,7 +200,8 @@ impl Served {
     }
 }
 
-fn plain(status: StatusCode, text: String) -> Response<Full<Bytes>> {
+/// A reply in plain text.
+pub fn plain(status: StatusCode, text: String) -> Reply {
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));

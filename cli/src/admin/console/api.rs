@@ -1,0 +1,89 @@
+//! The JSON under `/api/`. It serves only the console's own page, so it may change in any release.
+//!
+//! Every reply is a [`Reading`]: a value, its age, and the error of the latest query.
+
+use super::feed::{Feed, Reading};
+use super::placement::Placement;
+use super::traffic::History;
+use crate::admin::common::ask_map;
+use crate::admin::events::EventReader;
+use crate::admin::{holders, sessions, status, volume};
+use holdfast_client::{Cluster, ClusterFile};
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The paths whose holders are cached. Each open page shows one.
+const PATHS_MAX: usize = 16;
+
+/// The queries of one console.
+pub struct Api {
+    file: Arc<ClusterFile>,
+    cluster: Cluster,
+    history: History,
+    feeds: Feeds,
+}
+
+#[derive(Default)]
+struct Feeds {
+    status: Feed,
+    placement: Feed,
+    volumes: Feed,
+    mounts: Feed,
+    events: Feed,
+    /// By query string, oldest first.
+    holders: Mutex<VecDeque<(String, Arc<Feed>)>>,
+}
+
+impl Api {
+    /// Sends nothing to the cluster yet.
+    pub fn new(file: ClusterFile, cluster: Cluster, history: History) -> Self {
+        Self { file: Arc::new(file), cluster, history, feeds: Feeds::default() }
+    }
+
+    /// The reply to `/api/NAME?QUERY`, or `None` if there is no such name.
+    pub async fn answer(&self, name: &str, query: &str) -> Option<String> {
+        let parameter = |wanted: &str| {
+            let found = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == wanted);
+            found.map(|(_, value)| value.into_owned()).unwrap_or_default()
+        };
+        let (feeds, file, cluster) = (&self.feeds, Arc::clone(&self.file), self.cluster.clone());
+        Some(match name {
+            "status" => feeds.status.read(async move { brief(status::gather(&file, &cluster).await?) }).await,
+            "placement" => feeds.placement.read(async move { Ok(Placement::of(&ask_map(&cluster).await?)) }).await,
+            "volumes" => feeds.volumes.read(async move { volume::list(&cluster).await }).await,
+            "mounts" => feeds.mounts.read(async move { sessions::describe(&cluster).await }).await,
+            "events" => feeds.events.read(async move { EventReader::default().next(&cluster).await }).await,
+            "holders" => {
+                let (volume, path, feed) = (parameter("volume"), parameter("path"), feeds.of_path(query));
+                feed.read(async move { holders::describe(&cluster, &volume, Path::new(&path)).await }).await
+            }
+            "traffic" => Reading::of(Ok(self.history.window(parameter("seconds").parse().unwrap_or(u32::MAX)))).json(),
+            _ => return None,
+        })
+    }
+}
+
+/// The status without its two lists of mounts, which every view would otherwise fetch, and with a line about builds.
+fn brief(mut report: status::Report) -> anyhow::Result<serde_json::Value> {
+    report.session_list.clear();
+    let version = report.upgrade.take().map(|survey| survey.summary());
+    let mut value = serde_json::to_value(report)?;
+    value["version"] = version.into();
+    Ok(value)
+}
+
+impl Feeds {
+    fn of_path(&self, query: &str) -> Arc<Feed> {
+        let mut feeds = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, feed)) = feeds.iter().find(|(known, _)| known == query) {
+            return Arc::clone(feed);
+        }
+        if feeds.len() == PATHS_MAX {
+            feeds.pop_front();
+        }
+        let feed = Arc::default();
+        feeds.push_back((query.to_owned(), Arc::clone(&feed)));
+        feed
+    }
+}

@@ -1,0 +1,68 @@
+// Polls the console's API for what the page shows, and tracks how old each answer is.
+//
+// A value counts as current only while it keeps being confirmed. It turns stale by this page's own clock, whether
+// the cluster, the console process or the network has stopped.
+
+import { redraw } from "./dom.js";
+
+const POLL_MS = 2000;
+/** The console answers within 1.5 s even if the cluster does not. */
+const TIMEOUT_MS = 5000;
+/** Without a quorum a status takes up to 6 s, and the page sees it up to two polls later. */
+const STALE_MS = 12_000;
+/** A feed that no view has read for this long is dropped. */
+const KEEP_MS = 600_000;
+
+const feeds = new Map();
+/** The feeds that the last drawing read. */
+let shown = new Set();
+let isConsoleLost = false;
+
+/** Whether the last request to the console process failed. */
+export const consoleIsLost = () => isConsoleLost;
+
+/** Starts a drawing of the page. Only the feeds that it reads go on being polled. */
+export function beginDrawing() {
+  shown = new Set();
+  for (const [path, feed] of feeds) if (Date.now() - feed.askedAt > KEEP_MS) feeds.delete(path);
+}
+
+/**
+ * What is known of an API path: its last `value` or `null`, that value's `age` in seconds, the latest `error`, and
+ * whether the value is `current`. `waited` is the time since the page began to ask.
+ */
+export function read(path) {
+  if (!feeds.has(path)) feeds.set(path, { value: null, error: null, valueAt: 0, askedAt: 0, firstAt: Date.now() });
+  const feed = feeds.get(path);
+  shown.add(path);
+  poll(path);
+  const age = feed.value === null ? null : Date.now() - feed.valueAt;
+  const current = age !== null && Math.abs(age) < STALE_MS && feed.error === null;
+  const waited = (Date.now() - feed.firstAt) / 1000;
+  return { value: feed.value, error: feed.error, age: age === null ? null : age / 1000, current, waited };
+}
+
+/** Refreshes the feeds that are due. */
+export function pollShown() {
+  for (const path of shown) poll(path);
+}
+
+async function poll(path) {
+  const feed = feeds.get(path);
+  const isDue = !feed.isPolling && Math.abs(Date.now() - feed.askedAt) >= POLL_MS;
+  // A hidden tab needs only the status, for its title.
+  if (!isDue || (document.hidden && path !== "status")) return;
+  Object.assign(feed, { isPolling: true, askedAt: Date.now() });
+  try {
+    const reply = await fetch(`api/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const { value, age_ms, error } = reply.ok ? await reply.json() : { value: null, error: await reply.text() };
+    if (value !== null) Object.assign(feed, { value, valueAt: Date.now() - age_ms });
+    feed.error = error;
+    isConsoleLost = false;
+  } catch {
+    feed.error = "the console process does not answer";
+    isConsoleLost = true;
+  }
+  feed.isPolling = false;
+  redraw();
+}

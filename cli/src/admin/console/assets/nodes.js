@@ -1,0 +1,94 @@
+// The tables of metadata servers, storage nodes and disks.
+
+import { h } from "./dom.js";
+import { UNKNOWN, bytes, count } from "./format.js";
+import { badge, bar, empty, filterBox, listing, panel, table } from "./widgets.js";
+
+/** The overview lists this many storage nodes, those that need attention first. */
+const BRIEF_ROWS = 8;
+
+const state = (text) => badge({ up: "good", slow: "warn" }[text] ?? "bad", text);
+const sum = (node, value) => node.disks.reduce((total, disk) => total + value(disk), 0);
+const used = (disk) => disk.capacity - disk.free;
+const troubles = (node) => node.disks.filter((disk) => disk.state !== "up");
+const needsAttention = (node) => node.state !== "up" || node.place !== "in" || troubles(node).length > 0;
+
+const nodeState = (node) => [
+  state(node.state),
+  node.place !== "in" && badge("busy", node.place),
+  node.state === "up" &&
+    troubles(node).map((disk) => badge(disk.state === "slow" ? "warn" : "bad", `disk ${disk.id} ${disk.state}`)),
+];
+
+/** The leader does not know the free space of a node that it has not heard from. */
+const isMeasured = (node, disk) => node.state === "up" && disk.state !== "failed" && disk.free !== null;
+const usage = (node) => {
+  const disks = { disks: node.disks.filter((disk) => isMeasured(node, disk)) };
+  return disks.disks.length > 0 ? bar(sum(disks, used), sum(disks, (disk) => disk.capacity)) : UNKNOWN;
+};
+
+const NODE = { title: "Node", cell: (node) => node.id, key: (node) => node.id };
+const ADDRESS = { title: "Address", cell: (server) => server.address, key: (server) => server.address };
+const STATE = { title: "State", cell: nodeState, key: (node) => node.state };
+const USED = { title: "Used", cell: usage };
+const groups = (title, field) => ({ title, numeric: true, cell: (node) => count(node[field]), key: (node) => node[field] });
+
+/** Whether a status came from the leader, which alone knows the sessions. */
+export const hasLeader = (status) => status.sessions !== null;
+
+/** Calls `body` with the storage nodes, which only the leader knows. */
+const withStorage = (body) => (status) =>
+  hasLeader(status) ? body(status.storage) : empty("Unknown: no metadata leader answers.");
+
+export function briefNodesPanel(status) {
+  const body = (nodes) => {
+    if (nodes.length === 0) return empty("No storage node has joined yet.");
+    const first = [...nodes.filter(needsAttention), ...nodes.filter((node) => !needsAttention(node))];
+    return [
+      table("storage nodes", [NODE, ADDRESS, STATE, groups("In sync", "in_sync_of"), USED], first.slice(0, BRIEF_ROWS)),
+      nodes.length > BRIEF_ROWS && h("p.note", {}, `${count(nodes.length - BRIEF_ROWS)} more are not shown.`),
+    ];
+  };
+  return panel("storage", "Storage nodes", status, withStorage(body), h("a", { href: "#nodes" }, "All nodes and disks"));
+}
+
+export function nodesView(status) {
+  const labels = (node) => node.labels.map((label) => label.join("=")).join(", ");
+  const storage = [
+    NODE,
+    ADDRESS,
+    STATE,
+    { title: "Labels", cell: (node) => labels(node) || UNKNOWN, key: labels },
+    groups("Primary of", "primary_of"),
+    groups("In sync", "in_sync_of"),
+    groups("Catching up", "syncing_of"),
+    groups("Moving off", "leaving_of"),
+    { title: "Disks", cell: (node) => h("ul.disks", {}, node.disks.map((disk) => diskLine(node, disk))) },
+  ];
+  const text = (node) => [node.id, node.address, node.state, node.place, labels(node), ...node.disks.map((disk) => disk.state)].join(" ");
+  const role = (server) => (server.leads.length > 0 ? `leads shard ${server.leads.join(" and ")}` : "follower");
+  const metadata = [
+    { title: "Server", cell: (server) => server.id },
+    ADDRESS,
+    { title: "State", cell: (server) => [state(server.state), server.place !== "voter" && badge("busy", server.place)] },
+    { title: "Role", cell: (server) => (server.state === "up" ? role(server) : UNKNOWN) },
+    { title: "Process", numeric: true, cell: (server) => server.pid ?? UNKNOWN },
+  ];
+  const nodes = withStorage((nodes) => listing("storage nodes", storage, nodes, text));
+  const servers = (status) => [
+    table("metadata servers", metadata, status.metadata),
+    h("p.note", {}, `Version: ${status.version ?? "unknown"}`),
+  ];
+  return [
+    panel("metadata", "Metadata servers", status, servers),
+    panel("storage", "Storage nodes", status, nodes, filterBox("Filter nodes")),
+  ];
+}
+
+function diskLine(node, disk) {
+  const slow = disk.slow && ` ${disk.slow.what} take ${disk.slow.takes_ms} ms, against ${disk.slow.peers_ms} ms on its peers`;
+  const space = isMeasured(node, disk)
+    ? [bar(used(disk), disk.capacity), h("span.muted", {}, `, ${bytes(disk.free)} free of ${bytes(disk.capacity)}`)]
+    : disk.state === "failed" ? state(disk.state) : badge("plain", "unknown");
+  return h("li", {}, `disk ${disk.id} `, space, slow && h("div.muted", {}, state("slow"), slow));
+}
