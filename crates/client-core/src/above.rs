@@ -68,7 +68,9 @@ impl ClientCore {
 
     /// Why pages of a file that are filled now may be kept above.
     pub fn page_lease(&self, now: Instant, inode: InodeId) -> PageLease {
-        if self.session.caching == Caching::On || self.delegated(inode).is_some() {
+        // The answer to a release decides on the pages of a closed file, which nothing can read until then.
+        let is_pending = self.is_releasing(inode) && !self.files.get(&inode).is_some_and(|file| file.is_open());
+        if self.session.caching == Caching::On || self.is_delegated(inode) || is_pending {
             PageLease::Exclusive
         } else if self.keeps(now, inode) {
             PageLease::Shared
@@ -83,7 +85,7 @@ impl ClientCore {
     pub fn leased_for(&self, now: Instant, attributes: &Attributes) -> Duration {
         let shares = matches!((&self.session.state, self.session.caching), (State::Live, Caching::Off));
         // Nobody is told when the end of a file has been removed.
-        let settled = attributes.trim_from.is_none() && !self.leases.is_changing(attributes.inode);
+        let settled = attributes.trim_from.is_none() && !self.is_unsettled(attributes.inode);
         if self.config.told_above && shares && settled && self.names.says(attributes) {
             self.leases.left(now)
         } else {

@@ -9,13 +9,13 @@ mod refusal;
 
 use crate::call::{Call, CallId};
 use crate::core::ClientCore;
-use crate::delegation::opened;
 use crate::early::Changed;
 use crate::effect::{Effect, Failure, Ticket};
 use crate::error::ClientError;
 use crate::lock::Asked;
 use crate::notes::Origin;
 use crate::retry::Service;
+use crate::write_lease::opened;
 use holdfast_types::{
     InjectedBug, InodeId, Instant, LogIndex, Sequence, ServerId, SessionId, ShardId, Term, Timestamp,
 };
@@ -92,8 +92,12 @@ pub(crate) enum Purpose {
     /// The file's attributes, after the service said that ours are stale.
     Refresh(InodeId),
     Close(InodeId),
-    /// A delegated file is given back.
-    Return(InodeId),
+    /// Write leases are requested.
+    Acquire,
+    /// Write leases are released.
+    Release,
+    /// The write leases of the previous worker.
+    PastLeases,
     /// A file that is open for writing is opened once more: it may be delegated by now.
     OpenAgain(InodeId),
     /// `Call::SetLock`.
@@ -124,7 +128,7 @@ impl Purpose {
             | Self::Trim(inode)
             | Self::Refresh(inode)
             | Self::Close(inode)
-            | Self::Return(inode) => Some(*inode),
+            | Self::HandOver(inode, _) => Some(*inode),
             _ => None,
         }
     }
@@ -478,11 +482,17 @@ impl ClientCore {
             Purpose::Detach => self.detached(),
             Purpose::StoppedCaching { event } => self.stopped_caching(event, result),
             Purpose::Map { subscription } => self.map_answered(subscription, result),
+            Purpose::PastLeases => self.past_leases_listed(result),
+            Purpose::Acquire => self.acquired(&operation.request, applied, &result),
+            Purpose::Release => {
+                let kept = self.may_keep(&operation, term, &result, leased);
+                self.released(&operation.request, applied, &result, kept);
+            }
             _ => {
                 let kept = self.may_keep(&operation, term, &result, leased);
-                let opened = delegated.and_then(|since| opened(&operation, &result, since));
+                let opened = delegated.zip(opened(&operation, &result));
                 self.namespace_done(operation, applied, result, kept);
-                opened.into_iter().for_each(|opened| self.take_delegation(opened, applied));
+                opened.into_iter().for_each(|(seq, inode)| self.take_delegation(inode, seq, applied));
             }
         }
     }
@@ -513,12 +523,13 @@ impl ClientCore {
             return self.control_again_after_early(operation);
         }
         if let (Request::Mutate(_), Ok(outcome)) = (&operation.request, &result)
-            && self.caching()
+            && (self.caching() || self.write_leases.len() > 0)
         {
             outcome.attributes().for_each(|attributes| self.session.clock.catch_up_with(attributes.ctime, self.now));
         }
         self.control.answered_at = applied;
         self.learn(&operation, applied, &result, kept.as_ref());
+        self.follow_demand(&operation.request, result.as_ref().ok());
         let created = matches!(operation.purpose, Purpose::Create(..) | Purpose::OpenCreated(..));
         let Operation { purpose, span, request, .. } = operation;
         self.pass_on(purpose, span, Some(&request), result);
@@ -571,7 +582,6 @@ impl ClientCore {
             Purpose::Trim(inode) => self.trimmed(inode, result),
             Purpose::Refresh(inode) => self.refreshed(inode, result),
             Purpose::Close(inode) => self.closed(inode),
-            Purpose::Return(inode) => self.returned(inode),
             Purpose::OpenAgain(inode) => self.opening_done(inode),
             Purpose::HandOver(inode, lock) => self.handed_over(inode, lock, result),
             Purpose::Lock(asked) => self.lock_answered(asked, result),
@@ -587,6 +597,9 @@ impl ClientCore {
             | Purpose::Detach
             | Purpose::StoppedCaching { .. }
             | Purpose::Past(_)
+            | Purpose::PastLeases
+            | Purpose::Acquire
+            | Purpose::Release
             | Purpose::Map { .. } => unreachable!("answered before"),
         }
     }

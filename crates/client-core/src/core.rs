@@ -9,6 +9,8 @@ use crate::early::Early;
 use crate::effect::{Effect, Input, Notice, Ticket};
 use crate::error::ClientError;
 use crate::file::{File, Handle};
+use crate::lease::demand::Demand;
+use crate::lease::table::LeaseTable;
 use crate::leases::Leases;
 use crate::lock::{Asked, Locks};
 use crate::losses::MountLosses;
@@ -30,6 +32,7 @@ use crate::{Config, HandleId};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Instant, SessionId, Timestamp};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Outcome;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -57,6 +60,8 @@ pub(crate) enum Timer {
     Unlease,
     /// The service is to be asked for the free space again.
     Room,
+    /// Write leases may have become idle.
+    Leases,
 }
 
 /// A client of one volume.
@@ -73,6 +78,10 @@ pub struct ClientCore {
     pub(crate) cluster: Cluster,
     pub(crate) control: Control,
     pub(crate) leases: Leases,
+    pub(crate) write_leases: LeaseTable,
+    pub(crate) demand: Demand,
+    /// [`Timer::Leases`] is set.
+    pub(crate) is_sweep_set: bool,
     pub(crate) early: Early,
     pub(crate) data: DataEngine,
     pub(crate) retries: Retries,
@@ -139,6 +148,9 @@ impl ClientCore {
             cluster: Cluster::new(),
             control: Control::new(),
             leases: Leases::default(),
+            write_leases: LeaseTable::default(),
+            demand: Demand::default(),
+            is_sweep_set: false,
             early: Early::new(),
             data: DataEngine::new(),
             retries: Retries::default(),
@@ -255,6 +267,7 @@ impl ClientCore {
             self.room_made();
             self.check_reclaimed();
             self.settle_locks();
+            self.settle_leases();
             self.send_early();
             self.ask_for_room();
             self.check_stopping();
@@ -281,6 +294,7 @@ impl ClientCore {
                 Timer::Accesses => self.accesses_due(),
                 Timer::Unlease => self.unlease(),
                 Timer::Room => self.room.is_due = true,
+                Timer::Leases => self.sweep_leases(),
             }
         }
     }
@@ -341,12 +355,12 @@ impl ClientCore {
 
     /// Whether the session may buffer what is written to a file, and keep its bytes: it has the volume alone, or the file.
     pub(crate) fn has_alone(&self, inode: InodeId) -> bool {
-        self.caching() || (matches!(self.session.state, State::Live) && self.delegated(inode).is_some())
+        self.rights(inode).has(Rights::BUFFER_DATA)
     }
 
     /// Whether other sessions may change a file at the same time.
     pub(crate) fn shares_file(&self, inode: InodeId) -> bool {
-        self.shares() && self.delegated(inode).is_none()
+        self.shares() && !self.is_delegated(inode)
     }
 
     /// Whether other sessions may change the same files at the same time, but for those that are delegated.

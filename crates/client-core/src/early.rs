@@ -1,5 +1,5 @@
-//! Early changes: while the session has its volume alone, most changes of names and attributes are answered here, and made by the service
-//! afterwards. See [`holdfast_wire::early`].
+//! Asynchronous directory operations ("early changes"): under write leases on all that it changes, a change of names or
+//! attributes is answered here and committed afterwards. See [`holdfast_wire::early`].
 //!
 //! ```text
 //! change ──what comes of it is known──▶ answered ──▶ queue ──▶ sent, some at a time ──▶ made
@@ -8,7 +8,8 @@
 //! * They are made in the order in which they were answered. They leave at once, or when those before them are made.
 //! * What is known here of what they change is newer than whatever the service says, until they are made ([`crate::names`]).
 //! * A request about something that they change waits for them. So does `fsync`, of whatever file or directory: for all of them.
-//! * The volume is given up, to another host or for good, when all are made.
+//! * A lease is released only when the changes that were answered under it are committed.
+//! * A new inode inherits the write lease of its directory.
 
 mod foresee;
 
@@ -19,10 +20,12 @@ use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::memory::{Key, Kind};
 use crate::names::{self, Found};
+use crate::write_lease::WRITE_LEASES_MAX;
 use holdfast_types::{FileName, InjectedBug, InodeId, Instant, LogIndex, ShardId};
 use holdfast_wire::early::{BOUND_FIRST, EARLY_CHANGES_MAX, EarlyChange};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Mutation, Outcome, Query};
+use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
@@ -68,6 +71,8 @@ pub(crate) struct Early {
     held: VecDeque<(u64, u64)>,
     /// Calls that do.
     syncs: VecDeque<(u64, CallId, Call)>,
+    /// The log index of the last batch.
+    committed: LogIndex,
     /// The volume's bytes are limited, as far as is known.
     limited: bool,
 }
@@ -86,6 +91,7 @@ impl Early {
             touched: BTreeMap::new(),
             held: VecDeque::new(),
             syncs: VecDeque::new(),
+            committed: LogIndex(0),
             limited: false,
         }
     }
@@ -98,6 +104,11 @@ impl Early {
     /// Whether one of them changes an inode.
     pub fn changes(&self, inode: InodeId) -> bool {
         self.inodes.contains_key(&inode)
+    }
+
+    /// Whether the newest change is the creation of this inode.
+    pub fn is_creating(&self, inode: InodeId) -> bool {
+        self.queue.back().is_some_and(|change| change.early.inode == inode)
     }
 
     /// How many are not.
@@ -172,7 +183,7 @@ impl ClientCore {
         let answers =
             matches!(purpose, Purpose::Call(_) | Purpose::Create(..) | Purpose::Remove(..) | Purpose::Set { .. });
         let may = answers && !self.config.read_only && self.early.left() < self.config.early_changes;
-        if !may || !self.may_serve_cache() || self.is_taking_up() {
+        if !may || self.is_taking_up() || !self.may_change_early(&mutation) {
             return Some((mutation, purpose));
         }
         let mut early = EarlyChange { stamp: self.stamp(), inode: InodeId(0), mutation };
@@ -182,6 +193,16 @@ impl ClientCore {
         self.control.answered_at = LogIndex(0);
         self.pass_on(purpose, self.session.span, None, Ok(outcome));
         None
+    }
+
+    /// Whether leases cover all that a mutation changes.
+    fn may_change_early(&mut self, mutation: &Mutation) -> bool {
+        if !self.shares() {
+            return self.may_serve_cache();
+        }
+        let changed = self.changed(mutation);
+        (1..WRITE_LEASES_MAX).contains(&self.write_leases.len())
+            && changed.all().all(|inode| self.may(inode, Rights::CHANGE))
     }
 
     /// A change was answered: it is known here from now on, and to be made.
@@ -196,6 +217,10 @@ impl ClientCore {
         inodes.dedup();
         for inode in &inodes {
             *self.early.inodes.entry(*inode).or_default() += 1;
+            self.write_leases.used(*inode, self.now);
+        }
+        if early.inode != InodeId(0) && self.shares() {
+            self.write_leases.grant(early.inode, Rights::WRITE, LogIndex(0), self.now);
         }
         self.learn_mutation(&early.mutation, outcome, at);
         outcome.attributes().for_each(|attributes| self.accesses.follow(attributes));
@@ -249,6 +274,8 @@ impl ClientCore {
             | Mutation::SetLock { .. }
             | Mutation::Early { .. }
             | Mutation::TakeNumbers { .. }
+            | Mutation::Acquire { .. }
+            | Mutation::Release { .. }
             | Mutation::CreateUnnamed { .. } => {}
         }
         for (parent, name) in names {
@@ -295,11 +322,17 @@ impl ClientCore {
         }
         let about = |inode: &InodeId| self.early.changes(*inode);
         match request {
-            Request::Mutate(Mutation::Early { .. } | Mutation::TakeNumbers { .. }) => false,
-            Request::Mutate(_) | Request::Query(_) if !self.caching() => true,
+            Request::Mutate(
+                Mutation::Early { .. }
+                | Mutation::TakeNumbers { .. }
+                | Mutation::Acquire { .. }
+                | Mutation::Release { .. }
+                | Mutation::ReturnDelegation { .. },
+            ) => false,
+            Request::Mutate(_) | Request::Query(_) if self.is_making_way() || self.is_taking_up() => true,
             // Another name than those that change means what it did.
             Request::Query(Query::Lookup { parent, name }) if self.names.is_old_name(*parent, name) => false,
-            Request::Query(query) => asked_about(query).is_none_or(|inode| about(&inode)),
+            Request::Query(query) => query.inode().is_none_or(|inode| about(&inode)),
             Request::Mutate(Mutation::SetAccessTimes { times }) => times.iter().any(|time| about(&time.inode)),
             // What is removed early may make the room that is asked for.
             Request::Mutate(Mutation::Reserve { inode, .. }) => about(inode) || self.is_limited(),
@@ -324,14 +357,16 @@ impl ClientCore {
     /// The service has said at `at` what inodes are like, perhaps before they were changed early: says what they are like. False: that is not
     /// known here of all of them.
     pub(crate) fn overtake(&mut self, outcome: &mut Outcome, at: LogIndex) -> bool {
-        if self.early.newest == 0 || !self.caching() {
+        if self.early.newest == 0 || self.is_making_way() {
             return true;
         }
         let mut all = true;
         for attributes in outcome.attributes_mut() {
             match self.names.attributes_at(attributes.inode) {
                 Some((known, newest)) if newest > at => *attributes = known,
-                known => all &= known.is_some() || !self.early.changes(attributes.inode),
+                Some(_) => {}
+                // A recall may have dropped what was known of a change that was committed since.
+                None => all &= !self.early.changes(attributes.inode) && at >= self.early.committed,
             }
         }
         all
@@ -385,6 +420,7 @@ impl ClientCore {
             }
             Err(error) => (0..sent.len()).map(|place| (place, error.clone())).collect(),
         };
+        self.early.committed = at;
         // Newer answers may have been turned down meanwhile.
         let at = at.max(self.control.seen);
         for change in &sent {
@@ -424,7 +460,11 @@ impl ClientCore {
         }
         if let Some(file) = self.files.get_mut(&inode) {
             match self.names.attributes(inode).cloned() {
-                Some(attributes) => self.learn_file(&attributes, at),
+                Some(known) => {
+                    // On a shared volume the cache does not follow reservations and trims.
+                    let (size_bound, trim_from) = (file.base.size_bound, file.base.trim_from);
+                    self.learn_file(&Attributes { size_bound, trim_from, ..known }, at);
+                }
                 None => file.refresh |= !file.gone,
             }
             self.touched.insert(inode);
@@ -467,23 +507,6 @@ impl ClientCore {
     pub(crate) fn restore_early(&mut self, number: u64, early: EarlyChange) {
         (self.early.newest, self.early.next) = (number, self.early.next.max(number + 1));
         self.early.queue.push_back(Change { number, early, inodes: Vec::new() });
-    }
-}
-
-/// What a query is about; `None`: the volume as a whole.
-fn asked_about(query: &Query) -> Option<InodeId> {
-    match query {
-        Query::Lookup { parent, .. } => Some(*parent),
-        Query::GetAttributes { inode }
-        | Query::ReadDirectory { inode, .. }
-        | Query::ReadLink { inode }
-        | Query::GetXattr { inode, .. }
-        | Query::ListXattrs { inode }
-        | Query::AwaitTrim { inode }
-        | Query::AwaitOpen { inode, .. }
-        | Query::TestLock { inode, .. }
-        | Query::AwaitLock { inode, .. } => Some(*inode),
-        Query::StatVolume => None,
     }
 }
 

@@ -189,10 +189,8 @@ pub(crate) struct File {
     pub changes: VecDeque<Change>,
     pub awaiting_trim: bool,
     pub syncs: Vec<Sync>,
-    /// Since when nobody else has it, though others have the volume: see `delegation.rs`.
-    pub delegated: Option<LogIndex>,
-    /// Somebody else wants it: it is returned when all is published, and calls wait for that.
-    pub wanted: bool,
+    /// Its lease is being drained or released, and reads and writes wait for that.
+    pub recalled: bool,
     pub losses: FileLosses,
     /// Appends that wait for their turn at the end of the file: while others may write there, too, the end is the service's to say.
     pub appends: Vec<(CallId, Call)>,
@@ -265,8 +263,7 @@ impl File {
             changes: VecDeque::new(),
             awaiting_trim: false,
             syncs: Vec::new(),
-            delegated: None,
-            wanted: false,
+            recalled: false,
             losses: FileLosses::default(),
             appends: Vec::new(),
             parked: Vec::new(),
@@ -310,9 +307,9 @@ impl File {
         asks
     }
 
-    /// Nobody writes to it here any more, though it is open, and others may wait for that.
+    /// Whether it is open, but only for reading.
     pub fn is_done_writing(&self) -> bool {
-        self.delegated.is_some() && self.is_open() && self.writers == 0
+        self.is_open() && self.writers == 0
     }
 
     /// No bytes are dirty or under way.
@@ -565,7 +562,7 @@ impl File {
     /// else: reads, writes and opens wait.
     pub fn is_changing(&self) -> bool {
         self.unverified
-            || self.wanted
+            || self.recalled
             || matches!(self.lane, Some(Lane::Change { .. }))
             || self.changes.iter().any(Change::touches_data)
     }

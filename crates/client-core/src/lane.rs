@@ -13,6 +13,7 @@ use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_types::{ChunkIndex, ChunkKey, InjectedBug, InodeId, Sequence, ShardId};
 use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query, SetAttributes};
 use std::collections::BTreeMap;
@@ -86,7 +87,11 @@ impl ClientCore {
             return self.run_change(inode);
         }
         let (end, limit) = (file.dirty.end(), file.limit());
+        let is_awaited = !file.syncs.is_empty();
         if self.publish_due(inode) {
+            if is_awaited && self.rights(inode) == Rights::DELEGATION {
+                self.missed_lease(inode);
+            }
             self.publish(inode);
         } else if (end > limit && !self.reclaim.refused.contains(&inode)) || self.reserve_ahead(inode) {
             self.reserve(inode, end);
@@ -168,7 +173,7 @@ impl ClientCore {
     fn publish_due(&self, inode: InodeId) -> bool {
         let file = &self.files[&inode];
         let oldest = file.oldest_unsafe();
-        let alone = self.caching();
+        let alone = self.rights(inode).has(Rights::DEFER_SIZE);
         let asked = file.syncs.iter().any(|sync| sync.target < oldest && file.is_unpublished_for(sync, alone));
         if asked {
             return true;
@@ -182,13 +187,18 @@ impl ClientCore {
             return ahead && self.unbroken_end(inode) > file.base.size + PUBLISH_BYTES / 2;
         }
         // Who tells the service that he has closed the file gives back the room with that.
-        let closes = self.tells_closing(file) && !file.wanted;
-        if !self.has_alone(inode) || file.wanted || self.reclaims() {
+        let closes = self.tells_closing(file) && !file.recalled;
+        if !self.has_alone(inode) || file.recalled || self.reclaims() {
             return file.needs_publish(false) || (file.bound_held && !closes);
         }
         let idle = !file.is_open() && file.closed_at + delay <= self.now;
-        let release = file.bound_held && !closes && (file.is_done_writing() || idle);
+        let release = file.bound_held && !closes && (self.is_done_writing(file) || idle);
         release || (file.needs_publish(false) && file.written_at + delay <= self.now)
+    }
+
+    /// Whether a delegation is about to end because the file's last writer has closed it.
+    fn is_done_writing(&self, file: &File) -> bool {
+        file.is_done_writing() && self.write_leases.rights(file.inode) == Rights::DELEGATION
     }
 
     /// How long a file may be said to be: see [`File::unbroken_end`].
@@ -200,8 +210,8 @@ impl ClientCore {
     fn publish(&mut self, inode: InodeId) {
         let keep = self.has_alone(inode);
         let Some(file) = self.files.get(&inode) else { return };
-        let done = !file.is_open() || file.is_done_writing() || self.reclaims();
-        let release = file.bound_held && (!keep || done || file.wanted) && self.may_release(file);
+        let done = !file.is_open() || self.is_done_writing(file) || self.reclaims();
+        let release = file.bound_held && (!keep || done || file.recalled) && self.may_release(file);
         self.publish_with(inode, release);
     }
 
@@ -283,7 +293,9 @@ impl ClientCore {
             Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
                 // The inode is gone, or another host has cut the file at the same time, and our bytes with it.
                 let grown = file.unpublished_end > file.base.size;
-                let alone = grown && (file.delegated.is_some() || self.session.caching == Caching::On);
+                let alone = grown
+                    && (self.write_leases.rights(inode).has(Rights::BUFFER_DATA)
+                        || self.session.caching == Caching::On);
                 file.drop_unpublished();
                 file.refresh = true;
                 if alone && file.is_open() {
@@ -469,7 +481,7 @@ impl ClientCore {
         if !self.files.contains_key(&inode) && set.size.is_some() {
             // A size meets buffered bytes: it needs a file, even if nobody has it open.
             match self.names.attributes_at(inode) {
-                Some((attributes, at)) if self.caching() => {
+                Some((attributes, at)) if self.caching() || self.may(inode, Rights::OPEN) => {
                     if attributes.kind == FileKind::File {
                         self.ensure_file(&attributes, at);
                     }

@@ -12,10 +12,12 @@ use crate::control::Operation;
 use crate::core::ClientCore;
 use crate::early::Changed;
 use crate::file::File;
+use crate::lease::table::State as LeaseState;
+use crate::names;
 use crate::session::{Caching, State};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, Term};
-use holdfast_wire::lease::{Leased, Recall, Recalled};
+use holdfast_wire::lease::{Leased, Recall, Recalled, Rights};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,10 +44,6 @@ pub(crate) struct Leases {
     pub renewal_held: bool,
     /// What others wait for is asked meanwhile.
     pub asks_wanted: bool,
-    /// Files whose return the service has not confirmed.
-    pub returning: BTreeSet<InodeId>,
-    /// When it has confirmed one last.
-    pub returned_at: Instant,
     /// Inodes whose recall the last renewal has asked for.
     unused: BTreeSet<InodeId>,
     /// Those that were last called back for that reason, and when: an answer that was under way then says nothing of them that may be kept.
@@ -112,19 +110,30 @@ impl ClientCore {
         matches!((&self.session.state, self.session.caching), (State::Live, Caching::Off)) && lasts
     }
 
+    /// Whether the release of an inode's write lease is in flight. No lease covers what is cached of it then.
+    pub(crate) fn is_releasing(&self, inode: InodeId) -> bool {
+        self.write_leases.is(inode, LeaseState::Releasing)
+    }
+
+    /// Whether a request in flight may have outdated what is cached of an inode.
+    pub(crate) fn is_unsettled(&self, inode: InodeId) -> bool {
+        self.leases.is_changing(inode) || self.is_releasing(inode)
+    }
+
     /// What the service would say of an inode if it were asked now. Not while the end of the file is being removed: nobody is told when
     /// that is done.
     pub(crate) fn leased_attributes(&mut self, inode: InodeId) -> Option<(Attributes, LogIndex)> {
-        if !self.holds_leases() || self.leases.is_changing(inode) {
+        if !self.holds_leases() || self.is_unsettled(inode) {
             return None;
         }
-        self.names.attributes_at(inode).filter(|(attributes, _)| attributes.trim_from.is_none())
+        let (attributes, at) = self.names.attributes_at(inode)?;
+        attributes.trim_from.is_none().then_some((attributes, names::confirmed(at)))
     }
 
     /// Since when the bytes of a file may be served from memory beside other sessions, and kept: a number that is another one each time.
     /// `None`: they may not. What is known of the file is then what the service would say of it now.
     pub(crate) fn quiet_since(&mut self, inode: InodeId) -> Option<u64> {
-        if self.delegated(inode).is_some() {
+        if self.is_delegated(inode) {
             return self.delegated_since(inode);
         }
         let quiet = self.names.quiet(inode).filter(|_| self.shares())?;
@@ -140,14 +149,15 @@ impl ClientCore {
     /// Whether the service should be asked once more whether a file is quiet, though all that is said of it is known.
     pub(crate) fn asks_for_quiet(&mut self, inode: InodeId) -> bool {
         let (now, holds) = (self.now, self.holds_leases());
-        let known = self.names.quiet(inode).is_some();
-        let reads = |file: &&mut File| holds && !known && file.writers == 0 && file.delegated.is_none();
+        let known = self.names.quiet(inode).is_some() || self.is_delegated(inode);
+        let reads = |file: &&mut File| holds && !known && file.writers == 0;
         self.files.get_mut(&inode).filter(reads).is_some_and(|file| file.asks_again(now))
     }
 
     /// The service says that a file is quiet: what was read of it before that is not kept.
     pub(crate) fn quieten(&mut self, inode: InodeId, at: LogIndex) {
-        if self.shares() && self.names.quieten(inode, at) && !self.config.bugs.has(InjectedBug::BytesOutliveRecall) {
+        let is_new = self.shares() && self.names.quieten(inode, at) && !self.is_delegated(inode);
+        if is_new && !self.config.bugs.has(InjectedBug::BytesOutliveRecall) {
             self.pages.remove_file(inode);
         }
         if let Some(file) = self.files.get_mut(&inode) {
@@ -256,7 +266,7 @@ impl ClientCore {
         let open: Vec<InodeId> =
             self.files.iter().filter(|(_, file)| file.is_unrecorded()).map(|(inode, _)| *inode).collect();
         open.into_iter().for_each(|inode| self.owe_open(inode));
-        self.names.clear();
+        self.names.clear_to(LogIndex(0));
         self.pages.clear();
         self.leases.since = self.now;
     }
@@ -297,12 +307,16 @@ impl ClientCore {
 
     /// Whether an answer from memory tells something that a mutation under way changes.
     pub(crate) fn is_aside(&self, call: &Call, reply: Option<&Reply>) -> bool {
-        if self.leases.aside.is_empty() || !matches!(self.session.caching, Caching::Off) {
+        if !matches!(self.session.caching, Caching::Off) {
             return false;
         }
-        let is_aside = |inode: &InodeId| self.leases.is_changing(*inode);
+        // No other host can see a change before this one does, while it holds the write lease.
+        let is_aside = |inode: &InodeId| self.is_unsettled(*inode) && !self.rights(*inode).has(Rights::CHANGE);
         let asked = match call {
-            Call::Lookup { parent, name } => self.changing_names.contains_key(&(*parent, name.clone())),
+            Call::Lookup { parent, name } => {
+                let is_changing = || self.changing_names.contains_key(&(*parent, name.clone()));
+                self.is_releasing(*parent) || (!self.leases.aside.is_empty() && is_changing())
+            }
             Call::GetAttributes { inode }
             | Call::ReadDirectory { inode, .. }
             | Call::GetXattr { inode, .. }

@@ -41,11 +41,11 @@ mod confirmed;
 mod control;
 mod core;
 mod data;
-mod delegation;
 mod extents;
 mod file;
 mod kept;
 mod lane;
+mod lease;
 mod leases;
 mod length;
 mod lock;
@@ -66,6 +66,7 @@ mod seek;
 mod session;
 mod survey;
 mod write;
+mod write_lease;
 mod zero;
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Advisory locks: asked for, waited for, given back.
 //!
-//! Who decides depends on who else may ask. A session that caches is alone on its volume and decides itself (`alone`), without a message.
-//! Otherwise the service does:
+//! Under a write lease on the file or the volume, the mount decides itself (`local`). Otherwise the service does:
 //! ```text
 //! SetLock ──granted──▶ done        ──in the way──▶ AwaitLock ──free──▶ SetLock ...      (a call that waits)
 //!                                  ──in the way──▶ done, not granted                     (a call that does not)
@@ -12,22 +11,22 @@
 //! * One request of an owner is under way at a time. Requests under way together are made in any order: a late grant, or its return,
 //!   would undo what the owner was told since, and nobody here would know what the service has on record.
 
-mod alone;
+mod local;
 mod table;
 
 use crate::call::{Call, CallId};
 use crate::control::Purpose;
 use crate::core::ClientCore;
 use crate::error::ClientError;
-use alone::Alone;
-pub(crate) use alone::Decides;
 use holdfast_types::{InodeId, ShardId};
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome, Query};
+use local::Decides;
+use local::Local;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use table::{Owner, Table};
+use table::{Owner, Table, owners_of};
 
 /// How long the service may hold a wait before it is asked again.
 pub(crate) const WAIT_HOLD: Duration = Duration::from_secs(10);
@@ -62,7 +61,7 @@ pub(crate) struct Locks {
     busy: BTreeMap<Owner, VecDeque<Asked>>,
     /// Owners of whom the service may have locks on record.
     recorded: BTreeSet<Owner>,
-    alone: Alone,
+    local: Local,
 }
 
 impl Locks {
@@ -82,6 +81,11 @@ impl Locks {
         self.table.of(owner).is_empty() && !self.busy.contains_key(&owner)
     }
 
+    /// Whether a request for a lock on a file is in flight.
+    fn is_busy(&self, inode: InodeId) -> bool {
+        self.busy.range(owners_of(inode)).next().is_some()
+    }
+
     /// What an owner held before. The service may have that on record, or anything else.
     pub fn restore(&mut self, owner: Owner, held: Vec<HeldLock>) {
         if held.is_empty() {
@@ -90,31 +94,34 @@ impl Locks {
         }
         self.table.restore(owner, held);
         self.recorded.insert(owner);
-        self.alone.restored(owner);
+        self.local.restored(owner);
     }
 }
 
 impl ClientCore {
     pub(crate) fn set_lock(&mut self, asked: Asked) {
-        match self.who_decides() {
+        match self.who_decides(asked.inode) {
             Some(Decides::Here) => self.set_lock_here(asked),
-            Some(_) => self.set_lock_there(asked),
-            None => self.locks.alone.park(asked.id, asked.call()),
+            Some(Decides::Service) => self.set_lock_there(asked),
+            None => self.locks.local.park(asked.id, asked.call()),
         }
     }
 
     pub(crate) fn test_lock(&mut self, id: CallId, inode: InodeId, lock: Lock) {
-        match self.who_decides() {
+        match self.who_decides(inode) {
             Some(Decides::Here) => self.test_lock_here(id, inode, lock),
-            Some(_) => {
+            Some(Decides::Service) => {
                 let request = Request::Query(Query::TestLock { inode, lock });
                 self.control_start(ShardId::VOLUMES, request, Purpose::Call(id), None);
             }
-            None => self.locks.alone.park(id, Call::TestLock { inode, lock }),
+            None => self.locks.local.park(id, Call::TestLock { inode, lock }),
         }
     }
 
     fn set_lock_there(&mut self, asked: Asked) {
+        if asked.lock.kind.is_some() {
+            self.missed_lease(asked.inode);
+        }
         match self.locks.busy.get_mut(&asked.owner()) {
             Some(behind) => behind.push_back(asked),
             None => self.send_lock(asked),
@@ -193,7 +200,7 @@ impl ClientCore {
         if let Some((number, _)) = self.locks.waits.remove(&id) {
             self.control_drop(number);
         }
-        self.locks.alone.forget_wait(id);
+        self.locks.local.forget_wait(id);
         self.complete(id, Err(error));
     }
 }

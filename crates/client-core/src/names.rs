@@ -25,6 +25,7 @@ use holdfast_types::{FileName, InodeId, LogIndex};
 use holdfast_wire::acl::{ACCESS, Acl};
 use holdfast_wire::namespace::{AccessTime, Attributes, DirectoryEntry, FileKind};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 
 /// Attributes and since when they are right.
 struct Known {
@@ -209,15 +210,23 @@ impl Names {
         self.used(inode)?.attributes.as_ref().map(|known| (known.value.clone(), known.newest))
     }
 
-    /// Whether attributes of an inode are known.
-    pub fn knows(&self, inode: InodeId) -> bool {
-        self.nodes.get(&inode).is_some_and(|node| node.attributes.is_some())
+    /// Attributes, if known. Does not count as a use.
+    pub fn peek(&self, inode: InodeId) -> Option<&Attributes> {
+        self.nodes.get(&inode)?.attributes.as_ref().map(|known| &known.value)
+    }
+
+    /// The known entries of a directory in the order of their names, starting with `from` and wrapping around.
+    pub fn children(&self, inode: InodeId, from: Option<&FileName>) -> impl Iterator<Item = (InodeId, FileKind)> {
+        let entries = self.nodes.get(&inode).and_then(|node| node.directory.as_ref()).map(|known| &known.entries);
+        let start = from.map_or(Bound::Unbounded, Bound::Included);
+        let later = entries.map(|entries| entries.range::<FileName, _>((start, Bound::Unbounded)));
+        let earlier = entries.zip(from).map(|(entries, from)| entries.range::<FileName, _>(..from));
+        later.into_iter().chain(earlier).flatten().filter_map(|(_, entry)| entry.inode)
     }
 
     /// Whether these are the attributes of their inode, as far as is known.
     pub fn says(&self, attributes: &Attributes) -> bool {
-        let known = self.nodes.get(&attributes.inode).and_then(|node| node.attributes.as_ref());
-        known.is_some_and(|known| known.value == *attributes)
+        self.peek(attributes.inode) == Some(attributes)
     }
 
     /// What a name means.
@@ -362,8 +371,10 @@ impl Names {
 
     /// Nothing that was right before `at` is taken up of an inode any more, and what is known of it is forgotten.
     pub fn forget(&mut self, inode: InodeId, at: LogIndex) {
-        let at = at.max(self.floor_of(inode));
+        let mut at = at.max(self.floor_of(inode));
         if let Some(node) = self.nodes.remove(&inode) {
+            // The service's answers lack the asynchronous operations that are not committed yet.
+            at = at.max(node.early);
             self.by_use.remove(&node.used);
             self.weight -= node.weight();
         }
@@ -386,7 +397,7 @@ impl Names {
 
     /// As [`Self::forget`], but the directory's other entries stay.
     pub fn forget_entry(&mut self, directory: InodeId, name: &FileName, at: LogIndex) {
-        if !self.nodes.contains_key(&directory) {
+        if self.nodes.get(&directory).is_none_or(|node| node.early >= EARLY) {
             return self.forget(directory, at);
         }
         self.change(directory, |node| {

@@ -186,8 +186,8 @@ impl ClientCore {
                         _ => {}
                     }
                 }
-                if let Some(inode) = kept.and_then(|kept| kept.quiet) {
-                    self.quieten(inode, at);
+                if let Some(kept) = kept {
+                    quiet_files(kept, outcome).for_each(|inode| self.quieten(inode, at));
                 }
                 if !self.caching() {
                     // What has no name goes when the last host closes it, of which nobody else hears.
@@ -458,7 +458,7 @@ impl ClientCore {
                 Outcome::Conflict(conflict) => Reply::Conflict(conflict),
                 // Calls that open have answers of their own.
                 Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
-                Outcome::Early { .. } | Outcome::Numbers { .. } | Outcome::Aborted => {
+                Outcome::Early { .. } | Outcome::Numbers { .. } | Outcome::Aborted | Outcome::Leases(_) => {
                     return Err(ClientError::Protocol { detail: "an answer that no call waits for" });
                 }
             })
@@ -494,6 +494,13 @@ impl ClientCore {
             (_, Ok(_)) => {}
         }
     }
+}
+
+/// The files in an answer whose data may be cached.
+fn quiet_files<'a>(kept: &'a Leased, outcome: &'a Outcome) -> impl Iterator<Item = InodeId> + 'a {
+    let covers_all = kept.quiet.is_some() && matches!(outcome, Outcome::Directory { .. });
+    let files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
+    files.filter(move |inode| kept.quiet == Some(*inode) || (covers_all && !kept.but.contains(inode)))
 }
 
 /// What lost a name, if it is gone with that.

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use holdfast_types::{Generation, InodeId, LogIndex, MapVersion, Sequence, SessionId, Timestamp};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::early::EarlyChange;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::lock::{HeldLock, LockSpace};
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome, VolumeRecord};
@@ -122,7 +123,8 @@ impl From<Lost> for ClientError {
 }
 
 impl FileState {
-    fn of(file: &File, shares: bool) -> Self {
+    /// `defers_size`, `must_record`: what the leases on the file allow and demand. `delegated` names its own lease.
+    fn of(file: &File, defers_size: bool, must_record: bool, delegated: Option<LogIndex>) -> Self {
         Self {
             generation: file.base.generation,
             size: file.base.size,
@@ -131,11 +133,11 @@ impl FileState {
             bound_held: file.bound_held,
             recorded_writes: file.recorded_writes,
             unpublished_end: file.unpublished_end,
-            length_is_found: !shares && file.length_is_found(),
+            length_is_found: defers_size && file.length_is_found(),
             clear_set_ids: file.clear_set_ids,
             sparse: file.sparse,
-            unrecorded: shares && file.is_unrecorded(),
-            delegated: file.delegated,
+            unrecorded: must_record && file.is_unrecorded(),
+            delegated,
             error: file.losses.pending().map(Lost::of),
         }
     }
@@ -341,7 +343,9 @@ impl ClientCore {
     }
 
     fn note_file(&mut self, inode: InodeId) {
-        let shares = self.shares();
+        let defers_size = !self.shares() || self.write_leases.excluding(inode, Rights::DEFER_SIZE).is_some();
+        let delegated = self.write_leases.excluding(inode, Rights::BUFFER_DATA).map(|lease| lease.seq);
+        let must_record = self.must_record_opens(inode);
         let Self { files, notes, .. } = self;
         let Some(file) = files.get_mut(&inode) else {
             if notes.files.remove(&inode).is_some() {
@@ -356,7 +360,7 @@ impl ClientCore {
         if file.is_clean() && file.unconfirmed.is_empty() && file.doubtful.is_empty() {
             file.dirty.let_go(0, u64::MAX);
         }
-        let (state, written) = (FileState::of(file, shares), file.mtime);
+        let (state, written) = (FileState::of(file, defers_size, must_record, delegated), file.mtime);
         let said = notes.files.insert(inode, (state, written));
         if said.map(|(state, _)| state) != Some(state) {
             notes.put(Key(Kind::File, inode.0, 0), &FileNote { base: file.base.clone(), state }, Vec::new());

@@ -9,11 +9,13 @@ use crate::control::Purpose;
 use crate::core::{ClientCore, Timer};
 use crate::error::ClientError;
 use crate::file::{File, Handle};
+use crate::lease::table::State as LeaseState;
 use crate::lock::WAIT_HOLD;
 use crate::names;
 use crate::read::Stream;
 use crate::{HandleId, session::State};
 use holdfast_types::{InodeId, Instant, LogIndex, ShardId};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
 use holdfast_wire::open::Access;
@@ -84,7 +86,8 @@ impl ClientCore {
         if attributes.kind != FileKind::File {
             return self.complete(id, Ok(Reply::Created { attributes, new, handle: None }));
         }
-        let (caching, now) = (self.caching(), self.session.span);
+        // The service records the open unless a lease has covered it.
+        let (caching, now) = (self.caching() || self.early.is_creating(attributes.inode), self.session.span);
         let at = self.control.answered_at;
         let file = self.ensure_file(&attributes, at);
         if file.closing {
@@ -133,6 +136,11 @@ impl ClientCore {
     }
 
     pub(crate) fn open(&mut self, id: CallId, inode: InodeId, mode: OpenMode) {
+        self.open_or_ask(id, inode, mode, !mode.write && self.holds_leases());
+    }
+
+    /// `may_get_lease`: a query may bring a read lease, which spares the open and the close a commit each.
+    fn open_or_ask(&mut self, id: CallId, inode: InodeId, mode: OpenMode, may_get_lease: bool) {
         if let Some(parked) = self.removing.get_mut(&inode) {
             return parked.push((id, Call::Open { inode, mode }));
         }
@@ -144,9 +152,12 @@ impl ClientCore {
         if self.files.get(&inode).is_some_and(|file| file.gone && !file.is_open()) {
             return self.complete(id, Err(ClientError::Stale));
         }
-        if self.may_serve_cache()
+        if self.may(inode, Rights::OPEN)
             && let Some((attributes, at)) = self.names.attributes_at(inode)
         {
+            if mode.write {
+                self.write_leases.used(inode, self.now);
+            }
             return self.opened(id, attributes, at, mode);
         }
         if !mode.write
@@ -158,7 +169,7 @@ impl ClientCore {
             return self.opened(id, attributes, at, mode);
         }
         self.opening_begins(inode);
-        if self.caching() || self.is_recorded(inode, mode) {
+        if self.caching() || may_get_lease || self.is_recorded(inode, mode) {
             self.query(Some(inode), Purpose::Open(id, inode, mode));
         } else {
             self.mutate(Mutation::Open { inode, access: mode.access() }, Purpose::Open(id, inode, mode));
@@ -189,8 +200,8 @@ impl ClientCore {
             (file.opener, file.recorded) = (true, true);
             file.recorded_writes |= mode.write;
         } else if !self.caching() && !self.is_recorded(inode, mode) && self.waits(id) {
-            // Asked while caching, answered after it ended: the opening must be recorded.
-            return self.open(id, inode, mode);
+            // The open must be recorded, unless the answer has brought a lease.
+            return self.open_or_ask(id, inode, mode, false);
         }
         if self.waits(id) {
             self.opened(id, attributes, self.control.answered_at, mode);
@@ -199,12 +210,17 @@ impl ClientCore {
 
     /// Puts on record that a file is open here which was opened under a lease.
     pub(crate) fn record_open(&mut self, inode: InodeId) {
-        let shares = self.shares();
+        let shares = self.must_record_opens(inode);
         let file = self.files.get_mut(&inode).filter(|file| shares && file.is_unrecorded() && !file.recording);
         if let Some(file) = file {
             file.recording = true;
             self.tell_open(inode);
         }
+    }
+
+    /// Whether the service must be told that a file is open: no release of a write lease will tell it.
+    pub(crate) fn must_record_opens(&self, inode: InodeId) -> bool {
+        self.shares() && self.write_leases.excluding(inode, Rights::OPEN).is_none()
     }
 
     /// Tells the service that a file is open here for reading.
@@ -215,7 +231,7 @@ impl ClientCore {
 
     /// The service has called something back, or may have: it hears that this is given up when it knows that the file is open.
     pub(crate) fn owe_open(&mut self, inode: InodeId) {
-        if self.shares() && self.files.get(&inode).is_some_and(File::is_unrecorded) {
+        if self.must_record_opens(inode) && self.files.get(&inode).is_some_and(File::is_unrecorded) {
             self.leases.owed.insert(inode);
             self.record_open(inode);
         }
@@ -272,7 +288,7 @@ impl ClientCore {
             _ => return self.complete(id, Err(NamespaceError::Invalid.into())),
         }
         let (inode, handle) = (attributes.inode, self.add_handle(&mut attributes, at, mode));
-        let keep_cache = match self.caching() {
+        let keep_cache = match self.rights(inode).has(Rights::OPEN) {
             // Pages from before caching started may be older than what others wrote then.
             true => self.names.open(inode),
             false => self.names.quiet(inode).is_some() && self.files[&inode].writers == 0,
@@ -285,10 +301,13 @@ impl ClientCore {
         let (request_bytes, now) = (self.config.request_bytes, self.now);
         self.touched.insert(attributes.inode);
         let at = names::confirmed(at);
-        let news = &mut self.news;
+        let is_in = |state| self.write_leases.is(attributes.inode, state);
+        let (recalled, news) = (is_in(LeaseState::Draining) || is_in(LeaseState::Releasing), &mut self.news);
         self.files.entry(attributes.inode).or_insert_with(|| {
             *news += 1;
-            File::new(attributes.clone(), (at, *news), request_bytes, now)
+            let mut file = File::new(attributes.clone(), (at, *news), request_bytes, now);
+            file.recalled = recalled;
+            file
         })
     }
 
@@ -374,13 +393,12 @@ impl ClientCore {
         let (telling, opening) = (self.session.telling(), self.opening.contains_key(&inode));
         let Some(file) = self.files.get_mut(&inode) else { return };
         let live = matches!(self.session.state, State::Live);
-        let done_writing = file.recorded && file.recorded_writes && file.is_open() && file.writers == 0 && !file.wanted;
+        let done_writing =
+            file.recorded && file.recorded_writes && file.is_open() && file.writers == 0 && !file.recalled;
         if done_writing && file.is_settled() && !opening && !telling && live {
             // Another host may be waiting to write. Whoever opens it here meanwhile waits for the answer.
             (file.closing, file.recorded_writes) = (true, false);
-            if file.delegated.take().is_some() {
-                self.delegation_ended(inode);
-            }
+            self.end_delegation(inode);
             self.control.closing(inode);
             return self.mutate(Mutation::Close { inode, keep_reading: true }, Purpose::Close(inode));
         }
@@ -394,14 +412,12 @@ impl ClientCore {
         if !file.opener {
             self.files.remove(&inode);
             self.buffer.forget(inode);
-        } else if !telling && live {
+        } else if !telling && live && !file.recalled {
             // While the service is being told who is open, a closing might overtake the list that names it.
             (file.closing, file.bound_held, file.base.size_bound) = (true, false, 0);
             self.names.put_bound(inode, 0);
             (file.opener, file.recorded, file.recorded_writes) = (false, false, false);
-            if file.delegated.take().is_some() {
-                self.delegation_ended(inode);
-            }
+            self.end_delegation(inode);
             self.control.closing(inode);
             self.mutate(Mutation::Close { inode, keep_reading: false }, Purpose::Close(inode));
         }

@@ -7,6 +7,7 @@ use crate::error::ClientError;
 use crate::file::{File, Waiter};
 use crate::names::Found;
 use holdfast_types::{FileName, InodeId, MapVersion};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
 use std::collections::VecDeque;
@@ -23,12 +24,12 @@ impl ClientCore {
                 return self.complete(id, Err(NamespaceError::Invalid.into()));
             }
         }
-        let shares = self.shares();
-        let alone = |file: &File| !shares || file.delegated.is_some();
-        let buffered = |file: &File| alone(file) && (!file.is_clean() || file.needs_publish(true));
         if let Call::Rename { from_parent, from_name, .. } = &call
             && matches!(self.named_now(*from_parent, from_name), Found::Unknown)
-            && self.files.values().any(buffered)
+            && self
+                .files
+                .values()
+                .any(|file| !self.shares_file(file.inode) && (!file.is_clean() || file.needs_publish(true)))
         {
             // It may be one of those: after an earlier life of this client, or beside others, not all names are known.
             let query = Query::Lookup { parent: *from_parent, name: from_name.clone() };
@@ -46,7 +47,11 @@ impl ClientCore {
 
     /// What a name means, if that may still be believed.
     fn named_now(&mut self, parent: InodeId, name: &FileName) -> Found {
-        if self.shares() && !self.holds_leases() { Found::Unknown } else { self.names.entry(parent, name) }
+        if self.shares() && (!self.holds_leases() || self.is_releasing(parent)) {
+            Found::Unknown
+        } else {
+            self.names.entry(parent, name)
+        }
     }
 
     /// As above; `from`: what is renamed, unless it is no file with bytes of ours.
@@ -93,18 +98,15 @@ impl ClientCore {
 
     pub(crate) fn remove_name(&mut self, id: CallId, call: Call) {
         let Some(call) = self.hold_names(id, call) else { return };
-        let (parent, name) = match &call {
-            Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name } => (*parent, name.clone()),
-            Call::Rename { to_parent, to_name, .. } => (*to_parent, to_name.clone()),
-            _ => return,
-        };
-        let found = if self.caching() { self.names.entry(parent, &name) } else { Found::Unknown };
+        let Some((parent, name)) = target_of(&call).map(|(parent, name)| (parent, name.clone())) else { return };
+        let is_leased = self.rights(parent).has(Rights::CHANGE);
+        let found = if is_leased { self.names.entry(parent, &name) } else { Found::Unknown };
         match found {
             Found::Present(inode) => self.remove_known(id, call, Some(inode)),
             Found::Absent => self.remove_known(id, call, None),
             // An inode that is open here, or is opened meanwhile, must be named, or it would be purged: the service may forget on the way
             // that it is on record as open.
-            Found::Unknown if self.caching() || self.files.values().any(|f| f.is_open()) => {
+            Found::Unknown if is_leased || self.files.values().any(|f| f.is_open()) => {
                 self.ask(Query::Lookup { parent, name }, Purpose::Resume(id, Box::new(call)));
             }
             Found::Unknown => self.remove_known(id, call, None),
@@ -113,6 +115,11 @@ impl ClientCore {
 
     /// `inode`: what the name that goes away is believed to name.
     pub(crate) fn remove_known(&mut self, id: CallId, call: Call, inode: Option<InodeId>) {
+        // The request names the cached target, which keeps its leases. So opens of it must wait here.
+        let inode = inode.or_else(|| match target_of(&call).map(|(parent, name)| self.names.entry(parent, name)) {
+            Some(Found::Present(inode)) => Some(inode),
+            _ => None,
+        });
         // An open under way may be answered before the removal is made.
         let is_open =
             |inode: &InodeId| self.files.get(inode).is_some_and(File::is_open) || self.opening.contains_key(inode);
@@ -168,7 +175,7 @@ impl ClientCore {
         match self.files.get_mut(&attributes.inode) {
             Some(file) if orphan => {
                 (file.opener, file.recorded) = (true, true);
-                let over = !file.is_open() && file.delegated.is_some() && !opening;
+                let over = !file.is_open() && self.write_leases.rights(file.inode).has(Rights::BUFFER_DATA) && !opening;
                 // What is under way to storage may take as long as that does.
                 let soon = over && file.sending.is_empty();
                 if over {
@@ -193,6 +200,15 @@ impl ClientCore {
             None => self.pages.remove_file(attributes.inode),
         }
         false
+    }
+}
+
+/// The name that a call removes or replaces.
+fn target_of(call: &Call) -> Option<(InodeId, &FileName)> {
+    match call {
+        Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name } => Some((*parent, name)),
+        Call::Rename { to_parent, to_name, .. } => Some((*to_parent, to_name)),
+        _ => None,
     }
 }
 

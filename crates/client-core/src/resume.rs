@@ -31,12 +31,16 @@ use crate::read::Stream;
 use crate::session::State;
 use bytes::Bytes;
 use holdfast_types::limits::{CHUNK_BYTES, LEASE_RENEWAL};
-use holdfast_types::{ChunkKey, Generation, InodeId, Instant, LogIndex, Sequence, ShardId, Term, Timestamp};
+use holdfast_types::{
+    ChunkKey, Generation, InodeId, Instant, LogIndex, MapVersion, Sequence, ShardId, Term, Timestamp,
+};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::codec::CodecError;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Level;
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,6 +90,8 @@ pub(crate) struct Past {
     unlease: Option<u64>,
     /// All calls that were under way are here again.
     called: bool,
+    /// Its write leases, once the service has listed them.
+    leases: Option<Vec<InodeId>>,
     made: Vec<Made>,
     /// Other changes of it that storage has answered, and where a write has ended: as far as that zeros must be made there, and are not
     /// there already. On record until files know of it: this life may end before.
@@ -150,6 +156,7 @@ impl ClientCore {
             answered: Vec::new(),
             unlease: None,
             called: false,
+            leases: None,
             made: Vec::new(),
             stored: Vec::new(),
             named: BTreeMap::new(),
@@ -238,10 +245,26 @@ impl ClientCore {
             let (volume, client) = (self.session.volume().clone(), self.config.client.clone());
             let request = Request::Attach { volume, client, read_only: self.config.read_only };
             self.control_start(ShardId::VOLUMES, request, Purpose::Attach, Some(ATTACH_HOLD));
-        } else if past.stage == Stage::Attaching && past.called && live {
+            self.list_past_leases();
+        } else if past.stage == Stage::Attaching && past.called && past.leases.is_some() && live {
             self.restore();
             self.give_back_strays();
             self.start_waiting();
+        }
+    }
+
+    /// Asks which write leases the session holds. A server that does not know the question has granted none.
+    fn list_past_leases(&mut self) {
+        if self.cluster.map.version > MapVersion(0) && self.cluster.map.level() < Level::V2 {
+            return self.past_leases_listed(Ok(Response::Done));
+        }
+        self.ask(Query::ListLeases, Purpose::PastLeases);
+    }
+
+    pub(crate) fn past_leases_listed(&mut self, result: Result<Response, MetadataError>) {
+        if let Some(past) = &mut self.past {
+            let leases = if let Ok(Response::Outcome(Outcome::Leases(leases))) = result { leases } else { Vec::new() };
+            past.leases = Some(leases);
         }
     }
 
@@ -430,6 +453,13 @@ impl ClientCore {
             file.recorded_writes |= !alone && mode.write;
             self.handles.insert(handle, Handle { inode, mode, stream: Stream::default() });
         }
+        // The cache that made them useful is gone. The releases commit what the previous worker left under them.
+        for inode in past.leases.take().unwrap_or_default() {
+            if !alone {
+                self.write_leases.grant(inode, Rights::WRITE, LogIndex(0), self.now);
+            }
+            self.recall_lease(inode, LogIndex(0));
+        }
         self.restore_bytes(&memory);
         for (sequence, chunk, end) in std::mem::take(&mut past.stored) {
             self.notes.remove(Key(Kind::Change, sequence.0, 0));
@@ -465,7 +495,9 @@ impl ClientCore {
         (file.gone, file.bound_held, file.recorded_writes) = (state.gone, state.bound_held, state.recorded_writes);
         (file.refresh, file.unverified) = (!state.gone, !state.gone);
         (file.mtime, file.clear_set_ids, file.sparse) = (written, state.clear_set_ids, state.sparse);
-        file.delegated = state.delegated.filter(|_| !alone);
+        if let Some(seq) = state.delegated.filter(|_| !alone) {
+            self.write_leases.grant(inode, Rights::DELEGATION, seq, self.now);
+        }
         // While others may write, what is not published is found by its changes.
         file.unpublished_end = if alone || state.delegated.is_some() { state.unpublished_end } else { 0 };
         if let Some(error) = state.error {

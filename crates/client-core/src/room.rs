@@ -26,6 +26,7 @@ use crate::session::State;
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Instant};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Outcome, Query, VolumeUsage};
 use std::collections::{BTreeMap, VecDeque};
@@ -160,8 +161,12 @@ impl ClientCore {
 
     /// Whether `close` may rely on the count and need not wait for a reservation. Below feature level 2 the service cannot exceed a lowered
     /// limit, so there only a volume without a limit is spared that wait.
-    pub(crate) fn may_promise(&self) -> bool {
-        self.counts_volume() && (self.cluster.map.level() >= Level::V2 || !(self.room.is_limited || self.is_limited()))
+    pub(crate) fn may_promise(&self, inode: InodeId) -> bool {
+        let is_limited = self.room.is_limited || self.is_limited();
+        if self.counts_volume() {
+            return self.cluster.map.level() >= Level::V2 || !is_limited;
+        }
+        !is_limited && self.write_leases.rights(inode).has(Rights::CHANGE)
     }
 
     /// What a call takes.

@@ -305,7 +305,8 @@ impl ClientCore {
     fn start_caching(&mut self) {
         self.session.caching = Caching::On;
         self.session.span += 1;
-        self.names.clear();
+        self.write_leases.supersede();
+        self.names.clear_to(LogIndex(0));
         self.pages.clear();
         for file in self.files.values_mut() {
             // What is on record stays there until it is closed; from now on we name what is open when a name goes away.
@@ -314,7 +315,7 @@ impl ClientCore {
             // Another host may have cut it before it left, and there may be another content in its place.
             file.refresh |= !file.gone;
             file.unverified |= !file.gone;
-            (file.delegated, file.wanted) = (None, false);
+            file.recalled = false;
             // Nor does storage know any more what it was told before others had it.
             file.told_end = 0;
         }
@@ -340,10 +341,8 @@ impl ClientCore {
         self.early.stop();
         self.names.clear();
         self.pages.clear();
-        for file in self.files.values_mut() {
-            // Of an earlier time, if at all: what is open is put on record anew.
-            (file.delegated, file.wanted) = (None, false);
-        }
+        self.write_leases.supersede();
+        self.files.values_mut().for_each(|file| file.recalled = false);
         if !quiet {
             self.notify(Notice::StopCaching { event });
             self.read_anew();
@@ -374,7 +373,7 @@ impl ClientCore {
         };
         let leaving = matches!(self.session.state, State::Leaving) && !self.session.detaching;
         if (stopping.is_none() && !leaving)
-            || (stopping.is_some() && !self.locks.all_recorded())
+            || (stopping.is_some() && self.locks.is_handing_over_any())
             || !self.early.is_empty()
             || self.control.opening(self.session.span)
             || !self.files.values().all(|file| self.may_give_up(file))
@@ -420,6 +419,8 @@ impl ClientCore {
             file.recorded |= file.is_open();
             file.told_end = 0;
         }
+        // The mount keeps what it is writing to.
+        self.demand.want(self.files.values().filter(|file| file.writers > 0).map(|file| file.inode));
         if stop.start {
             self.start_caching();
         }
@@ -477,6 +478,7 @@ impl ClientCore {
         let left = self.early.clear();
         let lost_changes = lost_changes.unwrap_or(left);
         self.leases.end();
+        (self.write_leases, self.demand) = Default::default();
         self.expire(Expired::All);
         self.data.clear();
         self.names.clear();

@@ -1,6 +1,6 @@
 //! Writing: the buffer, when its bytes are sent, who waits for them.
 //!
-//! Where nobody else has the volume, or the file (see `delegation.rs`), a write is answered when its bytes lie in the buffer. Otherwise it is
+//! Where nobody else has the volume, or the file (see `write_lease.rs`), a write is answered when its bytes lie in the buffer. Otherwise it is
 //! written through: the same path, but the call waits until its bytes are durable and published.
 
 use crate::above::Expired;
@@ -16,6 +16,7 @@ use crate::session::State;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Timestamp};
 use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::NamespaceError;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -177,8 +178,9 @@ impl ClientCore {
         if file.gone {
             return self.complete(id, Err(ClientError::Stale));
         }
+        self.write_leases.used(inode, now);
         let covered = need.is_none_or(|need| self.pay(need));
-        if covered && !through && mode.durable == Durability::Buffered && self.may_promise() {
+        if covered && !through && mode.durable == Durability::Buffered && self.may_promise(inode) {
             self.room.promise(inode, end);
         }
         let file = self.files.get_mut(&inode).expect("as above");
@@ -290,7 +292,7 @@ impl ClientCore {
     fn next_run(&mut self, inode: InodeId) -> Option<(u64, u64)> {
         let (through, now, delay) = (self.write_through(inode), self.now, self.config.writeback_delay);
         let file = self.files.get(&inode)?;
-        let all = through || file.wanted || self.pressed() || self.reclaims() || self.room.hurries(file);
+        let all = through || file.recalled || self.pressed() || self.reclaims() || self.room.hurries(file);
         if file.holds_back() || file.gone || file.refresh {
             return None;
         }
@@ -335,7 +337,7 @@ impl ClientCore {
     }
 
     fn send_run(&mut self, inode: InodeId, start: u64, end: u64) {
-        let (span, alone) = (self.session.span, self.caching());
+        let (span, alone) = (self.session.span, self.rights(inode).has(Rights::DEFER_SIZE));
         let volume = self.session.volume().clone();
         let file = self.files.get_mut(&inode).expect("just looked at");
         let taken = file.dirty.take(start, end);
@@ -466,7 +468,7 @@ impl ClientCore {
 
     /// Answers those whose writes are durable and published.
     pub(crate) fn finish_syncs(&mut self, inode: InodeId) {
-        let alone = self.caching();
+        let alone = self.rights(inode).has(Rights::DEFER_SIZE);
         let Some(file) = self.files.get_mut(&inode) else { return };
         if file.syncs.is_empty() || matches!(file.lane, Some(Lane::Change { .. })) {
             return;
@@ -528,7 +530,10 @@ impl ClientCore {
             file.dirty.cut(0, u64::MAX);
             self.recount(inode);
         }
-        if self.files.get(&inode).is_some_and(|file| file.is_unrecorded() && self.now >= file.opened_at + RECORD_AFTER)
+        if self
+            .files
+            .get(&inode)
+            .is_some_and(|file| file.is_unrecorded() && !file.recalled && self.now >= file.opened_at + RECORD_AFTER)
         {
             self.record_open(inode);
         }
@@ -536,7 +541,6 @@ impl ClientCore {
         self.run_lane(inode);
         self.finish_syncs(inode);
         self.finish_closers(inode);
-        self.return_wanted(inode);
         self.wake_parked(inode);
         self.retire(inode);
         self.schedule(inode);

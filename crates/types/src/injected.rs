@@ -24,6 +24,10 @@ pub enum InjectedBug {
     SizeNotCommitted,
     /// The client returns a recalled delegation before it has flushed the file.
     ReturnedBeforeFlush,
+    /// The client releases a recalled directory before its asynchronous operations are committed.
+    DirectoryReleasedBeforeCommit,
+    /// The client releases a file's write lease without sending the locks that it granted under it.
+    LocksNotHandedOver,
     /// The client releases a file or volume lease while writes are still in flight.
     ReleasedUnanswered,
     /// The client times a lease from the reply to its renewal, not from the request.
@@ -66,6 +70,8 @@ pub enum InjectedBug {
     LengthNotAsked,
     /// Sessions get answers about files that are delegated to another session.
     DelegationIgnored,
+    /// An inode keeps its write lease when another session renames it out of its directory.
+    RenamedChildKeepsLease,
     /// Clocks are assumed exact: a silent session expires after the lease time, with no margin.
     MarginForgotten,
     /// A fence counts as enforced before the members of a view know that its old primary was removed.

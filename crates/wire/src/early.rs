@@ -1,5 +1,5 @@
-//! Asynchronous directory operations ("early changes"): namespace changes that a mount with the volume lease answers
-//! locally, and that the service commits afterwards.
+//! Asynchronous directory operations ("early changes"): namespace changes that a mount answers locally, under
+//! write leases on all that they change, and that the service commits afterwards.
 //!
 //! * The mount sends them in the order in which it answered them, one batch at a time. The state after a crash is
 //!   therefore one that existed at some moment.

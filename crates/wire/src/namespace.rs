@@ -246,6 +246,28 @@ pub enum Query {
         /// Which lock.
         lock: Lock,
     },
+    // ---- protocol level 2 ----
+    /// Lists the session's write leases, for a worker that takes over from another. Answer: `Leases`.
+    ListLeases,
+}
+
+impl Query {
+    /// The inode that the query reads, or `None` if it reads only the volume or the session.
+    pub fn inode(&self) -> Option<InodeId> {
+        match self {
+            Self::Lookup { parent: inode, .. }
+            | Self::GetAttributes { inode }
+            | Self::ReadDirectory { inode, .. }
+            | Self::ReadLink { inode }
+            | Self::GetXattr { inode, .. }
+            | Self::ListXattrs { inode }
+            | Self::AwaitTrim { inode }
+            | Self::AwaitOpen { inode, .. }
+            | Self::TestLock { inode, .. }
+            | Self::AwaitLock { inode, .. } => Some(*inode),
+            Self::StatVolume | Self::ListLeases => None,
+        }
+    }
 }
 
 /// Maximum files in one `SetAccessTimes`. An estimate that keeps the messages few and each one quick to apply.
@@ -454,9 +476,30 @@ pub enum Mutation {
         /// The index of the grant. A later delegation is unaffected.
         since: LogIndex,
     },
+    // ---- feature level 2 ----
+    /// Requests write leases. The leader grants those that conflict with nothing; it recalls no lease and never waits.
+    /// Answer: `Leases`, the granted ones.
+    Acquire {
+        /// At most [`crate::lease::BATCH_MAX`].
+        inodes: Vec<InodeId>,
+    },
+    /// Releases write leases and delegations, after the session has committed all that it buffered under them.
+    /// Answer: `Leases`, those that may become read leases. [`crate::metadata::Answer::leased`] says which did.
+    Release {
+        /// At most [`crate::lease::BATCH_MAX`], each with the access mode to record if the session has it open.
+        inodes: Vec<(InodeId, Option<Access>)>,
+    },
 }
 
 impl Mutation {
+    /// What makes this mutation need feature level 2, if it does.
+    pub fn level_2_feature(&self) -> Option<&'static str> {
+        match self {
+            Self::Acquire { .. } | Self::Release { .. } => Some("a write lease"),
+            _ => self.leaves_whiteout().then_some("RENAME_WHITEOUT"),
+        }
+    }
+
     /// Whether it is a rename that leaves a whiteout, which release 0.1.0 cannot decode.
     pub fn leaves_whiteout(&self) -> bool {
         matches!(self, Self::Rename { mode: RenameMode::Whiteout { .. }, .. })
@@ -603,6 +646,9 @@ pub enum Outcome {
     /// For any mutation: it was still waiting for another session at the requester's deadline. It was not applied, and
     /// never will be under this sequence number. The client may retry with a new one.
     Aborted,
+    // ---- protocol level 2 ----
+    /// Of `Acquire`, `Release` and `ListLeases`.
+    Leases(Vec<InodeId>),
 }
 
 impl Outcome {
@@ -624,6 +670,7 @@ impl Outcome {
             | Self::Early { .. }
             | Self::Numbers { .. }
             | Self::Aborted
+            | Self::Leases(_)
             | Self::Conflict(_) => (None, None, &[]),
         };
         one.into_iter().chain(other).chain(entries.iter().filter_map(|entry| entry.attributes.as_ref()))

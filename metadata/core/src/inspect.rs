@@ -102,6 +102,8 @@ pub enum VolumesEntry {
         /// The session has received every reply below this sequence.
         answered_below: Sequence,
     },
+    /// Raises the feature level to 2.
+    RaiseLevel,
     /// Anything else, the empty entry of a new term included.
     Other,
 }
@@ -158,9 +160,9 @@ pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
         VolumesCommand::Park { .. }
         | VolumesCommand::Limit { .. }
         | VolumesCommand::Room { .. }
-        | VolumesCommand::RaiseLevel { .. }
         | VolumesCommand::DropVolume { .. }
         | VolumesCommand::DropStep { .. }
         | VolumesCommand::Dropped { .. } => VolumesEntry::Other,
+        VolumesCommand::RaiseLevel { .. } => VolumesEntry::RaiseLevel,
     })
 }

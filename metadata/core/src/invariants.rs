@@ -21,6 +21,7 @@ use crate::replica::describe;
 use crate::tables::cluster as cluster_rows;
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::lease::{self, LeaseRow};
 use crate::tables::lock::{self, LockRow, LocksRow};
 use crate::tables::purge::{self, TrimRow};
 use crate::tables::session::{self, Phase, SessionRow};
@@ -400,6 +401,19 @@ impl Namespace {
             if mark::delegated_since(&value).is_some() && openers.count() > 1 {
                 self.wrong.push(format!("{volume}/{inode}: is delegated, but open in another session"));
             }
+        }
+        let leases = all::<LeaseRow>(view, lease::LEASE)?;
+        for (key, LeaseRow { session, .. }) in &leases {
+            let (volume, inode) = lease::place(key);
+            let mut openers = self.openers.range((volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX)));
+            let is_listed = view.get(&lease::by_session(*session, volume, inode))?.is_some();
+            let exists = self.sessions.contains_key(session) && view.get(&inode::key(volume, inode))?.is_some();
+            if !is_listed || !exists || openers.any(|(_, _, other)| other != session) {
+                self.wrong.push(format!("{volume}/{inode}: the write lease of {session} is stray or conflicts"));
+            }
+        }
+        if leases.len() != keys(view, lease::LEASE_BY_SESSION)?.len() {
+            self.wrong.push("the two indexes of write leases differ in size".into());
         }
         let by_session: BTreeSet<_> = keys(view, mark::OPENER_BY_SESSION)?
             .iter()

@@ -18,14 +18,32 @@ struct Change {
     early: bool,
 }
 
-/// The versions that were current at any position in `from..=to`, including the one that began before the range.
-fn within<T>(versions: Option<&Vec<(u64, T)>>, from: u64, to: u64) -> impl Iterator<Item = Option<&T>> {
-    let all: &[(u64, T)] = versions.map_or(&[], Vec::as_slice);
-    let first = all.partition_point(|(index, _)| *index <= from);
-    let last = all.partition_point(|(index, _)| *index <= to);
-    // `None` stands for the state before the first version.
-    let before = first.checked_sub(1).map(|at| &all[at].1);
-    std::iter::once(before).chain(all[first..last.max(first)].iter().map(|(_, version)| Some(version)))
+/// The positions whose state a call may show.
+struct Window<'a> {
+    /// The newest that any client had seen when it began, and the newest when it ended.
+    log: (u64, u64),
+    /// The session's last asynchronous operation when it began, and when it ended. The log may have them much later.
+    own: (u64, u64),
+    /// The session that made the asynchronous operation at each position.
+    authors: &'a BTreeMap<u64, SessionId>,
+    session: Option<SessionId>,
+}
+
+impl Window<'_> {
+    /// The versions that were current at any position in the window, including the one that began before it. The
+    /// session's own asynchronous operations move the window, but only for what they have changed.
+    fn versions<'v, T>(&self, versions: Option<&'v Vec<(u64, T)>>) -> impl Iterator<Item = Option<&'v T>> {
+        let all: &[(u64, T)] = versions.map_or(&[], Vec::as_slice);
+        let positions = || all.iter().map(|(position, _)| *position);
+        let is_own = |position: &u64| self.session.is_some() && self.authors.get(position) == self.session.as_ref();
+        let last_own = |upto: u64| positions().filter(|position| *position <= upto).filter(is_own).max().unwrap_or(0);
+        let (from, to) = (self.log.0.max(last_own(self.own.0)), self.log.1.max(last_own(self.own.1)));
+        let first = all.partition_point(|(index, _)| *index <= from);
+        let last = all.partition_point(|(index, _)| *index <= to);
+        // `None` stands for the state before the first version.
+        let before = first.checked_sub(1).map(|at| &all[at].1);
+        std::iter::once(before).chain(all[first..last.max(first)].iter().map(|(_, version)| Some(version)))
+    }
 }
 
 fn look(attributes: &Attributes) -> Look {
@@ -41,6 +59,7 @@ fn look(attributes: &Attributes) -> Look {
 impl Sim {
     pub(super) fn check_calls(&self, timeline: &Timeline) -> Result<(), String> {
         let open = self.open_mutations(timeline);
+        let authors = timeline.early.iter().map(|((session, _), position)| (*position, *session)).collect();
         for record in &self.record.calls {
             let Some(returned) = &record.returned else { continue };
             if self.may_be_old(record) {
@@ -56,19 +75,20 @@ impl Sim {
                 continue;
             }
             let from = unanswered.map(|change| record.seen.min(change.index - 1)).next().unwrap_or(record.seen);
-            let (mut from, mut to) = (after(from), after(returned.newest));
+            let (from, to) = (after(from), after(returned.newest));
+            let mut window = Window { log: (from, to), own: (0, 0), authors: &authors, session };
             // A session shows its own asynchronous operations, committed or not.
             let place = |number: u64| timeline.early.get(&(session?, number)).copied();
             if record.early > 0 {
                 self.check_synced(record, place(record.early), to)?;
                 let Some(place) = place(record.early) else { continue };
-                from = from.max(place);
+                window.own.0 = place;
             }
             if returned.early > 0 {
                 let Some(place) = place(returned.early) else { continue };
-                to = to.max(place);
+                window.own.1 = place;
             }
-            if !is_allowed(timeline, record, returned, (from, to)) {
+            if !is_allowed(timeline, record, returned, &window) {
                 let names = match &record.call {
                     Call::Lookup { parent, name } => format!("{:?}", timeline.entries.get(&(*parent, name.clone()))),
                     Call::GetAttributes { inode } => format!("{:?}", timeline.looks.get(inode)),
@@ -119,30 +139,30 @@ impl Sim {
     }
 }
 
-fn is_allowed(timeline: &Timeline, record: &CallRecord, returned: &Returned, (from, to): (u64, u64)) -> bool {
+fn is_allowed(timeline: &Timeline, record: &CallRecord, returned: &Returned, window: &Window<'_>) -> bool {
     match (&record.call, &returned.result) {
         (Call::Lookup { parent, name }, Ok(Reply::Attributes(attributes))) => {
             let inode = attributes.inode;
             let named =
-                within(timeline.entries.get(&(*parent, name.clone())), from, to).any(|v| v == Some(&Some(inode)));
-            let looks = within(timeline.looks.get(&inode), from, to).any(|v| v == Some(&Some(look(attributes))));
+                window.versions(timeline.entries.get(&(*parent, name.clone()))).any(|v| v == Some(&Some(inode)));
+            let looks = window.versions(timeline.looks.get(&inode)).any(|v| v == Some(&Some(look(attributes))));
             named && looks
         }
         (Call::Lookup { parent, name }, Err(ClientError::Namespace(NamespaceError::NotFound))) => {
-            within(timeline.entries.get(&(*parent, name.clone())), from, to).any(|v| matches!(v, None | Some(None)))
+            window.versions(timeline.entries.get(&(*parent, name.clone()))).any(|v| matches!(v, None | Some(None)))
         }
         (Call::GetAttributes { inode }, Ok(Reply::Attributes(attributes))) => {
-            within(timeline.looks.get(inode), from, to).any(|v| v == Some(&Some(look(attributes))))
+            window.versions(timeline.looks.get(inode)).any(|v| v == Some(&Some(look(attributes))))
         }
         (Call::GetAttributes { inode }, Err(ClientError::Namespace(NamespaceError::Stale))) => {
-            within(timeline.looks.get(inode), from, to).any(|v| matches!(v, None | Some(None)))
+            window.versions(timeline.looks.get(inode)).any(|v| matches!(v, None | Some(None)))
         }
         (Call::ReadDirectory { inode, after: 0, limit, .. }, Ok(Reply::Directory { entries, end, .. })) => {
             let shown = |name: &holdfast_types::FileName| entries.iter().any(|entry| entry.name == *name);
             let is_in = |entry: &DirectoryEntry, listing: &[(holdfast_types::FileName, holdfast_types::InodeId)]| {
                 listing.iter().any(|(name, inode)| *name == entry.name && *inode == entry.inode)
             };
-            within(timeline.listings.get(inode), from, to).any(|listing| {
+            window.versions(timeline.listings.get(inode)).any(|listing| {
                 let listing: &[_] = listing.map_or(&[], Vec::as_slice);
                 let enough =
                     if *end { listing.iter().all(|(name, _)| shown(name)) } else { entries.len() >= *limit as usize };

@@ -132,6 +132,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::OpenElsewhere { .. }
         | Outcome::Early { .. }
         | Outcome::Numbers { .. }
+        | Outcome::Leases(_)
         | Outcome::Aborted) => other,
     }
 }
@@ -178,6 +179,7 @@ impl Sim {
         if let Some(query) = queries.next() {
             return Err(format!("{query:?} was answered from an entry that no server applied"));
         }
+        timeline.names.conflict.take().map_or(Ok(()), Err)?;
         self.stats.early += timeline.early.len() as u64;
         let refused = |(_, result): &&First| matches!(result, Ok(Outcome::OpenElsewhere { .. }));
         self.stats.opens_refused += timeline.names.first.values().filter(refused).count() as u64;
@@ -273,8 +275,11 @@ fn compare_query(names: &Names, query: &QueryRecord, index: u64) -> Result<(), S
         }
     }
     let model = names.query(query.session, &query.query);
-    if model.as_ref().is_ok_and(|model| names.waits_for_return(query.session, model)) {
-        return Err(format!("{:?} was answered at {applied} while another session holds the delegation", query.query));
+    let is_leased = query.query.inode().is_some_and(|inode| names.is_leased_elsewhere(query.session, inode));
+    // A wait may end with "try again" or a refusal that does not read the inode.
+    let is_wait = matches!(query.query, Query::AwaitOpen { .. });
+    if (is_leased && !is_wait) || model.as_ref().is_ok_and(|model| names.waits_for_return(query.session, model)) {
+        return Err(format!("{:?} was answered at {applied} while another session holds the write lease", query.query));
     }
     if same(&model, answer) {
         return Ok(());

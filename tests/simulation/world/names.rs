@@ -41,6 +41,8 @@ pub(super) struct Inode {
     openers: BTreeMap<SessionId, Access>,
     /// The session that holds the delegation, and the index of the entry that granted it.
     delegated: Option<(SessionId, u64)>,
+    /// The session that holds the write lease.
+    leased: Option<SessionId>,
     /// The open policy of this inode and of inodes created in it. `None`: no restriction.
     open: Option<OpenRule>,
     bounds: BTreeMap<SessionId, u64>,
@@ -75,6 +77,7 @@ impl Inode {
             had_xattrs: false,
             openers: BTreeMap::new(),
             delegated: None,
+            leased: None,
             open: None,
             bounds: BTreeMap::new(),
             late: BTreeMap::new(),
@@ -106,9 +109,22 @@ impl Inode {
         self.openers.iter().find(excludes).map(|(other, _)| *other)
     }
 
+    /// The session that holds the write lease or the delegation.
+    fn exclusive(&self) -> Option<SessionId> {
+        self.leased.or(self.delegated.map(|(holder, _)| holder))
+    }
+
+    /// Whether a write lease would conflict with what other sessions hold.
+    fn is_used_elsewhere(&self, session: SessionId) -> bool {
+        let reserving = self.bounds.keys().chain(self.late.keys());
+        let locking = self.locks.iter().map(|(_, (holder, _), ..)| holder);
+        let mut users = self.openers.keys().chain(reserving).chain(locking).chain(&self.leased);
+        self.leased != Some(session) && (self.stale_bound > 0 || users.any(|user| *user != session))
+    }
+
     /// The session that blocks an open or holds the delegation.
     fn holder_now(&self, session: SessionId, access: Access) -> Option<SessionId> {
-        let alone = self.delegated.map(|(holder, _)| holder).filter(|holder| *holder != session);
+        let alone = self.exclusive().filter(|holder| *holder != session);
         self.holder(session, access).or(alone)
     }
 
@@ -237,6 +253,9 @@ pub(super) struct Names {
     pub(super) touched: BTreeSet<InodeId>,
     /// The inode number that an asynchronous directory operation has chosen.
     given: Option<InodeId>,
+    level_2: bool,
+    /// The first change that ignored a write lease.
+    pub(super) conflict: Option<String>,
 }
 
 /// A callback that observes the namespace between two changes of one entry.
@@ -313,6 +332,7 @@ impl Names {
                     }
                 }
             }
+            VolumesEntry::RaiseLevel => self.level_2 = true,
             VolumesEntry::Other => {}
         }
     }
@@ -387,7 +407,11 @@ impl Names {
                 && let Some(reach) = inode.unbind(session)
             {
                 inode.stale_bound = inode.stale_bound.max(reach);
-                if caching && inode.links > 0 && inode.trim.is_none() && bound > inode.size {
+                if (caching || inode.leased == Some(session))
+                    && inode.links > 0
+                    && inode.trim.is_none()
+                    && bound > inode.size
+                {
                     // The service first measures how much of the reservation was written.
                     inode.bounds.insert(SessionId::SERVICE, bound);
                 }
@@ -395,6 +419,10 @@ impl Names {
                 self.touched.insert(*id);
                 left -= 1;
             }
+        }
+        for inode in self.inodes.values_mut().filter(|inode| inode.leased == Some(session)).take(left) {
+            inode.leased = None;
+            left -= 1;
         }
         let floor = self.floors.get(&session).copied().unwrap_or_default();
         let answers = self.first.keys().filter(|(of, sequence)| *of == session && *sequence >= floor).count();
@@ -428,9 +456,12 @@ impl Names {
             // The session waits and retries.
             return;
         }
+        self.check_leases(index, session, mutation);
         let result = match mutation {
             _ if read_only => Err(NamespaceError::ReadOnly),
-            Mutation::Early { changes, .. } if caching => Ok(self.early(session, changes, between)),
+            Mutation::Early { changes, .. } if caching || self.level_2 => {
+                Ok(self.early((session, caching), changes, between))
+            }
             _ => self.change(session, caching, mutation),
         };
         if !caching {
@@ -438,6 +469,60 @@ impl Names {
         }
         self.floors.insert(session, floor);
         self.first.insert((session, sequence), (index, result));
+    }
+
+    /// Notes a mutation that changes an inode while another session holds its write lease.
+    fn check_leases(&mut self, index: u64, session: SessionId, mutation: &Mutation) {
+        let name = |parent: &InodeId, name| [Some(*parent), self.entry(*parent, name)];
+        let changed = match mutation {
+            Mutation::Create { parent, .. } => vec![Some(*parent)],
+            Mutation::Link { parent, inode, .. } => vec![Some(*parent), Some(*inode)],
+            Mutation::Unlink { parent, name: old, .. } | Mutation::RemoveDirectory { parent, name: old } => {
+                name(parent, old).into()
+            }
+            Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
+                [name(from_parent, from_name), name(to_parent, to_name)].concat()
+            }
+            Mutation::SetAttributes { inode, .. }
+            | Mutation::Publish { inode, .. }
+            | Mutation::SetXattr { inode, .. }
+            | Mutation::RemoveXattr { inode, .. }
+            | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
+            _ => Vec::new(),
+        };
+        if let Some(inode) = changed.into_iter().flatten().find(|inode| self.is_leased_elsewhere(session, *inode)) {
+            self.conflict
+                .get_or_insert(format!("{session} changed {inode} at {index} under another session's write lease"));
+        }
+    }
+
+    /// Whether another session holds an inode's write lease.
+    pub(super) fn is_leased_elsewhere(&self, session: SessionId, inode: InodeId) -> bool {
+        self.inodes.get(&inode).and_then(|found| found.leased).is_some_and(|holder| holder != session)
+    }
+
+    /// Grants or releases write leases.
+    fn lease(&mut self, session: SessionId, mutation: &Mutation) -> Outcome {
+        let mut listed = Vec::new();
+        if let Mutation::Acquire { inodes } = mutation {
+            for id in inodes {
+                if let Some(inode) = self.inodes.get_mut(id).filter(|inode| !inode.is_used_elsewhere(session)) {
+                    inode.leased = Some(session);
+                    listed.push(*id);
+                }
+            }
+        }
+        if let Mutation::Release { inodes } = mutation {
+            for (id, open) in inodes {
+                if let Some(inode) = self.inodes.get_mut(id).filter(|inode| inode.exclusive() == Some(session)) {
+                    (inode.leased, inode.delegated) = (None, None);
+                    open.iter().for_each(|access| inode.opened(session, *access));
+                    let must_ask = inode.kind == FileKind::File && inode.open == Some(OpenRule::Exclusive);
+                    listed.extend((inode.links > 0 && !must_ask).then_some(*id));
+                }
+            }
+        }
+        Outcome::Leases(listed)
     }
 
     /// The session's floor, if this sequence has no reply yet.
@@ -475,7 +560,7 @@ impl Names {
 
     /// Whether another session holds a file's delegation.
     fn is_elsewhere(&self, session: SessionId, inode: InodeId) -> bool {
-        self.inodes.get(&inode).and_then(|file| file.delegated).is_some_and(|(holder, _)| holder != session)
+        self.inodes.get(&inode).and_then(Inode::exclusive).is_some_and(|holder| holder != session)
     }
 
     /// Whether a reply is withheld because another session holds the file's delegation.
@@ -488,12 +573,20 @@ impl Names {
         }
     }
 
-    fn early(&mut self, session: SessionId, changes: &[EarlyChange], between: Between<'_>) -> Outcome {
+    fn early(
+        &mut self,
+        (session, caching): (SessionId, bool),
+        changes: &[EarlyChange],
+        between: Between<'_>,
+    ) -> Outcome {
         let mut refused = Vec::new();
         for (place, early) in (0..).zip(changes) {
             self.given = Some(early.inode);
             refused.extend(self.change(session, true, &early.mutation).err().map(|error| (place, error)));
             self.given = None;
+            if let Some(new) = self.inodes.get_mut(&early.inode).filter(|_| !caching) {
+                new.leased = Some(session);
+            }
             between(self);
         }
         Outcome::Early { refused, limited: false }
@@ -503,7 +596,7 @@ impl Names {
         match mutation {
             Mutation::Early { .. } => Err(NamespaceError::Invalid),
             Mutation::TakeNumbers { count } => {
-                let (first, count) = (InodeId(self.next), if caching { *count } else { 0 });
+                let (first, count) = (InodeId(self.next), if caching || self.level_2 { *count } else { 0 });
                 self.next += u64::from(count);
                 Ok(Outcome::Numbers { first, count })
             }
@@ -533,6 +626,7 @@ impl Names {
             Mutation::Publish { inode, generation, size, release, clear_set_ids, sparse, .. } => {
                 self.publish(session, *inode, generation.0, (*size, *release, *clear_set_ids, *sparse))
             }
+            Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(self.lease(session, mutation)),
             // Times are not compared.
             Mutation::SetAccessTimes { .. } => Ok(Outcome::Done),
             Mutation::ReturnDelegation { inode, since } => {
@@ -1003,6 +1097,10 @@ impl Names {
             }
             // The checker looks for blocking sessions. A retry reply is always allowed.
             Query::AwaitOpen { inode, .. } => find(inode).map(|_| Outcome::Done),
+            Query::ListLeases => {
+                let leased = self.inodes.iter().filter(|(_, inode)| inode.leased == Some(session));
+                Ok(Outcome::Leases(leased.map(|(id, _)| *id).collect()))
+            }
             Query::AwaitLock { inode, .. } => find(inode).map(|_| Outcome::Done),
             Query::ReadDirectory { inode, after, limit, plus } => {
                 let directory = find(inode)?;

@@ -44,7 +44,7 @@ impl ClientCore {
                 | Purpose::StoppedCaching { .. }
                 | Purpose::RecordOpen(_)
                 | Purpose::Early
-                | Purpose::Return(_)
+                | Purpose::Release
                 | Purpose::AwaitLock(_)
                 | Purpose::AwaitOpen(..)
                 | Purpose::Trim(_)

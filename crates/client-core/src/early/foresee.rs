@@ -12,6 +12,7 @@ use holdfast_types::limits::{LINKS_MAX, PATH_BYTES_MAX};
 use holdfast_types::{FileName, InodeId, ShardId, Timestamp};
 use holdfast_wire::acl::DEFAULT;
 use holdfast_wire::early::{EarlyChange, NUMBERS_MAX, created};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{
     Attributes, FileKind, Mutation, NewNode, Outcome, Query, RenameMode, SetTime, without_set_ids,
@@ -164,7 +165,7 @@ impl ClientCore {
     /// Whether the attributes of a file may be set beside its lane, though early changes of it are not made yet.
     pub(crate) fn may_set_early(&self, inode: InodeId) -> bool {
         self.config.early_changes > 0
-            && self.may_serve_cache()
+            && self.may(inode, Rights::CHANGE)
             && self.is_at_rest(inode, true)
             && self.files.get(&inode).is_some_and(|file| file.lane.is_none())
     }
@@ -185,7 +186,7 @@ impl ClientCore {
     pub(crate) fn numbers_given(&mut self, span: u64, result: Result<Outcome, ClientError>) {
         self.early.asking = false;
         match result {
-            Ok(Outcome::Numbers { first, count }) if count > 0 && self.caching() && span == self.session.span => {
+            Ok(Outcome::Numbers { first, count }) if count > 0 && span == self.session.span => {
                 self.early.numbers = first.0..first.0 + u64::from(count);
             }
             _ => self.early.none_given = Some(self.now),

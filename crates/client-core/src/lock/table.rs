@@ -8,6 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Whose a lock is, and on what.
 pub(crate) type Owner = (InodeId, LockSpace, u64);
 
+/// All possible owners of locks on a file.
+pub(crate) fn owners_of(inode: InodeId) -> std::ops::RangeInclusive<Owner> {
+    (inode, LockSpace::Range, 0)..=(inode, LockSpace::Whole, u64::MAX)
+}
+
 /// What became of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asking {

@@ -19,7 +19,7 @@ pub(crate) fn confirmed(at: LogIndex) -> LogIndex {
 impl Names {
     /// What of inodes was changed early and is not made yet: below that nothing is taken up of them, known or not.
     pub(super) fn early_floors(&self) -> Vec<(InodeId, LogIndex)> {
-        let nodes = self.nodes.iter().map(|(inode, node)| (*inode, node.early));
+        let nodes = self.nodes.iter().map(|(inode, node)| (*inode, node.early.max(node.floor)));
         let floors = self.floors.iter().map(|(inode, at)| (*inode, *at));
         nodes.chain(floors).filter(|(_, at)| *at >= EARLY).collect()
     }

@@ -365,6 +365,10 @@ impl Service {
                 self.delegated.retain(|known, at| (known, &*at) != (inode, since));
                 None
             }
+            Mutation::Release { inodes } => {
+                self.delegated.retain(|known, _| inodes.iter().all(|(inode, _)| inode != known));
+                None
+            }
             Mutation::Close { inode, .. } => {
                 self.delegated.remove(inode);
                 None
@@ -525,6 +529,7 @@ impl Service {
                 .get(&(*inode, name.clone()))
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
+            Query::ListLeases => Ok(Outcome::Leases(Vec::new())),
             Query::StatVolume => {
                 let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|row| row.attributes.size));
                 let bytes_free = bytes_max.saturating_sub(bytes_used);
@@ -708,6 +713,7 @@ impl Service {
                 Ok(Outcome::Done)
             }
             Mutation::ReturnDelegation { .. } => Ok(Outcome::Done),
+            Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(Outcome::Leases(Vec::new())),
             Mutation::Early { first, changes } => {
                 assert!(self.caching, "only who is alone makes changes early");
                 let (now, mut refused) = (self.now, Vec::new());

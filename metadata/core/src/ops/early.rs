@@ -1,30 +1,40 @@
 //! Asynchronous directory operations, which the mount has already answered, and the inode numbers allocated for them.
 //! See [`holdfast_wire::early`].
 //!
-//! * Only the holder of the volume lease may send them.
+//! * The session must hold the volume lease, or the write lease of each inode that a change touches. A new inode
+//!   inherits the write lease of its directory.
 //! * Space and quota were checked when the inode numbers were allocated.
 
 use super::Op;
 use crate::error::{Applied, Fail};
-use holdfast_types::InodeId;
+use holdfast_types::{FileName, InodeId, LogIndex};
 use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MARGIN, NUMBERS_MAX};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::{NamespaceError, Outcome};
+use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 impl Op<'_, '_> {
     /// Applies the changes in order. A refused change does not undo the others, but its dependents are refused too.
-    pub(super) fn early(&mut self, changes: &[EarlyChange]) -> Applied<Outcome> {
+    pub(super) fn early(&mut self, changes: &[EarlyChange], at: LogIndex) -> Applied<Outcome> {
         let level = self.txn.level()?;
-        if !self.caching || changes.len() > EARLY_CHANGES_MAX || !changes.iter().all(|change| change.is_possible(level))
+        if (!self.caching && level < Level::V2)
+            || changes.len() > EARLY_CHANGES_MAX
+            || !changes.iter().all(|change| change.is_possible(level))
         {
             return Err(NamespaceError::Invalid.into());
         }
         let mut refused = Vec::new();
         for (place, change) in (0..).zip(changes) {
             self.txn.settle();
+            let inherits = !self.caching;
+            if inherits && !self.is_covered(&change.mutation)? {
+                refused.push((place, NamespaceError::Invalid));
+                continue;
+            }
             let (volume, session, given) = (self.volume, self.session, Some(change.inode));
             let mut op = Op { txn: &mut *self.txn, volume, session, caching: true, stamp: change.stamp, given };
-            match op.mutate(&change.mutation) {
+            match op.mutate(&change.mutation, at) {
+                Ok(Outcome::Created { new: true, .. }) if inherits => op.put_lease(change.inode, at),
                 Ok(_) => {}
                 Err(Fail::Refused(MetadataError::Namespace(error))) => {
                     self.txn.undo();
@@ -41,6 +51,24 @@ impl Op<'_, '_> {
         Ok(Outcome::Early { refused, limited: self.volume_row()?.record.bytes_max.is_some() })
     }
 
+    /// Whether the session holds the write lease of every inode that an asynchronous operation touches.
+    fn is_covered(&self, mutation: &Mutation) -> Applied<bool> {
+        let covers_name = |parent: &InodeId, name: &FileName| -> Applied<bool> {
+            Ok(self.holds_lease(*parent)?
+                && self.entry(*parent, name)?.map_or(Ok(true), |entry| self.holds_lease(entry.inode))?)
+        };
+        match mutation {
+            Mutation::Create { parent, name, .. }
+            | Mutation::Unlink { parent, name, .. }
+            | Mutation::RemoveDirectory { parent, name } => covers_name(parent, name),
+            Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
+                Ok(covers_name(from_parent, from_name)? && covers_name(to_parent, to_name)?)
+            }
+            Mutation::SetAttributes { inode, .. } | Mutation::Reserve { inode, .. } => self.holds_lease(*inode),
+            _ => Ok(false),
+        }
+    }
+
     /// Allocates a range of inode numbers to the session. The range is empty if space or quota might not suffice.
     pub(super) fn give_numbers(&mut self, count: u32) -> Applied<Outcome> {
         let mut row = self.volume_row()?;
@@ -49,7 +77,9 @@ impl Op<'_, '_> {
             Err(Fail::Refused(_)) => false,
             Err(other) => return Err(other),
         };
-        let count = if self.caching && room { count.min(NUMBERS_MAX) } else { 0 };
+        // Several sessions cannot count down one limit.
+        let is_sure = self.caching || (row.record.inodes_max.is_none() && self.txn.level()? >= Level::V2);
+        let count = if is_sure && room { count.min(NUMBERS_MAX) } else { 0 };
         let first = row.inode_next;
         if count > 0 {
             row.inode_next = InodeId(first.0 + u64::from(count));

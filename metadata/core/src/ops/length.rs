@@ -83,10 +83,10 @@ impl Op<'_, '_> {
         if row.mode != before.mode {
             row.ctime = self.ctime_after(row.ctime, self.stamp)?;
         } else if (row.size, row.mtime) != (before.size, before.mtime) {
-            // With the volume lease or a delegation, ctime is the time of the write, which the writer's host has shown
+            // With a write lease or a delegation, ctime is the time of the write, which the writer's host has shown
             // all along. A program that stats twice, such as tar(1), then sees no spurious change. Otherwise ctime is
             // when other hosts can see the write, so it is later than any read of the old bytes.
-            let alone = self.caching || self.has_to_itself(inode)?;
+            let alone = self.caching || self.holds_lease(inode)? || self.is_delegated(inode)?;
             row.ctime = self.ctime_after(row.ctime, if alone { done.mtime.min(self.stamp) } else { self.stamp })?;
         }
         self.charge(before.charges(), row.charges(), 0)?;

@@ -12,6 +12,7 @@
 mod acl;
 mod create;
 mod early;
+pub(crate) mod lease;
 mod length;
 mod link;
 pub(crate) mod lock;
@@ -33,7 +34,7 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{mark, purge};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
-use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{FileName, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Attributes, FileKind, Limits, Mutation, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
@@ -54,8 +55,8 @@ pub(crate) struct Op<'t, 'a> {
 }
 
 impl Op<'_, '_> {
-    /// Applies a mutation.
-    pub(crate) fn mutate(&mut self, mutation: &Mutation) -> Applied<Outcome> {
+    /// Applies a mutation of the log entry `at`.
+    pub(crate) fn mutate(&mut self, mutation: &Mutation, at: LogIndex) -> Applied<Outcome> {
         match mutation {
             Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
                 let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: *open };
@@ -99,7 +100,9 @@ impl Op<'_, '_> {
             }
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
             Mutation::ReturnDelegation { inode, since } => self.return_delegation(*inode, *since),
-            Mutation::Early { changes, .. } => self.early(changes),
+            Mutation::Early { changes, .. } => self.early(changes, at),
+            Mutation::Acquire { inodes } => self.acquire(inodes, at),
+            Mutation::Release { inodes } => self.release_leases(inodes),
             Mutation::TakeNumbers { count } => self.give_numbers(*count),
         }
     }
@@ -277,6 +280,9 @@ impl Op<'_, '_> {
         self.txn.remove(inode::key(self.volume, inode));
         for (key, _) in self.txn.prefix(mark::xattrs(self.volume, inode), usize::MAX)? {
             self.txn.remove(key.to_vec());
+        }
+        if let Some(holder) = lease::holder(self.txn, self.volume, inode)? {
+            lease::remove(self.txn, holder, self.volume, inode);
         }
         if row.kind == FileKind::Symlink {
             self.txn.remove(mark::symlink(self.volume, inode));

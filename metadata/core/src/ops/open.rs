@@ -1,9 +1,9 @@
 //! Open records and open policies.
 //!
-//! The holder of the volume lease is the only session, so its opens cannot conflict. They are recorded when it releases
+//! Opens under a write lease on the file or the volume cannot conflict. They are recorded when the session releases
 //! the lease, regardless of policy.
 
-use super::{InodeRow, Op, find_inode, settle_bounds};
+use super::{InodeRow, Op, find_inode, lease, settle_bounds};
 use crate::error::{Applied, Fail};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{inode, mark};
@@ -59,7 +59,9 @@ impl Op<'_, '_> {
             // The leader recalls a delegation before it proposes the open, but the policy may have changed since.
             let openers = self.txn.prefix(mark::openers(self.volume, inode), 1)?;
             let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
-            others = delegated.map(|(key, _)| mark::opener_in(key)).filter(|holder| *holder != self.session).collect();
+            let holders =
+                delegated.map(|(key, _)| mark::opener_in(key)).chain(lease::holder(self.txn, self.volume, inode)?);
+            others = holders.filter(|holder| *holder != self.session).collect();
         }
         Ok(others.first().map(|holder| Outcome::OpenElsewhere { inode, holder: *holder }))
     }
@@ -111,8 +113,17 @@ impl Op<'_, '_> {
         Ok(())
     }
 
+    /// Ends the session's delegation of a file. Returns whether it had one.
+    pub(super) fn end_delegation(&mut self, inode: InodeId) -> Applied<bool> {
+        let is_delegated = self.is_delegated(inode)?;
+        if is_delegated {
+            self.txn.put_raw(mark::opener(self.volume, inode, self.session), Bytes::from_static(mark::WRITES));
+        }
+        Ok(is_delegated)
+    }
+
     /// Whether a file is delegated to the session.
-    pub(super) fn has_to_itself(&self, inode: InodeId) -> Applied<bool> {
+    pub(super) fn is_delegated(&self, inode: InodeId) -> Applied<bool> {
         let own = self.txn.get_raw(&mark::opener(self.volume, inode, self.session))?;
         Ok(own.is_some_and(|value| mark::delegated_since(&value).is_some()))
     }

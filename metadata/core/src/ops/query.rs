@@ -4,8 +4,8 @@ use super::xattr::check_name;
 use super::{find_inode, in_the_way_of_opening, policy};
 use crate::error::{Applied, Fail};
 use crate::tables::entry::{self, CookieRow, EntryRow};
-use crate::tables::mark;
 use crate::tables::volume::{self, VolumeRow};
+use crate::tables::{lease, mark};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_types::{InodeId, SessionId, VolumeId};
@@ -85,6 +85,10 @@ pub(crate) fn answer(
             Ok(Outcome::Names(rows.iter().map(|(key, _)| Bytes::copy_from_slice(mark::xattr_name(key))).collect()))
         }
         Query::StatVolume => usage(txn, volume, pool, pool_share),
+        Query::ListLeases => {
+            let rows = txn.prefix(lease::all_of(session), usize::MAX)?;
+            Ok(Outcome::Leases(rows.iter().map(|(key, _)| mark::volume_and_inode(key).1).collect()))
+        }
     }
 }
 

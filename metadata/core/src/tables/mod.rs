@@ -30,6 +30,8 @@
 //! | 0x16 | 1 | – | [`level::LevelRow`] (hot) |
 //! | 0x18 | 1 | volume, inode, space, session, owner, last byte | [`lock::LockRow`] |
 //! | 0x19 | 1 | session, volume, inode | [`lock::LocksRow`] |
+//! | 0x1a | 1 | volume, inode | [`lease::LeaseRow`] |
+//! | 0x1b | 1 | session, volume, inode | write lease by session: empty |
 //! | 0x20 | 0 | – | [`cluster::SettingsRow`] |
 //! | 0x21 | 0 | node | [`cluster::NodeRow`] |
 //! | 0x22 | 0 | group | [`cluster::GroupRow`] |
@@ -43,6 +45,7 @@ pub(crate) mod applied;
 pub(crate) mod cluster;
 pub(crate) mod entry;
 pub(crate) mod inode;
+pub(crate) mod lease;
 pub(crate) mod level;
 pub(crate) mod lock;
 pub(crate) mod mark;

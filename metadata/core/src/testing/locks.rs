@@ -244,7 +244,7 @@ fn one_lock_too_many_is_refused_and_changes_nothing() {
     // All but one of the allowed locks are elsewhere in the file.
     let counted = crate::tables::lock::by_session(session, volume, f);
     op.txn.put(counted, &crate::tables::lock::LocksRow { count: LOCKS_PER_FILE_MAX - 1 });
-    let mut set = |lock| op.mutate(&Mutation::SetLock { inode: f, lock });
+    let mut set = |lock| op.mutate(&Mutation::SetLock { inode: f, lock }, holdfast_types::LogIndex(1));
     assert!(matches!(set(range(1, 0, 2, Exclusive)), Ok(Outcome::Locked { in_the_way: None, .. })));
     let refused = set(range(1, END, END, Shared));
     assert!(matches!(

@@ -6,7 +6,7 @@
 //!   └──▶ nothing of it is granted any more; holders are called back ──all have answered, or run out──▶ proposed ──▶ applied: granted again
 //! ```
 //! * Called back before it is proposed: what somebody has seen of a change nobody serves an older state of.
-//! * What another session has to itself is returned first: see `delegations.rs`.
+//! * What another session has to itself is returned first: see `recalls.rs`.
 //! * A session's request never waits for its own lease: it names what it has put aside, and its renewals answer the rest.
 //! * While one session caches a volume, nothing is looked up and nobody asked: another one is attached only after it has stopped, and what
 //!   was proposed before that is applied before.
@@ -20,7 +20,6 @@ use crate::ops::{find_inode, policy};
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::entry::{self, EntryRow};
-use crate::tables::mark;
 use crate::tables::session::{Phase, SessionRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
@@ -31,7 +30,7 @@ use holdfast_wire::lease::Leased;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
 use holdfast_wire::open::{Access, OpenRule};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A mutation that has not been proposed yet.
 #[derive(Debug)]
@@ -114,14 +113,18 @@ impl VolumesContext<'_> {
                 }
                 return None;
             }
+            self.drop_contended(&mut delayed.asked);
+            // Nothing is taken meanwhile: the holder may need the same names before it can release its lease.
+            delayed.delegated = self.waits_for_return(&delayed.asked);
+            if delayed.delegated.is_some() {
+                return Some(delayed);
+            }
             let change = self.change_of(&delayed.asked);
             let Some(change) = change else {
                 self.propose_mutation(delayed.asked, None);
                 return None;
             };
-            // Nothing is taken meanwhile: the holder may need the same names before it can return the file.
-            delayed.delegated = self.waits_for_return(&delayed.asked);
-            if delayed.delegated.is_some() || self.volumes_lead.leases.is_taken(&change) {
+            if self.volumes_lead.leases.is_taken(&change) {
                 return Some(delayed);
             }
             let leases = &mut self.volumes_lead.leases;
@@ -181,7 +184,7 @@ impl VolumesContext<'_> {
         match mutation {
             Mutation::Create { parent, name, open: Some(Access::Write), exclusive: false, .. } => {
                 names.push((*parent, name, false));
-                change.written = self.named(volume, *parent, name);
+                change.written.extend(self.named(volume, *parent, name));
             }
             Mutation::Create { parent, name, .. } => names.push((*parent, name, false)),
             Mutation::Link { inode, parent, name } => {
@@ -203,14 +206,16 @@ impl VolumesContext<'_> {
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetAcl { inode, .. } => drop(change.inodes.insert(*inode)),
             Mutation::Open { inode, access } => {
-                change.written = (*access == Access::Write).then_some(*inode);
+                change.written.extend((*access == Access::Write).then_some(*inode));
             }
+            Mutation::Acquire { inodes } => change.written.clone_from(inodes),
             // Who has what open, locked or reserved is not among what is kept, nor is an inode that nobody can name yet. When a file was read
             // is told late in any case, and by every host that reads it.
             Mutation::SetAccessTimes { .. }
             | Mutation::Reserve { .. }
             | Mutation::Close { .. }
             | Mutation::ReturnDelegation { .. }
+            | Mutation::Release { .. }
             | Mutation::SetLock { .. }
             | Mutation::Early { .. }
             | Mutation::TakeNumbers { .. }
@@ -247,7 +252,7 @@ impl VolumesContext<'_> {
         let all = change.inodes.iter().copied().chain(shown).filter(|inode| !gone.contains(inode)).collect();
         let opened = match outcome {
             // Who writes to it himself keeps nothing of its bytes.
-            Outcome::Attributes { attributes } if change.inodes.is_empty() && change.written.is_none() => {
+            Outcome::Attributes { attributes } if change.inodes.is_empty() && change.written.is_empty() => {
                 (attributes.kind == FileKind::File).then_some(attributes.inode)
             }
             _ => None,
@@ -269,24 +274,41 @@ impl VolumesContext<'_> {
             _ => return None,
         };
         let asked = match query {
-            Query::Lookup { parent, .. } => *parent,
-            Query::GetAttributes { inode }
-            | Query::ReadDirectory { inode, .. }
-            | Query::ReadLink { inode }
-            | Query::GetXattr { inode, .. }
-            | Query::ListXattrs { inode } => *inode,
-            Query::AwaitTrim { .. }
-            | Query::AwaitOpen { .. }
-            | Query::AwaitLock { .. }
-            | Query::TestLock { .. }
-            | Query::StatVolume => return None,
-        };
-        let shown = outcome.into_iter().flat_map(|outcome| outcome.attributes()).map(|attributes| attributes.inode);
-        let looked_at = match outcome {
-            Some(Outcome::Attributes { attributes }) if attributes.kind == FileKind::File => Some(attributes.inode),
-            _ => None,
-        };
-        self.grant(session, std::iter::once(asked).chain(shown).collect(), looked_at)
+            Query::AwaitTrim { .. } | Query::AwaitOpen { .. } | Query::AwaitLock { .. } | Query::TestLock { .. } => {
+                None
+            }
+            _ => query.inode(),
+        }?;
+        let shown = || outcome.into_iter().flat_map(Outcome::attributes);
+        let inodes = std::iter::once(asked).chain(shown().map(|attributes| attributes.inode)).collect();
+        let mut files =
+            shown().filter(|attributes| attributes.kind == FileKind::File).map(|attributes| attributes.inode);
+        if !matches!(outcome, Some(Outcome::Directory { .. })) {
+            return self.grant(session, inodes, files.next());
+        }
+        let mut leased = self.grant(session, inodes, None)?;
+        let volume = self.volumes.machine.sessions().get(&session)?.volume;
+        let files = files.filter(|inode| !leased.but.contains(inode));
+        let (quiet, written): (Vec<_>, Vec<_>) = files.partition(|inode| self.is_quiet(session, (volume, *inode)));
+        // An answer grants the data of all its leased files or of none.
+        if quiet.len() > written.len() {
+            quiet.iter().for_each(|inode| self.volumes_lead.leases.grant_bytes(session, (volume, *inode)));
+            self.counters.leased_bytes += quiet.len() as u64;
+            leased.but.extend(written);
+            leased.quiet = Some(asked);
+        }
+        Some(leased)
+    }
+
+    /// Turns the write leases that a session has just released into read leases, unless a change waits for them.
+    pub(super) fn downgrade(&mut self, session: SessionId, inodes: &[InodeId]) -> Option<Leased> {
+        let volume = self.volumes.machine.sessions().get(&session)?.volume;
+        let awaited: BTreeSet<Place> =
+            self.volumes_lead.delayed.iter().filter_map(|delayed| delayed.delegated).collect();
+        let (changing, free): (Vec<_>, Vec<_>) = inodes.iter().partition(|inode| awaited.contains(&(volume, **inode)));
+        let mut leased = self.grant(session, free, None)?;
+        leased.but.extend(changing);
+        Some(leased)
     }
 
     /// Lets a session keep what is said of inodes, and of one of them the bytes, if it is a file that nobody else writes to. `None`: nothing
@@ -322,12 +344,8 @@ impl VolumesContext<'_> {
         let nothing = Batch::new();
         let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
         let rule = find_inode(&txn, volume, inode).and_then(|row| policy(&txn, volume, &row));
-        if !rule.is_ok_and(|policy| policy.rule != OpenRule::Exclusive) {
-            return false;
-        }
-        let Ok(openers) = txn.prefix(mark::openers(volume, inode), usize::MAX) else { return false };
-        let mut held = openers.iter().map(|(key, value)| mark::held(key, value));
-        held.all(|(other, access)| other == session || access == Access::Read)
+        rule.is_ok_and(|policy| policy.rule != OpenRule::Exclusive)
+            && !self.volumes.machine.has_other_writer(session, (volume, inode))
     }
 
     /// A session renews. Whether it knows this leader; else it is to be told of it at once, and forgets what others granted.
@@ -380,7 +398,7 @@ impl VolumesContext<'_> {
         self.volumes_lead.delayed = kept;
         let mut refused: Vec<Waiter> = Vec::new();
         for Delayed { asked, delegated, .. } in late {
-            if delegated.is_some_and(|file| self.has_elsewhere(asked.session, file)) {
+            if delegated.is_some_and(|file| self.volumes.machine.exclusive(file).is_some()) {
                 self.abort(asked.command);
             } else {
                 // Its turn comes soon: it is asked for again, or nobody waits for it any more.

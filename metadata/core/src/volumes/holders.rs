@@ -7,6 +7,7 @@ use crate::error::Applied;
 use crate::ops::{find_inode, policy};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode;
+use crate::tables::lease::{self, LeaseRow};
 use crate::tables::lock::{self, LockRow};
 use crate::tables::mark;
 use crate::txn::{Txn, decode};
@@ -40,10 +41,12 @@ impl VolumesContext<'_> {
             }
             for name in path {
                 let entry: Option<EntryRow> = txn.get(&entry::key(volume, inode, name))?;
-                match (entry, alone) {
+                let leased = txn.get::<LeaseRow>(&lease::key(volume, inode))?;
+                let leased = leased.map(|lease| self.held(lease.session, Holding::Delegated, Some(lease.since)));
+                match (entry, alone.or(leased)) {
                     (Some(entry), _) => inode = entry.inode,
                     (None, None) => return Err(NamespaceError::NotFound.into()),
-                    // The holder of the volume lease may have created it without committing it yet.
+                    // The holder of a write lease may have created it without committing it yet.
                     (None, Some(alone)) => {
                         let (inode, open, wanted) = (InodeId(0), OpenPolicy::default(), Vec::new());
                         return Ok(vec![Holders { inode, open, held: vec![alone], wanted }]);
@@ -55,7 +58,7 @@ impl VolumesContext<'_> {
             holders.held.extend(self.keepers(volume, inode).chain(locks).chain(alone));
             let opens = self.volumes_lead.open_waits.iter().filter_map(|wait| wait.is_for(volume, inode));
             let opens = opens.map(|(session, access)| (session, Holding::Open(access)));
-            let looks = self.volumes_lead.delegations.readers((volume, inode));
+            let looks = self.volumes_lead.recalls.readers((volume, inode));
             let looks = looks.map(|session| (session, Holding::Kept { bytes: false }));
             let changes = self.volumes_lead.delayed.iter().filter_map(|delayed| delayed.is_for((volume, inode)));
             holders.wanted.extend(opens.chain(looks).chain(changes).take(HOLDERS_MAX));
@@ -92,17 +95,19 @@ impl VolumesContext<'_> {
         Held { session, what, since, left_ms: milliseconds(self.ticks_left(session)) }
     }
 
-    /// The sessions that have an inode open or delegated.
+    /// The sessions that have an inode open, or hold its write lease or delegation.
     fn openers(&self, txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Vec<Held>> {
+        let lease: Option<LeaseRow> = txn.get(&lease::key(volume, inode))?;
         let mut held = Vec::new();
         for (key, value) in txn.prefix(mark::openers(volume, inode), HOLDERS_MAX)? {
             let (session, access) = mark::held(&key, &value);
             let opened = txn.get_raw(&mark::opened(session, volume, inode))?;
             held.push(self.held(session, Holding::Open(access), opened.and_then(|row| mark::stamp_of(&row))));
-            if mark::delegated_since(&value).is_some() {
+            if mark::delegated_since(&value).is_some() && lease.is_none() {
                 held.push(self.held(session, Holding::Delegated, mark::stamp_of(&value)));
             }
         }
+        held.extend(lease.map(|lease| self.held(lease.session, Holding::Delegated, Some(lease.since))));
         Ok(held)
     }
 

@@ -4,11 +4,11 @@
 
 use super::changes::{Asked, Delayed};
 use super::context::VolumesContext;
-use super::delegations::{Delegations, Told};
 use super::leases::{Change, Leases};
 use super::locks::LockWaits;
 use super::opens::OpenWait;
 use super::purge::Cleaner;
+use super::recalls::{Recalls, Told};
 use super::reply_cache::live;
 use super::takeovers::{FENCED, Takeovers};
 use super::waiting::{Leaving, Superseded, Waiting};
@@ -97,7 +97,7 @@ pub(crate) struct VolumesLead {
     pub(super) held: Vec<Held>,
     pub(super) held_reads: Vec<(Waiter, SessionId, InodeId)>,
     pub(super) leases: Leases,
-    pub(super) delegations: Delegations,
+    pub(super) recalls: Recalls,
     /// Mutations that wait for a lease recall, in arrival order.
     pub(super) delayed: Vec<Delayed>,
     /// The version of each volume's limits that this shard has applied.
@@ -114,6 +114,8 @@ pub(crate) struct VolumesLead {
     pub(super) waiting: Waiting,
     pub(super) takeovers: Takeovers,
     pub(super) cleaner: Cleaner,
+    /// The tick at which each length recovery was first seen.
+    pub(super) measuring: BTreeMap<(VolumeId, InodeId), u64>,
 }
 
 impl VolumesLead {
@@ -142,8 +144,9 @@ impl VolumesContext<'_> {
         self.heard_session(session);
         match request {
             Request::Mutate(mutation) => {
-                let needed = if mutation.leaves_whiteout() { Level::V2 } else { Level::V1 };
-                if let Err(mut error) = self.volumes.machine.level().require(needed, "RENAME_WHITEOUT") {
+                let (needed, feature) =
+                    mutation.level_2_feature().map_or((Level::V1, ""), |feature| (Level::V2, feature));
+                if let Err(mut error) = self.volumes.machine.level().require(needed, feature) {
                     if self.level() >= needed {
                         // This shard follows shard 0 through its own log, a moment later.
                         error = MetadataError::Unavailable { reason: "the feature level is rising; try again".into() };
@@ -340,7 +343,13 @@ impl VolumesContext<'_> {
     fn volumes_proposed(&mut self, purpose: Purpose, outcome: Outcome) {
         match (purpose, outcome) {
             (Purpose::Mutation { session, sequence, change, .. }, Outcome::Applied(output)) => {
-                let leased = self.end_change(change.as_deref(), Some(&output));
+                let leased = match &output.result {
+                    // Of the two mutations with this outcome, only `Acquire` conflicts with read leases.
+                    Ok(Response::Outcome(Output::Leases(released))) if change.is_none() && !output.repeated => {
+                        self.downgrade(session, released)
+                    }
+                    _ => self.end_change(change.as_deref(), Some(&output)),
+                };
                 let delegated = self.delegated_to(session, &output);
                 self.counters.delegations += u64::from(delegated == Some(output.at));
                 if let Ok(Response::Outcome(Output::Locked { in_the_way: Some(holder), .. })) = &output.result
@@ -397,6 +406,11 @@ impl VolumesContext<'_> {
         if !leads {
             let hint = self.volumes.leader();
             return self.refuse(waiter.asker, MetadataError::NotLeader { hint });
+        }
+        if let ReadFor::Query(_, _, query) = &read
+            && let Some(place) = self.leased_elsewhere(session, query)
+        {
+            return self.await_return(waiter, session, query.clone(), place);
         }
         match read {
             ReadFor::Query(_, _, query) => match self.query(session, &query) {
@@ -503,7 +517,7 @@ impl VolumesContext<'_> {
         let locks = lead.lock_waits.all().map(|wait| wait.waiter);
         let opens = lead.open_waits.iter().map(|wait| wait.waiter);
         let reads = lead.held_reads.iter().map(|(waiter, ..)| *waiter).chain(locks).chain(opens);
-        let reads = reads.chain(lead.delegations.waiters());
+        let reads = reads.chain(lead.recalls.waiters());
         let waiters: Vec<Waiter> = held.chain(reads).chain(lead.waiting.waiters()).collect();
         for waiter in waiters {
             self.refuse(waiter.asker, MetadataError::NotLeader { hint });
@@ -524,6 +538,7 @@ impl VolumesContext<'_> {
         self.tick_lock_waits();
         self.tick_open_waits();
         self.tick_returns();
+        self.tick_measuring();
         self.tick_limits();
         self.tick_waiting();
         self.volumes_lead.cleaner.look = true;

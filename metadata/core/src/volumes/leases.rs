@@ -36,8 +36,8 @@ pub(super) struct Change {
     aside: Vec<InodeId>,
     /// Which entries do; their directories are among the inodes.
     pub(super) names: Vec<(InodeId, FileName)>,
-    /// A file that the session opens for writing: it may be delegated to it, so nobody else keeps anything of it any more.
-    pub(super) written: Option<InodeId>,
+    /// Inodes of which the session may get the write lease or the delegation, so that no other may cache them.
+    pub(super) written: Vec<InodeId>,
     /// Of which leadership it is.
     leadership: u64,
 }
@@ -45,7 +45,7 @@ pub(super) struct Change {
 impl Change {
     /// All of which nothing is granted to others meanwhile.
     fn places(&self) -> impl Iterator<Item = (Place, SessionId)> + '_ {
-        let written = self.written.map(|inode| ((self.volume, inode), self.by));
+        let written = self.written.iter().map(|inode| ((self.volume, *inode), self.by));
         self.inodes.iter().map(|inode| ((self.volume, *inode), self.may_keep(*inode))).chain(written)
     }
 
@@ -151,7 +151,7 @@ impl Leases {
 
     /// An empty change, to be filled in. `aside`: inodes of which the session that makes it serves nothing meanwhile.
     pub(super) fn change(&self, by: SessionId, volume: VolumeId, aside: Vec<InodeId>) -> Change {
-        let (inodes, names, written) = (BTreeSet::new(), Vec::new(), None);
+        let (inodes, names, written) = (BTreeSet::new(), Vec::new(), Vec::new());
         Change { by, volume, inodes, aside, names, written, leadership: self.leadership }
     }
 
@@ -178,9 +178,21 @@ impl Leases {
 
     /// It is proposed.
     pub(super) fn propose_change(&mut self, change: &Change) {
-        if let Some(inode) = change.written {
-            self.opened.entry((change.volume, inode)).or_default().push(change.by);
+        for inode in &change.written {
+            self.opened.entry((change.volume, *inode)).or_default().push(change.by);
         }
+    }
+
+    /// Whether no other session may cache an inode, is changing it, or has changed it just now.
+    pub(super) fn is_uncontended(&self, session: SessionId, place: Place, now: u64) -> bool {
+        let is_restless = self.restless.get(&place).is_some_and(|r| r.until > now && r.by != Some(session));
+        let is_changing = self.changing.get(&place).is_some_and(|by| by.iter().any(|by| *by != session));
+        !is_restless && !is_changing && self.keepers(place, now).all(|(holder, ..)| holder == session)
+    }
+
+    /// The sessions that may still use the read leases of an earlier leader.
+    pub(super) fn unheard(&self) -> impl Iterator<Item = SessionId> + '_ {
+        self.older.iter().copied()
     }
 
     /// Whether anybody is opening a file for writing.
@@ -198,9 +210,8 @@ impl Leases {
         if change.leadership != self.leadership {
             return;
         }
-        if let Some(place) = change.written.map(|inode| (change.volume, inode))
-            && let Some(by) = self.opened.get_mut(&place)
-        {
+        for place in change.written.iter().map(|inode| (change.volume, *inode)) {
+            let Some(by) = self.opened.get_mut(&place) else { continue };
             by.iter().position(|session| *session == change.by).map(|at| by.swap_remove(at));
             if by.is_empty() {
                 self.opened.remove(&place);

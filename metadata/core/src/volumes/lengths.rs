@@ -1,6 +1,6 @@
 //! Recovers the length of files that a session was writing when it ended.
 //!
-//! With the volume lease, `fsync` returns once the data is durable, and the size is committed later. The write at a
+//! With a write lease on the file or the volume, `fsync` returns once the data is durable, and the size is committed later. The write at a
 //! file's end is marked, so that its chunk records the end (`ChunkRequest::ends`). If the session ends before the size
 //! commit:
 //! ```text
@@ -8,7 +8,6 @@
 //! ```
 //! * Until a file's length is known, no session sees its attributes or changes it. A new session waits a while for that
 //!   before it attaches. After that only the file is busy, so the rest of the volume is usable even if a group is down.
-//! * Only the holder of the volume lease leaves such files, so no other session is attached when they appear.
 
 use super::changes::Asked;
 use super::context::VolumesContext;
@@ -44,7 +43,7 @@ pub(super) fn question(
     (asked, ChunkOp::End { volume, inode, generation, from: ChunkIndex(from), session })
 }
 
-/// Passes an ended session's reservation to the service if it held the volume lease and the length may have grown.
+/// Passes an ended session's reservation to the service if it held a write lease and the length may have grown.
 pub(super) fn hand_over(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, bound: u64) {
     // No session can have written beyond an unfinished trim.
     if op.caching && row.links > 0 && row.trim.is_none() && bound > row.size {
@@ -84,6 +83,13 @@ impl VolumesContext<'_> {
         self.volumes.machine.unmeasured().range(first..).next().is_some_and(|((of, _), _)| *of == volume)
     }
 
+    /// Notes since when each file is in length recovery.
+    pub(super) fn tick_measuring(&mut self) {
+        let before = std::mem::take(&mut self.volumes_lead.measuring);
+        let since = |place: &(VolumeId, InodeId)| (*place, before.get(place).copied().unwrap_or(self.ticks));
+        self.volumes_lead.measuring = self.volumes.machine.unmeasured().keys().map(since).collect();
+    }
+
     /// Refuses a mutation that involves a file of unknown length.
     pub(super) fn concerns_measured(&self, asked: &Asked) -> Result<(), MetadataError> {
         let VolumesCommand::Mutate { session, mutation, .. } = &asked.command else { return Ok(()) };
@@ -116,6 +122,8 @@ impl VolumesContext<'_> {
             | Mutation::SetAccessTimes { .. }
             | Mutation::Close { .. }
             | Mutation::ReturnDelegation { .. }
+            | Mutation::Acquire { .. }
+            | Mutation::Release { .. }
             | Mutation::TakeNumbers { .. }
             | Mutation::CreateUnnamed { .. } => [None, None],
         }
@@ -133,7 +141,7 @@ impl VolumesContext<'_> {
         Err(MetadataError::Unavailable { reason })
     }
 
-    /// Keeps unknown lengths out of an answer. A listing omits those attributes. A lookup fails with `Busy`, because
+    /// Keeps unknown lengths out of an answer. A listing omits those attributes. After a while a lookup fails with `Busy`, because
     /// the kernel locks the directory during a lookup, which would block its other files. All other queries wait.
     pub(super) fn hide_unmeasured(&self, volume: VolumeId, outcome: &mut Outcome) -> Applied<()> {
         if !self.is_measuring(volume) {
@@ -149,10 +157,13 @@ impl VolumesContext<'_> {
             // Usage is about to grow by an unknown amount, so promise no space.
             usage.pool_share = 0;
         }
-        let mut shown = outcome.attributes().map(|attributes| attributes.inode);
-        let known = shown.try_for_each(|inode| self.is_measured((volume, inode)));
+        let known = outcome.attributes().try_for_each(|attributes| self.is_measured((volume, attributes.inode)));
+        let since = |inode| self.volumes_lead.measuring.get(&(volume, inode));
+        let is_overdue = |inode| since(inode).is_some_and(|since| self.ticks + 1 >= since + PATIENCE_TICKS);
         match outcome {
-            Outcome::Entry { .. } if known.is_err() => Err(NamespaceError::Busy.into()),
+            Outcome::Entry { attributes } if known.is_err() && is_overdue(attributes.inode) => {
+                Err(NamespaceError::Busy.into())
+            }
             _ => known.map_err(Fail::Unkept),
         }
     }

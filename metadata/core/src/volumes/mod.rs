@@ -9,7 +9,6 @@
 
 mod changes;
 pub(crate) mod context;
-mod delegations;
 pub(crate) mod deletion;
 mod generations;
 mod holders;
@@ -19,6 +18,7 @@ mod lengths;
 mod locks;
 mod opens;
 pub(crate) mod purge;
+mod recalls;
 pub(crate) mod reply_cache;
 pub(crate) mod sessions;
 mod takeovers;
@@ -28,6 +28,7 @@ use crate::command::{Command, Trimmed, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
 use crate::tables::mark;
@@ -38,6 +39,7 @@ use crate::tables::{Row, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
 use holdfast_types::{Generation, InjectedBug, InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::Limits;
@@ -55,7 +57,19 @@ pub(crate) struct Volumes {
     unmeasured: BTreeMap<(VolumeId, InodeId), SessionId>,
     /// Delegated files, with the holder and the index of the grant.
     delegated: BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)>,
+    write_leases: BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)>,
+    /// Opens for writing.
+    writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
     changed: Changed,
+}
+
+/// A lease that the log records, and that keeps all other sessions from its inode.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Exclusive {
+    pub(crate) session: SessionId,
+    pub(crate) rights: Rights,
+    /// The log index of the grant.
+    pub(crate) seq: LogIndex,
 }
 
 /// What has changed since the leader last looked.
@@ -65,7 +79,7 @@ pub(crate) struct Changed {
     pub(crate) sessions: bool,
     /// The purge, trim or length recovery queues.
     pub(crate) queues: bool,
-    /// Open records.
+    /// Open records or write leases.
     pub(crate) openers: bool,
     /// The scopes in which locks were set or released.
     pub(crate) locks: BTreeSet<lock::Place>,
@@ -97,6 +111,25 @@ impl Volumes {
         &self.delegated
     }
 
+    /// An inode's write lease or delegation.
+    pub(crate) fn exclusive(&self, place: (VolumeId, InodeId)) -> Option<Exclusive> {
+        let lease =
+            |rights| move |(session, seq): &(SessionId, LogIndex)| Exclusive { session: *session, rights, seq: *seq };
+        let write = self.write_leases.get(&place).map(lease(Rights::WRITE));
+        write.or_else(|| self.delegated.get(&place).map(lease(Rights::DELEGATION)))
+    }
+
+    /// Whether any inode has a write lease or a delegation.
+    pub(crate) fn has_exclusive(&self) -> bool {
+        !self.write_leases.is_empty() || !self.delegated.is_empty()
+    }
+
+    /// Whether a session other than this one has recorded a file as open for writing.
+    pub(crate) fn has_other_writer(&self, session: SessionId, (volume, inode): (VolumeId, InodeId)) -> bool {
+        let all = (volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX));
+        self.writers.range(all).any(|(_, _, writer)| *writer != session)
+    }
+
     /// Whether growth is refused because the servers are short of disk space.
     pub(crate) fn is_short_of_room(&self) -> bool {
         self.short_of_room
@@ -112,7 +145,7 @@ impl Volumes {
         if key[0] == lock::LOCK {
             self.changed.locks.insert(lock::place(key));
         }
-        self.changed.openers |= key[0] == mark::OPENER;
+        self.changed.openers |= key[0] == mark::OPENER || (key[0] == lease::LEASE && value.is_none());
         self.changed.queues |= matches!(key[0], queue::PURGE | queue::TRIM | volume::DROPPED);
         match (key[0], value) {
             (session::SESSION, Some(value)) => {
@@ -130,8 +163,18 @@ impl Volumes {
                 self.level = Some(found);
             }
             (mark::SHORT_OF_ROOM, value) => self.short_of_room = value.is_some(),
+            (lease::LEASE, Some(value)) => {
+                let LeaseRow { session, seq, .. } = decode(key, value)?;
+                self.write_leases.insert(lease::place(key), (session, seq));
+            }
+            (lease::LEASE, None) => drop(self.write_leases.remove(&lease::place(key))),
             (mark::OPENER, value) => {
                 let (file, holder) = (mark::opened_in(key), mark::opener_in(key));
+                if value.is_some_and(|value| !value.is_empty()) {
+                    self.writers.insert((file.0, file.1, holder));
+                } else {
+                    self.writers.remove(&(file.0, file.1, holder));
+                }
                 match value.and_then(|value| mark::delegated_since(value)) {
                     Some(since) => drop(self.delegated.insert(file, (holder, since))),
                     None if self.delegated.get(&file).is_some_and(|(known, _)| *known == holder) => {
@@ -157,7 +200,7 @@ impl Volumes {
 impl Machine for Volumes {
     fn load(view: &dyn View) -> Applied<Self> {
         let mut machine = Self::default();
-        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, level::LEVEL, mark::OPENER]
+        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, level::LEVEL, mark::OPENER, lease::LEASE]
             .map(|table| vec![table]);
         for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE)]) {
             for pair in view.range(KeyRange::prefix(prefix)) {

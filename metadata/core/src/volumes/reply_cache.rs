@@ -89,7 +89,9 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             Mutation::Publish { .. }
             | Mutation::Reserve { .. }
             | Mutation::Close { .. }
-            | Mutation::ReturnDelegation { .. },
+            | Mutation::ReturnDelegation { .. }
+            | Mutation::Release { .. }
+            | Mutation::Early { .. },
         ) => 2 * ANSWERS_PER_SESSION_MAX,
         Some(_) => ANSWERS_PER_SESSION_MAX,
         // The session may need only this abort before it can raise its floor.
@@ -114,7 +116,7 @@ fn apply(
     }
     let volume = row.volume;
     let mut op = Op { txn, volume, session, caching: row.caching, stamp: context.stamp, given: None };
-    match op.mutate(mutation) {
+    match op.mutate(mutation, context.index) {
         Ok(outcome) => {
             if !row.caching {
                 op.delegate(mutation, &outcome, context.index)?;

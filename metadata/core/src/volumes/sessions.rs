@@ -4,10 +4,11 @@ use super::reply_cache::live;
 use super::{generations, lengths, rows};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
-use crate::ops::{Op, settle_bounds};
+use crate::ops::{self, Op, settle_bounds};
 use crate::tables::answer;
 use crate::tables::entry::COOKIE_FIRST;
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::lease;
 use crate::tables::lock;
 use crate::tables::mark;
 use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, Told, superseding};
@@ -243,7 +244,14 @@ pub(super) fn end_step(
     }
     for (key, _) in txn.prefix(mark::bounds_of(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        make_stale(txn, context, (volume, inode), (session, row.caching))?;
+        let is_leased = row.caching || ops::lease::holder(txn, volume, inode)? == Some(session);
+        make_stale(txn, context, (volume, inode), (session, is_leased))?;
+        left -= 1;
+    }
+    // After the reservations, so that no other session sees a file before its length recovery has begun.
+    for (key, _) in txn.prefix(lease::all_of(session), left)? {
+        let (volume, inode) = mark::volume_and_inode(&key);
+        ops::lease::remove(txn, session, volume, inode);
         left -= 1;
     }
     for (key, _) in txn.prefix(answer::of(session), left)? {

@@ -297,7 +297,7 @@ impl VolumesContext<'_> {
             (self.at_ends_of_files(), "the end of a file"),
             (self.holders_wanted(), "a lock of its"),
             (self.openers_wanted(), "to open a file that it has open"),
-            (self.delegations_needed(), "a file that it was writing to"),
+            (self.delegations_needed(), "a file or directory that it was writing to"),
         ];
         for (holder, (by, since), what) in
             wanted.into_iter().flat_map(|(all, what)| all.into_iter().map(move |(holder, claim)| (holder, claim, what)))

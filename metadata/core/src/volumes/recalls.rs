@@ -1,15 +1,17 @@
-//! Files that one session has to itself while others have the volume, too: who wants one waits until it is returned.
+//! Recalls of write leases and delegations, and the requests that wait for them.
 //!
 //! ```text
-//! another session asks ──the holder is told──▶ it flushes, publishes and returns the file ──▶ answered, or proposed
-//!                           └──silent for its TTL and the margin──▶ ended and fenced; what it had open is closed
+//! another session asks ──recall──▶ the holder commits what it has buffered, and releases ──▶ answered, or proposed
+//!                         └──silent for its TTL and the margin──▶ ended and fenced; its leases are removed
 //! ```
-//! * That a file is delegated is in the log (its opener's row), so that a new leader knows. Who waits is in the leader's memory.
-//! * From the proposal of an opening that may delegate a file until it is applied, nothing of other sessions about the file is proposed.
-//! * Who only looks at a file is told after a while what was published of it, if its holder is silent or stuck: nobody is fenced for that.
-//! * A change that would have to wait for longer than its asker can is aborted, and asked for anew: he may have to be done with it before he
-//!   returns something himself.
-//! * A listing goes without the attributes of such files: whoever lists a directory disturbs nobody who writes there.
+//! * The leases are in the log, so a new leader knows them. The waiting requests are in the leader's memory.
+//! * From the proposal of a grant until it is applied, the leader proposes no other session's change of the inode.
+//! * A delegation defers nothing that `fsync` has promised. So if its holder is silent or stuck, a query gets the
+//!   committed state after a while. Under a write lease the committed state may be stale, and a query waits.
+//! * The leader aborts a mutation that would wait past its deadline, and the client resubmits it. The client may have
+//!   to finish it before it can release a lease itself.
+//! * A listing omits the attributes of leased inodes, so it disturbs no writer.
+//! * After a recall the inode is contended, and gets no write lease for a while.
 
 use super::changes::Asked;
 use super::context::VolumesContext;
@@ -24,6 +26,7 @@ use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, SessionId, VolumeId};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::BTreeMap;
@@ -33,6 +36,8 @@ use std::time::Duration;
 const WANTED_TICKS: u64 = ticks(Duration::from_secs(2));
 /// Whoever only looks at a file waits for so long at the most.
 const LOOK_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
+/// How long an inode gets no write lease after a recall. Two hosts that take turns thus cause few recalls.
+const CONTENDED_TICKS: u64 = ticks(Duration::from_secs(10));
 /// Files that a session is told of at once.
 const TOLD_MAX: usize = 1000;
 
@@ -72,12 +77,14 @@ struct Read {
 
 /// The leader's memory.
 #[derive(Debug, Default)]
-pub(super) struct Delegations {
+pub(super) struct Recalls {
     wanted: BTreeMap<Place, Wanted>,
     reads: Vec<Read>,
+    /// The tick until which each recalled inode is contended.
+    contended: BTreeMap<Place, u64>,
 }
 
-impl Delegations {
+impl Recalls {
     /// All who wait for an answer.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
         self.reads.iter().map(|read| read.waiter)
@@ -92,12 +99,39 @@ impl Delegations {
 impl VolumesContext<'_> {
     /// Who has a file to itself.
     fn holder_of(&self, place: Place) -> Option<SessionId> {
-        self.volumes.machine.delegated().get(&place).map(|(holder, _)| *holder)
+        self.volumes.machine.exclusive(place).map(|lease| lease.session)
     }
 
     /// Whether another session has a file to itself.
-    pub(super) fn has_elsewhere(&self, session: SessionId, place: Place) -> bool {
+    fn has_elsewhere(&self, session: SessionId, place: Place) -> bool {
         self.holder_of(place).is_some_and(|holder| holder != session)
+    }
+
+    /// The session that holds an inode's write lease.
+    fn writer_of(&self, place: Place) -> Option<SessionId> {
+        self.volumes.machine.exclusive(place).filter(|lease| lease.rights == Rights::WRITE).map(|lease| lease.session)
+    }
+
+    /// Removes from a request for write leases all inodes that conflict with what the leader knows of other sessions.
+    pub(super) fn drop_contended(&self, asked: &mut Asked) {
+        let VolumesCommand::Mutate { session, mutation: Mutation::Acquire { inodes }, .. } = &mut asked.command else {
+            return;
+        };
+        let (session, rows, lead) = (*session, self.volumes.machine.sessions(), &*self.volumes_lead);
+        let Some(volume) = rows.get(&session).filter(|row| !row.caching).map(|row| row.volume) else {
+            return inodes.clear();
+        };
+        let is_peer = |other: SessionId| other != session && rows.get(&other).is_some_and(|row| row.volume == volume);
+        if lead.leases.unheard().any(is_peer) {
+            return inodes.clear();
+        }
+        inodes.retain(|inode| {
+            let place = (volume, *inode);
+            !lead.recalls.contended.contains_key(&place)
+                && !self.has_elsewhere(session, place)
+                && lead.leases.is_uncontended(session, place, self.ticks)
+                && lead.lock_waits.of(volume, *inode).all(|(waiting, _)| waiting == session)
+        });
     }
 
     /// Since when the file that an answer is about is delegated to the session that gets it.
@@ -115,6 +149,12 @@ impl VolumesContext<'_> {
 
     // ---- others ----
 
+    /// The inode that a query reads, if another session holds its write lease.
+    pub(super) fn leased_elsewhere(&self, session: SessionId, query: &Query) -> Option<Place> {
+        let place = (self.volumes.machine.sessions().get(&session)?.volume, query.inode()?);
+        self.writer_of(place).is_some_and(|holder| holder != session).then_some(place)
+    }
+
     /// Takes from an answer what its session is not to be told, because another one may have changed it.
     ///
     /// Nobody's session is ended because somebody looks at a file: after a while he is told what was published of it last.
@@ -123,7 +163,7 @@ impl VolumesContext<'_> {
         let Some(volume) = self.volumes.machine.sessions().get(&session).map(|row| row.volume) else {
             return Told::All;
         };
-        if self.volumes.machine.delegated().is_empty() || self.config.bugs.has(InjectedBug::DelegationIgnored) {
+        if !self.volumes.machine.has_exclusive() || self.config.bugs.has(InjectedBug::DelegationIgnored) {
             return Told::All;
         }
         let elsewhere = |inode: &InodeId| self.has_elsewhere(session, (volume, *inode));
@@ -139,17 +179,17 @@ impl VolumesContext<'_> {
 
     /// Since when a file is delegated, if whoever looks at it need not wait any longer: its holder is silent, or does not come to an end.
     fn published(&self, place: Place) -> Option<LogIndex> {
-        let (holder, since) = self.volumes.machine.delegated().get(&place)?;
-        let row = self.volumes.machine.sessions().get(holder);
-        let silent = row.is_none_or(|row| self.is_session_silent(*holder, row));
-        let wanted = self.volumes_lead.delegations.wanted.get(&place);
-        (silent || wanted.is_some_and(|wanted| self.ticks > wanted.since + LOOK_TICKS)).then_some(*since)
+        let lease = self.volumes.machine.exclusive(place).filter(|lease| lease.rights == Rights::DELEGATION)?;
+        let row = self.volumes.machine.sessions().get(&lease.session);
+        let silent = row.is_none_or(|row| self.is_session_silent(lease.session, row));
+        let wanted = self.volumes_lead.recalls.wanted.get(&place);
+        (silent || wanted.is_some_and(|wanted| self.ticks > wanted.since + LOOK_TICKS)).then_some(lease.seq)
     }
 
     /// A read waits until a file is returned.
     pub(super) fn await_return(&mut self, waiter: Waiter, session: SessionId, query: Query, place: Place) {
-        self.volumes_lead.delegations.reads.push(Read { waiter, session, query, place });
-        self.want_back(place, None);
+        self.volumes_lead.recalls.reads.push(Read { waiter, session, query, place });
+        self.want_back(place, self.writer_of(place).map(|_| session));
     }
 
     /// Whether a mutation still waits for a file, without looking at what it is about.
@@ -161,23 +201,49 @@ impl VolumesContext<'_> {
         waits
     }
 
-    /// Which file another session has to return, or to open, before a mutation is proposed: it is asked for.
+    /// Recalls and returns an inode whose lease must be released, or whose grant applied, before a mutation is proposed.
     pub(super) fn waits_for_return(&mut self, asked: &Asked) -> Option<Place> {
         let VolumesCommand::Mutate { session, mutation, .. } = &asked.command else { return None };
-        if self.volumes.machine.delegated().is_empty() && !self.volumes_lead.leases.is_any_opened() {
+        if !self.volumes.machine.has_exclusive() && !self.volumes_lead.leases.is_any_opened() {
             return None;
         }
-        let volume = self.volumes.machine.sessions().get(session)?.volume;
-        let files = self.files_of(volume, mutation).into_iter().flatten().map(|inode| (volume, inode));
-        let in_the_way = |place: &Place| {
-            self.has_elsewhere(*session, *place) || self.volumes_lead.leases.is_opened_elsewhere(*session, *place)
-        };
-        let (session, place) = (*session, files.into_iter().find(in_the_way)?);
-        if self.is_refused_anyway((session, volume), place.1, mutation) {
-            return None;
-        }
+        let session = *session;
+        let volume = self.volumes.machine.sessions().get(&session).filter(|row| !row.caching)?.volume;
+        let place = self.conflict((session, volume), mutation, &asked.aside)?;
         self.want_back(place, Some(session));
         Some(place)
+    }
+
+    fn conflict(
+        &self,
+        (session, volume): (SessionId, VolumeId),
+        mutation: &Mutation,
+        aside: &[InodeId],
+    ) -> Option<Place> {
+        let is_granting = |place: Place| self.volumes_lead.leases.is_opened_elsewhere(session, place);
+        let is_leased =
+            |place: Place| self.writer_of(place).is_some_and(|holder| holder != session) || is_granting(place);
+        if let Some(inode) = directories_of(mutation).into_iter().flatten().find(|inode| is_leased((volume, *inode))) {
+            return Some((volume, inode));
+        }
+        let targets = match mutation {
+            Mutation::RemoveDirectory { parent, name } => [self.named(volume, *parent, name), None],
+            Mutation::Rename { .. } if self.config.bugs.has(InjectedBug::RenamedChildKeepsLease) => [None, None],
+            _ => self.files_of(volume, mutation),
+        };
+        let conflicts = |place: &Place| match mutation {
+            // A delegation covers neither locks nor reservations.
+            Mutation::SetLock { .. } | Mutation::Reserve { .. } => is_leased(*place),
+            // The session does not know that this is the target, so it may open or change it meanwhile.
+            Mutation::Unlink { .. } | Mutation::RemoveDirectory { .. } | Mutation::Rename { .. }
+                if self.writer_of(*place) == Some(session) =>
+            {
+                !aside.contains(&place.1)
+            }
+            _ => self.has_elsewhere(session, *place) || is_granting(*place),
+        };
+        let place = targets.into_iter().flatten().map(|inode| (volume, inode)).find(conflicts)?;
+        (!self.is_refused_anyway((session, volume), place.1, mutation)).then_some(place)
     }
 
     /// Whether an opening will be refused whatever becomes of the file: it disturbs nobody.
@@ -193,13 +259,16 @@ impl VolumesContext<'_> {
     /// Tells the holder of a file that it is wanted. `needed`: by this session, which wants more than to look at it.
     fn want_back(&mut self, place: Place, needed: Option<SessionId>) {
         let Some(holder) = self.holder_of(place) else { return };
+        if needed != Some(holder) {
+            self.volumes_lead.recalls.contended.insert(place, self.ticks + CONTENDED_TICKS);
+        }
         let (asked, begun, counters) = (self.ticks, self.now, &mut *self.counters);
-        let wanted = self.volumes_lead.delegations.wanted.entry(place).or_insert_with(|| {
+        let wanted = self.volumes_lead.recalls.wanted.entry(place).or_insert_with(|| {
             counters.delegations_recalled += 1;
             Wanted { since: asked, begun, asked, needed: None, told: false }
         });
         wanted.asked = asked;
-        wanted.needed = needed.map(|by| (by, asked)).or(wanted.needed);
+        wanted.needed = needed.filter(|by| *by != holder).map(|by| (by, asked)).or(wanted.needed);
         if !wanted.told {
             self.ask_for_a_sign(&[holder]);
         }
@@ -211,7 +280,7 @@ impl VolumesContext<'_> {
             let (by, _) = wanted.needed.filter(|(_, asked)| self.ticks <= asked + WANTED_TICKS)?;
             Some((self.holder_of(*place)?, (by, wanted.begun)))
         };
-        self.volumes_lead.delegations.wanted.iter().filter_map(needed).collect()
+        self.volumes_lead.recalls.wanted.iter().filter_map(needed).collect()
     }
 
     // ---- the holder ----
@@ -219,24 +288,23 @@ impl VolumesContext<'_> {
     /// Whether a session has not been told of a file that others wait for.
     pub(super) fn is_return_untold(&self, session: SessionId) -> bool {
         let untold = |(place, wanted): (&Place, &Wanted)| !wanted.told && self.holder_of(*place) == Some(session);
-        self.volumes_lead.delegations.wanted.iter().any(untold)
+        self.volumes_lead.recalls.wanted.iter().any(untold)
     }
 
     /// Whether a session is to give something up: what it keeps, or a file.
     pub(super) fn is_called_back(&self, session: SessionId) -> bool {
-        let wanted = self.volumes_lead.delegations.wanted.keys().any(|place| self.holder_of(*place) == Some(session));
+        let wanted = self.volumes_lead.recalls.wanted.keys().any(|place| self.holder_of(*place) == Some(session));
         wanted || self.volumes_lead.leases.has_recalls(session)
     }
 
     /// What a session is to return, and since when it has it: it is told now.
     pub(super) fn wanted_from(&mut self, session: SessionId) -> Vec<(InodeId, LogIndex)> {
-        let delegated = self.volumes.machine.delegated();
+        let machine = &self.volumes.machine;
         let mine = |(place, wanted): (&Place, _)| {
-            let (_, since) = delegated.get(place).filter(|(holder, _)| *holder == session)?;
-            Some((wanted, (place.1, *since)))
+            let lease = machine.exclusive(*place).filter(|lease| lease.session == session)?;
+            Some((wanted, (place.1, lease.seq)))
         };
-        let mut wanted: Vec<(&mut Wanted, _)> =
-            self.volumes_lead.delegations.wanted.iter_mut().filter_map(mine).collect();
+        let mut wanted: Vec<(&mut Wanted, _)> = self.volumes_lead.recalls.wanted.iter_mut().filter_map(mine).collect();
         // Those that it has not heard of come first.
         wanted.sort_by_key(|(wanted, _)| wanted.told);
         let told = wanted.into_iter().take(TOLD_MAX).map(|(wanted, file)| {
@@ -250,19 +318,19 @@ impl VolumesContext<'_> {
 
     /// Files were opened, closed or returned: who waited for that goes on.
     pub(super) fn decide_returns(&mut self) {
-        let (delegated, out, now) = (self.volumes.machine.delegated(), &mut *self.out, self.now);
-        self.volumes_lead.delegations.wanted.retain(|place, wanted| {
-            let there = delegated.contains_key(place);
+        let (machine, out, now) = (&self.volumes.machine, &mut *self.out, self.now);
+        self.volumes_lead.recalls.wanted.retain(|place, wanted| {
+            let there = machine.exclusive(*place).is_some();
             if !there {
                 let took = now.since(wanted.begun);
                 out.push(Effect::Report(Report::Recalled { what: Recalled::File, took }));
             }
             there
         });
-        let reads = std::mem::take(&mut self.volumes_lead.delegations.reads);
+        let reads = std::mem::take(&mut self.volumes_lead.recalls.reads);
         let (kept, free): (Vec<Read>, Vec<Read>) =
             reads.into_iter().partition(|read| self.has_elsewhere(read.session, read.place));
-        self.volumes_lead.delegations.reads = kept;
+        self.volumes_lead.recalls.reads = kept;
         for Read { waiter, session, query, .. } in free {
             self.volumes_read(ReadFor::Query(waiter, session, query));
         }
@@ -271,21 +339,35 @@ impl VolumesContext<'_> {
 
     /// Those who must be answered are; what nobody waits for any more is not wanted.
     pub(super) fn tick_returns(&mut self) {
-        for read in std::mem::take(&mut self.volumes_lead.delegations.reads) {
+        for read in std::mem::take(&mut self.volumes_lead.recalls.reads) {
             if !self.is_open(read.waiter.asker) {
                 continue;
             }
             if read.waiter.is_due(self.now) {
-                let reason = "another host has not returned its write delegation for this file yet".into();
+                let reason = "another host has not released its write lease yet".into();
                 self.refuse(read.waiter.asker, MetadataError::Unavailable { reason });
             } else if self.published(read.place).is_some() {
                 self.volumes_read(ReadFor::Query(read.waiter, read.session, read.query));
             } else {
-                self.want_back(read.place, None);
-                self.volumes_lead.delegations.reads.push(read);
+                self.want_back(read.place, self.writer_of(read.place).map(|_| read.session));
+                self.volumes_lead.recalls.reads.push(read);
             }
         }
         let now = self.ticks;
-        self.volumes_lead.delegations.wanted.retain(|_, wanted| now <= wanted.asked + WANTED_TICKS);
+        self.volumes_lead.recalls.wanted.retain(|_, wanted| now <= wanted.asked + WANTED_TICKS);
+        self.volumes_lead.recalls.contended.retain(|_, until| now < *until);
+    }
+}
+
+/// The directories that a mutation changes or takes attributes from.
+fn directories_of(mutation: &Mutation) -> [Option<InodeId>; 2] {
+    match mutation {
+        Mutation::Create { parent, .. }
+        | Mutation::CreateUnnamed { parent, .. }
+        | Mutation::Link { parent, .. }
+        | Mutation::Unlink { parent, .. }
+        | Mutation::RemoveDirectory { parent, .. } => [Some(*parent), None],
+        Mutation::Rename { from_parent, to_parent, .. } => [Some(*from_parent), Some(*to_parent)],
+        _ => [None, None],
     }
 }

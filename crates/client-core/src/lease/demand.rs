@@ -1,0 +1,117 @@
+//! Decides when to ask for a write lease: when calls on one inode have waited for the metadata service twice in a row.
+//!
+//! A lease costs two commits and makes other hosts wait for a recall, so a single change is not worth one.
+
+use holdfast_types::{InodeId, Instant};
+use holdfast_wire::lease::BATCH_MAX;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Waits that are further apart than this are not in a row.
+const STREAK_GAP: Duration = Duration::from_secs(1);
+/// The pause after a refusal. It bounds the extra commits that a contended inode causes.
+const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+
+/// Why a call waited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Wait {
+    /// The inode had no write lease.
+    Unleased,
+    /// A child of this directory had none.
+    Child,
+    /// The cache did not know that a name in this directory is free.
+    Unlisted,
+}
+
+#[derive(Debug, Default)]
+struct Streak {
+    count: u32,
+    last: Instant,
+    paused_until: Instant,
+}
+
+/// Recent waits, and the leases to ask for.
+#[derive(Debug, Default)]
+pub(crate) struct Demand {
+    streaks: BTreeMap<(InodeId, Wait), Streak>,
+    wanted: BTreeSet<InodeId>,
+    in_flight: bool,
+}
+
+impl Demand {
+    /// Counts a wait. Returns how many there were in a row, or 0 during a pause.
+    pub fn waited(&mut self, inode: InodeId, wait: Wait, now: Instant) -> u32 {
+        let streak = self.streaks.entry((inode, wait)).or_default();
+        let before = if now.since(streak.last) <= STREAK_GAP && now >= streak.paused_until { streak.count } else { 0 };
+        (streak.count, streak.last) = (before.saturating_add(1), now);
+        if now < streak.paused_until { 0 } else { streak.count }
+    }
+
+    /// Acting on these waits was of no use, or needs no repeating.
+    pub fn pause(&mut self, inode: InodeId, wait: Wait, now: Instant) {
+        self.streaks.entry((inode, wait)).or_default().paused_until = now + REFUSED_PAUSE;
+    }
+
+    /// Adds leases to the next request, as far as it has space.
+    pub fn want(&mut self, inodes: impl IntoIterator<Item = InodeId>) {
+        let space = BATCH_MAX - self.wanted.len();
+        self.wanted.extend(inodes.into_iter().take(space));
+    }
+
+    /// The next request, unless one is in flight or nothing that `is_needed` is wanted.
+    pub fn next_request(&mut self, is_needed: impl Fn(&InodeId) -> bool) -> Option<Vec<InodeId>> {
+        if self.in_flight || self.wanted.is_empty() {
+            return None;
+        }
+        let inodes: Vec<InodeId> = std::mem::take(&mut self.wanted).into_iter().filter(is_needed).collect();
+        self.in_flight = !inodes.is_empty();
+        self.in_flight.then_some(inodes)
+    }
+
+    /// The request is answered.
+    pub fn answered(&mut self, refused: impl Iterator<Item = InodeId>, now: Instant) {
+        self.in_flight = false;
+        for inode in refused {
+            self.wanted.remove(&inode);
+            self.pause(inode, Wait::Unleased, now);
+        }
+    }
+
+    /// Whether asking for an inode's lease is paused.
+    pub fn is_paused(&self, inode: InodeId, now: Instant) -> bool {
+        self.streaks.get(&(inode, Wait::Unleased)).is_some_and(|streak| now < streak.paused_until)
+    }
+
+    /// Forgets the streaks that are over.
+    pub fn age(&mut self, now: Instant) {
+        self.streaks.retain(|_, streak| now.since(streak.last) <= STREAK_GAP || now < streak.paused_until);
+    }
+
+    /// Whether `age` has nothing to do.
+    pub fn is_at_rest(&self) -> bool {
+        self.streaks.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_streak_ends_after_a_gap_and_pauses_after_a_refusal() {
+        let (inode, mut demand) = (InodeId(5), Demand::default());
+        let at = |ms| Instant(0) + Duration::from_millis(ms);
+        let counts = [0, 900, 2000, 2100].map(|ms| demand.waited(inode, Wait::Unleased, at(ms)));
+        assert_eq!(counts, [1, 2, 1, 2]);
+        demand.want([inode]);
+        assert_eq!(demand.next_request(|_| true), Some(vec![inode]));
+        demand.want([inode]);
+        assert_eq!(demand.next_request(|_| true), None, "one is in flight");
+        demand.answered([inode].into_iter(), at(2200));
+        assert_eq!(demand.next_request(|_| true), None);
+        assert_eq!([2300, 4100].map(|ms| demand.waited(inode, Wait::Unleased, at(ms))), [0, 0]);
+        assert!(demand.waited(inode, Wait::Unleased, at(4300)) > 0);
+        demand.age(at(9000));
+        assert!(demand.is_at_rest());
+    }
+}

@@ -1,0 +1,102 @@
+//! Grants and releases write leases.
+//!
+//! Invariants (checked by `invariants`):
+//! * A leased inode exists, and no other session has it open.
+//! * The leader checks the read leases, which only it knows, before it proposes a grant.
+
+use super::{InodeRow, Op, policy};
+use crate::error::Applied;
+use crate::tables::lease::{self, LeaseRow};
+use crate::tables::{inode, lock, mark};
+use crate::txn::Txn;
+use bytes::Bytes;
+use holdfast_types::{InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_wire::lease::BATCH_MAX;
+use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
+use holdfast_wire::open::{Access, OpenRule};
+
+/// The session that holds an inode's write lease.
+pub(crate) fn holder(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Option<SessionId>> {
+    Ok(txn.get::<LeaseRow>(&lease::key(volume, inode))?.map(|row| row.session))
+}
+
+/// Removes a write lease.
+pub(crate) fn remove(txn: &mut Txn<'_>, session: SessionId, volume: VolumeId, inode: InodeId) {
+    txn.remove(lease::key(volume, inode));
+    txn.remove(lease::by_session(session, volume, inode));
+}
+
+impl Op<'_, '_> {
+    /// Whether the session holds an inode's write lease.
+    pub(crate) fn holds_lease(&self, inode: InodeId) -> Applied<bool> {
+        Ok(holder(self.txn, self.volume, inode)? == Some(self.session))
+    }
+
+    /// Gives the session an inode's write lease.
+    pub(super) fn put_lease(&mut self, inode: InodeId, seq: LogIndex) {
+        self.txn.put(lease::key(self.volume, inode), &LeaseRow { session: self.session, seq, since: self.stamp });
+        self.txn.put_raw(lease::by_session(self.session, self.volume, inode), Bytes::new());
+    }
+
+    /// Grants the write leases of those inodes that no other session uses.
+    pub(super) fn acquire(&mut self, inodes: &[InodeId], seq: LogIndex) -> Applied<Outcome> {
+        if inodes.len() > BATCH_MAX {
+            return Err(NamespaceError::Invalid.into());
+        }
+        let mut granted = Vec::new();
+        for inode in inodes.iter().copied() {
+            let Some(row) = self.txn.get::<InodeRow>(&inode::key(self.volume, inode))? else { continue };
+            match holder(self.txn, self.volume, inode)? {
+                Some(holder) if holder == self.session => {}
+                None if !self.is_used_elsewhere(inode, &row)? => self.put_lease(inode, seq),
+                Some(_) | None => continue,
+            }
+            granted.push(inode);
+        }
+        Ok(Outcome::Leases(granted))
+    }
+
+    /// Whether another session has a file open, locked or reserved, or has left data in it to be trimmed.
+    fn is_used_elsewhere(&self, inode: InodeId, row: &InodeRow) -> Applied<bool> {
+        if row.kind != FileKind::File {
+            return Ok(false);
+        }
+        let is_other = |session: SessionId| session != self.session;
+        if row.stale_bound > 0 || row.bound_sessions().into_iter().any(is_other) {
+            return Ok(true);
+        }
+        let openers = self.txn.prefix(mark::openers(self.volume, inode), 2)?;
+        if openers.iter().any(|(key, _)| is_other(mark::opener_in(key))) {
+            return Ok(true);
+        }
+        let locks = self.txn.prefix(lock::of_inode(self.volume, inode), usize::MAX)?;
+        Ok(locks.iter().any(|(key, _)| is_other(SessionId(crate::tables::number_at(key, 3)))))
+    }
+
+    /// Releases write leases and delegations, and records the opens that were made under them. Lists the inodes that
+    /// the session had to itself and may go on caching.
+    pub(super) fn release_leases(&mut self, inodes: &[(InodeId, Option<Access>)]) -> Applied<Outcome> {
+        if inodes.len() > BATCH_MAX {
+            return Err(NamespaceError::Invalid.into());
+        }
+        let mut readable = Vec::new();
+        for (inode, open) in inodes.iter().copied() {
+            let was_leased = self.holds_lease(inode)?;
+            if was_leased {
+                remove(self.txn, self.session, self.volume, inode);
+            }
+            if !(self.end_delegation(inode)? || was_leased) {
+                continue;
+            }
+            if let Some(access) = open {
+                self.add_opener(inode, access)?;
+            }
+            let row = self.inode(inode)?;
+            // The open policy applies to readers too, so they must ask.
+            let must_ask =
+                row.kind == FileKind::File && policy(self.txn, self.volume, &row)?.rule == OpenRule::Exclusive;
+            readable.extend((row.links > 0 && !must_ask).then_some(inode));
+        }
+        Ok(Outcome::Leases(readable))
+    }
+}
