@@ -120,6 +120,8 @@ pub struct Limits {
     pub leases: usize,
     /// Cooldown after a recall, during which the inode is not leased: frequently changed data is not worth caching.
     pub restless: Duration,
+    /// How long an inode gets no write lease after one was recalled. Two hosts that take turns thus cause few recalls.
+    pub contended: Duration,
 }
 
 impl Default for Limits {
@@ -142,6 +144,7 @@ impl Default for Limits {
             leases_per_session: 500_000,
             leases: 1_000_000,
             restless: Duration::from_secs(1),
+            contended: Duration::from_secs(10),
         }
     }
 }

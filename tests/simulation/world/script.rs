@@ -2,16 +2,17 @@
 
 use super::appends::{Appender, is_log_name};
 use super::audit::directory;
-use super::blocks::{REGION, SLOTS, fill, offset_of};
+use super::blocks::{fill, offset_of};
+use super::draw;
+use super::home::Home;
 use super::locks::Holds;
-use super::{Local, Phase, Sim};
+use super::{AUDITOR, Local, Phase, Sim};
 use bytes::Bytes;
 use holdfast_client_core::{Call, CallId, ClientError, HandleId, Input, OpenMode, Reply, Seek, ZeroMode};
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::lock::Lock;
-use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, RenameMode, SetAttributes, XattrMode};
-use holdfast_wire::open::{OPEN_XATTR, OpenRule};
+use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, RenameMode};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -25,7 +26,6 @@ const DIRECTORIES_MAX: usize = 5;
 const FILES_MAX: usize = 10;
 const HANDLES_MAX: usize = 6;
 const READERS_MAX: usize = 4;
-const XATTRS: [&str; 3] = ["user.a", "user.b", "user.c"];
 
 /// A client's workload state.
 pub(super) struct Script {
@@ -49,6 +49,9 @@ pub(super) struct Script {
     /// The handle written last. Many programs then close it.
     wrote: Option<HandleId>,
     holds: Holds,
+    home: Home,
+    /// Another client's inodes, which the next call may use in place of those of `home`.
+    visit: Option<Home>,
     /// State of the append workload.
     pub(super) appender: Appender,
     /// The auditor's remaining calls.
@@ -85,6 +88,8 @@ impl Script {
             closed: false,
             wrote: None,
             holds: Holds::default(),
+            home: Home::default(),
+            visit: None,
             appender: Appender::default(),
             audit: VecDeque::new(),
             auditor,
@@ -116,17 +121,27 @@ impl Script {
         FileName::new(format!("n{}", self.prng.below(NAMES)).as_bytes()).expect("a valid name")
     }
 
+    /// Picks from the home workload's inodes, if it has any.
+    fn at_home(&mut self, pick: fn(&Home, &mut Prng) -> Option<InodeId>) -> Option<InodeId> {
+        let visited = self.visit.as_ref().and_then(|visit| pick(visit, &mut self.prng));
+        visited.filter(|_| self.prng.chance(3, 4)).or_else(|| pick(&self.home, &mut self.prng))
+    }
+
     fn directory(&mut self) -> InodeId {
+        if let Some(inode) = self.at_home(Home::directory) {
+            return inode;
+        }
         if self.prng.chance(1, 2) { InodeId::ROOT } else { *self.prng.pick(&self.directories) }
     }
 
     fn file(&mut self) -> Option<InodeId> {
-        (!self.files.is_empty()).then(|| *self.prng.pick(&self.files))
+        self.at_home(Home::file).or_else(|| (!self.files.is_empty()).then(|| *self.prng.pick(&self.files)))
     }
 
     /// Prefers one common file, so that clients contend.
     fn meeting(&mut self) -> Option<InodeId> {
-        self.files.iter().min().copied().filter(|_| self.prng.chance(1, 2)).or_else(|| self.file())
+        let common = self.files.iter().min().copied();
+        self.at_home(Home::file).or_else(|| common.filter(|_| self.prng.chance(1, 2))).or_else(|| self.file())
     }
 
     fn anything(&mut self) -> InodeId {
@@ -155,17 +170,10 @@ impl Script {
     }
 
     fn forget(&mut self, inode: InodeId) {
+        self.home.forget(inode);
         self.files.retain(|known| *known != inode);
         self.symlinks.retain(|known| *known != inode);
         self.directories.retain(|known| *known != inode || inode == InodeId::ROOT);
-    }
-
-    /// Picks a run of slots: usually short, sometimes longer than a journal record can carry.
-    fn run(&mut self) -> std::ops::Range<u64> {
-        let length = if self.prng.chance(1, 12) { self.prng.between(22, 30) } else { self.prng.between(1, 4) };
-        let first = self.prng.below(REGION - length + 1);
-        let first = if self.prng.chance(1, 3) { first + REGION } else { first };
-        first..first + length
     }
 
     /// Picks a slot's next call. `number` identifies the call's future record.
@@ -212,9 +220,13 @@ impl Script {
                 ]),
             },
             45..47 => Call::Link { inode: self.file()?, parent: self.directory(), name: self.name() },
-            47..51 => Call::SetAttributes { inode: self.anything(), set: self.draw_attributes(number) },
-            51..54 => Call::SetAttributes { inode: self.file()?, set: self.draw_truncation() },
-            54..58 => self.draw_xattr(number),
+            47..51 => Call::SetAttributes { inode: self.anything(), set: draw::attributes(&mut self.prng, number) },
+            51..54 => Call::SetAttributes { inode: self.file()?, set: draw::truncation(&mut self.prng) },
+            54..58 => {
+                // Rarely pick a directory: a create in a directory with extended attributes cannot be asynchronous.
+                let inode = self.file().filter(|_| self.prng.chance(9, 10)).unwrap_or_else(|| self.anything());
+                draw::xattr(&mut self.prng, inode, number)
+            }
             58..59 => Call::ReadLink { inode: *self.symlinks.last()? },
             59..60 => Call::StatVolume,
             60..66 => Call::Open {
@@ -251,44 +263,12 @@ impl Script {
         }
     }
 
-    fn draw_attributes(&mut self, number: u64) -> SetAttributes {
-        let mode = self.prng.chance(1, 2).then(|| self.prng.below(0o1000) as u16);
-        SetAttributes { mode, gid: Some(number as u32), ..SetAttributes::default() }
-    }
-
-    fn draw_truncation(&mut self) -> SetAttributes {
-        let slot = if self.prng.chance(1, 3) { 0 } else { self.prng.below(SLOTS) };
-        SetAttributes { size: Some(offset_of(slot)), ..SetAttributes::default() }
-    }
-
-    fn draw_xattr(&mut self, number: u64) -> Call {
-        // Rarely pick a directory: a create in a directory with extended attributes cannot be asynchronous.
-        let inode = self.file().filter(|_| self.prng.chance(9, 10)).unwrap_or_else(|| self.anything());
-        let name = Bytes::from(*self.prng.pick(&XATTRS));
-        let mode = *self.prng.pick(&[XattrMode::Set, XattrMode::Create, XattrMode::Replace]);
-        match self.prng.below(7) {
-            6 => {
-                let rule = *self.prng.pick(&OpenRule::NAMES);
-                let name = Bytes::from_static(OPEN_XATTR);
-                // Set no open policy on the root, or most files would inherit it and be restricted to one host.
-                match inode {
-                    InodeId::ROOT => Call::GetXattr { inode, name },
-                    _ => Call::SetXattr { inode, name, value: Bytes::from_static(rule.as_bytes()), mode },
-                }
-            }
-            0..2 => Call::SetXattr { inode, name, value: Bytes::from(format!("value-{number}")), mode },
-            2 => Call::RemoveXattr { inode, name },
-            3 => Call::ListXattrs { inode },
-            _ => Call::GetXattr { inode, name },
-        }
-    }
-
     fn handle(&mut self) -> Option<HandleId> {
         (!self.handles.is_empty()).then(|| self.prng.pick(&self.handles).0)
     }
 
     fn draw_write(&mut self, number: u64) -> Option<Call> {
-        let (handle, run) = (self.handle()?, self.run());
+        let (handle, run) = (self.handle()?, draw::run(&mut self.prng));
         let data = Bytes::from(fill(number + 1, run.clone()));
         Some(Call::Write { handle, offset: offset_of(run.start), data, clear_set_ids: false })
     }
@@ -303,7 +283,7 @@ impl Script {
             let at = self.prng.below(self.readers.len() as u64) as usize;
             self.readers[at]
         });
-        let (handle, run) = (reader.or_else(|| self.handle())?, self.run());
+        let (handle, run) = (reader.or_else(|| self.handle())?, draw::run(&mut self.prng));
         if self.prng.chance(1, 6) {
             let seek = if self.prng.chance(1, 2) { Seek::Data } else { Seek::Hole };
             return Some(Call::Seek { handle, offset: offset_of(run.start), seek });
@@ -317,12 +297,12 @@ impl Script {
     fn draw_lock(&mut self, slot: usize) -> Option<Call> {
         // Prefer one common file, so that clients contend.
         let meeting = self.files.iter().min().copied().filter(|_| self.prng.chance(2, 3));
-        let inode = meeting.or_else(|| self.file())?;
+        let inode = self.at_home(Home::file).or(meeting).or_else(|| self.file())?;
         Some(self.holds.draw(&mut self.prng, slot, inode))
     }
 
     fn draw_zero(&mut self) -> Option<Call> {
-        let (handle, run) = (self.handle()?, self.run());
+        let (handle, run) = (self.handle()?, draw::run(&mut self.prng));
         let length = (run.end - run.start) * super::blocks::SLOT_BYTES;
         Some(Call::Zero { handle, offset: offset_of(run.start), length, mode: ZeroMode::KeepSize })
     }
@@ -369,7 +349,7 @@ impl Sim {
             script.read = None;
             return self.call(at, slot, Call::Release { handle });
         }
-        let log = self.draw_log(at, record);
+        let log = self.draw_home(at, record).or_else(|| self.draw_log(at, record));
         let script = &mut self.clients[at].script;
         let call = log.or_else(|| script.draw(record, slot));
         let call = call.unwrap_or_else(|| Call::Lookup { parent: InodeId::ROOT, name: script.name() });
@@ -385,6 +365,16 @@ impl Sim {
         if let (Some(delay), Some(id)) = (cancel, next) {
             self.world.after(self.clients[at].actor, delay, Local::GiveUp { id, number });
         }
+    }
+
+    /// In the home workload: decides whether the next call is a visit, or returns the call that makes a new home.
+    fn draw_home(&mut self, at: usize, number: u64) -> Option<Call> {
+        let visits = self.prng.chance(1, self.setup.visit_one_in.filter(|_| !self.setup.directed)?);
+        let host = self.prng.below(AUDITOR as u64) as usize;
+        let visit = visits.then(|| self.clients[host].script.home.show(&mut self.prng));
+        let script = &mut self.clients[at].script;
+        script.visit = visit;
+        script.home.draw_move(&mut script.prng, number)
     }
 
     /// Cancels a call if it is still pending.
@@ -526,6 +516,7 @@ impl Sim {
 
     fn learn(&mut self, at: usize, number: usize, call: &Call, reply: &Reply) {
         let script = &mut self.clients[at].script;
+        script.home.learn(call, reply);
         match (call, reply) {
             (Call::Lookup { parent, name }, Reply::Attributes(attributes)) => {
                 script.learn(attributes.inode, attributes.kind);

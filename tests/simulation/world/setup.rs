@@ -72,6 +72,8 @@ pub(super) struct Setup {
     pub(super) clients: usize,
     /// The scenario controls all that happens to clients: no ambush, no newer instance generation, no exclusive mount.
     pub(super) directed: bool,
+    /// Each client works in its own directories, and visits another's in one of this many calls. `None`: all share.
+    pub(super) visit_one_in: Option<u64>,
     /// Concurrent calls per client.
     pub(super) slots: usize,
     /// The client unmounts or crashes after one in this many calls.
@@ -98,6 +100,7 @@ impl Setup {
             moves_per_node: prng.fork(7).between(1, 8) as u32,
             leases_per_session: prng.fork(9).between(4, 200) as usize,
             leases: prng.fork(10).between(20, 400) as usize,
+            contended: Duration::from_millis(prng.fork(14).below(4) * 300),
             restless: Duration::from_millis(prng.fork(11).below(3) * 100),
             ..metadata::Limits::default()
         };
@@ -130,6 +133,7 @@ impl Setup {
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },
             directed: false,
+            visit_one_in: seed.is_multiple_of(3).then(|| prng.fork(15).between(8, 40)),
             slots: slots as usize,
             leave_one_in: prng.between(60, 300),
             away_ms_max: prng.between(100, 8_000),

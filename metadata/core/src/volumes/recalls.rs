@@ -36,8 +36,6 @@ use std::time::Duration;
 const WANTED_TICKS: u64 = ticks(Duration::from_secs(2));
 /// Whoever only looks at a file waits for so long at the most.
 const LOOK_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
-/// How long an inode gets no write lease after a recall. Two hosts that take turns thus cause few recalls.
-const CONTENDED_TICKS: u64 = ticks(Duration::from_secs(10));
 /// Files that a session is told of at once.
 const TOLD_MAX: usize = 1000;
 
@@ -260,7 +258,7 @@ impl VolumesContext<'_> {
     fn want_back(&mut self, place: Place, needed: Option<SessionId>) {
         let Some(holder) = self.holder_of(place) else { return };
         if needed != Some(holder) {
-            self.volumes_lead.recalls.contended.insert(place, self.ticks + CONTENDED_TICKS);
+            self.volumes_lead.recalls.contended.insert(place, self.ticks + ticks(self.config.limits.contended));
         }
         let (asked, begun, counters) = (self.ticks, self.now, &mut *self.counters);
         let wanted = self.volumes_lead.recalls.wanted.entry(place).or_insert_with(|| {
