@@ -16,6 +16,7 @@ use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::{Answer, ClientRecord, MetadataError, Request, Response};
+use holdfast_wire::namespace::Mutation;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -284,7 +285,9 @@ impl Sim {
                 };
                 let call = self.enter(at, Asked { ticket, to, what });
                 let patience = deadline.since(now);
-                self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience });
+                if !self.loses(&envelope.request) {
+                    self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience });
+                }
                 self.after_local(actor, patience, Local::CallTimeout { call });
             }
             Effect::SendChunk { ticket, call, deadline } => {
@@ -332,6 +335,12 @@ impl Sim {
                 self.world.at_local(actor, due, Local::ClientTimer { due });
             }
         }
+    }
+
+    /// In the home workload, loses some commits of asynchronous operations, so that recalls meet uncommitted ones.
+    fn loses(&mut self, request: &Request) -> bool {
+        let is_hostile = self.setup.visit_one_in.is_some() && !self.setup.directed && self.phase == Phase::Hostile;
+        is_hostile && matches!(request, Request::Mutate(Mutation::Early { .. })) && self.prng.chance(1, 10)
     }
 
     /// Records a request before it is sent.

@@ -121,7 +121,8 @@ impl VolumesContext<'_> {
             }
             let change = self.change_of(&delayed.asked);
             let Some(change) = change else {
-                self.propose_mutation(delayed.asked, None);
+                let inherited = self.begin_inheriting(&delayed.asked);
+                self.propose_mutation(delayed.asked, inherited);
                 return None;
             };
             if self.volumes_lead.leases.is_taken(&change) {
@@ -169,6 +170,21 @@ impl VolumesContext<'_> {
         }
         self.propose_mutation(asked, delayed.change);
         None
+    }
+
+    /// Marks the inodes that asynchronous operations create as being granted, since they inherit write leases. No
+    /// session can have a lease on them yet, so this never waits.
+    fn begin_inheriting(&mut self, asked: &Asked) -> Option<Change> {
+        let VolumesCommand::Mutate { session, mutation: Mutation::Early { changes, .. }, .. } = &asked.command else {
+            return None;
+        };
+        let volume = self.volumes.machine.sessions().get(session).filter(|row| !row.caching)?.volume;
+        let leases = &mut self.volumes_lead.leases;
+        let mut change = leases.change(*session, volume, Vec::new());
+        change.written = changes.iter().map(|early| early.inode).filter(|inode| *inode != InodeId(0)).collect();
+        leases.begin_change(&change);
+        leases.propose_change(&change);
+        Some(change)
     }
 
     /// What a mutation changes that others may keep; `None`: nothing, or nobody is there who could.
