@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # CephFS: one monitor, one manager, an active and a standby metadata server, three BlueStore OSDs on files, three
 # copies, and ceph-fuse.
-#   start | mount       race.sh runs it, and sets LAB
+#   start | mount [DIR]       race.sh runs it, and sets LAB
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
@@ -66,5 +66,5 @@ start)
     ceph fs new race race-metadata race-data
     wait_for is_ready
     ;;
-mount) ceph-fuse "$LAB/mnt" ;;
+mount) ceph-fuse "${2:-$LAB/mnt}" ;;
 esac

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # GlusterFS: one glusterd, a volume of three replicated bricks, and the FUSE client.
-#   start | mount       race.sh runs it, and sets LAB
+#   start | mount [DIR]       race.sh runs it, and sets LAB
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
@@ -28,5 +28,5 @@ END
     gluster volume create race replica 3 "$address:$LAB"/brick-{1,2,3} force
     gluster volume start race
     ;;
-mount) mount -t glusterfs "$address:/race" "$LAB/mnt" ;;
+mount) mount -t glusterfs "$address:/race" "${2:-$LAB/mnt}" ;;
 esac

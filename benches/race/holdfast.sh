@@ -32,7 +32,6 @@ start)
     ;;
 mount) on 4 "$HOLDFAST" mount main "$LAB/mnt" --background ;;
 neighbour)
-    mkdir "$LAB/second"
     on 5 "$HOLDFAST" mount main "$LAB/second" --background
     mkdir "$LAB/second/neighbour"
     {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # MooseFS: one master (the free edition has no failover), three chunk servers, three copies, and the FUSE client.
-#   start | mount       race.sh runs it, and sets LAB
+#   start | mount [DIR]       race.sh runs it, and sets LAB
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
@@ -9,7 +9,7 @@ set -euo pipefail
 master=10.99.0.1
 
 mount_volume() {
-    mfsmount "$LAB/mnt" -H $master
+    mfsmount "$1" -H $master
 }
 
 has_three_copies() {
@@ -48,11 +48,11 @@ CSSERV_LISTEN_HOST = 10.99.0.1$n
 END
         mfschunkserver -c "$LAB/server-$n.cfg" start
     done
-    mount_volume
+    mount_volume "$LAB/mnt"
     mfssetgoal 3 "$LAB/mnt"
     mfssettrashtime 0 "$LAB/mnt"
     wait_for has_three_copies
     umount "$LAB/mnt"
     ;;
-mount) mount_volume ;;
+mount) mount_volume "${2:-$LAB/mnt}" ;;
 esac
