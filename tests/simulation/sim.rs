@@ -1,9 +1,11 @@
 //! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [--upgrade]`.
 //!
+//! `--bugs` checks that each injected bug is caught, or only the one that `--bug` names.
+//!
 //! `--upgrade` starts each cluster with the previous release and upgrades it during the faults. `--notes` marks the
 //! result lines for the test runner, which prints marked lines and only logs the others.
 
-use holdfast_simulation::{BUGS, Failure, Outcome, Totals, run, run_upgrade};
+use holdfast_simulation::{BUGS, Failure, Outcome, Totals, run, run_upgrade, scenario_for};
 use holdfast_types::InjectedBug;
 use std::collections::VecDeque;
 use std::io::Write;
@@ -14,6 +16,9 @@ use std::time::{Duration, Instant};
 
 /// Every injected bug must be caught within this many seeds.
 const CAUGHT_WITHIN: u64 = 200;
+
+/// Seeds of a directed scenario. Each must pass without the bug, and one must fail with it.
+const SCENARIO_SEEDS: u64 = 6;
 
 /// Trailing trace lines printed for a failure without `--trace`.
 const TAIL_LINES: usize = 30;
@@ -182,13 +187,27 @@ fn seeds(options: &Options) -> bool {
     true
 }
 
+/// Runs a bug's directed scenario, if it has one. Returns the first seed that catches the bug, and the violation.
+fn run_scenario(bug: InjectedBug) -> Result<Option<(u64, String)>, String> {
+    let Some(scenario) = scenario_for(bug) else { return Ok(None) };
+    for seed in 1..=SCENARIO_SEEDS {
+        scenario(seed, None).map_err(|failure| format!("seed {seed}: {}", failure.reason))?;
+    }
+    let caught = |seed| Some((seed, format!("directed: {}", scenario(seed, Some(bug)).err()?.reason)));
+    Ok((1..=SCENARIO_SEEDS).find_map(caught))
+}
+
 /// Runs seeds with each bug until one fails.
 fn bugs(options: &Options) -> bool {
     let mut all = true;
-    for &(bug, hint) in BUGS {
+    for &(bug, hint) in BUGS.iter().filter(|(bug, _)| options.bug.is_none_or(|only| only == *bug)) {
         let name = format!("{bug:?}");
         let started = Instant::now();
-        let mut found: Option<(u64, String)> = None;
+        let mut found = run_scenario(bug).unwrap_or_else(|reason| {
+            all = false;
+            options.say(&format!("FAILED  {name:<28} its scenario fails without the bug: {reason}"));
+            None
+        });
         for range in [(hint, 1), (options.from, CAUGHT_WITHIN)] {
             if found.is_none() {
                 run_all(options, range, Some(bug), |seed, result| match result {

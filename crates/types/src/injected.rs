@@ -66,6 +66,8 @@ pub enum InjectedBug {
     GrantedWhileChanging,
     /// A new leader does not wait for sessions that may hold its predecessor's leases.
     OlderLeasesForgotten,
+    /// A new leader proposes changes before it has applied its predecessors' entries and knows who may hold leases.
+    ChangedBeforeLeading,
     /// An ended session's files keep their committed size: storage nodes are not asked for the real length.
     LengthNotAsked,
     /// Sessions get answers about files that are delegated to another session.
@@ -86,6 +88,8 @@ pub enum InjectedBug {
     // Storage node
     /// A backup acknowledges what it has received but not made durable.
     AcknowledgeBeforeDurable,
+    /// A primary accepts a change below its session's floor, so a late duplicate undoes later changes.
+    FloorIgnored,
     /// A backup accepts operations from an old epoch.
     OldEpochAccepted,
     /// A primary that asked for a promotion does not wait for that member until the map lists it.

@@ -2,7 +2,21 @@
 //!
 //! The other bugs need races that are too rare in a whole cluster. The unit tests of their cores catch them.
 
+use crate::run::timing::{run_late_duplicate, run_new_leader};
+use crate::{Failure, Outcome};
 use holdfast_types::InjectedBug;
+
+/// A directed scenario, run with a seed and perhaps an injected bug.
+pub type Scenario = fn(u64, Option<InjectedBug>) -> Result<Outcome, Failure>;
+
+/// The directed scenario for a bug that random seeds catch only rarely. It is tried before them.
+pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
+    match bug {
+        InjectedBug::FloorIgnored => Some(run_late_duplicate),
+        InjectedBug::ChangedBeforeLeading => Some(run_new_leader),
+        _ => None,
+    }
+}
 
 /// Each bug, with a seed to try first. If a code change invalidates the seed, the search only takes longer.
 pub const BUGS: &[(InjectedBug, u64)] = &[
@@ -50,4 +64,6 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::CopyNotHeld, 10),
     (InjectedBug::ReleasedUnanswered, 4),
     (InjectedBug::RestoredDiskTrusted, 10),
+    (InjectedBug::FloorIgnored, 10),
+    (InjectedBug::ChangedBeforeLeading, 12),
 ];

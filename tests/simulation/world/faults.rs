@@ -2,17 +2,21 @@
 
 mod acts;
 mod ambush;
+mod elections;
 mod restore;
 mod rot;
+mod stragglers;
 mod waylay;
 
 use super::{Local, Phase, Sim};
 pub(super) use ambush::{Ambush, Lure};
+pub(super) use elections::Elections;
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, Fault, FaultBudget, Latency, LinkConfig, Nemesis, WorldTime};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 pub(super) use restore::Restores;
 use std::time::Duration;
+pub(super) use stragglers::Stragglers;
 pub(super) use waylay::Waylaid;
 
 /// Maximum clock drift in either direction. Over a session's lifetime, two clocks then diverge by almost as much as the
@@ -100,6 +104,7 @@ impl Sim {
         }
         self.world.crash(actor);
         self.streams.forget(actor);
+        self.stragglers.forget(actor);
         if let Some(at) = self.server_of(actor) {
             self.crash_server(at, loss);
         } else if let Some(at) = self.node_of(actor) {

@@ -43,7 +43,7 @@ mod story;
 mod truth;
 mod upgrade;
 
-pub use bugs::BUGS;
+pub use bugs::{BUGS, Scenario, scenario_for};
 pub use run::crossing::run_crossing;
 pub use run::exchange::run_exchange;
 pub use run::orders::{Start, all_orders, run_in_order};
@@ -140,6 +140,15 @@ enum Local {
         peer: Actor,
         connection: u64,
     },
+    /// A request that was held back arrives.
+    Straggler {
+        id: u64,
+    },
+    /// A server has won an election.
+    Elected {
+        leader: Actor,
+        shard: usize,
+    },
     Act,
     Heal,
     /// The next step of a rolling upgrade.
@@ -202,6 +211,8 @@ struct Sim {
     disks_slow: Option<(WorldTime, Vec<usize>)>,
     slow: slow::SlowNodes,
     lure: Option<faults::Lure>,
+    stragglers: faults::Stragglers,
+    elections: faults::Elections,
     /// Actors that an ambush keeps down, and until when.
     kept_away: BTreeMap<Actor, WorldTime>,
     settling_since: rebuild::Since,
@@ -260,6 +271,8 @@ impl Sim {
             disks_slow: None,
             slow: slow::SlowNodes::default(),
             lure: None,
+            stragglers: faults::Stragglers::default(),
+            elections: faults::Elections::default(),
             kept_away: BTreeMap::new(),
             settling_since: None,
             upgrade: upgrade::Upgrade::default(),
@@ -327,6 +340,7 @@ impl Sim {
     }
 
     fn send(&mut self, from: Actor, to: Actor, body: Body) {
+        let Some(body) = self.maybe_hold_back(from, to, body) else { return };
         let place = if let Body::Peer(_) = body { None } else { Some(self.streams.place(from, to)) };
         self.world.send(from, to, Message { place, body });
     }
@@ -357,14 +371,18 @@ impl Sim {
                 }
             }
         }
+        self.deliver(from, to, message.body);
+    }
+
+    fn deliver(&mut self, from: Actor, to: Actor, body: Body) {
         if let Some(at) = self.server_of(to) {
-            if self.shake_hands(at, from, &message.body) {
-                self.server_message(at, from, message.body);
+            if self.shake_hands(at, from, &body) {
+                self.server_message(at, from, body);
             }
         } else if let Some(at) = self.node_of(to) {
-            self.node_message(at, from, message.body);
+            self.node_message(at, from, body);
         } else if let Some(at) = self.client_of(to) {
-            self.client_message(at, message.body);
+            self.client_message(at, body);
         }
     }
 
@@ -388,6 +406,8 @@ impl Sim {
             if self.streams.is_open(actor, peer, connection) {
                 self.broken(actor, peer);
             }
+        } else if let Local::Straggler { id } = what {
+            self.straggler_arrives(id);
         } else if let Some(at) = self.server_of(actor) {
             self.server_local(at, what);
         } else if let Some(at) = self.node_of(actor) {
@@ -397,6 +417,7 @@ impl Sim {
         } else {
             match what {
                 Local::Act => self.act(),
+                Local::Elected { leader, shard } => self.stall_new_leader(leader, shard),
                 Local::Heal => self.heal(),
                 Local::Operate => self.operate(),
                 Local::Ambush(ambush) => self.spring(&ambush),

@@ -444,6 +444,10 @@ impl Sim {
                 return self.fail(format!("{}: {reason}", SHARDS[shard]));
             }
         }
+        let leads = SHARDS.map(|shard| process.core.leads(shard));
+        for shard in [0, 1].into_iter().filter(|shard| leads[*shard]) {
+            self.leading(self.servers[at].actor, shard, status[shard].term);
+        }
     }
 
     /// The running server that considers itself leader of a shard. If several do, the one with the highest term.

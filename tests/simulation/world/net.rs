@@ -1,7 +1,8 @@
 //! Messages between actors, and the connections that carry them.
 //!
 //! Metadata servers exchange datagrams. All other traffic uses streams, which deliver without gaps: a stream that has
-//! lost a message delivers nothing more.
+//! lost a message delivers nothing more. Only a straggler (`faults::stragglers`) arrives after its stream has
+//! broken.
 
 use bytes::Bytes;
 use holdfast_sim::Actor;

@@ -10,6 +10,7 @@ pub(super) mod orders;
 pub(super) mod rollback;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
+pub(super) mod timing;
 pub(super) mod upgrade;
 
 use super::script::State;

@@ -10,6 +10,10 @@ pub struct Stats {
     pub faults: u64,
     /// Ambushes that fired.
     pub ambushes: u64,
+    /// Requests that arrived after their connection had broken.
+    pub stragglers: u64,
+    /// New leaders that were kept from committing their first entry.
+    pub leaders_stalled: u64,
     /// Torn records found at startup.
     pub torn: u64,
     /// Cluster maps that storage nodes accepted.
@@ -167,6 +171,8 @@ impl Totals {
         for (mine, theirs) in [
             (&mut mine.faults, theirs.faults),
             (&mut mine.ambushes, theirs.ambushes),
+            (&mut mine.stragglers, theirs.stragglers),
+            (&mut mine.leaders_stalled, theirs.leaders_stalled),
             (&mut mine.torn, theirs.torn),
             (&mut mine.maps, theirs.maps),
             (&mut mine.recalls, theirs.recalls),
@@ -230,7 +236,7 @@ impl Totals {
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 56] {
+    pub fn coverage(&self) -> [(&'static str, u64); 58] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -274,6 +280,8 @@ impl Totals {
             ("mounts", self.stats.mounts),
             ("mounts refused because one was exclusive", self.stats.mounts_refused),
             ("ambushes", self.stats.ambushes),
+            ("requests that arrived after their connection broke", self.stats.stragglers),
+            ("new leaders stalled before their first commit", self.stats.leaders_stalled),
             ("group homes moved", self.rehomed),
             ("disks found slow", self.slow),
             ("slow disks removed from their views", self.slow_out),

@@ -92,7 +92,7 @@ impl VolumesContext<'_> {
 
     /// Proposes it, or gives it back: it waits.
     fn begin_change(&mut self, mut delayed: Delayed) -> Option<Delayed> {
-        if self.volumes_lead.since.is_none() {
+        if self.volumes_lead.since.is_none() && !self.config.bugs.has(InjectedBug::ChangedBeforeLeading) {
             // What earlier leaders have done is not all known here yet, nor who keeps what.
             return Some(delayed);
         }

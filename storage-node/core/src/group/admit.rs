@@ -113,7 +113,7 @@ impl Primary {
             return ctx.refuse(id, Refusal::Malformed);
         }
         // This applies to the metadata service too: a delayed duplicate of a cut would remove later writes.
-        if request.sequence < known.floor {
+        if request.sequence < known.floor && !ctx.config.bugs.has(InjectedBug::FloorIgnored) {
             return ctx.refuse(id, Refusal::StaleSequence);
         }
         let mut change = match change::from_client(&request.op, payload) {

@@ -1,8 +1,10 @@
-//! Ambushes on clients: a client is partitioned from the metadata servers just when another client wants its lease.
+//! Ambushes on clients: a client is partitioned from the metadata servers just when another client wants its lease, or
+//! overwrites and reads what a straggler could undo.
 
 use super::DRIFT_PPM_MAX;
 use super::ambush::FENCED_AFTER;
 use crate::blocks::{SLOT_BYTES, fill, first_slot_from, offset_of, slots_within};
+use crate::client::Client;
 use crate::script::{APART, State};
 use crate::setup::Flavour;
 use crate::{AUDITOR, Local, Phase, Sim};
@@ -21,6 +23,8 @@ use std::time::Duration;
 const HELD: Duration = Duration::from_millis(800);
 /// A renewal answered within this time has most of its lease left.
 const AT_ONCE: Duration = Duration::from_millis(100);
+/// Long enough for a write or read to finish, with one retry.
+const SOON: Duration = Duration::from_millis(120);
 
 /// An ambush on a client.
 #[derive(Clone, Copy, Debug)]
@@ -39,6 +43,10 @@ pub(crate) enum Waylaid {
     Sidelined { client: usize, primary: Actor, file: Written },
     /// From now on, new cluster maps are withheld from all actors.
     Unaware { until: WorldTime },
+    /// A straggler is a duplicate of the client's write to this slot. The client overwrites the slot.
+    Overwrites { client: usize, inode: InodeId, slot: u64 },
+    /// The client reads that slot from storage. The first read carries the floor that releases the straggler.
+    Rereads { client: usize, inode: InodeId, slot: u64, times: u32 },
     /// The fenced client keeps writing.
     WritesOn { client: usize, mount: usize, file: Written, until: WorldTime },
 }
@@ -49,6 +57,14 @@ pub(crate) struct Written {
     handle: HandleId,
     inode: InodeId,
     slot: u64,
+}
+
+/// The first slot that a write covers entirely.
+fn first_slot_of(request: &ChunkRequest, bytes: usize) -> Option<(InodeId, u64)> {
+    let ChunkOp::Write { chunk, offset, .. } = &request.op else { return None };
+    let start = chunk.index.0 * CHUNK_BYTES + u64::from(*offset);
+    let slot = first_slot_from(start);
+    (offset_of(slot) + SLOT_BYTES <= start + bytes as u64).then_some((chunk.inode, slot))
 }
 
 impl Sim {
@@ -71,14 +87,13 @@ impl Sim {
         if !self.may_waylay() || (AT_ONCE..HELD).contains(&took) || !self.prng.chance(1, one_in) {
             return;
         }
-        let now = self.world.local_now(self.clients[client].actor);
-        let Some(mount) = &self.clients[client].mount else { return };
+        if self.clients[client].mount.is_none() {
+            return;
+        }
         if let Some(inode) = self.clients[client].script.written().filter(|_| took >= HELD && self.prng.chance(1, 3)) {
             return self.claim(client, inode);
         }
-        let shared = |inode: &InodeId| mount.core.has_to_itself(now).all(|file| file != *inode);
-        let known = self.clients[client].script.known();
-        let Some(inode) = known.filter(|inode| mount.core.keeps(now, *inode) && shared(inode)).last() else { return };
+        let Some(inode) = self.cached_by(client) else { return };
         if self.somebody_else(client).is_some() {
             let with_leader = took < AT_ONCE;
             self.waylay(if with_leader {
@@ -87,6 +102,53 @@ impl Sim {
                 Waylaid::Renewed { client, inode }
             });
         }
+    }
+
+    /// An inode that a client caches under a read lease.
+    fn cached_by(&self, client: usize) -> Option<InodeId> {
+        let now = self.world.local_now(self.clients[client].actor);
+        let mount = self.clients[client].mount.as_ref()?;
+        let shared = |inode: &InodeId| mount.core.has_to_itself(now).all(|file| file != *inode);
+        self.clients[client].script.known().filter(|inode| mount.core.keeps(now, *inode) && shared(inode)).last()
+    }
+
+    /// Trigger: shard 1 has a new leader that cannot commit yet. Keeps a client from learning of it, and makes another
+    /// change an inode that the first caches under the old leader's lease.
+    pub(super) fn change_under_new_leader(&mut self) {
+        let Some((client, inode)) = (0..AUDITOR).find_map(|client| Some((client, self.cached_by(client)?))) else {
+            return;
+        };
+        let Some(other) = self.somebody_else(client) else { return };
+        let servers: Vec<Actor> = self.servers.iter().map(|server| server.actor).collect();
+        self.part_for(self.clients[client].actor, &servers, Duration::from_secs(1));
+        self.change_elsewhere(other, inode);
+    }
+
+    /// Trigger: a client's request to a storage node has become a straggler.
+    pub(super) fn write_held_back(&mut self, client: usize, request: &ChunkRequest, bytes: usize) {
+        if let Some((inode, slot)) = first_slot_of(request, bytes) {
+            self.world.after(self.director, SOON, Local::Waylay(Waylaid::Overwrites { client, inode, slot }));
+        }
+    }
+
+    /// A running client's handle of a file.
+    fn live_handle(&self, client: usize, inode: InodeId) -> Option<HandleId> {
+        let Client { actor, script, .. } = &self.clients[client];
+        script.handle_of(inode).filter(|_| script.state == State::Live && self.world.is_running(*actor))
+    }
+
+    fn overwrite(&mut self, client: usize, inode: InodeId, slot: u64) {
+        let Some(handle) = self.live_handle(client, inode) else { return };
+        self.write_at_once(client, (handle, inode), slot..slot + 1);
+        self.world.after(self.director, SOON, Local::Waylay(Waylaid::Rereads { client, inode, slot, times: 2 }));
+    }
+
+    fn reread(&mut self, client: usize, inode: InodeId, slot: u64, times: u32) {
+        let Some(handle) = self.live_handle(client, inode).filter(|_| times > 0) else { return };
+        self.forget_what_was_read(client);
+        self.call(client, APART, Call::Read { handle, offset: offset_of(slot), length: SLOT_BYTES as u32 });
+        let next = Waylaid::Rereads { client, inode, slot, times: times - 1 };
+        self.world.after(self.director, SOON, Local::Waylay(next));
     }
 
     /// Another client that can make a change now.
@@ -125,19 +187,14 @@ impl Sim {
     /// Trigger: a client sends a primary a write to an uncontended file.
     pub(super) fn writing_alone(&mut self, client: usize, primary: Actor, request: &ChunkRequest, bytes: usize) {
         let waits = self.setup.flavour == Flavour::Zombies && self.may_waylay() && client != AUDITOR;
-        let ChunkOp::Write { chunk, offset, .. } = &request.op else { return };
-        if !waits || request.contended || !self.prng.chance(1, 2) {
+        let writes = matches!(request.op, ChunkOp::Write { .. });
+        if !waits || !writes || request.contended || !self.prng.chance(1, 2) {
             return;
         }
-        let start = chunk.index.0 * CHUNK_BYTES + u64::from(*offset);
-        let slot = first_slot_from(start);
-        let fits = offset_of(slot) + SLOT_BYTES <= start + bytes as u64;
+        let Some((inode, slot)) = first_slot_of(request, bytes) else { return };
         let watched = self.other_members(primary, request.group).len() >= 2;
-        if fits
-            && watched
-            && let Some(handle) = self.clients[client].script.take_handle(chunk.inode)
-        {
-            self.waylay(Waylaid::Sidelined { client, primary, file: Written { handle, inode: chunk.inode, slot } });
+        if watched && let Some(handle) = self.clients[client].script.take_handle(inode) {
+            self.waylay(Waylaid::Sidelined { client, primary, file: Written { handle, inode, slot } });
         }
     }
 
@@ -189,6 +246,8 @@ impl Sim {
                     self.world.after(self.director, delay, Local::Waylay(next));
                 }
             }
+            Waylaid::Overwrites { client, inode, slot } => return self.overwrite(client, inode, slot),
+            Waylaid::Rereads { client, inode, slot, times } => return self.reread(client, inode, slot, times),
             Waylaid::Unaware { until } => {
                 self.maps_held = Some((until, self.director));
                 return;
@@ -206,14 +265,19 @@ impl Sim {
     }
 
     /// Makes client `by` change an inode that another client caches.
-    fn change_elsewhere(&mut self, by: usize, inode: InodeId) {
+    pub(crate) fn change_elsewhere(&mut self, by: usize, inode: InodeId) {
         let gid = Some(self.record.calls.len() as u32);
         let set = SetAttributes { gid, ..SetAttributes::default() };
         self.call(by, APART, Call::SetAttributes { inode, set });
     }
 
     /// Makes a client write some slots of a file and sync them.
-    fn write_at_once(&mut self, client: usize, (handle, inode): (HandleId, InodeId), slots: std::ops::Range<u64>) {
+    pub(crate) fn write_at_once(
+        &mut self,
+        client: usize,
+        (handle, inode): (HandleId, InodeId),
+        slots: std::ops::Range<u64>,
+    ) {
         let data = fill(self.record.calls.len() as u64 + 1, slots.clone()).into();
         let offset = offset_of(slots.start);
         self.call(client, APART, Call::Write { handle, offset, data, clear_set_ids: false });

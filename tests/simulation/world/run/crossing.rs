@@ -6,7 +6,7 @@ use crate::Local;
 use crate::script::State;
 use crate::setup::{Flavour, Setup};
 use holdfast_client_core::{Call, Reply};
-use holdfast_types::{FileName, InodeId};
+use holdfast_types::{FileName, InjectedBug, InodeId};
 use holdfast_wire::namespace::NewNode;
 use std::ops::Range;
 use std::time::Duration;
@@ -34,6 +34,16 @@ pub(super) fn run_told(
     over_by: Duration,
     act: impl FnOnce(&mut Sim) -> Result<(), String>,
 ) -> Result<Outcome, Failure> {
+    run_told_with(seed, None, over_by, act)
+}
+
+/// As [`run_told`], with or without an injected bug.
+pub(super) fn run_told_with(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    over_by: Duration,
+    act: impl FnOnce(&mut Sim) -> Result<(), String>,
+) -> Result<Outcome, Failure> {
     // This flavour has no ambushes.
     let flavour = Flavour::Slow;
     let (calls, leave_one_in) = (0, u64::from(u32::MAX));
@@ -45,7 +55,7 @@ pub(super) fn run_told(
         nodes: 4,
         clients: 3,
         directed: true,
-        ..Setup::of(seed, None)
+        ..Setup::of(seed, bug)
     };
     judged(Sim::new(seed, setup, 0), |sim| {
         sim.calm();

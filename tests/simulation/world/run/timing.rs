@@ -1,0 +1,65 @@
+//! Directed scenarios for two narrow windows: a late duplicate of a write, and the first moments of a leader's term.
+
+use super::crossing::run_told_with;
+use super::{Failure, Outcome, Sim};
+use crate::script::{APART, State};
+use holdfast_client_core::{Call, OpenMode, Reply};
+use holdfast_types::{FileName, InjectedBug, InodeId};
+use holdfast_wire::namespace::NewNode;
+use std::time::Duration;
+
+/// Deadline for a scenario.
+const OVER_BY: Duration = Duration::from_secs(20);
+/// Deadline for a call or an election.
+const WITHIN: Duration = Duration::from_secs(5);
+
+fn mount(sim: &mut Sim, host: usize) -> Result<(), String> {
+    sim.come(host);
+    sim.until_state(host, State::Live)
+}
+
+fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>, String> {
+    let record = sim.record.calls.len();
+    sim.call(host, APART, call);
+    sim.answers(record..record + 1, WITHIN)
+}
+
+/// The first attempt of a write arrives after its retry, a later write to the same bytes and a read.
+pub(crate) fn run_late_duplicate(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
+    run_told_with(seed, bug, OVER_BY, |sim| {
+        mount(sim, 0)?;
+        let (parent, name, node) = (InodeId::ROOT, FileName::new(b"f").expect("a valid name"), NewNode::File);
+        let open = Some(OpenMode { write: true, ..OpenMode::default() });
+        let create = Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open };
+        let replies = call(sim, 0, create)?;
+        let [Reply::Created { attributes, handle: Some(handle), .. }] = replies.as_slice() else {
+            return Err(format!("no file: {replies:?}"));
+        };
+        sim.stragglers.hold_next_change();
+        sim.write_at_once(0, (*handle, attributes.inode), 0..1);
+        sim.advance(WITHIN)
+    })
+}
+
+/// A host changes an inode under a leader that has not committed yet, while another caches it under the lease of the
+/// leader before.
+pub(crate) fn run_new_leader(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
+    run_told_with(seed, bug, OVER_BY, |sim| {
+        (0..2).try_for_each(|host| mount(sim, host))?;
+        sim.advance(Duration::from_secs(1))?;
+        call(sim, 1, Call::GetAttributes { inode: InodeId::ROOT })?;
+        sim.crash_leader_unknown_to(1);
+        let end = sim.world.now() + WITHIN;
+        let leader = loop {
+            match sim.leader_of(1) {
+                Some(leader) => break sim.servers[leader].actor,
+                None if sim.world.now() > end => return Err("no leader is elected".into()),
+                // Less than a round trip.
+                None => sim.advance(Duration::from_micros(100))?,
+            }
+        };
+        sim.stall(leader, Duration::from_millis(400));
+        sim.change_elsewhere(0, InodeId::ROOT);
+        sim.advance(WITHIN)
+    })
+}
