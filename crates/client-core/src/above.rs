@@ -8,17 +8,21 @@
 
 use crate::core::ClientCore;
 use crate::effect::Effect;
+use crate::names::Found;
 use crate::session::{Caching, State};
 use bytes::Bytes;
-use holdfast_types::{InjectedBug, InodeId, Instant};
+use holdfast_types::{FileName, InjectedBug, InodeId, Instant};
+use holdfast_wire::lease::{Recall, Recalled};
 use holdfast_wire::namespace::{Attributes, without_set_ids};
 use std::time::Duration;
 
-/// Whose attributes are not to be believed any longer.
+/// What the kernel must stop using.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expired {
-    /// Those of these inodes.
+    /// The attributes of these inodes.
     Inodes(Vec<InodeId>),
+    /// Names, present or absent, and the listings of their directories. `None`: all names of the directory, if the inode is one.
+    Entries(Vec<(InodeId, Option<FileName>)>),
     /// All.
     All,
 }
@@ -86,10 +90,62 @@ impl ClientCore {
         let shares = matches!((&self.session.state, self.session.caching), (State::Live, Caching::Off));
         // Nobody is told when the end of a file has been removed.
         let settled = attributes.trim_from.is_none() && !self.is_unsettled(attributes.inode);
-        if self.config.told_above && shares && settled && self.names.says(attributes) {
+        if self.config.told_above && shares && settled && self.shows(attributes) {
             self.leases.left(now)
         } else {
             Duration::ZERO
+        }
+    }
+
+    /// Whether these are the cached attributes of their inode, with the local changes that only a recall reveals to other hosts.
+    fn shows(&self, attributes: &Attributes) -> bool {
+        let Some(mut shown) = self.names.peek(attributes.inode).cloned() else { return false };
+        if self.is_delegated(attributes.inode) {
+            self.show(&mut shown);
+        } else {
+            self.accesses.show(&mut shown);
+        }
+        shown == *attributes
+    }
+
+    /// On a shared volume: the inode that a name refers to, or its absence, and how long the kernel may cache that.
+    ///
+    /// [`Expired::Entries`] or [`Expired::All`] follows before another host can change the name.
+    pub fn leased_name(
+        &mut self,
+        now: Instant,
+        parent: InodeId,
+        name: &FileName,
+    ) -> Option<(Option<InodeId>, Duration)> {
+        let is_settled = !self.is_releasing(parent) && !self.changing_names.contains_key(&(parent, name.clone()));
+        if !self.config.told_above || !self.holds_leases_at(now) || !is_settled {
+            return None;
+        }
+        match self.names.entry(parent, name) {
+            Found::Unknown => None,
+            Found::Absent => Some((None, self.leases.left(now))),
+            Found::Present(inode) => Some((Some(inode), self.leases.left(now))),
+        }
+    }
+
+    /// Expires what these recalls cover.
+    pub(crate) fn expire_recalled<'a>(&mut self, recalls: impl Iterator<Item = &'a Recall>) {
+        let mut entries = Vec::new();
+        for recall in recalls {
+            match &recall.what {
+                Recalled::Everything => return self.expire(Expired::All),
+                Recalled::Inode(inode) => entries.push((*inode, None)),
+                Recalled::Entry { directory, name } => entries.push((*directory, Some(name.clone()))),
+            }
+        }
+        self.expire_with_entries(entries);
+    }
+
+    /// Expires the attributes of inodes and, of those that are directories, one name or all.
+    pub(crate) fn expire_with_entries(&mut self, entries: Vec<(InodeId, Option<FileName>)>) {
+        if !entries.is_empty() {
+            self.expire(Expired::Inodes(entries.iter().map(|(inode, _)| *inode).collect()));
+            self.expire(Expired::Entries(entries));
         }
     }
 

@@ -56,14 +56,6 @@ pub(crate) struct Leases {
     pub read: u64,
 }
 
-/// What a recall ends above.
-pub(crate) fn expired_by(recalled: &Recalled) -> Expired {
-    match recalled {
-        Recalled::Everything => Expired::All,
-        Recalled::Inode(inode) | Recalled::Entry { directory: inode, .. } => Expired::Inodes(vec![*inode]),
-    }
-}
-
 impl Leases {
     /// The session is over.
     pub fn end(&mut self) {
@@ -235,9 +227,9 @@ impl ClientCore {
         self.leases.term = term;
         let mut news = another;
         let (recalled, mut given_back) = (self.leases.recalled, BTreeSet::new());
+        self.expire_recalled(recalls.iter().filter(|recall| recall.number > recalled));
         for recall in recalls.into_iter().filter(|recall| recall.number > recalled) {
             self.leases.recalled = recall.number;
-            self.expire(expired_by(&recall.what));
             match recall.what {
                 Recalled::Everything if self.caching() => {}
                 Recalled::Everything => self.forget_leased(),

@@ -63,10 +63,12 @@ pub enum Kind {
 pub struct Key(pub Kind, pub u64, pub u64);
 
 impl Key {
-    /// The mount point and what the kernel has negotiated. This and the next key are all those of [`Kind::Mount`].
+    /// The mount point and what the kernel has negotiated. All keys of [`Kind::Mount`] are named here.
     pub const MOUNT: Self = Self(Kind::Mount, 0, 0);
     /// The metadata servers of the newest cluster map, with their addresses. Release 0.1 neither writes nor reads it.
     pub const METADATA_SERVERS: Self = Self(Kind::Mount, 1, 0);
+    /// This and all higher keys of its kind: names that the kernel caches. Release 0.1 neither writes nor reads them.
+    pub const CACHED_NAMES: Self = Self(Kind::Mount, 1 << 32, 0);
 
     /// Whether the record is not the core's.
     pub fn is_above(self) -> bool {

@@ -224,11 +224,6 @@ impl Names {
         later.into_iter().chain(earlier).flatten().filter_map(|(_, entry)| entry.inode)
     }
 
-    /// Whether these are the attributes of their inode, as far as is known.
-    pub fn says(&self, attributes: &Attributes) -> bool {
-        self.peek(attributes.inode) == Some(attributes)
-    }
-
     /// What a name means.
     pub fn entry(&mut self, parent: InodeId, name: &FileName) -> Found {
         let Some(directory) = self.used(parent).and_then(|n| n.directory.as_ref()) else { return Found::Unknown };

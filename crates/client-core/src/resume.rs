@@ -298,7 +298,7 @@ impl ClientCore {
         past.unlease = None;
         let mut news = self.leases.heard(term);
         if let Ok(Response::Renewed { recalls, .. }) = result {
-            recalls.iter().for_each(|recall| self.expire(crate::leases::expired_by(&recall.what)));
+            self.expire_recalled(recalls.iter());
             let newest = recalls.iter().map(|recall| recall.number).max().unwrap_or(0);
             news |= newest > self.leases.recalled;
             self.leases.recalled = self.leases.recalled.max(newest);

@@ -338,12 +338,10 @@ impl ClientCore {
             let Some(lease) = self.write_leases.get(inode) else { continue };
             self.write_leases.release(inode);
             let open = if lease.rights == Rights::NONE { None } else { self.leave_file(inode) };
-            expired.extend((lease.rights != Rights::NONE).then_some(inode));
+            expired.extend((lease.rights != Rights::NONE).then_some((inode, None)));
             released.push((inode, lease, open));
         }
-        if !expired.is_empty() {
-            self.expire(Expired::Inodes(expired));
-        }
+        self.expire_with_entries(expired);
         // A successor may hold write leases before it has the map.
         if self.cluster.map.level() >= Level::V2 || released.iter().any(|(_, lease, _)| lease.rights == Rights::WRITE) {
             let inodes = released.into_iter().map(|(inode, _, open)| (inode, open)).collect();

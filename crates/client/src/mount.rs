@@ -16,7 +16,7 @@ use holdfast_client_core::{
     Call, CallId, ClientCore, ClientError, Effect, Expired, Failure, Input, LostFile, Memory, Notice, PageLease,
     Reopened, Reply, Ticket,
 };
-use holdfast_types::{InodeId, Instant, SessionId};
+use holdfast_types::{FileName, InodeId, Instant, SessionId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::extensions::Extensions;
@@ -307,6 +307,11 @@ impl Client {
     /// reply under the lock described at [`Client::cache_ttl`], which [`CacheInvalidator::expire`] takes exclusively.
     pub fn leased_for(&self, attributes: &Attributes) -> Duration {
         self.shared.lock().core.leased_for(now(), attributes)
+    }
+
+    /// Like [`Client::leased_for`], for a name. Also returns the inode that the name refers to, if it exists.
+    pub fn leased_name(&self, parent: InodeId, name: &FileName) -> Option<(Option<InodeId>, Duration)> {
+        self.shared.lock().core.leased_name(now(), parent, name)
     }
 
     /// The lease that covers the pages of this file that the kernel caches now.

@@ -65,6 +65,7 @@ impl<V: Volume> FileSystem<V> {
         let lost = |inode: &InodeId| self.pages.knows(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive;
         let paged = match expired {
             Expired::Inodes(inodes) => inodes.iter().copied().filter(lost).collect(),
+            Expired::Entries(_) => return,
             Expired::All => self.pages.all(),
         };
         paged.iter().for_each(|inode| self.recall_pages(*inode));
@@ -76,6 +77,7 @@ impl<V: Volume> FileSystem<V> {
                     kernel.forget_attributes(*inode);
                 }
             }
+            Expired::Entries(_) => {}
             // Attributes from a previous worker are refreshed by the next lookup, and here for open files. An open
             // directory may show its old attributes until that worker's lease expires.
             Expired::All => {
