@@ -8,12 +8,14 @@
 //!   [`Table::persist`]; a power loss may lose later commits.
 //! * The data lives in a subdirectory `content-N`, and the file `CURRENT` names the active one. A replacement is built
 //!   in its own directory, persisted, and activated by renaming a new `CURRENT` into place.
-//! * [`FjallConfig`] bounds the cache, the memtables and the open files.
+//! * Range scans go through a cache (`scan_cache`), so that they do not step over the same dead rows again.
+//! * [`FjallConfig`] bounds the caches, the memtables and the open files.
 //!
 //! fjall silently treats corruption in the unsealed part of its journal as a torn tail. The table then holds fewer
 //! commits than were persisted. A caller that keeps a log will find its applied index before the start of the log, and
 //! must refuse to continue.
 
+use crate::scan_cache::ScanCache;
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
 use fjall::compaction::Leveled;
@@ -48,13 +50,15 @@ const FILE_BYTES: u64 = 16 << 20;
 const BLOCK_BYTES: usize = 4 << 10;
 /// How many blocks of the last flushed memtable each commit reads into the cache.
 const READ_BACK: usize = 8;
+/// The scan cache gets one part in this many of the cache size. Of 64 MiB, that holds about 10,000 small rows.
+const SCAN_CACHE_PART: u64 = 16;
 /// How often a stalled writer checks whether flushing and compaction have caught up.
 const FLUSH_PAUSE: Duration = Duration::from_millis(2);
 
 /// Resource limits of a [`FjallTable`].
 #[derive(Clone, Copy, Debug)]
 pub struct FjallConfig {
-    /// Size of the block cache, in bytes.
+    /// Size of the block cache and the scan cache together, in bytes.
     pub cache_bytes: u64,
     /// A memtable is flushed when it reaches this size. Two or three exist at a time.
     pub memtable_bytes: u64,
@@ -100,6 +104,7 @@ struct Content {
     flushing: Mutex<()>,
     /// One key from each block of the last flushed memtable that has not been read back yet.
     flushed: Mutex<Vec<UserKey>>,
+    scans: ScanCache,
 }
 
 struct Open {
@@ -178,8 +183,9 @@ impl Content {
     /// Opens or creates a content directory.
     fn open(path: &Path, number: u64, config: FjallConfig, retired: bool) -> Result<Self, StoreError> {
         let path = content_path(path, number);
+        let scan_bytes = config.cache_bytes / SCAN_CACHE_PART;
         let database = Database::builder(&path)
-            .cache_size(config.cache_bytes)
+            .cache_size(config.cache_bytes - scan_bytes)
             .max_cached_files(Some(config.files_open_max.max(10)))
             .worker_threads(config.worker_threads.max(1))
             .open()?;
@@ -201,7 +207,8 @@ impl Content {
         let keyspace = database.keyspace(KEYSPACE, options)?;
         let (retired, flushing, flushed) = (AtomicBool::new(retired), Mutex::new(()), Mutex::new(Vec::new()));
         let open = Some(Open { keyspace, database });
-        Ok(Self { open, path, number, retired, memtable_bytes: config.memtable_bytes, flushing, flushed })
+        let scans = ScanCache::new(usize::try_from(scan_bytes).unwrap_or(usize::MAX));
+        Ok(Self { open, path, number, retired, memtable_bytes: config.memtable_bytes, flushing, flushed, scans })
     }
 
     /// Bytes of commits that are not yet in an SST file.
@@ -214,17 +221,22 @@ impl Content {
         self.open.as_ref().expect("open until dropped")
     }
 
-    fn commit(&self, batch: Batch) -> Result<(), StoreError> {
+    /// A snapshot that reads the tree directly.
+    fn snapshot(self: &Arc<Self>) -> FjallSnapshot {
+        FjallSnapshot { snapshot: self.parts().database.snapshot(), content: Arc::clone(self) }
+    }
+
+    fn commit(&self, batch: &Batch) -> Result<(), StoreError> {
         self.make_room()?;
         let Open { keyspace, database } = self.parts();
         let mut write = database.batch();
-        for (key, value) in batch.into_changes() {
+        for (key, value) in batch.iter() {
             match value {
-                Some(value) => write.insert(keyspace, key, value),
-                None => write.remove(keyspace, key),
+                Some(value) => write.insert(keyspace, key.clone(), value.clone()),
+                None => write.remove(keyspace, key.clone()),
             }
         }
-        write.commit()?;
+        self.scans.commit(batch, || Ok(write.commit()?))?;
         self.read_back();
         Ok(())
     }
@@ -303,7 +315,7 @@ impl Drop for Content {
 impl View for FjallTable {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         // Read through a snapshot: fjall exposes a batch key by key while applying it, but commits must be atomic.
-        self.snapshot().get(key)
+        self.shared.live().snapshot().get(key)
     }
 
     fn range(&self, range: KeyRange) -> Pairs {
@@ -313,12 +325,12 @@ impl View for FjallTable {
 
 impl Table for FjallTable {
     fn commit(&self, batch: Batch) -> Result<(), StoreError> {
-        self.shared.live_for_change()?.commit(batch)
+        self.shared.live_for_change()?.commit(&batch)
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
         let content = self.shared.live();
-        Arc::new(FjallSnapshot { snapshot: content.parts().database.snapshot(), content })
+        content.scans.snapshot(|| Arc::new(content.snapshot()))
     }
 
     fn persist(&self) -> Result<(), StoreError> {
@@ -398,7 +410,7 @@ struct FjallReplacement {
 
 impl Replacement for FjallReplacement {
     fn commit(&mut self, batch: Batch) -> Result<(), StoreError> {
-        self.content.commit(batch)
+        self.content.commit(&batch)
     }
 
     fn finish(self: Box<Self>) -> Result<(), StoreError> {

@@ -13,6 +13,8 @@ mod contract;
 #[cfg(feature = "fjall")]
 pub mod fjall_table;
 pub mod memory;
+#[cfg(feature = "fjall")]
+mod scan_cache;
 pub mod table;
 
 #[cfg(feature = "fjall")]

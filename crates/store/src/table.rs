@@ -247,7 +247,7 @@ impl KeyRange {
 }
 
 /// Returns the smallest key above all keys with this prefix, or `None` if the prefix consists only of 0xff.
-fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
     let keep = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=keep].to_vec();
     end[keep] += 1;

@@ -64,3 +64,19 @@ fn many_small_commits_do_not_pile_up_in_memory() {
     }
     assert!(most <= 8 * MEMTABLE, "{most} bytes in memory");
 }
+
+/// A row that bypasses the scan cache stays invisible only if the scan does not read the tree.
+#[test]
+fn repeated_scan_does_not_read_the_tree_and_a_replacement_starts_uncached() {
+    let directory = tempfile::tempdir().unwrap();
+    let table = FjallTable::open(directory.path(), FjallConfig::default()).unwrap();
+    let keys = || table.range(KeyRange::prefix(&b"k"[..])).map(|pair| pair.unwrap().0).collect::<Vec<_>>();
+    assert!(keys().is_empty());
+    table.shared.live().parts().keyspace.insert("k-unseen", "").unwrap();
+    table.commit(batch(b"k-old", b"")).unwrap();
+    assert_eq!(keys(), ["k-old"]);
+    let mut replacement = table.replace().unwrap();
+    replacement.commit(batch(b"k-new", b"")).unwrap();
+    replacement.finish().unwrap();
+    assert_eq!(keys(), ["k-new"]);
+}
