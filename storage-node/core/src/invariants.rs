@@ -48,20 +48,20 @@ fn check_member(id: GroupId, member: &Member) {
 }
 
 fn check_primary(id: GroupId, group: &Group, primary: &Primary) -> usize {
-    let base = &group.base;
-    let window: usize = primary.ops.values().map(|op| op.change.bytes()).sum();
-    assert_eq!(primary.window_bytes, window, "{id}: the window is counted");
-    assert_eq!(primary.held, primary.holds(), "{id}: a chunk is held exactly while it is copied");
+    let (base, pipeline) = (&group.base, &primary.pipeline);
+    let window: usize = pipeline.ops.values().map(|op| op.change.bytes()).sum();
+    assert_eq!(pipeline.window_bytes, window, "{id}: the window is counted");
+    assert!(primary.repairs.holds_are_counted(), "{id}: a chunk is held exactly while it is copied");
     if primary.is_serving() {
-        assert!(primary.ops.keys().all(|count| *count > primary.committed), "{id}: committed and still open");
-        assert!(primary.committed < primary.next_count, "{id}: committed without a number");
-        assert!(base.settled <= base.number(primary.committed), "{id}: settled beyond committed");
-        let streams = base.view.in_sync.iter().filter(|m| **m != base.me).all(|m| primary.streams.contains_key(m));
+        assert!(pipeline.ops.keys().all(|count| *count > pipeline.committed), "{id}: committed and still open");
+        assert!(pipeline.committed < pipeline.next_count, "{id}: committed without a number");
+        assert!(base.settled <= base.number(pipeline.committed), "{id}: settled beyond committed");
+        let streams = base.view.in_sync.iter().filter(|m| **m != base.me).all(|m| pipeline.streams.contains_key(m));
         assert!(streams, "{id}: a member in sync has no stream");
-        let none = primary.promoting.keys().all(|m| primary.streams.contains_key(m));
+        let none = pipeline.promoting.keys().all(|m| pipeline.streams.contains_key(m));
         assert!(none, "{id}: a member being promoted has no stream");
     }
-    window + primary.waiting_bytes()
+    window + primary.admission.waiting_bytes()
 }
 
 /// A core's state of one group, for cluster-wide checkers.

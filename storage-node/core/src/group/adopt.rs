@@ -11,8 +11,10 @@
 
 use crate::change::within_chunk;
 use crate::group::base::{Base, Tag};
-use crate::group::primary::{Phase, Primary};
-use crate::local::{Change, Contenders, LocalError, LocalOp, Origin, Run};
+use crate::group::checks::Checks;
+use crate::group::pipeline::{Phase, Pipeline};
+use crate::group::repair::Repairs;
+use crate::local::{Change, Contenders, LocalOp, Origin, Run};
 use crate::node_state::Ctx;
 use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::{crc32, piece_sums};
@@ -43,42 +45,43 @@ struct Adoption {
 }
 
 impl Adoptions {
-    /// Abandons the adoption in progress.
-    pub(crate) fn end(&mut self) {
-        self.open = None;
-    }
-}
-
-impl Primary {
     /// Starts to adopt a chunk if a member has reported its copy. Returns whether an adoption is in progress.
-    pub(crate) fn adopt(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> bool {
-        if !matches!(self.phase, Phase::Repairing) {
+    pub(crate) fn adopt(
+        &mut self,
+        pipeline: &mut Pipeline,
+        repairs: &Repairs,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        chunk: ChunkKey,
+    ) -> bool {
+        if !matches!(pipeline.phase, Phase::Repairing) {
             return false;
         }
-        if self.adoptions.open.is_some() {
+        if self.open.is_some() {
             return true; // One at a time. This chunk will be found again.
         }
-        let refused = &self.adoptions.refused;
+        let refused = &self.refused;
         let may_offer = |member: &MemberId| base.view.in_sync.contains(member) && !refused.contains(&(chunk, *member));
-        let offers = self.repairs.iter().filter(|(member, _)| may_offer(member));
+        let offers = repairs.of.iter().filter(|(member, _)| may_offer(member));
         let mut offers = offers.filter_map(|(member, repair)| Some((*member, repair.wanted(chunk)?.clone())));
         let sound = |theirs: &Difference| {
             let blocks = u64::from(theirs.length).div_ceil(BLOCK_BYTES);
             within_chunk(0, u64::from(theirs.length)) && theirs.sums.len() as u64 == blocks
         };
         let Some((from, theirs)) = offers.find(|(_, theirs)| sound(theirs)) else {
-            self.adoptions.refused.retain(|(refused, _)| *refused != chunk);
+            self.refused.retain(|(refused, _)| *refused != chunk);
             return false;
         };
-        let (id, blocks, asked_at, since) = (base.verifications.next_id(), Vec::new(), ctx.now, ctx.now);
-        self.adoptions.open = Some(Adoption { from, theirs, blocks, id, asked_at, since });
-        self.ask_adoption(base, ctx);
+        let (id, blocks, asked_at, since) = (checks.verifications.next_id(), Vec::new(), ctx.now, ctx.now);
+        self.open = Some(Adoption { from, theirs, blocks, id, asked_at, since });
+        self.ask(pipeline, base, ctx);
         true
     }
 
     /// Requests the next blocks, or applies the chunk once all have arrived.
-    fn ask_adoption(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Some(Adoption { from, theirs, blocks, id, .. }) = &self.adoptions.open else { return };
+    fn ask(&mut self, pipeline: &mut Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
+        let Some(Adoption { from, theirs, blocks, id, .. }) = &self.open else { return };
         let (chunk, length) = (theirs.chunk, theirs.length as usize);
         if blocks.len() < theirs.sums.len() {
             let first = blocks.len();
@@ -97,27 +100,28 @@ impl Primary {
         } else {
             Change::Copy { chunk, length: theirs.length, runs: run.into_iter().collect(), contenders }
         };
-        for op in self.ops.values_mut().filter(|op| op.span.touches(chunk)) {
+        for op in pipeline.ops.values_mut().filter(|op| op.span.touches(chunk)) {
             op.failed =
                 Some(Refusal::NotServing { reason: "outcome unknown: a block of the chunk was damaged".into() });
         }
         // This number exceeds every member's settled number, so a new primary would compare the chunk again.
-        let number = base.number(OpCount(self.next_count.0 - 1));
+        let number = base.number(OpCount(pipeline.next_count.0 - 1));
         let (group, settled) = (base.group, base.settled);
         let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
         base.apply(ctx, op, Tag::Adopt(chunk));
     }
 
     /// Handles fetched blocks.
-    pub(crate) fn adopt_fetched(
+    pub(crate) fn fetched(
         &mut self,
+        pipeline: &mut Pipeline,
         base: &mut Base,
+        checks: &mut Checks,
         ctx: &mut Ctx<'_>,
         (from, id): (MemberId, u64),
-        blocks: &[u32],
-        mut payload: Bytes,
+        (blocks, mut payload): (&[u32], Bytes),
     ) {
-        let Some(adoption) = self.adoptions.open.as_mut().filter(|a| (a.from, a.id) == (from, id)) else { return };
+        let Some(adoption) = self.open.as_mut().filter(|a| (a.from, a.id) == (from, id)) else { return };
         if payload.len() != blocks.len() * BLOCK_BYTES as usize {
             return;
         }
@@ -132,35 +136,25 @@ impl Primary {
         if adoption.blocks.len() == before {
             return self.cannot_adopt(); // Damaged there, too.
         }
-        (adoption.id, adoption.asked_at, adoption.since) = (base.verifications.next_id(), ctx.now, ctx.now);
-        self.ask_adoption(base, ctx);
+        (adoption.id, adoption.asked_at, adoption.since) = (checks.verifications.next_id(), ctx.now, ctx.now);
+        self.ask(pipeline, base, ctx);
     }
 
     /// Gives up on this member's copy. The unreadable chunk is found again, and the next member is asked then.
     fn cannot_adopt(&mut self) {
-        if let Some(Adoption { from, theirs, .. }) = self.adoptions.open.take() {
-            self.adoptions.refused.insert((theirs.chunk, from));
+        if let Some(Adoption { from, theirs, .. }) = self.open.take() {
+            self.refused.insert((theirs.chunk, from));
         }
     }
 
-    /// Handles the result of applying the adopted chunk.
-    pub(crate) fn adopted(
-        &mut self,
-        base: &mut Base,
-        ctx: &mut Ctx<'_>,
-        chunk: ChunkKey,
-        result: Result<(), LocalError>,
-    ) {
-        self.steps_down |= result.is_err();
-        let asked = self.adoptions.open.take_if(|open| open.theirs.chunk == chunk);
-        if asked.is_some() && result.is_ok() {
-            self.reconcile(base, ctx);
-        }
+    /// Ends the adoption of a chunk that the disk has applied or refused. Returns whether it was in progress.
+    pub(crate) fn finish(&mut self, chunk: ChunkKey) -> bool {
+        self.open.take_if(|open| open.theirs.chunk == chunk).is_some()
     }
 
     /// Resends the fetch, or gives up on a silent member.
-    pub(crate) fn tick_adoption(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Some(adoption) = &mut self.adoptions.open else { return };
+    pub(crate) fn tick(&mut self, pipeline: &mut Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
+        let Some(adoption) = &mut self.open else { return };
         if base.has(Tag::Adopt(adoption.theirs.chunk)) {
             return; // The apply is in flight and will report its result.
         }
@@ -168,7 +162,12 @@ impl Primary {
             self.cannot_adopt();
         } else if ctx.now.since(adoption.asked_at) >= ctx.config.limits.resend {
             adoption.asked_at = ctx.now;
-            self.ask_adoption(base, ctx);
+            self.ask(pipeline, base, ctx);
         }
+    }
+
+    /// Abandons the adoption in progress.
+    pub(crate) fn end(&mut self) {
+        self.open = None;
     }
 }

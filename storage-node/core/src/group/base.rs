@@ -2,8 +2,6 @@
 //!
 //! An *era* is a period in one role with one set of streams. It ends with a new epoch or, on a member, a new stream.
 
-use crate::group::scrub::ScrubBatch;
-use crate::group::verification::Verifications;
 use crate::local::{LocalCommand, LocalOp, Ticket};
 use crate::node_state::Ctx;
 use bytes::Bytes;
@@ -89,15 +87,12 @@ pub(crate) struct Base {
     tickets: BTreeMap<Ticket, Tag>,
     /// `Apply`s in flight, from this era and earlier ones.
     pub(crate) applying: usize,
-    pub(crate) verifications: Verifications,
-    pub(crate) scrub_batch: Option<ScrubBatch>,
 }
 
 impl Base {
     pub(crate) fn new(group: GroupId, me: MemberId, last: OpNumber, settled: OpNumber) -> Self {
         let view = View { epoch: 0.into(), primary: me, in_sync: Vec::new(), syncing: Vec::new() };
-        let (tickets, verifications) = (BTreeMap::new(), Verifications::default());
-        Self { group, me, view, last, settled, tickets, applying: 0, verifications, scrub_batch: None }
+        Self { group, me, view, last, settled, tickets: BTreeMap::new(), applying: 0 }
     }
 
     /// Gives a command to the disk.
@@ -133,8 +128,6 @@ impl Base {
             keep
         });
         assert_eq!(self.tickets.len(), self.applying, "changes in flight are counted");
-        self.verifications.clear();
-        self.scrub_batch = None;
     }
 
     /// Whether a command with this tag is in flight.

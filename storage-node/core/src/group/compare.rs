@@ -1,7 +1,6 @@
 //! The member's side of a comparison: lists the same key range and reports the differing chunks with their checksums.
 
 use crate::group::base::{Base, Tag};
-use crate::group::member::Member;
 use crate::local::{ChunkSummary, ChunkSums, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use bytes::Bytes;
@@ -24,99 +23,80 @@ pub(crate) struct Comparison {
     found: Vec<Difference>,
 }
 
-impl Member {
-    /// Starts a comparison for the primary. A newer request replaces an older one.
-    ///
-    /// Drops the request while the disk still applies changes from an earlier epoch or stream. The primary resends it.
-    pub(crate) fn compare(
-        &mut self,
+impl Comparison {
+    /// Starts to compare a range with the primary's `chunks`, and abandons the disk commands of an older comparison.
+    pub(crate) fn start(
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         (stream, id): (u64, u64),
         range: KeyRange,
         chunks: &[ChunkDigest],
-    ) {
-        self.join(base, ctx, stream);
-        if !self.takes(stream) || base.has(Tag::Old) || self.is_answering(id) {
-            return;
-        }
+    ) -> Self {
         base.forget(|tag| matches!(tag, Tag::CompareList | Tag::CompareSums(_)));
+        base.local(ctx, LocalCommand::List { group: base.group, range, limit: LISTED_MAX as u32 }, Tag::CompareList);
         let theirs = chunks.iter().map(|c| (c.chunk, *c)).collect();
-        let (summing, found) = (BTreeSet::new(), Vec::new());
-        self.comparison = Some(Comparison { stream, id, theirs, through: range.last, summing, found });
-        let command = LocalCommand::List { group: base.group, range, limit: LISTED_MAX as u32 };
-        base.local(ctx, command, Tag::CompareList);
+        Self { stream, id, theirs, through: range.last, summing: BTreeSet::new(), found: Vec::new() }
     }
 
-    fn is_answering(&self, id: u64) -> bool {
-        self.comparison.as_ref().is_some_and(|comparison| comparison.id == id)
+    /// Whether it answers the request with this id.
+    pub(crate) fn answers(&self, id: u64) -> bool {
+        self.id == id
     }
 
-    /// The disk listed the range.
-    pub(crate) fn compare_listed(
-        &mut self,
+    /// The disk listed the range. Returns the comparison unless it has ended.
+    pub(crate) fn listed(
+        mut self,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         result: Result<LocalOutcome, LocalError>,
-    ) {
-        let Some(comparison) = &mut self.comparison else { return };
-        let Ok(LocalOutcome::Chunks { chunks: mine }) = result else {
-            self.comparison = None;
-            return;
-        };
+    ) -> Option<Self> {
+        let Ok(LocalOutcome::Chunks { chunks: mine }) = result else { return None };
         if let (Some(last), true) = (mine.last(), mine.len() >= LISTED_MAX) {
-            comparison.through = last.chunk;
+            self.through = last.chunk;
         }
-        let through = comparison.through;
         for chunk in &mine {
-            let theirs = comparison.theirs.remove(&chunk.chunk);
-            if theirs.is_none_or(|theirs| differs(chunk, &theirs)) {
-                comparison.summing.insert(chunk.chunk);
+            if self.theirs.remove(&chunk.chunk).is_none_or(|theirs| differs(chunk, &theirs)) {
+                self.summing.insert(chunk.chunk);
             }
         }
         // The primary's remaining chunks are absent here.
-        let absent = comparison.theirs.keys().filter(|chunk| **chunk <= through);
+        let absent = self.theirs.keys().filter(|chunk| **chunk <= self.through);
         let absent =
             absent.map(|chunk| Difference { chunk: *chunk, length: 0, sums: Vec::new(), contenders: Vec::new() });
-        comparison.found.extend(absent);
-        for chunk in comparison.summing.clone() {
-            let command = LocalCommand::BlockSums { group: base.group, chunk };
-            base.local(ctx, command, Tag::CompareSums(chunk));
+        self.found.extend(absent);
+        for &chunk in &self.summing {
+            base.local(ctx, LocalCommand::BlockSums { group: base.group, chunk }, Tag::CompareSums(chunk));
         }
-        self.compared(base, ctx);
+        self.answer_if_complete(base, ctx)
     }
 
-    /// The disk looked up a chunk's sums.
-    pub(crate) fn compare_summed(
-        &mut self,
-        base: &mut Base,
+    /// The disk looked up a chunk's sums. Returns the comparison unless it has ended.
+    pub(crate) fn summed(
+        mut self,
+        base: &Base,
         ctx: &mut Ctx<'_>,
         chunk: ChunkKey,
         result: Result<LocalOutcome, LocalError>,
-    ) {
-        let Some(comparison) = &mut self.comparison else { return };
-        if !comparison.summing.remove(&chunk) {
-            return;
+    ) -> Option<Self> {
+        if !self.summing.remove(&chunk) {
+            return Some(self);
         }
         let ChunkSums { length, sums, contenders } = match result {
             Ok(LocalOutcome::Sums { found }) => found.unwrap_or_default(),
             // The checksums are unknown, so have the whole chunk copied.
             Ok(_) | Err(_) => ChunkSums { length: u32::MAX, ..ChunkSums::default() },
         };
-        let contenders = contenders.list().to_vec();
-        comparison.found.push(Difference { chunk, length, sums, contenders });
-        self.compared(base, ctx);
+        self.found.push(Difference { chunk, length, sums, contenders: contenders.list().to_vec() });
+        self.answer_if_complete(base, ctx)
     }
 
-    /// Answers when nothing is left to look up.
-    fn compared(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        let Some(Comparison { stream, id, through, found: chunks, .. }) =
-            self.comparison.take_if(|comparison| comparison.summing.is_empty())
-        else {
-            return;
-        };
-        let body = GroupBody::Differences { stream, id, through, chunks };
-        base.send(ctx, base.view.primary, body, Bytes::new());
+    fn answer_if_complete(self, base: &Base, ctx: &mut Ctx<'_>) -> Option<Self> {
+        if !self.summing.is_empty() {
+            return Some(self);
+        }
+        let Self { stream, id, through, found: chunks, .. } = self;
+        base.send(ctx, base.view.primary, GroupBody::Differences { stream, id, through, chunks }, Bytes::new());
+        None
     }
 }
 

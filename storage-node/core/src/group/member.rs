@@ -6,6 +6,7 @@
 
 use crate::change;
 use crate::group::base::{Base, Tag};
+use crate::group::checks::Checks;
 use crate::group::compare::Comparison;
 use crate::group::verification::Verified;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome};
@@ -13,7 +14,7 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId};
-use holdfast_wire::group::{CHANGED_RANGES_MAX, GroupBody, Origin};
+use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -59,7 +60,7 @@ pub(crate) struct Member {
     stuck: bool,
     /// A query that is to be answered.
     query: Option<u64>,
-    pub(crate) comparison: Option<Comparison>,
+    comparison: Option<Comparison>,
     /// Damaged local blocks that no member could supply.
     hopeless: BTreeSet<(ChunkKey, u32)>,
 }
@@ -129,7 +130,7 @@ impl Member {
     }
 
     /// Switches to a newer stream, which ends the era.
-    pub(crate) fn turn_to(&mut self, base: &mut Base, stream: u64) {
+    pub(crate) fn turn_to(&mut self, base: &mut Base, checks: &mut Checks, stream: u64) {
         if stream > self.stream {
             self.stream = stream;
             (self.received, self.durable) = (0, 0);
@@ -138,6 +139,7 @@ impl Member {
             self.stuck = false;
             self.comparison = None;
             base.end_era();
+            checks.clear();
         }
     }
 
@@ -147,11 +149,11 @@ impl Member {
     ///
     /// This is safe because a member whose promotion was requested is never dropped, so this one cannot become in sync
     /// before the comparison.
-    pub(crate) fn join(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, stream: u64) {
+    pub(crate) fn join(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64) {
         if stream <= self.stream {
             return;
         }
-        self.turn_to(base, stream);
+        self.turn_to(base, checks, stream);
         for (chunk, block) in std::mem::take(&mut self.hopeless) {
             let length = BLOCK_BYTES as u32;
             let change = Change::Zero { chunk, offset: block * length, length };
@@ -162,8 +164,8 @@ impl Member {
     }
 
     /// Handles an item of the stream.
-    pub(crate) fn operation(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, item: Arrived) {
-        self.join(base, ctx, item.stream);
+    pub(crate) fn operation(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, item: Arrived) {
+        self.join(base, checks, ctx, item.stream);
         if item.stream < self.stream {
             return;
         }
@@ -220,6 +222,7 @@ impl Member {
     pub(crate) fn item_done(
         &mut self,
         base: &mut Base,
+        checks: &mut Checks,
         ctx: &mut Ctx<'_>,
         position: u64,
         result: Result<(), LocalError>,
@@ -228,7 +231,7 @@ impl Member {
             self.stuck = true;
             let item = self.given.iter().find(|item| item.0 == position);
             if let (LocalError::BadBlock, Some(chunk)) = (error, item.and_then(|item| item.2)) {
-                base.check(ctx, chunk);
+                checks.verifications.check(base, ctx, chunk);
             }
             return self.say_persisted(base, ctx, false);
         }
@@ -259,11 +262,11 @@ impl Member {
     }
 
     /// Answers the primary's request for this member's position.
-    pub(crate) fn idle(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, stream: u64, position: u64) {
+    pub(crate) fn idle(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64, position: u64) {
         if stream == 0 {
             return;
         }
-        self.join(base, ctx, stream);
+        self.join(base, checks, ctx, stream);
         if stream == self.stream {
             self.say_persisted(base, ctx, position > self.received);
         }
@@ -287,12 +290,12 @@ impl Member {
     }
 
     /// Handles a new primary's query for the keys that may differ here.
-    pub(crate) fn query(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, stream: u64) {
+    pub(crate) fn query(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64) {
         if stream > self.stream {
             // Reconciliation does not compare every chunk, so zeroing these blocks would be unsafe.
             self.hopeless.clear();
         }
-        self.turn_to(base, stream);
+        self.turn_to(base, checks, stream);
         if stream == self.stream && self.received == 0 {
             self.query = Some(stream);
             self.drained(base, ctx);
@@ -316,6 +319,47 @@ impl Member {
         };
         let body = GroupBody::Report { stream, last: base.last, settled: base.settled, changed };
         base.send(ctx, base.view.primary, body, Bytes::new());
+    }
+
+    /// Starts a comparison for the primary. A newer request replaces an older one.
+    ///
+    /// Drops the request while the disk still applies changes from an earlier epoch or stream. The primary resends it.
+    pub(crate) fn compare(
+        &mut self,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        (stream, id): (u64, u64),
+        range: KeyRange,
+        chunks: &[ChunkDigest],
+    ) {
+        self.join(base, checks, ctx, stream);
+        let is_answering = self.comparison.as_ref().is_some_and(|comparison| comparison.answers(id));
+        if self.takes(stream) && !base.has(Tag::Old) && !is_answering {
+            self.comparison = Some(Comparison::start(base, ctx, (stream, id), range, chunks));
+        }
+    }
+
+    /// Routes the result of a disk command.
+    pub(crate) fn local_done(
+        &mut self,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        tag: Tag,
+        result: Result<LocalOutcome, LocalError>,
+    ) {
+        match tag {
+            Tag::Item(position) => self.item_done(base, checks, ctx, position, result.map(drop)),
+            Tag::ReportChanges => self.changes(base, ctx, result),
+            Tag::CompareList => self.comparison = self.comparison.take().and_then(|it| it.listed(base, ctx, result)),
+            Tag::CompareSums(chunk) => {
+                self.comparison = self.comparison.take().and_then(|it| it.summed(base, ctx, chunk, result));
+            }
+            Tag::Old => {}
+            other => unreachable!("a member gave no {other:?}"),
+        }
+        self.drained(base, ctx);
     }
 
     /// Invariant: submitted items lie between `durable` and `received`, and buffered items lie beyond a gap.

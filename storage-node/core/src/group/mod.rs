@@ -11,10 +11,13 @@
 pub(crate) mod admit;
 pub(crate) mod adopt;
 pub(crate) mod base;
+mod checks;
 pub(crate) mod compare;
 pub(crate) mod discard;
 pub(crate) mod member;
+pub(crate) mod pipeline;
 pub(crate) mod primary;
+mod query;
 pub(crate) mod read;
 pub(crate) mod reconcile;
 pub(crate) mod repair;
@@ -28,13 +31,15 @@ use crate::node_state::Ctx;
 use crate::pace::Turn;
 use base::{Base, Tag};
 use bytes::Bytes;
+use checks::Checks;
 use holdfast_types::{DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::{GroupBody, GroupMessage, ScrubResult};
 use holdfast_wire::map::View;
 use member::Member;
-use primary::{Phase, Primary};
-use reconcile::Report;
+use pipeline::Phase;
+use primary::Primary;
+use query::Report;
 use stream::Ack;
 use verification::Verified;
 
@@ -56,6 +61,7 @@ pub(crate) enum Role {
 pub(crate) struct Group {
     pub(crate) base: Base,
     pub(crate) role: Role,
+    checks: Checks,
     /// Members seen in sync. Only an injected bug uses this.
     known: Vec<MemberId>,
     /// In `Role::Outside`: the local replica is fully discarded.
@@ -65,7 +71,13 @@ pub(crate) struct Group {
 impl Group {
     /// A group that is in no view yet.
     pub(crate) fn new(group: GroupId, me: MemberId, last: OpNumber, settled: OpNumber) -> Self {
-        Self { base: Base::new(group, me, last, settled), role: Role::Outside, known: Vec::new(), discarded: false }
+        Self {
+            base: Base::new(group, me, last, settled),
+            role: Role::Outside,
+            checks: Checks::default(),
+            known: Vec::new(),
+            discarded: false,
+        }
     }
 
     /// Enters the view's epoch if it is newer. `me` is this disk's entry in the view, if it has one.
@@ -79,6 +91,7 @@ impl Group {
             self.base.me = me;
         }
         self.base.end_era();
+        self.checks.clear();
         self.discarded = false;
         ctx.node_state.discarding.remove(&self.base.group);
         self.known.extend(&before.in_sync);
@@ -96,7 +109,7 @@ impl Group {
                 } else {
                     primary.resign(&self.base, ctx, &refusal);
                     let mut fresh = self.fresh(ctx);
-                    fresh.sessions = primary.sessions;
+                    fresh.admission = primary.admission;
                     Role::Primary(fresh)
                 }
             }
@@ -112,7 +125,7 @@ impl Group {
     fn fresh(&mut self, ctx: &mut Ctx<'_>) -> Box<Primary> {
         let mut primary = Box::new(Primary::new(&self.base));
         primary.known_before.clone_from(&self.known);
-        primary.reconcile(&mut self.base, ctx);
+        primary.reconcile(&mut self.base, &mut self.checks, ctx);
         primary
     }
 
@@ -128,8 +141,7 @@ impl Group {
     /// Refuses the waiting requests of ended sessions, and fences their pending operations.
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.refuse_ended(ctx);
-            primary.fence(ctx);
+            primary.sessions_ended(ctx);
         }
     }
 
@@ -190,13 +202,15 @@ impl Group {
         ctx.node_state.active.insert(self.base.group);
         let body = match (&self.role, body) {
             (Role::Member(_) | Role::Primary(_), GroupBody::Fetch { id, chunk, blocks }) => {
-                return self.base.fetch(ctx, from, id, chunk, blocks);
+                return verification::fetch(&mut self.base, ctx, from, id, chunk, blocks);
             }
             (Role::Member(_) | Role::Primary(_), GroupBody::Fetched { id, chunk, blocks }) => {
                 if let Role::Primary(primary) = &mut self.role {
-                    primary.adopt_fetched(&mut self.base, ctx, (from, id), &blocks, payload.clone());
+                    let (pipeline, fetched) = (&mut primary.pipeline, (&blocks[..], payload.clone()));
+                    primary.adoptions.fetched(pipeline, &mut self.base, &mut self.checks, ctx, (from, id), fetched);
                 }
-                let verified = self.base.fetched(ctx, from, (id, chunk), &blocks, payload);
+                let verified =
+                    self.checks.verifications.fetched(&mut self.base, ctx, from, (id, chunk), &blocks, payload);
                 return self.verified(ctx, verified);
             }
             (_, body) => body,
@@ -206,9 +220,9 @@ impl Group {
             Role::Member(_) if from != self.base.view.primary => {}
             Role::Member(member) => {
                 member.heard(&mut self.base, ctx.now, settled, &body);
-                to_member(member, &mut self.base, ctx, body, payload);
+                to_member(member, &mut self.base, &mut self.checks, ctx, body, payload);
             }
-            Role::Primary(primary) => to_primary(primary, &mut self.base, ctx, from, body),
+            Role::Primary(primary) => to_primary(primary, &mut self.base, &mut self.checks, ctx, from, body),
         }
     }
 
@@ -219,54 +233,28 @@ impl Group {
         if let (Role::Outside, Tag::DiscardList) = (&self.role, tag) {
             return self.discard_listed(ctx, result);
         }
-        let base = &mut self.base;
+        let (base, checks) = (&mut self.base, &mut self.checks);
         match (tag, &self.role) {
             (_, Role::Outside | Role::Failed) => {}
             (Tag::Check(chunk), _) => {
-                let verified = base.checked(ctx, chunk, result);
+                let verified = checks.verifications.checked(base, ctx, chunk, result);
                 return self.verified(ctx, verified);
             }
             (Tag::RepairBlocks(chunk), _) => {
-                base.placed(ctx, chunk);
+                checks.verifications.placed(base, ctx, chunk);
                 return self.drained(ctx);
             }
-            (Tag::Fetch(to, id, chunk), _) => return base.answer_fetch(ctx, (to, id, chunk), result),
+            (Tag::Fetch(to, id, chunk), _) => return verification::answer_fetch(base, ctx, (to, id, chunk), result),
             (Tag::ScrubBatchList, _) => {
-                base.on_batch_listed(result);
+                checks.on_batch_listed(result);
                 return self.step_scrub_batch(ctx);
             }
             (_, Role::Member(_) | Role::Primary(_)) => {}
         }
         match &mut self.role {
             Role::Outside | Role::Failed => {}
-            Role::Member(member) => {
-                match tag {
-                    Tag::Item(position) => member.item_done(base, ctx, position, result.map(drop)),
-                    Tag::ReportChanges => member.changes(base, ctx, result),
-                    Tag::CompareList => member.compare_listed(base, ctx, result),
-                    Tag::CompareSums(chunk) => member.compare_summed(base, ctx, chunk, result),
-                    Tag::Old => {}
-                    other => unreachable!("a member gave no {other:?}"),
-                }
-                member.drained(base, ctx);
-            }
-            Role::Primary(primary) => {
-                match tag {
-                    Tag::Own(count) => primary.own_done(base, ctx, count, result.map(drop)),
-                    Tag::Read(key) => primary.read_done(base, ctx, key, result),
-                    Tag::Contended(session, sequence) => {
-                        primary.looked_up(base, ctx, (session, sequence), result);
-                    }
-                    Tag::OwnChanges => primary.own_changes(base, ctx, result),
-                    Tag::Adopt(chunk) => primary.adopted(base, ctx, chunk, result.map(drop)),
-                    Tag::RepairList(member) => primary.listed(base, ctx, member, result),
-                    Tag::CopySums(member, chunk) => primary.summed(base, ctx, (member, chunk), result),
-                    Tag::CopyRead(member, chunk, from) => primary.copied(base, ctx, (member, chunk, from), result),
-                    Tag::Old => {}
-                    other => unreachable!("a primary gave no {other:?}"),
-                }
-                primary.drained(base, ctx);
-            }
+            Role::Member(member) => member.local_done(base, checks, ctx, tag, result),
+            Role::Primary(primary) => primary.local_done(base, checks, ctx, tag, result),
         }
     }
 
@@ -282,11 +270,11 @@ impl Group {
     /// Handles finished verifications, successful or not.
     fn verified(&mut self, ctx: &mut Ctx<'_>, verified: impl IntoIterator<Item = Verified>) {
         for verified in verified {
-            self.base.on_chunk_verified(&verified);
+            self.checks.on_chunk_verified(&verified);
             match &mut self.role {
                 Role::Outside | Role::Failed => {}
                 Role::Member(member) => member.verified(&self.base, &verified),
-                Role::Primary(primary) => primary.verified(&mut self.base, ctx, &verified),
+                Role::Primary(primary) => primary.verified(&mut self.base, &mut self.checks, ctx, &verified),
             }
         }
         self.step_scrub_batch(ctx);
@@ -294,27 +282,27 @@ impl Group {
 
     /// Advances the current scrub batch, and reports it when it is complete.
     fn step_scrub_batch(&mut self, ctx: &mut Ctx<'_>) {
-        let Some((id, through, chunks)) = self.base.step_scrub_batch(ctx) else { return };
-        let base = &mut self.base;
+        let Some((id, through, chunks)) = self.checks.step_scrub_batch(&mut self.base, ctx) else { return };
+        let (base, checks) = (&mut self.base, &mut self.checks);
         match &mut self.role {
             Role::Outside | Role::Failed => {}
             Role::Member(_) => {
                 base.send(ctx, base.view.primary, GroupBody::Checked { id, through, chunks }, Bytes::new());
             }
-            Role::Primary(primary) => primary.member_checked(base, ctx, base.me, (id, through), chunks),
+            Role::Primary(primary) => primary.member_checked(base, checks, ctx, base.me, (id, through), chunks),
         }
     }
 
     /// See [`crate::StorageCore::damaged_for_good`].
     pub(crate) fn is_damaged_for_good(&self) -> bool {
-        let leads = matches!(&self.role, Role::Primary(primary) if primary.steps_down);
-        leads && self.base.view.in_sync.len() == 1 && self.base.verifications.some_failed()
+        let leads = matches!(&self.role, Role::Primary(primary) if primary.pipeline.steps_down);
+        leads && self.base.view.in_sync.len() == 1 && self.checks.verifications.some_failed()
     }
 
     /// Begins a scrub, if this is a primary that serves.
     pub(crate) fn begin_scrub(&mut self, ctx: &mut Ctx<'_>) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.begin_scrub(ctx.now);
+            primary.scrub.begin(ctx.now);
             ctx.node_state.active.insert(self.base.group);
         }
     }
@@ -322,7 +310,7 @@ impl Group {
     /// Returns whether a scrub could start, and the result so far of a running one.
     pub(crate) fn scrub(&self) -> (bool, Option<ScrubResult>) {
         match &self.role {
-            Role::Primary(primary) => (primary.is_serving(), primary.run.as_ref().map(|run| run.result)),
+            Role::Primary(primary) => (primary.is_serving(), primary.scrub.result()),
             Role::Outside | Role::Member(_) | Role::Failed => (false, None),
         }
     }
@@ -330,22 +318,22 @@ impl Group {
     /// Starts to copy a chunk to a member, now that it is this group's turn.
     pub(crate) fn begin_copy(&mut self, ctx: &mut Ctx<'_>, turn: Turn) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.begin_copy(&mut self.base, ctx, turn);
+            primary.begin_copy(&mut self.base, &self.checks, ctx, turn);
         }
     }
 
     /// Handles a timer tick. Returns whether the group needs the next tick as well.
     pub(crate) fn tick(&mut self, ctx: &mut Ctx<'_>, slept: bool) -> bool {
         if matches!(self.role, Role::Member(_) | Role::Primary(_)) {
-            let verified = self.base.tick_verifications(ctx);
+            let verified = self.checks.verifications.tick(&mut self.base, ctx);
             self.verified(ctx, verified);
         }
-        let reads = !self.base.verifications.is_empty() || self.base.scrub_batch.is_some();
+        let reads = self.checks.is_busy();
         match &mut self.role {
             Role::Outside => self.discard(ctx),
             Role::Failed => false,
             Role::Member(member) => member.tick(&self.base, ctx) || reads,
-            Role::Primary(primary) => primary.tick(&mut self.base, ctx, slept) || reads,
+            Role::Primary(primary) => primary.tick(&mut self.base, &mut self.checks, ctx, slept) || reads,
         }
     }
 
@@ -387,21 +375,30 @@ impl Group {
 }
 
 /// Dispatches a message from the primary.
-fn to_member(member: &mut Member, base: &mut Base, ctx: &mut Ctx<'_>, body: GroupBody, payload: Bytes) {
+fn to_member(
+    member: &mut Member,
+    base: &mut Base,
+    checks: &mut Checks,
+    ctx: &mut Ctx<'_>,
+    body: GroupBody,
+    payload: Bytes,
+) {
     match body {
         GroupBody::Operation { .. } => {
             if let Some(item) = member::arrived(body, payload) {
-                member.operation(base, ctx, item);
+                member.operation(base, checks, ctx, item);
             }
         }
-        GroupBody::Idle { stream, position } => member.idle(base, ctx, stream, position),
-        GroupBody::Query { stream } => member.query(base, ctx, stream),
-        GroupBody::Compare { stream, id, range, chunks } => member.compare(base, ctx, (stream, id), range, &chunks),
+        GroupBody::Idle { stream, position } => member.idle(base, checks, ctx, stream, position),
+        GroupBody::Query { stream } => member.query(base, checks, ctx, stream),
+        GroupBody::Compare { stream, id, range, chunks } => {
+            member.compare(base, checks, ctx, (stream, id), range, &chunks)
+        }
         GroupBody::Confirm { round } => {
             base.send(ctx, base.view.primary, GroupBody::Confirmed { round }, Bytes::new());
         }
-        GroupBody::Check { id, range } => base.verify(ctx, id, range),
-        GroupBody::Scrubbed(result) => base.scrubbed(ctx, result),
+        GroupBody::Check { id, range } => checks.verify(base, ctx, id, range),
+        GroupBody::Scrubbed(result) => scrub::scrubbed(base, ctx, result),
         GroupBody::Here
         | GroupBody::Stale
         | GroupBody::Fetch { .. }
@@ -415,15 +412,22 @@ fn to_member(member: &mut Member, base: &mut Base, ctx: &mut Ctx<'_>, body: Grou
 }
 
 /// Dispatches a message from a member.
-fn to_primary(primary: &mut Primary, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, body: GroupBody) {
+fn to_primary(
+    primary: &mut Primary,
+    base: &mut Base,
+    checks: &mut Checks,
+    ctx: &mut Ctx<'_>,
+    from: MemberId,
+    body: GroupBody,
+) {
     match body {
         GroupBody::Here => {
             primary.here.insert(from);
-            let querying = match &primary.phase {
+            let querying = match &primary.pipeline.phase {
                 Phase::Querying(query) if !query.reports.contains_key(&from) => Some(query.stream),
                 Phase::Querying(_) | Phase::Draining | Phase::Repairing | Phase::Serving => None,
             };
-            match (querying, primary.streams.get_mut(&from)) {
+            match (querying, primary.pipeline.streams.get_mut(&from)) {
                 (Some(stream), _) if base.view.in_sync.contains(&from) => {
                     base.send(ctx, from, GroupBody::Query { stream }, Bytes::new());
                 }
@@ -438,10 +442,14 @@ fn to_primary(primary: &mut Primary, base: &mut Base, ctx: &mut Ctx<'_>, from: M
             primary.report(base, ctx, from, stream, Report { last, settled, changed });
         }
         GroupBody::Differences { stream, id, through, chunks } => {
-            primary.differences(base, ctx, from, (stream, id), through, chunks);
+            if primary.repairs.differences(&primary.pipeline, from, (stream, id), through, chunks) {
+                primary.step_repair(base, ctx, from);
+            }
         }
-        GroupBody::Confirmed { round } => primary.confirmed(base, ctx, from, round),
-        GroupBody::Checked { id, through, chunks } => primary.member_checked(base, ctx, from, (id, through), chunks),
+        GroupBody::Confirmed { round } => primary.reads.confirm(&primary.pipeline, base, ctx, from, round),
+        GroupBody::Checked { id, through, chunks } => {
+            primary.member_checked(base, checks, ctx, from, (id, through), chunks)
+        }
         GroupBody::Stale
         | GroupBody::Operation { .. }
         | GroupBody::Idle { .. }

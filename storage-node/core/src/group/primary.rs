@@ -5,106 +5,43 @@
 //!     ▲                                                                                            │
 //!     └─────────────────────────────────own disk refused a change──────────────────────────────────┘
 //! ```
-//! * *Counted* members are the in-sync ones, and each syncing one from its promotion request until a map decides.
-//! * Every operation of this era up to `committed` is durable here and on every counted member. Only then is it
-//!   acknowledged.
-//! * `settled` follows `committed`, but enters a new epoch only once everything pending from older epochs is durable
-//!   everywhere again (`hold`). Otherwise a successor would skip chunks in which members may still differ.
-//! * A count is assigned once per epoch, and counts rise across epochs.
-//! * The member with the greatest number holds everything. Marks (operations that change nothing) keep that true when
-//!   no client writes: one follows each reconciliation, one begins each epoch that takes no writes, and one precedes
-//!   each promotion. The metadata leader relies on this to tell a restored copy of a disk from the members that kept
-//!   their data.
+//! The primary only orders the work of its parts, each of which owns its state. `pipeline.rs` has the invariants.
 
-use crate::group::admit::{Known, Waiting};
+use crate::group::admit::Admission;
 use crate::group::adopt::Adoptions;
 use crate::group::base::{Base, Tag};
+use crate::group::checks::Checks;
+use crate::group::pipeline::{PendingOp, Pipeline, refusal};
 use crate::group::read::Reads;
-use crate::group::reconcile::Query;
-use crate::group::repair::Repair;
-use crate::group::scrub::Run;
-use crate::group::stream::{Ack, StreamOut};
-use crate::local::{Change, LocalError, LocalOp, Origin};
+use crate::group::repair::{CopyProgress, Repairs};
+use crate::group::scrub::Scrub;
+use crate::group::stream::Ack;
+use crate::group::verification::Verified;
+use crate::local::{LocalError, LocalOutcome};
 use crate::node_state::Ctx;
-use crate::span::Span;
+use crate::pace::Turn;
 use bytes::Bytes;
-use holdfast_types::{
-    ChunkKey, InjectedBug, InjectedBugs, Instant, MapVersion, MemberId, OpCount, OpNumber, Sequence, SessionId,
-};
-use holdfast_wire::chunk::{ChunkAnswer, Refusal};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// The primary's phase. The module header has the diagram.
-#[derive(Debug)]
-pub(crate) enum Phase {
-    /// Waits for this disk's changes of older eras.
-    Draining,
-    /// Asks the members in sync what may differ.
-    Querying(Query),
-    /// Makes them identical.
-    Repairing,
-    /// Serves clients.
-    Serving,
-}
-
-/// A numbered operation that is not committed yet.
-#[derive(Debug)]
-pub(crate) struct PendingOp {
-    pub(crate) number: OpNumber,
-    pub(crate) origin: Origin,
-    pub(crate) change: Change,
-    pub(crate) span: Span,
-    /// The request to answer, if one is still waiting.
-    pub(crate) request: Option<u64>,
-    /// Durable on this disk.
-    pub(crate) local_done: bool,
-    /// It was numbered in an older epoch as well, so it may be on the disk already.
-    again: bool,
-    /// The local disk refused it. The refusal is sent only after reconciliation has undone it on the other members.
-    pub(crate) failed: Option<Refusal>,
-}
+use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId};
+use holdfast_wire::chunk::{ChunkRequest, Refusal};
+use holdfast_wire::group::CheckedChunk;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// State of a group's primary.
 #[derive(Debug)]
 pub(crate) struct Primary {
-    pub(crate) phase: Phase,
-    pub(crate) next_count: OpCount,
-    pub(crate) committed: OpCount,
-    /// `settled` does not advance until this count is committed.
-    pub(crate) hold: OpCount,
-    /// The mark that began this era, if one did.
-    era_mark: Option<OpCount>,
-    pub(crate) ops: BTreeMap<OpCount, PendingOp>,
-    /// Pending operations by session and sequence, for matching retries.
-    pub(crate) index: BTreeMap<(SessionId, Sequence), OpCount>,
-    /// Bytes of `ops`.
-    pub(crate) window_bytes: usize,
-    pub(crate) streams: BTreeMap<MemberId, StreamOut>,
-    pub(crate) next_stream: u64,
-    pub(crate) repairs: BTreeMap<MemberId, Repair>,
-    /// Chunks that are blocked for changes while they are copied, with the number of copies of each.
-    pub(crate) held: BTreeMap<ChunkKey, u32>,
-    /// Members whose promotion was requested, and the time of the last request.
-    pub(crate) promoting: BTreeMap<MemberId, Instant>,
+    pub(crate) pipeline: Pipeline,
+    pub(crate) admission: Admission,
+    pub(crate) reads: Reads,
+    pub(crate) repairs: Repairs,
+    /// Chunks adopted from other members during reconciliation.
+    pub(crate) adoptions: Adoptions,
+    pub(crate) scrub: Scrub,
     /// Members whose eviction was requested, and the time of the last request.
     pub(crate) evictions: BTreeMap<MemberId, Instant>,
     /// Members that have announced themselves in this epoch.
     pub(crate) here: BTreeSet<MemberId>,
     /// Listed members that have not announced themselves, and when they were last told of the epoch.
     pub(crate) nudged: BTreeMap<MemberId, Instant>,
-    pub(crate) reads: Reads,
-    pub(crate) waiting: VecDeque<Waiting>,
-    pub(crate) waiting_reads: VecDeque<Waiting>,
-    /// The floor and recent changes of each session.
-    pub(crate) sessions: BTreeMap<SessionId, Known>,
-    /// Fences, and the count up to which each waits for operations.
-    pub(crate) fences: Vec<(MapVersion, OpCount)>,
-    /// The local replica is damaged and could not be repaired, so this primary should step down.
-    pub(crate) steps_down: bool,
-    /// Chunks adopted from other members during reconciliation.
-    pub(crate) adoptions: Adoptions,
-    /// The running scrub.
-    pub(crate) run: Option<Run>,
     /// Members that were in sync in earlier views. Only an injected bug uses this.
     pub(crate) known_before: Vec<MemberId>,
 }
@@ -113,50 +50,58 @@ impl Primary {
     /// A primary that knows nothing of the group's last operations yet.
     pub(crate) fn new(base: &Base) -> Self {
         Self {
-            phase: Phase::Draining,
-            next_count: base.last.count.next(),
-            committed: base.last.count,
-            hold: base.last.count,
-            era_mark: None,
-            ops: BTreeMap::new(),
-            index: BTreeMap::new(),
-            window_bytes: 0,
-            streams: BTreeMap::new(),
-            next_stream: 1,
-            repairs: BTreeMap::new(),
-            held: BTreeMap::new(),
-            promoting: BTreeMap::new(),
+            pipeline: Pipeline::new(base),
+            admission: Admission::default(),
+            reads: Reads::default(),
+            repairs: Repairs::default(),
+            adoptions: Adoptions::default(),
+            scrub: Scrub::default(),
             evictions: BTreeMap::new(),
             here: BTreeSet::new(),
             nudged: BTreeMap::new(),
-            reads: Reads::default(),
-            waiting: VecDeque::new(),
-            waiting_reads: VecDeque::new(),
-            sessions: BTreeMap::new(),
-            fences: Vec::new(),
-            steps_down: false,
-            adoptions: Adoptions::default(),
-            run: None,
             known_before: Vec::new(),
         }
     }
 
+    /// Whether reconciliation is over.
     pub(crate) fn is_serving(&self) -> bool {
-        match self.phase {
-            Phase::Serving => true,
-            Phase::Draining | Phase::Querying(_) | Phase::Repairing => false,
+        self.pipeline.is_serving()
+    }
+
+    /// Admits a request whose session, epoch and group are already checked.
+    pub(crate) fn request(
+        &mut self,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        id: u64,
+        request: ChunkRequest,
+        payload: &Bytes,
+        deadline: Instant,
+    ) {
+        let queued = match self.admission.examine(&mut self.pipeline, ctx, id, request, payload, deadline) {
+            Ok(Some(waiting)) => self.admission.enqueue(ctx, waiting, self.reads.in_flight()),
+            Ok(None) => return,
+            Err(refusal) => Err(refusal),
+        };
+        match queued {
+            Ok(()) => self.pump(base, ctx),
+            Err(refusal) => ctx.refuse(id, refusal),
         }
     }
 
-    /// The members in sync other than this one.
-    pub(crate) fn others(base: &Base) -> impl Iterator<Item = MemberId> + '_ {
-        base.view.in_sync.iter().copied().filter(|member| *member != base.me)
-    }
-
-    /// The other members that must hold an operation before it is acknowledged.
-    pub(crate) fn counted(&self, base: &Base, bugs: InjectedBugs) -> Vec<MemberId> {
-        let promoted = self.promoting.keys().copied().filter(|_| !bugs.has(InjectedBug::PromotionNotCounted));
-        Self::others(base).chain(promoted).collect()
+    /// Starts the queued requests that can proceed.
+    pub(crate) fn pump(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+        let pipeline = &mut self.pipeline;
+        if !pipeline.is_serving() || self.admission.is_empty() {
+            return;
+        }
+        if pipeline.solo_stopped(base, ctx) || (pipeline.is_unmarked() && pipeline.too_few(base, ctx).is_some()) {
+            return;
+        }
+        while let Some(waiting) = self.admission.next_read() {
+            self.reads.start(pipeline, base, ctx, waiting);
+        }
+        self.admission.number_changes(pipeline, &self.repairs, base, ctx);
     }
 
     /// Continues in the next view under the same serving primary, by renumbering the pending operations in order.
@@ -164,123 +109,61 @@ impl Primary {
     /// This makes the members identical, because each holds all committed operations and some pending ones, and changes
     /// are positional.
     pub(crate) fn carry_on(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        assert!(self.is_serving(), "only a serving primary advances");
+        assert!(self.pipeline.is_serving(), "only a serving primary advances");
         self.refuse_unnumbered(base, ctx);
         self.forget_members(base, ctx);
         self.adoptions = Adoptions::default();
-        let open = std::mem::take(&mut self.ops);
-        self.index.clear();
-        self.window_bytes = 0;
-        for member in Self::others(base).collect::<Vec<_>>() {
-            self.open_stream(member, ctx.now);
+        let open = std::mem::take(&mut self.pipeline.ops);
+        self.pipeline.index.clear();
+        self.pipeline.window_bytes = 0;
+        for member in Pipeline::others(base).collect::<Vec<_>>() {
+            self.pipeline.open_stream(member, ctx.now);
         }
-        if self.too_few(base, ctx).is_some() {
-            self.mark_era(base, ctx);
+        if self.pipeline.too_few(base, ctx).is_some() {
+            self.pipeline.mark_era(base, ctx);
         }
         for op in open.into_values() {
-            self.sequence(base, ctx, op.origin, op.change, op.request);
+            self.pipeline.sequence(base, ctx, op.origin, op.change, op.request);
         }
-        self.ops.values_mut().for_each(|op| op.again = true);
-        self.hold = OpCount(self.next_count.0 - 1);
-        for fence in &mut self.fences {
-            fence.1 = self.hold;
+        self.pipeline.ops.values_mut().for_each(|op| op.again = true);
+        self.pipeline.hold = OpCount(self.pipeline.next_count.0 - 1);
+        for fence in &mut self.pipeline.fences {
+            fence.1 = self.pipeline.hold;
         }
         self.advance(base, ctx);
     }
 
-    /// Numbers a mark, unless the group accepts writes and has never had an operation. Returns the greatest count
-    /// assigned.
-    pub(crate) fn mark(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> OpCount {
-        if self.next_count > OpCount(1) || self.too_few(base, ctx).is_some() {
-            self.sequence(base, ctx, Origin::MEMBERS, Change::Mark, None);
-        }
-        OpCount(self.next_count.0 - 1)
-    }
-
-    /// Records on the members' disks that this primary serves.
-    pub(crate) fn mark_era(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        self.era_mark = Some(self.mark(base, ctx));
-    }
-
-    /// Whether the mark that began this era is not yet durable on this disk. Until it is, no syncing member gets a
-    /// number of this era, and a view that takes no writes answers no read. Otherwise the leader could prefer a former
-    /// member after a crash.
-    pub(crate) fn is_unmarked(&self) -> bool {
-        self.era_mark.and_then(|count| self.ops.get(&count)).is_some_and(|op| !op.local_done)
-    }
-
     /// Drops all per-member state at the end of an era.
     pub(crate) fn forget_members(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        if self.is_serving() {
+        if self.pipeline.is_serving() {
             // Members that are in sync in the new view were promoted, not interrupted.
-            let open = self.repairs.iter().filter(|(member, _)| !base.view.in_sync.contains(member));
+            let open = self.repairs.of.iter().filter(|(member, _)| !base.view.in_sync.contains(member));
             ctx.node_state.counters.resyncs_interrupted += open.count() as u64;
         }
-        for stream in self.streams.values().filter(|stream| self.evictions.contains_key(&stream.member)) {
+        for stream in self.pipeline.streams.values().filter(|stream| self.evictions.contains_key(&stream.member)) {
             stream.give_up(ctx);
         }
-        self.streams.clear();
-        self.repairs.clear();
-        self.held.clear();
-        self.promoting.clear();
+        self.pipeline.streams.clear();
+        self.repairs = Repairs::default();
+        self.pipeline.promoting.clear();
         self.evictions.clear();
         self.here.clear();
         self.nudged.clear();
         self.adoptions.end();
-        self.run = None;
+        self.scrub = Scrub::default();
         ctx.node_state.resyncs.remove(&base.group);
-    }
-
-    /// Opens a stream to a member that holds all committed operations.
-    pub(crate) fn open_stream(&mut self, member: MemberId, now: Instant) {
-        let id = self.next_stream;
-        self.next_stream += 1;
-        self.streams.insert(member, StreamOut::new(member, id, self.committed, now));
-    }
-
-    /// Numbers a change, and submits it to the disk and to every stream.
-    pub(crate) fn sequence(
-        &mut self,
-        base: &mut Base,
-        ctx: &mut Ctx<'_>,
-        origin: Origin,
-        change: Change,
-        request: Option<u64>,
-    ) {
-        let count = self.next_count;
-        self.next_count = count.next();
-        let number = base.number(count);
-        assert!(number > base.last || ctx.config.bugs.any(), "{} {number} does not follow {}", base.group, base.last);
-        let settled = base.settled;
-        let op = LocalOp { group: base.group, number, settled, origin, change: change.clone() };
-        base.apply(ctx, op, Tag::Own(count));
-        ctx.node_state.counters.changes_while_promoting += u64::from(!self.promoting.is_empty());
-        for stream in self.streams.values_mut() {
-            if ctx.config.bugs.has(InjectedBug::SyncingForgotten) && base.view.syncing.contains(&stream.member) {
-                stream.acked_count = count;
-                continue;
-            }
-            stream.push(base, ctx, number, origin, &change, None);
-        }
-        self.window_bytes += change.bytes();
-        if origin.sequence != Sequence(0) {
-            self.index.insert(origin.key(), count);
-        }
-        let span = Span::of(&change);
-        let pending =
-            PendingOp { number, origin, change, span, request, local_done: false, again: false, failed: None };
-        self.ops.insert(count, pending);
     }
 
     /// This disk finished one of its own operations.
     pub(crate) fn own_done(
         &mut self,
         base: &mut Base,
+        checks: &mut Checks,
         ctx: &mut Ctx<'_>,
         count: OpCount,
         result: Result<(), LocalError>,
     ) {
-        let Some(op) = self.ops.get_mut(&count) else { return };
+        let Some(op) = self.pipeline.ops.get_mut(&count) else { return };
         match result {
             Ok(()) => op.local_done = true,
             Err(error) => {
@@ -288,17 +171,17 @@ impl Primary {
                 op.failed = Some(if op.again { uncertain() } else { refusal(error) });
                 // Other members may have applied it. Reconcile them with this disk, in the same epoch. That also
                 // repairs a damaged block.
-                self.reconcile(base, ctx);
+                self.reconcile(base, checks, ctx);
                 return;
             }
         }
-        self.poll_copies(base, ctx);
+        self.repairs.poll_copies(&self.pipeline, base, ctx);
         self.advance(base, ctx);
     }
 
     /// Handles a member's acknowledgement.
     pub(crate) fn persisted(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, ack: Ack) {
-        let Some(out) = self.streams.get_mut(&from).filter(|out| out.id == stream) else { return };
+        let Some(out) = self.pipeline.streams.get_mut(&from).filter(|out| out.id == stream) else { return };
         out.acknowledge(base, ctx, ack);
         self.advance(base, ctx);
         self.step_repair(base, ctx, from);
@@ -306,97 +189,237 @@ impl Primary {
 
     /// Commits the operations that all counted members hold, and resumes the work that waited for them.
     pub(crate) fn advance(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if !self.is_serving() {
+        if !self.pipeline.is_serving() {
             return;
         }
-        let counted = self.counted(base, ctx.config.bugs);
-        let awaited = self.repairs.iter().filter(|(_, repair)| repair.is_awaited(ctx.now)).map(|(member, _)| member);
-        let held_by = |member| self.streams.get(member).map_or(OpCount(0), |stream| stream.acked_count);
+        let counted = self.pipeline.counted(base, ctx.config.bugs);
+        let awaited = self.repairs.of.iter().filter(|(_, repair)| repair.is_awaited(ctx.now)).map(|(member, _)| member);
+        let held_by = |member| self.pipeline.streams.get(member).map_or(OpCount(0), |stream| stream.acked_count);
         let through = counted.iter().chain(awaited).map(held_by).min().unwrap_or(OpCount(u64::MAX));
         // Operations carried over from a larger view stay applied, but their clients must retry.
-        let too_few = self.too_few(base, ctx);
-        while let Some(first) = self.ops.first_entry() {
+        let too_few = self.pipeline.too_few(base, ctx);
+        while let Some(first) = self.pipeline.ops.first_entry() {
             if *first.key() > through || !first.get().local_done {
                 break;
             }
             let (count, op) = first.remove_entry();
-            assert!(count > self.committed, "{count} was committed before");
-            self.committed = count;
+            assert!(count > self.pipeline.committed, "{count} was committed before");
+            self.pipeline.committed = count;
             self.finish_op(ctx, op, too_few.clone());
         }
-        if self.ops.is_empty() {
+        if self.pipeline.ops.is_empty() {
             // Nothing is pending, so unassigned counts are committed too.
-            self.committed = OpCount(self.next_count.0 - 1);
+            self.pipeline.committed = OpCount(self.pipeline.next_count.0 - 1);
         }
-        if self.committed >= self.hold {
-            base.settled = base.settled.max(base.number(self.committed));
+        if self.pipeline.committed >= self.pipeline.hold {
+            base.settled = base.settled.max(base.number(self.pipeline.committed));
         }
-        self.pass_fences(ctx);
-        self.poll_reads(base, ctx);
+        self.pipeline.pass_fences(ctx);
+        self.reads.poll(&self.pipeline, base, ctx);
         self.pump(base, ctx);
-    }
-
-    /// Removes an operation from the accounting and answers its request.
-    pub(crate) fn finish_op(&mut self, ctx: &mut Ctx<'_>, op: PendingOp, refusal: Option<Refusal>) {
-        let bytes = op.change.bytes();
-        self.window_bytes -= bytes;
-        ctx.node_state.bytes -= bytes;
-        if self.index.get(&op.origin.key()) == Some(&op.number.count) {
-            self.index.remove(&op.origin.key());
-        }
-        if refusal.is_none()
-            && let Some(known) = self.sessions.get_mut(&op.origin.session)
-        {
-            known.committed(op.origin.sequence);
-        }
-        let Some(request) = op.request else { return };
-        match refusal {
-            None => ctx.answer(request, ChunkAnswer::Done { number: op.number }, Bytes::new()),
-            Some(refusal) => ctx.refuse(request, refusal),
-        }
-    }
-
-    /// Registers a fence for the pending operations of sessions that the map no longer lists.
-    pub(crate) fn fence(&mut self, ctx: &mut Ctx<'_>) {
-        let over = |session: SessionId| {
-            session != SessionId::SERVICE && session != SessionId::NONE && ctx.map.session(session).is_none()
-        };
-        if let Some((count, _)) = self.ops.iter().rev().find(|(_, op)| over(op.origin.session)) {
-            self.fences.push((ctx.map.version, *count));
-            *ctx.node_state.fences.entry(ctx.map.version).or_default() += 1;
-        }
-        self.sessions.retain(|session, _| *session == SessionId::SERVICE || !over(*session));
-    }
-
-    /// Passes the fences whose operations are all committed.
-    pub(crate) fn pass_fences(&mut self, ctx: &mut Ctx<'_>) {
-        let committed = self.committed;
-        self.fences.retain(|(version, count)| {
-            if *count <= committed {
-                ctx.fence_passed(*version);
-            }
-            *count > committed
-        });
     }
 
     /// Steps down. The next primary decides the pending operations, and clients retry there.
     pub(crate) fn resign(&mut self, base: &Base, ctx: &mut Ctx<'_>, refusal: &Refusal) {
-        for (_, op) in std::mem::take(&mut self.ops) {
+        for (_, op) in std::mem::take(&mut self.pipeline.ops) {
             self.finish_op(ctx, op, Some(refusal.clone()));
         }
         self.refuse_all_unnumbered(ctx, refusal);
         self.forget_members(base, ctx);
-        for (version, _) in std::mem::take(&mut self.fences) {
+        for (version, _) in std::mem::take(&mut self.pipeline.fences) {
             ctx.fence_passed(version);
         }
     }
-}
 
-/// Maps a disk error to the client's refusal.
-pub(crate) fn refusal(error: LocalError) -> Refusal {
-    match error {
-        LocalError::NoSpace => Refusal::NoSpace,
-        LocalError::BadBlock => Refusal::BadBlock,
-        LocalError::Failed => Refusal::Io,
+    /// Answers an operation's request, and remembers a success for its retries.
+    pub(crate) fn finish_op(&mut self, ctx: &mut Ctx<'_>, op: PendingOp, refusal: Option<Refusal>) {
+        if refusal.is_none() {
+            self.admission.acknowledged(op.origin);
+        }
+        self.pipeline.finish_op(ctx, op, refusal);
+    }
+
+    /// Refuses the waiting requests of ended sessions, and fences their pending operations.
+    pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
+        let map = ctx.map;
+        let ended = |_, session, _| session != SessionId::SERVICE && map.session(session).is_none();
+        for id in self.take_unnumbered(ctx, ended) {
+            ctx.refuse(id, Refusal::SessionEnded);
+        }
+        self.pipeline.fence(ctx);
+        self.admission.forget_ended(ctx);
+    }
+
+    /// Refuses requests that waited too long.
+    pub(crate) fn expire(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+        let now = ctx.now;
+        for id in self.take_unnumbered(ctx, |_, _, expires| expires <= now) {
+            ctx.refuse(id, Refusal::NotServing { reason: self.pipeline.reason(base, ctx) });
+        }
+    }
+
+    /// Handles a cancellation. The request is dropped unless it already has a number.
+    pub(crate) fn cancelled(&mut self, ctx: &mut Ctx<'_>, id: u64) {
+        self.take_unnumbered(ctx, |other, _, _| other == id);
+        for op in self.pipeline.ops.values_mut().filter(|op| op.request == Some(id)) {
+            op.request = None;
+        }
+    }
+
+    /// Drops the queued requests and the reads that `which` selects by id, session and deadline, and returns their ids.
+    fn take_unnumbered(&mut self, ctx: &mut Ctx<'_>, which: impl Fn(u64, SessionId, Instant) -> bool) -> Vec<u64> {
+        let mut ids = self.admission.take_where(ctx, &which);
+        ids.extend(self.reads.take_where(which));
+        ids
+    }
+
+    /// Refuses all unnumbered requests because their epoch has ended.
+    fn refuse_unnumbered(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+        let asked = holdfast_types::Epoch(base.view.epoch.0.saturating_sub(1));
+        let refusal = Refusal::WrongEpoch { asked, current: base.view.epoch, version: ctx.map.version };
+        self.refuse_all_unnumbered(ctx, &refusal);
+    }
+
+    /// Refuses all unnumbered requests with `refusal`.
+    fn refuse_all_unnumbered(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
+        for id in self.admission.take_where(ctx, |_, _, _| true) {
+            ctx.refuse(id, refusal.clone());
+        }
+        self.reads.refuse_all(ctx, refusal);
+    }
+
+    /// Advances a member's repair, and acts on its end.
+    pub(crate) fn step_repair(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
+        if self.repairs.step(&self.pipeline, base, ctx, member) {
+            self.repaired(base, ctx);
+            self.maybe_promote(base, ctx, member);
+            if self.is_serving() && base.view.in_sync.contains(&member) {
+                self.repairs.of.remove(&member);
+            }
+        }
+    }
+
+    /// Resends what the repairs wait for, and advances them all.
+    pub(crate) fn tick_repairs(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+        self.repairs.tick(base, ctx);
+        for member in self.repairs.of.keys().copied().collect::<Vec<_>>() {
+            self.step_repair(base, ctx, member);
+        }
+    }
+
+    /// Uses this group's turn to start the next chunk that can be copied now.
+    pub(crate) fn begin_copy(&mut self, base: &mut Base, checks: &Checks, ctx: &mut Ctx<'_>, turn: Turn) {
+        self.repairs.begin_copy(&self.pipeline, base, checks, ctx, turn, |chunk| self.admission.changes(chunk));
+    }
+
+    /// Ends a member's repair and stream, and releases the chunks held for it.
+    pub(crate) fn drop_member(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
+        assert!(!base.view.in_sync.contains(&member), "a member in sync is never dropped by the primary");
+        assert!(!self.pipeline.promoting.contains_key(&member), "a member whose promotion was asked for counts");
+        if let Some(stream) = self.pipeline.streams.remove(&member) {
+            stream.give_up(ctx);
+        }
+        self.here.remove(&member);
+        ctx.node_state.counters.resyncs_interrupted += u64::from(self.repairs.abandon(member));
+        if self.repairs.of.is_empty() {
+            ctx.node_state.resyncs.remove(&base.group);
+        }
+        self.pump(base, ctx);
+    }
+
+    /// Routes the result of a disk command to the part that gave it.
+    pub(crate) fn local_done(
+        &mut self,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        tag: Tag,
+        result: Result<LocalOutcome, LocalError>,
+    ) {
+        let pipeline = &mut self.pipeline;
+        match tag {
+            Tag::Own(count) => self.own_done(base, checks, ctx, count, result.map(drop)),
+            Tag::Read(key) => self.reads.done(pipeline, base, checks, ctx, key, result),
+            Tag::Contended(session, sequence) => {
+                if self.admission.looked_up(ctx, (session, sequence), result) {
+                    self.pump(base, ctx);
+                }
+            }
+            Tag::OwnChanges => self.own_changes(base, ctx, result),
+            Tag::Adopt(chunk) => {
+                pipeline.steps_down |= result.is_err();
+                if self.adoptions.finish(chunk) && result.is_ok() {
+                    self.reconcile(base, checks, ctx);
+                }
+            }
+            Tag::RepairList(member) => self.repairs.listed(pipeline, base, ctx, member, result),
+            Tag::CopySums(member, chunk) => {
+                let progress = self.repairs.summed(pipeline, base, ctx, (member, chunk), result);
+                self.copy_progressed(base, checks, ctx, (member, chunk), progress);
+            }
+            Tag::CopyRead(member, chunk, from) => {
+                let progress = self.repairs.copied(pipeline, base, ctx, (member, chunk, from), result);
+                self.copy_progressed(base, checks, ctx, (member, chunk), progress);
+            }
+            Tag::Old => {}
+            other => unreachable!("a primary gave no {other:?}"),
+        }
+        self.drained(base, ctx);
+    }
+
+    fn copy_progressed(
+        &mut self,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        (member, chunk): (MemberId, ChunkKey),
+        progress: CopyProgress,
+    ) {
+        match progress {
+            CopyProgress::Waiting => {}
+            CopyProgress::Streamed => {
+                self.pump(base, ctx);
+                self.step_repair(base, ctx, member);
+            }
+            // If no member can supply the blocks, this primary must step down, and retries until then.
+            CopyProgress::Unreadable => {
+                checks.verifications.check(base, ctx, chunk);
+                self.repairs.requeue(ctx, member, chunk);
+                self.pump(base, ctx);
+            }
+        }
+    }
+
+    /// Handles a finished verification. A chunk that is still damaged and must be copied is adopted from a member, or
+    /// this primary steps down.
+    pub(crate) fn verified(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, verified: &Verified) {
+        let (pipeline, chunk) = (&mut self.pipeline, verified.chunk);
+        self.reads.verified(pipeline, base, checks, ctx, verified);
+        let copied = self.repairs.of.values().any(|repair| repair.wanted(chunk).is_some());
+        let is_needed = !verified.left.is_empty() && copied;
+        if is_needed && !self.adoptions.adopt(pipeline, &self.repairs, base, checks, ctx, chunk) {
+            pipeline.steps_down = true;
+        }
+        self.tick_repairs(base, ctx);
+    }
+
+    /// Handles a member's results of a scrub check, and starts the repairs that the complete check calls for.
+    pub(crate) fn member_checked(
+        &mut self,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        from: MemberId,
+        check: (u64, ChunkKey),
+        chunks: Vec<CheckedChunk>,
+    ) {
+        let Some(found) = self.scrub.member_checked(&mut self.pipeline, base, ctx, from, check, chunks) else { return };
+        for (member, repair) in found {
+            if self.pipeline.streams.contains_key(&member) && !self.repairs.of.contains_key(&member) {
+                self.repairs.of.insert(member, repair);
+                self.step_repair(base, ctx, member);
+            }
+        }
+        self.scrub.tick(&self.pipeline, &self.repairs, base, checks, ctx);
     }
 }

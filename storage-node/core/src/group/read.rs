@@ -11,7 +11,8 @@
 
 use crate::group::admit::{Waiting, Wanted};
 use crate::group::base::{Base, Tag};
-use crate::group::primary::{Primary, refusal};
+use crate::group::checks::Checks;
+use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::verification::Verified;
 use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Made};
 use crate::node_state::Ctx;
@@ -35,9 +36,9 @@ const AWAY_CHUNKS_MAX: usize = 4096;
 
 /// A read in flight.
 #[derive(Debug)]
-pub(crate) struct ReadOp {
-    pub(crate) id: u64,
-    pub(crate) session: SessionId,
+struct ReadOp {
+    id: u64,
+    session: SessionId,
     span: Span,
     /// The round that must be confirmed.
     round: u64,
@@ -48,28 +49,29 @@ pub(crate) struct ReadOp {
     tries: u32,
     /// The disk's result, and the count that must be committed before the reply.
     outcome: Option<(ChunkAnswer, Bytes, OpCount)>,
-    pub(crate) expires: Instant,
+    expires: Instant,
 }
 
 /// Reads and the rounds that confirm them.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    pub(crate) open: BTreeMap<u64, ReadOp>,
+    open: BTreeMap<u64, ReadOp>,
     next: u64,
     started: u64,
     confirmed: u64,
     wanted: u64,
     /// Members that have not confirmed the current round.
-    pub(crate) missing: BTreeSet<MemberId>,
+    missing: BTreeSet<MemberId>,
     /// When that round began. `asked_at` is when it was last sent.
-    pub(crate) since: Instant,
+    since: Instant,
     asked_at: Instant,
     /// Chunks with blocks that only absent members can supply, and when a read first and last found that.
     away: BTreeMap<ChunkKey, (Instant, Instant)>,
 }
 
-impl Primary {
-    pub(crate) fn start_read(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
+impl Reads {
+    /// Starts the disk read of a request, and a round if it needs one.
+    pub(crate) fn start(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
         let Wanted::Read { op, alone } = waiting.wanted else { return };
         let group = base.group;
         let (command, span) = match op {
@@ -103,69 +105,78 @@ impl Primary {
             | ChunkOp::Delete { .. }
             | ChunkOp::DeleteVolume { .. } => return,
         };
-        self.reads.next += 1;
-        let key = self.reads.next;
+        self.next += 1;
+        let key = self.next;
         // A session with exclusive access knows what it wrote, and in which epoch.
-        let round = if alone { 0 } else { self.reads.started + 1 };
-        self.reads.wanted = self.reads.wanted.max(round);
+        let round = if alone { 0 } else { self.started + 1 };
+        self.wanted = self.wanted.max(round);
         let (id, session, expires) = (waiting.id, waiting.origin.session, waiting.expires);
         let asked = command.clone();
         let read = ReadOp { id, session, span, round, command: asked, damaged: None, tries: 0, outcome: None, expires };
-        self.reads.open.insert(key, read);
+        self.open.insert(key, read);
         base.local(ctx, command, Tag::Read(key));
-        if !alone && self.reads.started == self.reads.confirmed {
-            self.start_round(base, ctx);
+        if !alone && self.started == self.confirmed {
+            self.start_round(pipeline, base, ctx);
         }
     }
 
     /// Asks every counted member whether it is still in this epoch.
-    fn start_round(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        self.reads.missing = self.counted(base, ctx.config.bugs).into_iter().collect();
-        self.reads.started += 1;
-        self.reads.since = ctx.now;
-        if self.reads.missing.is_empty() {
-            self.reads.confirmed = self.reads.started;
+    fn start_round(&mut self, pipeline: &Pipeline, base: &Base, ctx: &mut Ctx<'_>) {
+        self.missing = pipeline.counted(base, ctx.config.bugs).into_iter().collect();
+        self.started += 1;
+        self.since = ctx.now;
+        if self.missing.is_empty() {
+            self.confirmed = self.started;
         } else {
             self.ask_round(base, ctx);
         }
     }
 
     fn ask_round(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        self.reads.asked_at = ctx.now;
-        for member in &self.reads.missing {
-            base.send(ctx, *member, GroupBody::Confirm { round: self.reads.started }, Bytes::new());
+        self.asked_at = ctx.now;
+        for member in &self.missing {
+            base.send(ctx, *member, GroupBody::Confirm { round: self.started }, Bytes::new());
         }
     }
 
     /// Resends an unconfirmed round.
-    pub(crate) fn tick_rounds(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if !self.reads.missing.is_empty() && ctx.now.since(self.reads.asked_at) >= ctx.config.limits.resend {
+    pub(crate) fn tick(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
+        if !self.missing.is_empty() && ctx.now.since(self.asked_at) >= ctx.config.limits.resend {
             self.ask_round(base, ctx);
         }
-        self.poll_reads(base, ctx);
+        self.poll(pipeline, base, ctx);
     }
 
     /// Records a member's confirmation that it is still in this epoch.
-    pub(crate) fn confirmed(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, round: u64) {
-        if round != self.reads.started || !self.reads.missing.remove(&from) || !self.reads.missing.is_empty() {
+    pub(crate) fn confirm(
+        &mut self,
+        pipeline: &Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        from: MemberId,
+        round: u64,
+    ) {
+        if round != self.started || !self.missing.remove(&from) || !self.missing.is_empty() {
             return;
         }
-        self.reads.confirmed = round;
-        if self.reads.wanted > round && !self.reads.open.is_empty() {
-            self.start_round(base, ctx);
+        self.confirmed = round;
+        if self.wanted > round && !self.open.is_empty() {
+            self.start_round(pipeline, base, ctx);
         }
-        self.poll_reads(base, ctx);
+        self.poll(pipeline, base, ctx);
     }
 
     /// Handles the result of a disk read.
-    pub(crate) fn read_done(
+    pub(crate) fn done(
         &mut self,
+        pipeline: &mut Pipeline,
         base: &mut Base,
+        checks: &mut Checks,
         ctx: &mut Ctx<'_>,
         key: u64,
         result: Result<LocalOutcome, LocalError>,
     ) {
-        let Some(read) = self.reads.open.get_mut(&key) else { return };
+        let Some(read) = self.open.get_mut(&key) else { return };
         if let (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. }) = (&result, &read.command)
             && read.tries < REPAIRS_MAX
         {
@@ -173,11 +184,11 @@ impl Primary {
             let chunk = *chunk;
             read.tries += 1;
             read.damaged = Some(chunk);
-            return base.check(ctx, chunk);
+            return checks.verifications.check(base, ctx, chunk);
         }
         let (answer, bytes) = match result {
             Err(LocalError::BadBlock) => {
-                self.steps_down = true;
+                pipeline.steps_down = true;
                 (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
             Ok(LocalOutcome::Data { bytes, sums }) => (ChunkAnswer::Data { sums }, bytes),
@@ -193,15 +204,22 @@ impl Primary {
             Err(error) => (ChunkAnswer::Refused(refusal(error)), Bytes::new()),
             Ok(other) => unreachable!("a read ended in {other:?}"),
         };
-        let touching = self.ops.iter().rev().find(|(_, op)| op.span.overlaps(&read.span));
+        let touching = pipeline.ops.iter().rev().find(|(_, op)| op.span.overlaps(&read.span));
         read.outcome = Some((answer, bytes, touching.map_or(OpCount(0), |(count, _)| *count)));
-        self.poll_reads(base, ctx);
+        self.poll(pipeline, base, ctx);
     }
 
     /// Handles a finished verification: retries the reads that waited for it, and refuses those whose blocks are still
     /// bad.
-    pub(crate) fn verified(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, verified: &Verified) {
-        let (chunk, sound) = (verified.chunk, verified.left.is_empty());
+    pub(crate) fn verified(
+        &mut self,
+        pipeline: &mut Pipeline,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+        verified: &Verified,
+    ) {
+        let chunk = verified.chunk;
         let worth_waiting = self.worth_waiting(base, ctx, verified);
         let lost = |span: &Span| {
             let block = |block: &u32| {
@@ -210,9 +228,9 @@ impl Primary {
             };
             verified.left.iter().any(block)
         };
-        let waiting = self.reads.open.iter().filter(|(_, read)| read.damaged == Some(chunk)).map(|(key, _)| *key);
+        let waiting = self.open.iter().filter(|(_, read)| read.damaged == Some(chunk)).map(|(key, _)| *key);
         for key in waiting.collect::<Vec<_>>() {
-            let Some(read) = self.reads.open.get_mut(&key) else { continue };
+            let Some(read) = self.open.get_mut(&key) else { continue };
             read.damaged = None;
             if !lost(&read.span) {
                 base.local(ctx, read.command.clone(), Tag::Read(key));
@@ -220,23 +238,20 @@ impl Primary {
                 let reason = "a block is damaged, and a member that may have a good copy is unreachable".into();
                 let answer = ChunkAnswer::Refused(Refusal::NotServing { reason });
                 read.outcome = Some((answer, Bytes::new(), OpCount(0)));
-                self.steps_down = true;
+                pipeline.steps_down = true;
             } else {
                 read.tries = REPAIRS_MAX;
-                self.read_done(base, ctx, key, Err(LocalError::BadBlock));
+                self.done(pipeline, base, checks, ctx, key, Err(LocalError::BadBlock));
             }
         }
-        self.poll_reads(base, ctx);
-        let copied = self.repairs.values().any(|repair| repair.wanted(chunk).is_some());
-        self.steps_down |= !sound && copied && !self.adopt(base, ctx, chunk);
-        self.tick_repairs(base, ctx);
+        self.poll(pipeline, base, ctx);
     }
 
     /// Whether clients should retry a read of unrepaired blocks, because an absent or silent member may have them. The
     /// wait is bounded, since that member may never return.
     fn worth_waiting(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) -> bool {
         let some_away = verified.unsure || base.view.members().count() < ctx.map.replicas as usize;
-        let away = &mut self.reads.away;
+        let away = &mut self.away;
         if verified.left.is_empty() || !some_away {
             away.remove(&verified.chunk);
             return false;
@@ -252,12 +267,12 @@ impl Primary {
     }
 
     /// Answers the reads whose round is confirmed and whose overlapping operations are committed.
-    pub(crate) fn poll_reads(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if self.reads.open.is_empty() || !self.is_serving() || self.solo_stopped(base, ctx) {
+    pub(crate) fn poll(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
+        if self.open.is_empty() || !pipeline.is_serving() || pipeline.solo_stopped(base, ctx) {
             return;
         }
-        let (confirmed, committed) = (self.reads.confirmed, self.committed);
-        self.reads.open.retain(|_, read| {
+        let (confirmed, committed) = (self.confirmed, pipeline.committed);
+        self.open.retain(|_, read| {
             if read.round > confirmed {
                 return true;
             }
@@ -274,12 +289,33 @@ impl Primary {
         });
     }
 
+    /// The number of reads in flight.
+    pub(crate) fn in_flight(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Since when a member has owed the confirmation of a round.
+    pub(crate) fn owed_since(&self, member: MemberId) -> Option<Instant> {
+        self.missing.contains(&member).then_some(self.since)
+    }
+
+    /// Restarts the members' timeout after this node was paused.
+    pub(crate) fn excuse(&mut self, now: Instant) {
+        self.since = now;
+    }
+
+    /// Drops the reads that `which` selects, and returns the ids of their requests.
+    pub(crate) fn take_where(&mut self, which: impl Fn(u64, SessionId, Instant) -> bool) -> Vec<u64> {
+        let taken = self.open.extract_if(.., |_, read| which(read.id, read.session, read.expires));
+        taken.map(|(_, read)| read.id).collect()
+    }
+
     /// Refuses all reads in flight.
-    pub(crate) fn refuse_reads(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
-        for (_, read) in std::mem::take(&mut self.reads.open) {
+    pub(crate) fn refuse_all(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
+        for read in std::mem::take(&mut self.open).into_values() {
             ctx.refuse(read.id, refusal.clone());
         }
-        self.reads.missing.clear();
-        self.reads.confirmed = self.reads.started;
+        self.missing.clear();
+        self.confirmed = self.started;
     }
 }

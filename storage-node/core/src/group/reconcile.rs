@@ -9,68 +9,49 @@
 //! `settled` does not advance until this is done, so a successor that takes over midway gets the same chunks reported.
 
 use crate::group::base::{Base, Tag};
-use crate::group::primary::{Phase, Primary};
+use crate::group::checks::Checks;
+use crate::group::pipeline::Phase;
+use crate::group::primary::Primary;
+use crate::group::query::{Query, Report};
 use crate::group::repair::Repair;
 use crate::group::stream::StreamOut;
 use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use bytes::Bytes;
-use holdfast_types::{InjectedBug, Instant, MemberId, OpCount, OpNumber};
+use holdfast_types::{InjectedBug, MemberId, OpCount};
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::GroupBody;
 use std::collections::BTreeMap;
 
-/// The query for changed keys, and the reports received so far.
-#[derive(Debug)]
-pub(crate) struct Query {
-    /// The new stream id, which the reports carry. It ends all older streams.
-    pub(crate) stream: u64,
-    pub(crate) reports: BTreeMap<MemberId, Report>,
-    /// The keys that the local disk changed.
-    own: Option<Vec<KeyRange>>,
-    asked_at: Instant,
-    /// When it was first asked.
-    pub(crate) since: Instant,
-}
-
-/// A member's answer.
-#[derive(Debug)]
-pub(crate) struct Report {
-    pub(crate) last: OpNumber,
-    pub(crate) settled: OpNumber,
-    pub(crate) changed: Vec<KeyRange>,
-}
-
 impl Primary {
     /// Starts or restarts reconciliation. Numbered operations keep their numbers and are answered at the end.
-    pub(crate) fn reconcile(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+    pub(crate) fn reconcile(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>) {
         base.forget(|_| true);
-        base.verifications.clear();
-        base.scrub_batch = None;
-        self.look_up_again();
+        checks.clear();
+        self.admission.look_up_again();
         let reason = Refusal::NotServing { reason: "reconciling".into() };
-        self.refuse_reads(ctx, &reason);
-        let promoting = std::mem::take(&mut self.promoting);
+        self.reads.refuse_all(ctx, &reason);
+        let promoting = std::mem::take(&mut self.pipeline.promoting);
         self.forget_members(base, ctx);
         if !ctx.config.bugs.has(InjectedBug::PromotionNotCounted) {
             // The epoch continues, so a requested promotion may still be granted. Reconcile those members too.
-            self.promoting = promoting;
+            self.pipeline.promoting = promoting;
         }
-        self.phase = Phase::Draining;
+        self.pipeline.phase = Phase::Draining;
         self.drained(base, ctx);
     }
 
     /// Sends the query once the disk has no changes in flight.
     pub(crate) fn drained(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Phase::Draining = self.phase else { return };
+        let Phase::Draining = self.pipeline.phase else { return };
         if base.applying > 0 {
             return;
         }
-        let stream = self.next_stream;
-        self.next_stream += 1;
+        let stream = self.pipeline.next_stream;
+        self.pipeline.next_stream += 1;
         let (asked_at, since) = (ctx.now, ctx.now);
-        self.phase = Phase::Querying(Query { stream, reports: BTreeMap::new(), own: None, asked_at, since });
-        for member in self.counted(base, ctx.config.bugs) {
+        self.pipeline.phase = Phase::Querying(Query { stream, reports: BTreeMap::new(), own: None, asked_at, since });
+        for member in self.pipeline.counted(base, ctx.config.bugs) {
             base.send(ctx, member, GroupBody::Query { stream }, Bytes::new());
         }
         let command = LocalCommand::ChangesAbove { group: base.group, number: base.settled };
@@ -79,8 +60,8 @@ impl Primary {
 
     /// Resends the query to members that have not reported.
     pub(crate) fn tick_query(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        let counted = self.counted(base, ctx.config.bugs);
-        let Phase::Querying(query) = &mut self.phase else { return };
+        let counted = self.pipeline.counted(base, ctx.config.bugs);
+        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
         if ctx.now.since(query.asked_at) < ctx.config.limits.resend {
             return;
         }
@@ -92,7 +73,7 @@ impl Primary {
 
     /// Records the keys that the local disk changed.
     pub(crate) fn own_changes(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, result: Result<LocalOutcome, LocalError>) {
-        let Phase::Querying(query) = &mut self.phase else { return };
+        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
         query.own = Some(match result {
             Ok(LocalOutcome::Changes { changed }) => changed,
             // The list is no longer readable: everything may differ.
@@ -103,8 +84,8 @@ impl Primary {
 
     /// A member reports.
     pub(crate) fn report(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, report: Report) {
-        let counted = self.counted(base, ctx.config.bugs).contains(&from);
-        let Phase::Querying(query) = &mut self.phase else { return };
+        let counted = self.pipeline.counted(base, ctx.config.bugs).contains(&from);
+        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
         if query.stream != stream || !counted {
             return;
         }
@@ -114,8 +95,8 @@ impl Primary {
 
     /// Starts the repairs when every member has reported.
     fn reported(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let others: Vec<MemberId> = self.counted(base, ctx.config.bugs);
-        let Phase::Querying(query) = &mut self.phase else { return };
+        let others: Vec<MemberId> = self.pipeline.counted(base, ctx.config.bugs);
+        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
         if !others.iter().all(|member| query.reports.contains_key(member)) {
             return;
         }
@@ -127,16 +108,16 @@ impl Primary {
             base.settled = base.settled.max(report.settled);
             ranges.append(&mut report.changed);
         }
-        if ctx.config.bugs.has(InjectedBug::CountsReused) && self.ops.is_empty() {
-            (counts, self.next_count) = (base.settled.count, OpCount::default());
+        if ctx.config.bugs.has(InjectedBug::CountsReused) && self.pipeline.ops.is_empty() {
+            (counts, self.pipeline.next_count) = (base.settled.count, OpCount::default());
         }
-        self.next_count = self.next_count.max(counts.next());
-        self.committed = OpCount(self.next_count.0 - 1);
-        self.phase = Phase::Repairing;
+        self.pipeline.next_count = self.pipeline.next_count.max(counts.next());
+        self.pipeline.committed = OpCount(self.pipeline.next_count.0 - 1);
+        self.pipeline.phase = Phase::Repairing;
         let ranges = merged(ranges);
         for member in &others {
-            self.streams.insert(*member, StreamOut::new(*member, stream, self.committed, ctx.now));
-            self.repairs.insert(*member, Repair::new(ranges.clone()));
+            self.pipeline.streams.insert(*member, StreamOut::new(*member, stream, self.pipeline.committed, ctx.now));
+            self.repairs.of.insert(*member, Repair::new(ranges.clone()));
         }
         for member in others {
             self.step_repair(base, ctx, member);
@@ -146,24 +127,25 @@ impl Primary {
 
     /// Serves once every member is identical and holds that durably.
     pub(crate) fn repaired(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Phase::Repairing = self.phase else { return };
-        let done = self.repairs.values().all(Repair::is_done) && self.streams.values().all(StreamOut::is_empty);
+        let Phase::Repairing = self.pipeline.phase else { return };
+        let done =
+            self.repairs.of.values().all(Repair::is_done) && self.pipeline.streams.values().all(StreamOut::is_empty);
         if !done {
             return;
         }
-        self.repairs.clear();
-        self.phase = Phase::Serving;
+        self.repairs.of.clear();
+        self.pipeline.phase = Phase::Serving;
         ctx.node_state.counters.reconciliations += 1;
-        self.hold = self.committed;
-        base.settled = base.settled.max(base.number(self.committed));
-        let too_few = self.too_few(base, ctx);
-        for (_, mut op) in std::mem::take(&mut self.ops) {
+        self.pipeline.hold = self.pipeline.committed;
+        base.settled = base.settled.max(base.number(self.pipeline.committed));
+        let too_few = self.pipeline.too_few(base, ctx);
+        for (_, mut op) in std::mem::take(&mut self.pipeline.ops) {
             let failed = op.failed.take().or_else(|| too_few.clone());
             self.finish_op(ctx, op, failed);
         }
         // The mark would use up the count that the injected bug assigns twice.
         if !ctx.config.bugs.has(InjectedBug::CountsReused) {
-            self.mark_era(base, ctx);
+            self.pipeline.mark_era(base, ctx);
         }
         self.advance(base, ctx);
     }

@@ -14,9 +14,9 @@
 //! * Under continuous writes, a slightly slower member would never hold all committed operations. Commits therefore
 //!   wait for it briefly from time to time, which delays them but does not affect safety.
 
-use crate::group::admit::{Waiting, Wanted};
 use crate::group::base::{Base, Tag};
-use crate::group::primary::{PendingOp, Phase, Primary};
+use crate::group::checks::Checks;
+use crate::group::pipeline::{PendingOp, Phase, Pipeline};
 use crate::local::{
     self, Change, ChunkSummary, ChunkSums, Contenders, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin,
 };
@@ -151,25 +151,51 @@ impl Repair {
     }
 }
 
-impl Primary {
-    /// Advances a member's repair as far as possible.
-    pub(crate) fn step_repair(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        self.want_copy(base, ctx, member);
-        self.poll_copies(base, ctx);
-        let Some(repair) = self.repairs.get_mut(&member) else { return };
+/// What became of a copy after a disk command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CopyProgress {
+    /// More reads are in flight, or the copy was abandoned.
+    Waiting,
+    /// It is on the member's stream, and its chunk is released.
+    Streamed,
+    /// This disk could not read the chunk.
+    Unreadable,
+}
+
+/// The repairs of all members.
+#[derive(Debug, Default)]
+pub(crate) struct Repairs {
+    pub(crate) of: BTreeMap<MemberId, Repair>,
+    /// Chunks that are blocked for changes while they are copied, with the number of copies of each.
+    held: BTreeMap<ChunkKey, u32>,
+}
+
+impl Repairs {
+    /// Advances a member's repair as far as possible. Returns whether it is done.
+    pub(crate) fn step(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) -> bool {
+        self.want_copy(pipeline, base, ctx, member);
+        self.poll_copies(pipeline, base, ctx);
+        let Some(repair) = self.of.get_mut(&member) else { return false };
         let at_rest = repair.todo.is_empty() && repair.copying.is_empty() && matches!(repair.step, Step::Idle);
         if let Some(range) = repair.ranges.front().filter(|_| at_rest) {
             repair.step = Step::Listing;
-            let limit = COMPARE_CHUNKS_MAX as u32;
-            let command = LocalCommand::List { group: base.group, range: *range, limit };
+            let command = LocalCommand::List { group: base.group, range: *range, limit: COMPARE_CHUNKS_MAX as u32 };
             base.local(ctx, command, Tag::RepairList(member));
-            return;
         }
-        if repair.is_done() {
-            self.repaired(base, ctx);
-            self.maybe_promote(base, ctx, member);
-            if self.is_serving() && base.view.in_sync.contains(&member) {
-                self.repairs.remove(&member);
+        repair.is_done()
+    }
+
+    /// Resends unanswered comparisons, and flags hung copies.
+    pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+        for (member, repair) in &mut self.of {
+            for copying in repair.copying.values_mut().filter(|copying| ctx.now.since(copying.began) >= HANGS) {
+                ctx.node_state.pace.hangs(&mut copying.permit);
+            }
+            if let Step::Asked { question, asked_at, .. } = &mut repair.step
+                && ctx.now.since(*asked_at) >= ctx.config.limits.resend
+            {
+                *asked_at = ctx.now;
+                base.send(ctx, *member, question.clone(), Bytes::new());
             }
         }
     }
@@ -177,15 +203,16 @@ impl Primary {
     /// Sends a listed batch to the member for comparison.
     pub(crate) fn listed(
         &mut self,
+        pipeline: &mut Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         member: MemberId,
         result: Result<LocalOutcome, LocalError>,
     ) {
-        let (Some(repair), Some(stream)) = (self.repairs.get_mut(&member), self.streams.get(&member)) else { return };
+        let (Some(repair), Some(stream)) = (self.of.get_mut(&member), pipeline.streams.get(&member)) else { return };
         let Some(range) = repair.ranges.front() else { return };
         let Ok(LocalOutcome::Chunks { chunks }) = result else {
-            self.steps_down = true;
+            pipeline.steps_down = true;
             repair.step = Step::Idle;
             return;
         };
@@ -206,42 +233,23 @@ impl Primary {
         repair.step = Step::Asked { question, asked_at: ctx.now, since: ctx.now };
     }
 
-    /// Resends unanswered comparisons, flags hung copies and advances all repairs.
-    pub(crate) fn tick_repairs(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        for (member, repair) in &mut self.repairs {
-            for copying in repair.copying.values_mut().filter(|copying| ctx.now.since(copying.began) >= HANGS) {
-                ctx.node_state.pace.hangs(&mut copying.permit);
-            }
-            if let Step::Asked { question, asked_at, .. } = &mut repair.step
-                && ctx.now.since(*asked_at) >= ctx.config.limits.resend
-            {
-                *asked_at = ctx.now;
-                base.send(ctx, *member, question.clone(), Bytes::new());
-            }
-        }
-        for member in self.repairs.keys().copied().collect::<Vec<_>>() {
-            self.step_repair(base, ctx, member);
-        }
-    }
-
-    /// Handles the result of a member's comparison.
+    /// Handles the result of a member's comparison. Returns whether it was the awaited one.
     pub(crate) fn differences(
         &mut self,
-        base: &mut Base,
-        ctx: &mut Ctx<'_>,
+        pipeline: &Pipeline,
         from: MemberId,
         (stream, id): (u64, u64),
         through: ChunkKey,
         chunks: Vec<Difference>,
-    ) {
-        let known = self.streams.get(&from).is_some_and(|out| out.id == stream);
-        let Some(repair) = self.repairs.get_mut(&from).filter(|_| known) else { return };
+    ) -> bool {
+        let known = pipeline.streams.get(&from).is_some_and(|out| out.id == stream);
+        let Some(repair) = self.of.get_mut(&from).filter(|_| known) else { return false };
         let asked = match &repair.step {
             Step::Asked { question: GroupBody::Compare { id: asked, range, .. }, .. } if *asked == id => *range,
-            Step::Asked { .. } | Step::Idle | Step::Listing => return,
+            Step::Asked { .. } | Step::Idle | Step::Listing => return false,
         };
         if !asked.contains(through) || !chunks.iter().all(|c| asked.contains(c.chunk) && c.chunk <= through) {
-            return; // The reply does not match the request, which is resent later.
+            return false; // The reply does not match the request, which is resent later.
         }
         repair.step = Step::Idle;
         repair.todo.extend(chunks);
@@ -250,40 +258,41 @@ impl Primary {
         {
             repair.ranges.push_front(rest);
         }
-        self.step_repair(base, ctx, from);
+        true
     }
 
     /// Queues for a turn to copy a chunk to the member, if one is left.
-    fn want_copy(&self, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
+    fn want_copy(&self, pipeline: &Pipeline, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let limits = &ctx.config.limits;
-        let (Some(repair), Some(stream)) = (self.repairs.get(&member), self.streams.get(&member)) else { return };
+        let (Some(repair), Some(stream)) = (self.of.get(&member), pipeline.streams.get(&member)) else { return };
         // Copies would push a member that lags behind client writes further back, until it is dropped and restarts.
-        let keeps_up = stream.keeps_up(self.window_bytes, limits);
+        let keeps_up = stream.keeps_up(pipeline.window_bytes, limits);
         if !repair.todo.is_empty() && repair.copying.len() < limits.copies && keeps_up {
-            let urgent = self.is_urgent(base, ctx);
+            let urgent = pipeline.is_urgent(base, ctx);
             ctx.node_state.pace.want(Turn { group: base.group, from: base.me.disk, member, urgent });
         }
     }
 
-    /// Whether clients are blocked until this group's repairs finish.
-    pub(crate) fn is_urgent(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        !self.is_serving() || base.view.in_sync.len() < ctx.map.min_in_sync as usize
-    }
-
-    /// Uses this group's turn to start the next chunk that can be copied now.
-    pub(crate) fn begin_copy(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, turn: Turn) {
-        let changes_go_on = self.is_serving() && self.may_number(base, ctx) && !self.solo_stopped(base, ctx);
-        let Some(repair) = self.repairs.get_mut(&turn.member) else { return };
+    /// Uses this group's turn to start the next chunk that can be copied now. `is_changed` tells whether a queued
+    /// change touches a chunk.
+    pub(crate) fn begin_copy(
+        &mut self,
+        pipeline: &Pipeline,
+        base: &mut Base,
+        checks: &Checks,
+        ctx: &mut Ctx<'_>,
+        turn: Turn,
+        is_changed: impl Fn(ChunkKey) -> bool,
+    ) {
+        let changes_go_on =
+            pipeline.is_serving() && pipeline.may_number(base, ctx) && !pipeline.solo_stopped(base, ctx);
+        let Some(repair) = self.of.get_mut(&turn.member) else { return };
         let can_be_copied = |theirs: &Difference| {
-            let wanted = |waiting: &Waiting| match &waiting.wanted {
-                Wanted::Change(_, span) => span.touches(theirs.chunk),
-                Wanted::Read { .. } => false,
-            };
             // A queued change that can proceed goes first, or copies could starve it.
-            let gives_way = changes_go_on && self.waiting.iter().any(wanted);
+            let gives_way = changes_go_on && is_changed(theirs.chunk);
             !gives_way
-                && !base.verifications.is_open(theirs.chunk)
-                && !base.verifications.failed_lately(theirs.chunk, ctx)
+                && !checks.verifications.is_open(theirs.chunk)
+                && !checks.verifications.failed_lately(theirs.chunk, ctx)
         };
         let Some(at) = repair.todo.iter().position(can_be_copied) else { return };
         let Some(theirs) = repair.todo.remove(at) else { return };
@@ -292,17 +301,17 @@ impl Primary {
         let permit = ctx.node_state.pace.permit(turn, length, &ctx.config.limits);
         *self.held.entry(chunk).or_default() += 1;
         repair.copying.insert(chunk, Copying { theirs, stage: Stage::Held, permit, began: ctx.now });
-        self.poll_copies(base, ctx);
-        self.want_copy(base, ctx, turn.member);
+        self.poll_copies(pipeline, base, ctx);
+        self.want_copy(pipeline, base, ctx, turn.member);
     }
 
     /// Looks up the checksums of held chunks that have no local change in flight.
-    pub(crate) fn poll_copies(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+    pub(crate) fn poll_copies(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
         let group = base.group;
-        for (member, repair) in &mut self.repairs {
+        for (member, repair) in &mut self.of {
             for (chunk, copying) in &mut repair.copying {
                 let under_way = |op: &PendingOp| !op.local_done && op.failed.is_none() && op.span.touches(*chunk);
-                let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && self.ops.values().any(under_way);
+                let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.ops.values().any(under_way);
                 if matches!(copying.stage, Stage::Held) && !busy() {
                     copying.stage = Stage::Summing;
                     let command = LocalCommand::BlockSums { group, chunk: *chunk };
@@ -315,16 +324,17 @@ impl Primary {
     /// Reads the blocks whose local checksums differ from the member's.
     pub(crate) fn summed(
         &mut self,
+        pipeline: &mut Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         (member, chunk): (MemberId, ChunkKey),
         result: Result<LocalOutcome, LocalError>,
-    ) {
-        let Some(copying) = self.repairs.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
-            return;
+    ) -> CopyProgress {
+        let Some(copying) = self.of.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
+            return CopyProgress::Waiting;
         };
         let Ok(LocalOutcome::Sums { found }) = result else {
-            return self.cannot_copy(base, ctx, member, chunk);
+            return CopyProgress::Unreadable;
         };
         let ChunkSums { length, sums, contenders } = found.unwrap_or_default();
         let mut runs = BTreeMap::new();
@@ -336,41 +346,49 @@ impl Primary {
         let bytes: usize = runs.values().map(|(run, _): &Run| *run as usize).sum();
         ctx.node_state.pace.measured(&mut copying.permit, bytes, &ctx.config.limits);
         copying.stage = Stage::Reading { length, runs, contenders };
-        self.copy_ready(base, ctx, member, chunk);
+        self.copy_ready(pipeline, base, ctx, member, chunk)
     }
 
     /// This disk read a run.
     pub(crate) fn copied(
         &mut self,
+        pipeline: &mut Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         (member, chunk, from): (MemberId, ChunkKey, u32),
         result: Result<LocalOutcome, LocalError>,
-    ) {
-        let Some(copying) = self.repairs.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
-            return;
+    ) -> CopyProgress {
+        let Some(copying) = self.of.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
+            return CopyProgress::Waiting;
         };
-        let Stage::Reading { runs, .. } = &mut copying.stage else { return };
-        let Some((want, read)) = runs.get_mut(&from) else { return };
+        let Stage::Reading { runs, .. } = &mut copying.stage else { return CopyProgress::Waiting };
+        let Some((want, read)) = runs.get_mut(&from) else { return CopyProgress::Waiting };
         match result {
             Ok(LocalOutcome::Data { bytes, sums }) if bytes.len() == *want as usize => *read = Some((bytes, sums)),
-            Ok(_) | Err(_) => return self.cannot_copy(base, ctx, member, chunk),
+            Ok(_) | Err(_) => return CopyProgress::Unreadable,
         }
-        self.copy_ready(base, ctx, member, chunk);
+        self.copy_ready(pipeline, base, ctx, member, chunk)
     }
 
     /// Puts a fully read copy on the stream and releases the chunk.
-    fn copy_ready(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId, chunk: ChunkKey) {
-        let (Some(repair), Some(stream)) = (self.repairs.get_mut(&member), self.streams.get_mut(&member)) else {
-            return;
+    fn copy_ready(
+        &mut self,
+        pipeline: &mut Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        member: MemberId,
+        chunk: ChunkKey,
+    ) -> CopyProgress {
+        let (Some(repair), Some(stream)) = (self.of.get_mut(&member), pipeline.streams.get_mut(&member)) else {
+            return CopyProgress::Waiting;
         };
-        let Some(copying) = repair.copying.get(&chunk) else { return };
-        let Stage::Reading { length, runs, contenders } = &copying.stage else { return };
+        let Some(copying) = repair.copying.get(&chunk) else { return CopyProgress::Waiting };
+        let Stage::Reading { length, runs, contenders } = &copying.stage else { return CopyProgress::Waiting };
         if runs.values().any(|(_, read)| read.is_none()) {
-            return;
+            return CopyProgress::Waiting;
         }
         // Order the copy after every operation already on this stream.
-        let number = base.number(OpCount(self.next_count.0 - 1));
+        let number = base.number(OpCount(pipeline.next_count.0 - 1));
         let dropped = ctx.config.bugs.has(InjectedBug::RepairDropped) && base.view.in_sync.contains(&member);
         let mut copies = if dropped { Vec::new() } else { copy_of(chunk, *length, runs, contenders, &copying.theirs) };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
@@ -378,32 +396,17 @@ impl Primary {
             copies.retain(|change| !deletes(change));
         }
         ctx.node_state.counters.deletions_caught_up += u64::from(copies.iter().any(deletes));
-        if matches!(self.phase, Phase::Repairing) {
+        if matches!(pipeline.phase, Phase::Repairing) {
             ctx.node_state.counters.reconciled_copies += copies.len() as u64;
         }
-        let Some(Copying { mut permit, .. }) = repair.copying.remove(&chunk) else { return };
+        let Some(Copying { mut permit, .. }) = repair.copying.remove(&chunk) else { return CopyProgress::Waiting };
         ctx.node_state.pace.leaves(&mut permit, &ctx.config.limits);
         let permit = Arc::new(permit);
         for change in copies {
             stream.push(base, ctx, number, Origin::MEMBERS, &change, Some(&permit));
         }
         self.let_go(chunk);
-        self.pump(base, ctx);
-        self.step_repair(base, ctx, member);
-    }
-
-    /// Starts a verification of an unreadable local chunk and requeues its copy. If no member can supply the blocks,
-    /// this primary must step down, and retries until then.
-    fn cannot_copy(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId, chunk: ChunkKey) {
-        base.check(ctx, chunk);
-        if let Some(repair) = self.repairs.get_mut(&member)
-            && let Some(Copying { theirs, permit, .. }) = repair.copying.remove(&chunk)
-        {
-            repair.todo.push_back(theirs);
-            ctx.node_state.pace.give_back(permit, &ctx.config.limits);
-            self.let_go(chunk);
-        }
-        self.pump(base, ctx);
+        CopyProgress::Streamed
     }
 
     fn let_go(&mut self, chunk: ChunkKey) {
@@ -415,33 +418,36 @@ impl Primary {
         }
     }
 
-    /// The expected value of `held`: one hold for each copy in progress.
-    pub(crate) fn holds(&self) -> BTreeMap<ChunkKey, u32> {
-        let mut holds = BTreeMap::new();
-        for chunk in self.repairs.values().flat_map(|repair| repair.copying.keys()) {
-            *holds.entry(*chunk).or_default() += 1;
+    /// Requeues the copy of a chunk that this disk could not read, and releases the chunk.
+    pub(crate) fn requeue(&mut self, ctx: &mut Ctx<'_>, member: MemberId, chunk: ChunkKey) {
+        if let Some(repair) = self.of.get_mut(&member)
+            && let Some(Copying { theirs, permit, .. }) = repair.copying.remove(&chunk)
+        {
+            repair.todo.push_back(theirs);
+            ctx.node_state.pace.give_back(permit, &ctx.config.limits);
+            self.let_go(chunk);
         }
-        holds
     }
 
-    /// Ends a member's repair and stream, and releases the chunks held for it.
-    pub(crate) fn drop_member(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        assert!(!base.view.in_sync.contains(&member), "a member in sync is never dropped by the primary");
-        assert!(!self.promoting.contains_key(&member), "a member whose promotion was asked for counts");
-        if let Some(stream) = self.streams.remove(&member) {
-            stream.give_up(ctx);
+    /// Abandons a member's repair, and releases the chunks held for it. Returns whether it had one.
+    pub(crate) fn abandon(&mut self, member: MemberId) -> bool {
+        let Some(repair) = self.of.remove(&member) else { return false };
+        repair.copying.keys().for_each(|chunk| self.let_go(*chunk));
+        true
+    }
+
+    /// Whether a chunk in the range is being copied, and so must not be changed.
+    pub(crate) fn holds_any(&self, keys: KeyRange) -> bool {
+        self.held.range(keys.first..=keys.last).next().is_some()
+    }
+
+    /// Invariant: there is one hold for each copy in progress.
+    pub(crate) fn holds_are_counted(&self) -> bool {
+        let mut holds = BTreeMap::new();
+        for chunk in self.of.values().flat_map(|repair| repair.copying.keys()) {
+            *holds.entry(*chunk).or_default() += 1;
         }
-        self.here.remove(&member);
-        if let Some(repair) = self.repairs.remove(&member) {
-            ctx.node_state.counters.resyncs_interrupted += 1;
-            for chunk in repair.copying.keys() {
-                self.let_go(*chunk);
-            }
-        }
-        if self.repairs.is_empty() {
-            ctx.node_state.resyncs.remove(&base.group);
-        }
-        self.pump(base, ctx);
+        holds == self.held
     }
 }
 

@@ -13,11 +13,11 @@
 //!   primary steps down, and the next primary repairs it.
 //! * A run ends with its era. The group is still due, so the next primary starts over.
 
-use crate::group::base::{Base, Tag};
-use crate::group::primary::Primary;
-use crate::group::repair::Repair;
-use crate::group::verification::Verified;
-use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome};
+use crate::group::base::Base;
+use crate::group::checks::Checks;
+use crate::group::pipeline::Pipeline;
+use crate::group::repair::{Repair, Repairs};
+use crate::local::KeyRange;
 use crate::node_state::Ctx;
 use crate::{Effect, Scrubbed};
 use bytes::Bytes;
@@ -33,23 +33,12 @@ const LOOKS_MAX: u32 = 20;
 /// A run without progress for this long yields to other groups. About 100 times what reading 64 MiB takes.
 const SILENT_MAX: Duration = Duration::from_secs(600);
 
-/// The batch of chunks that this member is reading for a scrub.
-#[derive(Debug)]
-pub(crate) struct ScrubBatch {
-    id: u64,
-    through: ChunkKey,
-    listed: bool,
-    todo: VecDeque<ChunkKey>,
-    current: Option<ChunkKey>,
-    done: Vec<CheckedChunk>,
-}
-
 /// A chunk's length, digest and hash, on which all members should agree. `None` if it is absent.
 type Facts = Option<(u32, u32, [u8; 32])>;
 
 /// The primary's state of a running scrub.
 #[derive(Debug, Default)]
-pub(crate) struct Run {
+struct Run {
     /// Keys not looked at yet.
     rest: Option<KeyRange>,
     question: Option<Question>,
@@ -59,7 +48,7 @@ pub(crate) struct Run {
     /// When the run began or last got a reply.
     learned: Instant,
     next_id: u64,
-    pub(crate) result: ScrubResult,
+    result: ScrubResult,
 }
 
 #[derive(Debug)]
@@ -80,83 +69,32 @@ struct Suspect {
     copied: bool,
 }
 
-impl Base {
-    /// Starts a batch with the first chunks of a range. A repeated `id` leaves the running batch alone.
-    pub(crate) fn verify(&mut self, ctx: &mut Ctx<'_>, id: u64, range: KeyRange) {
-        if self.scrub_batch.as_ref().is_some_and(|scrub_batch| scrub_batch.id == id) {
-            return;
-        }
-        self.forget(|tag| tag == Tag::ScrubBatchList);
-        let (todo, done) = (VecDeque::new(), Vec::new());
-        self.scrub_batch = Some(ScrubBatch { id, through: range.last, listed: false, todo, current: None, done });
-        let command = LocalCommand::List { group: self.group, range, limit: CHECK_CHUNKS_MAX as u32 };
-        self.local(ctx, command, Tag::ScrubBatchList);
-    }
-
-    /// Queues the listed chunks.
-    pub(crate) fn on_batch_listed(&mut self, result: Result<LocalOutcome, LocalError>) {
-        let Some(scrub_batch) = &mut self.scrub_batch else { return };
-        let Ok(LocalOutcome::Chunks { chunks }) = result else {
-            self.scrub_batch = None;
-            return;
-        };
-        if let Some(last) = chunks.last().filter(|_| chunks.len() >= CHECK_CHUNKS_MAX) {
-            scrub_batch.through = last.chunk;
-        }
-        scrub_batch.todo = chunks.iter().map(|chunk| chunk.chunk).collect();
-        scrub_batch.listed = true;
-    }
-
-    /// Adds a finished verification to the batch.
-    pub(crate) fn on_chunk_verified(&mut self, verified: &Verified) {
-        let Some(scrub_batch) =
-            self.scrub_batch.as_mut().filter(|scrub_batch| scrub_batch.current == Some(verified.chunk))
-        else {
-            return;
-        };
-        scrub_batch.current = None;
-        let Verified { chunk, bad, bytes, .. } = *verified;
-        let left = verified.left.len() as u32;
-        if let Some(found) = &verified.found {
-            let (length, digest, hash) = (found.length, found.digest, found.hash);
-            scrub_batch.done.push(CheckedChunk { chunk, length, digest, hash, bad, left, bytes });
-        }
-    }
-
-    /// Starts the next chunk if the rate limit allows. Returns the results once the batch is complete.
-    pub(crate) fn step_scrub_batch(&mut self, ctx: &mut Ctx<'_>) -> Option<(u64, ChunkKey, Vec<CheckedChunk>)> {
-        let scrub_batch = self.scrub_batch.as_mut()?;
-        if !scrub_batch.listed || scrub_batch.current.is_some() {
-            return None;
-        }
-        if scrub_batch.todo.is_empty() {
-            return self.scrub_batch.take().map(|scrub_batch| (scrub_batch.id, scrub_batch.through, scrub_batch.done));
-        }
-        if ctx.node_state.scrubs.may_read(self.me.disk) {
-            scrub_batch.current = scrub_batch.todo.pop_front();
-            if let Some(chunk) = scrub_batch.current {
-                self.check(ctx, chunk);
-            }
-        }
-        None
-    }
-
-    /// Records the result of a finished scrub.
-    pub(crate) fn scrubbed(&self, ctx: &mut Ctx<'_>, result: ScrubResult) {
-        ctx.node_state.scrubs.ended(self.group, result, ctx.config.limits.scrub_every, ctx.now);
-        let (disk, group, age) = (self.me.disk, self.group, Duration::ZERO);
-        ctx.effects.push(Effect::ScrubNoted(Scrubbed { disk, group, age, result: Some(result) }));
-    }
+/// The primary's part in scrubbing.
+#[derive(Debug, Default)]
+pub(crate) struct Scrub {
+    run: Option<Run>,
 }
 
-impl Primary {
-    pub(crate) fn begin_scrub(&mut self, now: Instant) {
+impl Scrub {
+    /// The result so far of the running scrub.
+    pub(crate) fn result(&self) -> Option<ScrubResult> {
+        self.run.as_ref().map(|run| run.result)
+    }
+
+    pub(crate) fn begin(&mut self, now: Instant) {
         self.run = Some(Run { rest: Some(KeyRange::ALL), next_id: 1, learned: now, ..Run::default() });
     }
 
     /// Sends the next check, resends an unanswered one, or ends the run.
-    pub(crate) fn tick_scrub(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let serving = self.is_serving();
+    pub(crate) fn tick(
+        &mut self,
+        pipeline: &Pipeline,
+        repairs: &Repairs,
+        base: &mut Base,
+        checks: &mut Checks,
+        ctx: &mut Ctx<'_>,
+    ) {
+        let serving = pipeline.is_serving();
         let Some(run) = &mut self.run else { return };
         if ctx.now.since(run.learned) >= SILENT_MAX {
             self.run = None;
@@ -169,15 +107,17 @@ impl Primary {
             if ctx.now.since(question.asked_at) >= ctx.config.limits.ask_again {
                 question.asked_at = ctx.now;
                 let (id, range, missing) = (question.id, question.range, question.missing.clone());
-                ask_all(base, ctx, &missing, (id, range));
+                ask_all(base, checks, ctx, &missing, (id, range));
             }
             return;
         }
-        if ctx.now < run.not_before || !self.repairs.is_empty() || self.streams.values().any(|stream| stream.copies > 0)
+        if ctx.now < run.not_before
+            || !repairs.of.is_empty()
+            || pipeline.streams.values().any(|stream| stream.copies > 0)
         {
             return;
         }
-        let open = |suspect: &Suspect| self.ops.values().any(|op| op.span.touches(suspect.chunk));
+        let open = |suspect: &Suspect| pipeline.ops.values().any(|op| op.span.touches(suspect.chunk));
         if run.suspects.front().is_some_and(open) {
             // Operations numbered before the check must be on every member when it is sent.
             run.postpone(ctx.now);
@@ -186,86 +126,104 @@ impl Primary {
         let range = match (run.suspects.front(), run.rest) {
             (Some(suspect), _) => KeyRange::chunk(suspect.chunk),
             (None, Some(rest)) => rest,
-            (None, None) => return self.end_scrub(base, ctx),
+            (None, None) => return self.end(base, ctx),
         };
         let id = run.next_id;
         run.next_id += 1;
         let missing: BTreeSet<MemberId> = base.view.in_sync.iter().copied().collect();
-        ask_all(base, ctx, &missing, (id, range));
+        ask_all(base, checks, ctx, &missing, (id, range));
         let answers = BTreeMap::new();
         run.question = Some(Question { id, range, asked_at: ctx.now, missing, answers });
     }
 
-    fn end_scrub(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+    fn end(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let Some(run) = self.run.take() else { return };
-        base.scrubbed(ctx, run.result);
-        for member in Self::others(base).collect::<Vec<_>>() {
+        scrubbed(base, ctx, run.result);
+        for member in Pipeline::others(base).collect::<Vec<_>>() {
             base.send(ctx, member, GroupBody::Scrubbed(run.result), Bytes::new());
         }
     }
 
-    /// Handles the check results of a member, which may be the primary itself.
+    /// Handles the check results of a member, which may be the primary itself. Once the check is complete, returns the
+    /// repairs that it calls for.
     pub(crate) fn member_checked(
         &mut self,
-        base: &mut Base,
+        pipeline: &mut Pipeline,
+        base: &Base,
         ctx: &mut Ctx<'_>,
         from: MemberId,
         (id, through): (u64, ChunkKey),
         chunks: Vec<CheckedChunk>,
-    ) {
-        let Some(run) = &mut self.run else { return };
-        let Some(question) = run.question.as_mut().filter(|question| question.id == id) else { return };
+    ) -> Option<Vec<(MemberId, Repair)>> {
+        let run = self.run.as_mut()?;
+        let question = run.question.as_mut().filter(|question| question.id == id)?;
         let sound = question.range.contains(through)
             && chunks.len() <= CHECK_CHUNKS_MAX
             && chunks.iter().all(|c| question.range.contains(c.chunk) && c.chunk <= through);
         if !sound || !question.missing.remove(&from) {
-            return;
+            return None;
         }
         question.answers.insert(from, (through, chunks));
         run.learned = ctx.now;
         if !question.missing.is_empty() {
-            return;
+            return None;
         }
-        let Some(Question { range, answers, .. }) = run.question.take() else { return };
+        let Question { range, answers, .. } = run.question.take()?;
         if run.suspects.is_empty() {
             run.first_look(range, &answers, ctx.now);
         } else if let Some(standing) = run.look_again(&answers, ctx.now) {
-            self.settle(base, ctx, standing);
+            return Some(self.settle(pipeline, base, ctx, standing));
         }
-        self.tick_scrub(base, ctx);
+        Some(Vec::new())
     }
 
     /// Resolves a stable difference: copies the primary's chunk to the other members, or steps down.
-    fn settle(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, (chunk, seen): (ChunkKey, BTreeMap<MemberId, Facts>)) {
+    fn settle(
+        &mut self,
+        pipeline: &mut Pipeline,
+        base: &Base,
+        ctx: &mut Ctx<'_>,
+        (chunk, seen): (ChunkKey, BTreeMap<MemberId, Facts>),
+    ) -> Vec<(MemberId, Repair)> {
         let mine = seen.get(&base.me).copied().flatten();
         let with_me = seen.values().filter(|facts| **facts == mine).count();
         let most = seen.values().map(|facts| seen.values().filter(|other| *other == facts).count()).max();
         if most.is_some_and(|most| most > with_me) || mine.is_none() {
             // The local copy is most likely the wrong one. Report the finding and let the next primary check again.
-            self.steps_down = true;
-            return self.end_scrub(base, ctx);
+            pipeline.steps_down = true;
+            self.end(base, ctx);
+            return Vec::new();
         }
-        let me = base.me;
-        for (member, facts) in seen.iter().filter(|(member, facts)| **member != me && **facts != mine) {
-            let sums_differ = facts.map(|facts| (facts.0, facts.1)) != mine.map(|mine| (mine.0, mine.1));
-            let repair = if sums_differ {
-                Repair::new(vec![KeyRange::chunk(chunk)])
-            } else {
+        let repair = |facts: &Facts| {
+            if facts.map(|facts| (facts.0, facts.1)) == mine.map(|mine| (mine.0, mine.1)) {
                 Repair::whole(chunk, mine.map_or(0, |mine| mine.0))
-            };
-            if self.streams.contains_key(member) && !self.repairs.contains_key(member) {
-                self.repairs.insert(*member, repair);
-                self.step_repair(base, ctx, *member);
+            } else {
+                Repair::new(vec![KeyRange::chunk(chunk)])
             }
-        }
+        };
+        let differing = seen.iter().filter(|(member, facts)| **member != base.me && **facts != mine);
+        differing.map(|(member, facts)| (*member, repair(facts))).collect()
     }
 }
 
+/// Records the result of a finished scrub.
+pub(crate) fn scrubbed(base: &Base, ctx: &mut Ctx<'_>, result: ScrubResult) {
+    ctx.node_state.scrubs.ended(base.group, result, ctx.config.limits.scrub_every, ctx.now);
+    let (disk, group, age) = (base.me.disk, base.group, Duration::ZERO);
+    ctx.effects.push(Effect::ScrubNoted(Scrubbed { disk, group, age, result: Some(result) }));
+}
+
 /// Sends a check to each member, or runs it locally for this one.
-fn ask_all(base: &mut Base, ctx: &mut Ctx<'_>, members: &BTreeSet<MemberId>, (id, range): (u64, KeyRange)) {
+fn ask_all(
+    base: &mut Base,
+    checks: &mut Checks,
+    ctx: &mut Ctx<'_>,
+    members: &BTreeSet<MemberId>,
+    (id, range): (u64, KeyRange),
+) {
     for member in members {
         if *member == base.me {
-            base.verify(ctx, id, range);
+            checks.verify(base, ctx, id, range);
         } else {
             base.send(ctx, *member, GroupBody::Check { id, range }, Bytes::new());
         }

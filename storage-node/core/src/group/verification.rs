@@ -103,40 +103,39 @@ impl Verifications {
         self.open.clear();
         self.failed.clear();
     }
-}
 
-impl Base {
     /// Starts to verify a chunk, unless that is in progress.
-    pub(crate) fn check(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
-        if self.verifications.is_open(chunk) {
+    pub(crate) fn check(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
+        if self.is_open(chunk) {
             return;
         }
-        let others = |members: &[MemberId]| members.iter().copied().filter(|member| *member != self.me).collect();
+        let others = |members: &[MemberId]| members.iter().copied().filter(|member| *member != base.me).collect();
         let (mut sources, in_sync): (Vec<MemberId>, Vec<MemberId>) =
-            (others(&self.view.syncing), others(&self.view.in_sync));
+            (others(&base.view.syncing), others(&base.view.in_sync));
         sources.extend(in_sync);
         let (stage, wanted, found) = (Stage::Reading, Vec::new(), None);
         let verification = Verification { stage, looks: 0, bad: 0, wanted, sources, silent: false, found, bytes: 0 };
-        self.verifications.open.insert(chunk, verification);
-        self.look(ctx, chunk);
+        self.open.insert(chunk, verification);
+        self.look(base, ctx, chunk);
     }
 
-    fn look(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
-        let Some(verification) = self.verifications.open.get_mut(&chunk) else { return };
+    fn look(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
+        let Some(verification) = self.open.get_mut(&chunk) else { return };
         verification.stage = Stage::Reading;
         verification.looks += 1;
-        self.local(ctx, LocalCommand::Check { group: self.group, chunk }, Tag::Check(chunk));
+        base.local(ctx, LocalCommand::Check { group: base.group, chunk }, Tag::Check(chunk));
     }
 
     /// Handles the result of verifying a chunk.
     pub(crate) fn checked(
         &mut self,
+        base: &mut Base,
         ctx: &mut Ctx<'_>,
         chunk: ChunkKey,
         result: Result<LocalOutcome, LocalError>,
     ) -> Option<Verified> {
-        let disk = self.me.disk;
-        let verification = self.verifications.open.get_mut(&chunk)?;
+        let disk = base.me.disk;
+        let verification = self.open.get_mut(&chunk)?;
         let found = match result {
             Ok(LocalOutcome::Checked { found }) => found,
             Ok(other) => unreachable!("a check ended in {other:?}"),
@@ -154,39 +153,40 @@ impl Base {
         if verification.wanted.is_empty() || verification.looks >= LOOKS_MAX {
             return self.verified(ctx, chunk);
         }
-        self.ask_next(ctx, chunk)
+        self.ask_next(base, ctx, chunk)
     }
 
     /// Asks the next member for blocks, or ends the verification if none is left.
-    fn ask_next(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Verified> {
-        let verification = self.verifications.open.get_mut(&chunk)?;
+    fn ask_next(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Verified> {
+        let verification = self.open.get_mut(&chunk)?;
         match verification.sources.pop() {
             Some(source) => {
-                self.ask(ctx, chunk, source);
+                self.ask(base, ctx, chunk, source);
                 None
             }
             None => self.verified(ctx, chunk),
         }
     }
 
-    fn ask(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey, source: MemberId) {
-        let id = self.verifications.next_id();
-        let Some(verification) = self.verifications.open.get_mut(&chunk) else { return };
+    fn ask(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey, source: MemberId) {
+        let id = self.next_id();
+        let Some(verification) = self.open.get_mut(&chunk) else { return };
         verification.stage = Stage::Asking { source, id, asked_at: ctx.now, since: ctx.now };
         let body = verification.question(chunk, id);
-        self.send(ctx, source, body, Bytes::new());
+        base.send(ctx, source, body, Bytes::new());
     }
 
     /// Handles blocks fetched from a member.
     pub(crate) fn fetched(
         &mut self,
+        base: &mut Base,
         ctx: &mut Ctx<'_>,
         from: MemberId,
         (id, chunk): (u64, ChunkKey),
         blocks: &[u32],
         mut payload: Bytes,
     ) -> Option<Verified> {
-        let verification = self.verifications.open.get_mut(&chunk)?;
+        let verification = self.open.get_mut(&chunk)?;
         let Stage::Asking { source, id: asked, .. } = verification.stage else { return None };
         if (source, asked) != (from, id) || payload.len() != blocks.len() * BLOCK_BYTES as usize {
             return None;
@@ -201,51 +201,51 @@ impl Base {
             }
         }
         if good.is_empty() {
-            return self.ask_next(ctx, chunk);
+            return self.ask_next(base, ctx, chunk);
         }
         verification.stage = Stage::Placing { source };
         if ctx.config.bugs.has(InjectedBug::RepairDropped) {
             verification.wanted.clear();
             return self.verified(ctx, chunk);
         }
-        let (group, number, settled) = (self.group, self.last, self.settled);
+        let (group, number, settled) = (base.group, base.last, base.settled);
         let change = Change::RepairBlocks { chunk, blocks: good };
         let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
-        self.apply(ctx, op, Tag::RepairBlocks(chunk));
+        base.apply(ctx, op, Tag::RepairBlocks(chunk));
         None
     }
 
     /// Continues after the disk has written repaired blocks.
-    pub(crate) fn placed(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
-        let Some(verification) = self.verifications.open.get(&chunk) else { return };
+    pub(crate) fn placed(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
+        let Some(verification) = self.open.get(&chunk) else { return };
         let Stage::Placing { source } = verification.stage else { return };
         if verification.wanted.is_empty() {
-            self.look(ctx, chunk);
+            self.look(base, ctx, chunk);
         } else {
             // This member had some of the blocks, so it may have the rest.
-            self.ask(ctx, chunk, source);
+            self.ask(base, ctx, chunk, source);
         }
     }
 
     fn verified(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Verified> {
-        let Verification { bad, wanted, silent: unsure, found, bytes, .. } = self.verifications.open.remove(&chunk)?;
+        let Verification { bad, wanted, silent: unsure, found, bytes, .. } = self.open.remove(&chunk)?;
         let left: Vec<u32> = wanted.iter().map(|(block, _)| *block).collect();
         if !left.is_empty() {
-            self.verifications.failed.insert(chunk, ctx.now);
+            self.failed.insert(chunk, ctx.now);
         } else {
-            self.verifications.failed.remove(&chunk);
+            self.failed.remove(&chunk);
         }
         Some(Verified { chunk, bad: bad.max(left.len() as u32), left, unsure, bytes, found })
     }
 
     /// Resends fetches, and moves on to the next member after a timeout.
-    pub(crate) fn tick_verifications(&mut self, ctx: &mut Ctx<'_>) -> Vec<Verified> {
+    pub(crate) fn tick(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> Vec<Verified> {
         let limits = &ctx.config.limits;
         let (resend, patience) = (limits.resend, limits.ask_again);
-        self.verifications.failed.retain(|_, at| ctx.now.since(*at) < patience);
+        self.failed.retain(|_, at| ctx.now.since(*at) < patience);
         let mut given_up = Vec::new();
         let mut again = Vec::new();
-        for (chunk, verification) in &mut self.verifications.open {
+        for (chunk, verification) in &mut self.open {
             let Stage::Asking { source, id, asked_at, since } = &mut verification.stage else { continue };
             if ctx.now.since(*since) >= patience {
                 verification.silent = true;
@@ -256,34 +256,34 @@ impl Base {
             }
         }
         for (source, id, chunk) in again {
-            let Some(verification) = self.verifications.open.get(&chunk) else { continue };
+            let Some(verification) = self.open.get(&chunk) else { continue };
             let body = verification.question(chunk, id);
-            self.send(ctx, source, body, Bytes::new());
+            base.send(ctx, source, body, Bytes::new());
         }
-        given_up.into_iter().filter_map(|chunk| self.ask_next(ctx, chunk)).collect()
+        given_up.into_iter().filter_map(|chunk| self.ask_next(base, ctx, chunk)).collect()
     }
+}
 
-    /// Reads blocks for a member whose own are damaged.
-    pub(crate) fn fetch(&mut self, ctx: &mut Ctx<'_>, from: MemberId, id: u64, chunk: ChunkKey, blocks: Vec<u32>) {
-        if blocks.len() <= FETCH_BLOCKS_MAX && !self.has(Tag::Fetch(from, id, chunk)) {
-            let command = LocalCommand::Blocks { group: self.group, chunk, blocks };
-            self.local(ctx, command, Tag::Fetch(from, id, chunk));
-        }
+/// Reads blocks for a member whose own are damaged.
+pub(crate) fn fetch(base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, id: u64, chunk: ChunkKey, blocks: Vec<u32>) {
+    if blocks.len() <= FETCH_BLOCKS_MAX && !base.has(Tag::Fetch(from, id, chunk)) {
+        let command = LocalCommand::Blocks { group: base.group, chunk, blocks };
+        base.local(ctx, command, Tag::Fetch(from, id, chunk));
     }
+}
 
-    /// Sends the blocks that were read for a fetch.
-    pub(crate) fn answer_fetch(
-        &self,
-        ctx: &mut Ctx<'_>,
-        (to, id, chunk): (MemberId, u64, ChunkKey),
-        result: Result<LocalOutcome, LocalError>,
-    ) {
-        let Ok(LocalOutcome::Blocks { blocks: found }) = result else { return };
-        let mut payload = BytesMut::with_capacity(found.len() * BLOCK_BYTES as usize);
-        found.iter().for_each(|(_, bytes)| payload.extend_from_slice(bytes));
-        let blocks = found.into_iter().map(|(block, _)| block).collect();
-        self.send(ctx, to, GroupBody::Fetched { id, chunk, blocks }, payload.freeze());
-    }
+/// Sends the blocks that were read for a fetch.
+pub(crate) fn answer_fetch(
+    base: &Base,
+    ctx: &mut Ctx<'_>,
+    (to, id, chunk): (MemberId, u64, ChunkKey),
+    result: Result<LocalOutcome, LocalError>,
+) {
+    let Ok(LocalOutcome::Blocks { blocks: found }) = result else { return };
+    let mut payload = BytesMut::with_capacity(found.len() * BLOCK_BYTES as usize);
+    found.iter().for_each(|(_, bytes)| payload.extend_from_slice(bytes));
+    let blocks = found.into_iter().map(|(block, _)| block).collect();
+    base.send(ctx, to, GroupBody::Fetched { id, chunk, blocks }, payload.freeze());
 }
 
 impl Verification {

@@ -1,7 +1,9 @@
 //! The primary's timers: resends, evictions, resyncs and promotion requests.
 
 use crate::group::base::Base;
-use crate::group::primary::{Phase, Primary};
+use crate::group::checks::Checks;
+use crate::group::pipeline::{Phase, Pipeline};
+use crate::group::primary::Primary;
 use crate::group::repair::Repair;
 use crate::group::stream::StreamOut;
 use crate::local::KeyRange;
@@ -14,74 +16,76 @@ use holdfast_wire::metadata::Request;
 impl Primary {
     /// Handles a tick, and returns whether the group needs the next one. `slept` means that this node was paused, so
     /// silence is not held against other members.
-    pub(crate) fn tick(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, slept: bool) -> bool {
+    pub(crate) fn tick(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, slept: bool) -> bool {
         if slept {
             self.excuse(ctx.now);
         }
         self.expire(base, ctx);
         self.tick_query(base, ctx);
-        for stream in self.streams.values_mut() {
+        for stream in self.pipeline.streams.values_mut() {
             stream.tick(base, ctx);
         }
         self.tick_repairs(base, ctx);
-        if !self.repairs.is_empty() {
+        if !self.repairs.of.is_empty() {
             // The wait for a syncing member may have expired.
             self.advance(base, ctx);
         }
-        self.tick_adoption(base, ctx);
-        self.tick_rounds(base, ctx);
-        self.tick_scrub(base, ctx);
+        self.adoptions.tick(&mut self.pipeline, base, ctx);
+        self.reads.tick(&self.pipeline, base, ctx);
+        self.scrub.tick(&self.pipeline, &self.repairs, base, checks, ctx);
         self.pump(base, ctx);
         self.resyncs(base, ctx);
-        for member in self.promoting.keys().copied().collect::<Vec<_>>() {
+        for member in self.pipeline.promoting.keys().copied().collect::<Vec<_>>() {
             self.ask_promotion(base, ctx, member);
         }
-        self.lose_patience(base, ctx);
+        self.lose_patience(base, checks, ctx);
         !self.at_rest(base)
     }
 
     /// Whether nothing is pending and every member knows the settled number.
     fn at_rest(&self, base: &Base) -> bool {
-        self.is_serving()
-            && self.ops.is_empty()
-            && self.waiting.is_empty()
-            && self.waiting_reads.is_empty()
-            && self.reads.open.is_empty()
-            && self.repairs.is_empty()
-            && self.run.is_none()
-            && self.promoting.is_empty()
+        self.pipeline.is_serving()
+            && self.pipeline.ops.is_empty()
+            && self.admission.is_empty()
+            && self.reads.in_flight() == 0
+            && self.repairs.of.is_empty()
+            && self.scrub.result().is_none()
+            && self.pipeline.promoting.is_empty()
             && base.view.syncing.is_empty()
-            && !self.steps_down
-            && self.streams.values().all(|stream| stream.at_rest(base.settled))
+            && !self.pipeline.steps_down
+            && self.pipeline.streams.values().all(|stream| stream.at_rest(base.settled))
     }
 
     fn excuse(&mut self, now: Instant) {
-        for stream in self.streams.values_mut() {
+        for stream in self.pipeline.streams.values_mut() {
             stream.quiet_since = now;
         }
-        for repair in self.repairs.values_mut() {
+        for repair in self.repairs.of.values_mut() {
             repair.excuse(now);
         }
-        if let Phase::Querying(query) = &mut self.phase {
+        if let Phase::Querying(query) = &mut self.pipeline.phase {
             query.since = now;
         }
-        self.reads.since = now;
+        self.reads.excuse(now);
     }
 
     /// Starts resyncs of members that have announced themselves, and drops those that fell behind.
     fn resyncs(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if !self.is_serving() || self.is_unmarked() {
+        if !self.pipeline.is_serving() || self.pipeline.is_unmarked() {
             return;
         }
         let limits = &ctx.config.limits;
         let (bytes_max, patience, resyncs_max) = (limits.syncing_bytes, limits.member_patience, limits.resyncs);
         for member in base.view.syncing.clone() {
-            if self.promoting.contains_key(&member) {
+            if self.pipeline.promoting.contains_key(&member) {
                 continue;
             }
-            if self.streams.contains_key(&member) {
-                let behind =
-                    self.streams.get(&member).is_some_and(|s| s.operation_bytes > bytes_max || s.stuck.is_some());
+            if self.pipeline.streams.contains_key(&member) {
+                let behind = self
+                    .pipeline
+                    .streams
+                    .get(&member)
+                    .is_some_and(|s| s.operation_bytes > bytes_max || s.stuck.is_some());
                 let silent = self.silent_since(member).is_some_and(|since| ctx.now.since(since) >= patience);
                 if behind || silent {
                     self.drop_member(base, ctx, member);
@@ -90,7 +94,7 @@ impl Primary {
                 }
             } else if self.here.contains(&member) {
                 // An urgent resync competes for a slot only with other urgent ones to the same node.
-                let slot = self.is_urgent(base, ctx).then_some(member.node);
+                let slot = self.pipeline.is_urgent(base, ctx).then_some(member.node);
                 let resyncs = &mut ctx.node_state.resyncs;
                 let taken = resyncs.values().filter(|other| **other == slot).count();
                 if resyncs.contains_key(&base.group) || taken < resyncs_max {
@@ -114,50 +118,58 @@ impl Primary {
 
     /// Opens a stream to a syncing member at the first uncommitted operation, and starts to compare all chunks.
     fn join(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        let id = self.next_stream;
-        self.next_stream += 1;
-        let mut stream = StreamOut::new(member, id, self.committed, ctx.now);
-        for op in self.ops.values() {
+        let id = self.pipeline.next_stream;
+        self.pipeline.next_stream += 1;
+        let mut stream = StreamOut::new(member, id, self.pipeline.committed, ctx.now);
+        for op in self.pipeline.ops.values() {
             stream.push(base, ctx, op.number, op.origin, &op.change, None);
         }
-        self.streams.insert(member, stream);
+        self.pipeline.streams.insert(member, stream);
         let same_disk = |known: &MemberId| (known.node, known.disk) == (member.node, member.disk);
         let trusted =
             ctx.config.bugs.has(InjectedBug::OtherIncarnationAccepted) && self.known_before.iter().any(same_disk);
-        self.repairs.insert(member, Repair::new(if trusted { Vec::new() } else { vec![KeyRange::ALL] }));
+        self.repairs.of.insert(member, Repair::new(if trusted { Vec::new() } else { vec![KeyRange::ALL] }));
         self.step_repair(base, ctx, member);
     }
 
     /// Requests a syncing member's promotion once it durably holds all committed operations. From then on, commits wait
     /// for that member too.
     pub(crate) fn maybe_promote(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        if !self.is_serving() || !base.view.syncing.contains(&member) || self.promoting.contains_key(&member) {
+        if !self.pipeline.is_serving()
+            || !base.view.syncing.contains(&member)
+            || self.pipeline.promoting.contains_key(&member)
+        {
             return;
         }
-        if self.repairs.get(&member).is_some_and(|repair| repair.is_done() && repair.end_mark.is_none()) {
+        if self.repairs.of.get(&member).is_some_and(|repair| repair.is_done() && repair.end_mark.is_none()) {
             // Every in-sync member will hold this mark. An older copy of the member's disk lacks it, and can therefore
             // be detected.
-            let mark = self.mark(base, ctx);
-            self.repairs.entry(member).and_modify(|repair| repair.end_mark = Some(mark));
+            let mark = self.pipeline.mark(base, ctx);
+            self.repairs.of.entry(member).and_modify(|repair| repair.end_mark = Some(mark));
         }
-        let (Some(stream), Some(repair)) = (self.streams.get(&member), self.repairs.get_mut(&member)) else { return };
+        let (Some(stream), Some(repair)) = (self.pipeline.streams.get(&member), self.repairs.of.get_mut(&member))
+        else {
+            return;
+        };
         let no_copies = stream.copies == 0 && stream.stuck.is_none();
-        let marked = repair.end_mark.is_some_and(|mark| mark <= self.committed);
-        let holds_all = no_copies && marked && stream.acked_count >= self.committed;
+        let marked = repair.end_mark.is_some_and(|mark| mark <= self.pipeline.committed);
+        let holds_all = no_copies && marked && stream.acked_count >= self.pipeline.committed;
         if (repair.is_done() && holds_all) || ctx.config.bugs.has(InjectedBug::PromotedEarly) {
             repair.be_counted();
             ctx.node_state.counters.promotions += 1;
             ctx.node_state.resync_progress.caught_up(member.node);
-            self.promoting.insert(member, ctx.now - ctx.config.limits.ask_again);
+            self.pipeline.promoting.insert(member, ctx.now - ctx.config.limits.ask_again);
             self.ask_promotion(base, ctx, member);
-        } else if no_copies && repair.waits_for_operations(stream.keeps_up(self.window_bytes, &ctx.config.limits)) {
+        } else if no_copies
+            && repair.waits_for_operations(stream.keeps_up(self.pipeline.window_bytes, &ctx.config.limits))
+        {
             repair.be_awaited(ctx.now);
         }
     }
 
     /// Sends or resends the promotion request. A timeout or refusal says nothing about an earlier request in flight.
     fn ask_promotion(&mut self, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        let Some(asked) = self.promoting.get_mut(&member) else { return };
+        let Some(asked) = self.pipeline.promoting.get_mut(&member) else { return };
         if ctx.now.since(*asked) >= ctx.config.limits.ask_again {
             *asked = ctx.now;
             ctx.ask_view(Request::Promote { group: base.group, epoch: base.view.epoch, member });
@@ -166,10 +178,11 @@ impl Primary {
 
     /// Since when a member has owed a reply.
     fn silent_since(&self, member: MemberId) -> Option<Instant> {
-        let stream = self.streams.get(&member).filter(|stream| !stream.is_empty()).map(|stream| stream.quiet_since);
-        let repair = self.repairs.get(&member).and_then(Repair::waits_since);
-        let round = self.reads.missing.contains(&member).then_some(self.reads.since);
-        let query = match &self.phase {
+        let stream =
+            self.pipeline.streams.get(&member).filter(|stream| !stream.is_empty()).map(|stream| stream.quiet_since);
+        let repair = self.repairs.of.get(&member).and_then(Repair::waits_since);
+        let round = self.reads.owed_since(member);
+        let query = match &self.pipeline.phase {
             Phase::Querying(query) if !query.reports.contains_key(&member) => Some(query.since),
             Phase::Querying(_) | Phase::Draining | Phase::Repairing | Phase::Serving => None,
         };
@@ -178,25 +191,25 @@ impl Primary {
 
     /// Requests the eviction of counted members that are silent or stuck. Also requests this primary's own eviction if
     /// its replica is damaged and another member is in sync.
-    fn lose_patience(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+    fn lose_patience(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>) {
         let patience = ctx.config.limits.member_patience;
         let mut gone: Vec<MemberId> = Vec::new();
         let mut doubtful: Vec<MemberId> = Vec::new();
         let mut given_up = false;
-        for member in Self::others(base).chain(self.promoting.keys().copied()) {
+        for member in Pipeline::others(base).chain(self.pipeline.promoting.keys().copied()) {
             let since = self.silent_since(member).map(|since| ctx.now.since(since));
             let silent = since.is_some_and(|since| since >= patience);
             // In a partition, several members fall silent at slightly different times.
             if since.is_some_and(|since| since >= patience / 2) {
                 doubtful.push(member);
             }
-            let stuck = self.streams.get(&member).and_then(|stream| stream.stuck);
+            let stuck = self.pipeline.streams.get(&member).and_then(|stream| stream.stuck);
             if silent || stuck.is_some() {
                 gone.push(member);
             }
             given_up |= stuck.is_some_and(|since| ctx.now.since(since) >= patience);
         }
-        if self.steps_down && base.view.in_sync.len() > 1 {
+        if self.pipeline.steps_down && base.view.in_sync.len() > 1 {
             gone.push(base.me);
         }
         for member in gone {
@@ -208,15 +221,15 @@ impl Primary {
                 ctx.ask_view(Request::Evict { group, epoch, member, reporter, silent });
             }
         }
-        if given_up && self.promoting.is_empty() {
+        if given_up && self.pipeline.promoting.is_empty() {
             // The stuck member was not evicted, so it is needed. It may have space again: reconcile from the start.
-            self.reconcile(base, ctx);
+            self.reconcile(base, checks, ctx);
         }
     }
 
     /// Polls the members on a node as soon as its connection is open.
     pub(crate) fn peer_connected(&mut self, base: &Base, ctx: &mut Ctx<'_>, node: holdfast_types::NodeId) {
-        for stream in self.streams.values_mut().filter(|stream: &&mut StreamOut| stream.member.node == node) {
+        for stream in self.pipeline.streams.values_mut().filter(|stream: &&mut StreamOut| stream.member.node == node) {
             if !stream.at_rest(base.settled) {
                 stream.ask(base, ctx);
             }
