@@ -8,6 +8,7 @@ mod args;
 mod error;
 mod helm;
 mod helper;
+mod hosts;
 mod manual;
 mod mount;
 mod role;

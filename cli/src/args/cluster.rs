@@ -1,7 +1,7 @@
 //! The arguments of the subcommands that create a cluster or run its servers.
 
 use super::console::ConsoleAddress;
-use crate::setup::hosts::Host;
+use crate::hosts::Host;
 use clap::Args;
 use holdfast_config::Span;
 use std::path::PathBuf;

@@ -13,10 +13,10 @@
 //! `cluster.toml` is written last and renamed into place. A directory without it is not a cluster, so an interrupted
 //! `init` can be repeated.
 
-use super::hosts::{self, Addresses, Host};
 use super::pods::{self, Pods};
 use super::{ports, random};
 use crate::args::Sizes;
+use crate::hosts::{self, Addresses, Host};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_client::{ClusterFile, MetadataAddress, TlsFiles};
 use holdfast_config::{Checked as _, Size, Span};

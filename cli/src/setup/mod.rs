@@ -1,6 +1,5 @@
 //! Creates and updates a cluster's directory: configuration, certificates and Kubernetes Secrets.
 
-pub mod hosts;
 pub mod init;
 pub mod layout;
 pub mod pods;

@@ -15,20 +15,4 @@ pub mod plan;
 
 pub use connection::{Late, late};
 pub use disk::{FaultyDisk, FaultyFile};
-pub use plan::{Plan, follow};
-
-use std::sync::{Arc, PoisonError, RwLock};
-
-static PLAN: RwLock<Option<Arc<Plan>>> = RwLock::new(None);
-
-/// Returns the active plan. The default plan injects no faults.
-pub fn current() -> Arc<Plan> {
-    let plan = PLAN.read().unwrap_or_else(PoisonError::into_inner);
-    plan.as_ref().map_or_else(Arc::default, Arc::clone)
-}
-
-/// Activates `plan` for the whole process.
-pub fn install(plan: Plan) {
-    clock::change_rate(plan.clock.rate);
-    *PLAN.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(plan));
-}
+pub use plan::{Plan, current, follow, install};

@@ -1,9 +1,9 @@
 //! The fault plan's format, and the thread that reloads it.
 
-use crate::install;
 use holdfast_config::{Checked, ConfigError, Nonsense, Span, nonsense};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 /// How often the plan file is polled. Chosen by eye: fast enough for tests, at negligible cost.
@@ -134,6 +134,20 @@ pub fn follow(path: PathBuf) -> Result<(), ConfigError> {
     };
     std::thread::Builder::new().name("fault-plan".into()).spawn(watch).expect("a thread for the fault plan");
     Ok(())
+}
+
+static PLAN: RwLock<Option<Arc<Plan>>> = RwLock::new(None);
+
+/// Returns the active plan. The default plan injects no faults.
+pub fn current() -> Arc<Plan> {
+    let plan = PLAN.read().unwrap_or_else(PoisonError::into_inner);
+    plan.as_ref().map_or_else(Arc::default, Arc::clone)
+}
+
+/// Activates `plan` for the whole process.
+pub fn install(plan: Plan) {
+    crate::clock::change_rate(plan.clock.rate);
+    *PLAN.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(plan));
 }
 
 #[cfg(test)]

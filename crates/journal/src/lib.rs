@@ -16,6 +16,7 @@ pub mod io_backend;
 pub mod log;
 pub mod memory;
 pub mod private;
+mod refusal;
 pub mod shortage;
 mod uring;
 

@@ -16,18 +16,21 @@
 //! [`mod@format`] shows the layout. A segment is started only after the previous one is complete and synced. It is
 //! reused only after a superblock whose head lies beyond it is durable.
 
+mod config;
 mod error;
 pub mod format;
+mod position;
 mod recovery;
 mod segments;
 mod tail;
 #[cfg(test)]
 mod tests;
 
-use crate::disk::{Disk, DiskFile};
+use crate::disk::Disk;
+pub use config::JournalConfig;
 pub use error::{JournalError, ReplayError};
-use format::{BLOCK_BYTES, RECORD_HEADER_BYTES, Stamp, SuperFacts, decode_record, encode_record, record_bytes};
-use holdfast_types::size::MIB;
+use format::{RECORD_HEADER_BYTES, Stamp, decode_record, encode_record, record_bytes};
+pub use position::{Position, Usage};
 use segments::Segments;
 use std::fmt;
 use tail::Tail;
@@ -35,68 +38,6 @@ use tail::Tail;
 /// Once this many bytes are buffered, [`Journal::append`] writes them without a sync. That bounds memory and lets the
 /// disk start early. Chosen by eye.
 const WRITE_BEHIND_BYTES: u64 = 4 << 20;
-
-/// A position in the log, in bytes since the journal was created. It rises with every record, also across restarts, and
-/// may skip ahead at the end of a segment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position(pub u64);
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "j{}", self.0)
-    }
-}
-
-/// The name, identity and size of a journal.
-#[derive(Clone, Debug)]
-pub struct JournalConfig {
-    /// Files are called `NAME.super`, `NAME.000000` and so on, so that several journals can share a disk.
-    pub name: String,
-    /// A random number, or the owner's identity. Files with another id are refused.
-    pub id: u128,
-    /// Segment size: a multiple of 4096, at least 8192. An existing journal keeps the size it was created with.
-    pub segment_bytes: u64,
-    /// Segments preallocated when the journal is created.
-    pub segments_min: u32,
-    /// Maximum segments, at least 2. Beyond it, appends fail with [`JournalError::Full`] until records are released.
-    pub segments_max: u32,
-}
-
-impl JournalConfig {
-    /// A journal of 16 MiB segments, limited to 1 GiB.
-    pub fn new(name: &str, id: u128) -> Self {
-        Self { name: name.to_owned(), id, segment_bytes: 16 * MIB, segments_min: 2, segments_max: 64 }
-    }
-
-    /// Checks the documented constraints of the fields.
-    ///
-    /// # Errors
-    /// A message that names the invalid field.
-    pub fn validate(&self) -> Result<(), String> {
-        if self.segment_bytes < 2 * BLOCK_BYTES || !self.segment_bytes.is_multiple_of(BLOCK_BYTES) {
-            return Err(format!(
-                "segment_bytes is {}, but must be a multiple of 4096 and at least 8192",
-                self.segment_bytes
-            ));
-        }
-        if self.segment_bytes > u64::from(u32::MAX) {
-            return Err(format!("segment_bytes is {}, too large for a record's 32-bit length", self.segment_bytes));
-        }
-        if self.segments_max < 2 || self.segments_min > self.segments_max {
-            return Err(format!("segments_max is {}, below 2 or below segments_min", self.segments_max));
-        }
-        crate::disk::check_name(&self.name).map_err(|error| error.to_string())
-    }
-}
-
-/// How full a journal is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Usage {
-    /// Bytes of the segments from the head to the end.
-    pub used_bytes: u64,
-    /// Size of the journal at its segment limit. Release records, after a checkpoint or snapshot, well before that.
-    pub capacity_bytes: u64,
-}
 
 /// An open journal. It is used by one thread at a time, and does no background work.
 pub struct Journal<D: Disk> {
@@ -337,26 +278,4 @@ impl<D: Disk> fmt::Debug for Journal<D> {
             .field("poisoned", &self.poisoned)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns the superblock of a new journal.
-fn first_facts(config: &JournalConfig) -> SuperFacts {
-    SuperFacts {
-        id: config.id,
-        generation: 0,
-        incarnation: 0,
-        head: 0,
-        durable: 0,
-        segment_bytes: config.segment_bytes,
-    }
-}
-
-/// Reads `bytes` bytes from a file. `name` is used in errors.
-fn read_at<F: DiskFile>(file: &F, name: &str, bytes: u64, offset: u64) -> Result<Vec<u8>, JournalError> {
-    let mut buffer = vec![0; bytes as usize];
-    if buffer.is_empty() {
-        return Ok(buffer); // The offset may be beyond the end of the file.
-    }
-    file.read_at(&mut buffer, offset).map_err(|error| JournalError::io("read", name, error))?;
-    Ok(buffer)
 }

@@ -18,28 +18,9 @@ mod tests;
 use crate::disk::{Disk, DiskFile, Space, check_name};
 use holdfast_types::prng::Prng;
 use state::State;
+pub use state::{Counters, Loss};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-/// The kind of crash that precedes a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
-    /// The process died. The page cache survives, so nothing is lost.
-    Process,
-    /// The power failed. Unsynced data may be lost, kept or torn.
-    Power,
-}
-
-/// Counts of a disk's calls since it was created, across restarts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
-    /// Calls that change anything, syncs included.
-    pub operations: u64,
-    /// Syncs of files and of the directory.
-    pub syncs: u64,
-    /// Bytes given to `write_at`.
-    pub bytes_written: u64,
-}
 
 /// A disk in memory.
 #[derive(Clone, Debug)]

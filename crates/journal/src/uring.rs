@@ -27,7 +27,7 @@
 
 #![allow(unsafe_code)]
 
-use crate::io_backend::Refusal;
+use crate::refusal::Refusal;
 use io_uring::{IoUring, Probe, opcode, squeue, types};
 use std::collections::VecDeque;
 use std::fmt;

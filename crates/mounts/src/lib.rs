@@ -12,7 +12,8 @@ mod table;
 
 pub use process::{is_served, sees_all_processes, supervisors};
 pub use table::{
-    Mounted, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of, seen_through,
+    BLOCK_TYPE, Mounted, TYPE, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of,
+    seen_through,
 };
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
@@ -21,11 +22,6 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// The file system type of a Holdfast mount, as `mount(8)` shows it: `fuse` with a subtype.
-pub const TYPE: &str = "fuse.holdfast";
-/// The type of a Holdfast mount over a loop device, on which `sync` and `umount` wait for unflushed writes.
-/// [`Mounted::is_holdfast`] accepts both types.
-pub const BLOCK_TYPE: &str = "fuseblk.holdfast";
 /// How long [`is_dead`] waits for a mount to respond.
 const ALIVE_PATIENCE: Duration = Duration::from_secs(5);
 

@@ -4,6 +4,13 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+/// The file system type of a Holdfast mount, as `mount(8)` shows it: `fuse` with a subtype.
+pub const TYPE: &str = "fuse.holdfast";
+
+/// The type of a Holdfast mount over a loop device, on which `sync` and `umount` wait for unflushed writes.
+/// [`Mounted::is_holdfast`] accepts both types.
+pub const BLOCK_TYPE: &str = "fuseblk.holdfast";
+
 /// One entry of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mounted {
@@ -45,7 +52,7 @@ pub fn mounted_in(process: &OsStr) -> Vec<Mounted> {
 impl Mounted {
     /// Whether it is a Holdfast volume, of either type.
     pub fn is_holdfast(&self) -> bool {
-        self.kind == crate::TYPE || self.kind == crate::BLOCK_TYPE
+        self.kind == TYPE || self.kind == BLOCK_TYPE
     }
 
     /// Whether nothing can be changed through it.

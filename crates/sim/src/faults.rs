@@ -4,54 +4,12 @@
 //! servers, storage nodes, clients) to keep each kind within the faults that the design tolerates.
 
 use crate::clock::WorldTime;
+pub use crate::fault::Fault;
 use crate::latency::Latency;
 use crate::network::LinkConfig;
 use crate::world::{Actor, World};
 use holdfast_types::prng::Prng;
 use std::time::Duration;
-
-/// A fault, or the recovery from one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// An actor loses its memory. The harness decides whether that is a power loss or a process crash.
-    Crash(Actor),
-    /// A crashed actor restarts.
-    Restart(Actor),
-    /// An actor is paused, as by `SIGSTOP`.
-    Stop(Actor),
-    /// A paused actor resumes.
-    GoOn(Actor),
-    /// One direction is cut.
-    Block {
-        /// Sender.
-        from: Actor,
-        /// Receiver.
-        to: Actor,
-    },
-    /// One direction is restored.
-    Unblock {
-        /// Sender.
-        from: Actor,
-        /// Receiver.
-        to: Actor,
-    },
-    /// A clock changes its rate. This fault is never undone.
-    Drift {
-        /// Whose clock.
-        actor: Actor,
-        /// How much faster the clock runs, in parts per million. A negative rate makes it slow.
-        rate_ppm: i32,
-    },
-    /// One direction of a link gets its own configuration.
-    Link {
-        /// Sender.
-        from: Actor,
-        /// Receiver.
-        to: Actor,
-        /// `None` restores the default.
-        config: Option<LinkConfig>,
-    },
-}
 
 /// Limits on the faults of one plan.
 #[derive(Clone, Copy, Debug)]

@@ -29,8 +29,10 @@
 //! assert_eq!(heard, [(b, "ping")]);
 //! ```
 
+mod actor;
 pub mod check;
 pub mod clock;
+mod fault;
 pub mod faults;
 pub mod history;
 pub mod latency;

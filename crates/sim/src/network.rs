@@ -5,9 +5,9 @@
 //! * A *datagram* link drops, duplicates and reorders each message independently, without notification.
 //! * A blocked direction drops new messages and those in flight.
 
+use crate::actor::Actor;
 use crate::clock::WorldTime;
 use crate::latency::Latency;
-use crate::world::Actor;
 use holdfast_types::prng::Prng;
 use std::time::Duration;
 

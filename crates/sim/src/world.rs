@@ -10,26 +10,16 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
+pub use crate::actor::Actor;
 use crate::clock::{Clock, WorldTime};
-use crate::faults::Fault;
+use crate::fault::Fault;
 use crate::network::{Fate, LinkConfig, Network};
 use crate::trace::Trace;
 use holdfast_types::prng::Prng;
 use holdfast_types::{Instant, Timestamp};
 use queue::Queue;
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
 use std::time::Duration;
-
-/// Anything that takes part: a server, a storage node, a client. Numbered from 0 as they are added.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Actor(pub u32);
-
-impl fmt::Display for Actor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a{}", self.0)
-    }
-}
 
 /// An event that is due. `M` is the type of messages between actors. `L` is the type of an actor's local events:
 /// timers, completed disk work, steps of a client's script.

@@ -12,6 +12,7 @@ pub mod prng;
 pub mod readable;
 pub mod size;
 pub mod time;
+mod units;
 pub mod version;
 
 pub use id::{

@@ -1,6 +1,6 @@
 //! Shared limits and timeouts. Relations between them are checked at compile time.
 
-use crate::size::{KIB, MIB};
+use crate::units::{KIB, MIB};
 use std::time::Duration;
 
 /// Size of a chunk, the slice of a file that one group stores. Large enough that streaming needs few messages.

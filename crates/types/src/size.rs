@@ -1,11 +1,6 @@
 //! Size units, and splitting of byte ranges into chunks.
 
-/// 1024 bytes.
-pub const KIB: u64 = 1 << 10;
-/// 1024 KiB.
-pub const MIB: u64 = 1 << 20;
-/// 1024 MiB.
-pub const GIB: u64 = 1 << 30;
+pub use crate::units::{GIB, KIB, MIB};
 
 /// The part of a byte range that falls into one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@
 //!
 //! Other labels are preserved.
 
-use crate::attach::Attachment;
+use crate::attachment::Attachment;
 use crate::error::VolumeError;
 use crate::spec::VolumeSpec;
 use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, VolumeFacts, labels_bytes};

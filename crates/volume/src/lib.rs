@@ -20,6 +20,7 @@
 //! * A volume has no attachment when it is deleted: the deletion is conditional on the labels that were checked.
 
 mod attach;
+mod attachment;
 mod cluster;
 mod errands;
 mod error;
@@ -31,11 +32,12 @@ mod mount;
 mod nodes;
 mod outlive;
 mod publish;
+mod scratch;
 mod socket;
 mod spec;
 mod turns;
 
-pub use attach::{Access, Attachment};
+pub use attachment::{Access, Attachment};
 pub use cluster::{Cluster, Refusal};
 pub use error::VolumeError;
 pub use holdfast_mounts::host_name;

@@ -1,11 +1,10 @@
 //! Creates, finds, changes and deletes volumes.
 
-use crate::attach::Attachment;
+use crate::attachment::Attachment;
 use crate::cluster::{Cluster, PAGE, Refusal};
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
-use crate::nodes;
-use crate::spec::{Capacity, VolumeSpec, volume_name};
+use crate::spec::{Capacity, NODES_PREFIX, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
 use holdfast_wire::admin::{SessionStatus, StoragePlace};
 use holdfast_wire::namespace::{Limits, VolumeFacts};
@@ -89,7 +88,7 @@ impl<C: Cluster> Volumes<C> {
     /// A volume that this orchestrator may use, if there is one of that name.
     async fn usable(&self, name: &str) -> Result<Option<VolumeFacts>, VolumeError> {
         // The volumes of the node registry are internal.
-        let found = self.find(name).await?.filter(|facts| !nodes::is_ours(&facts.record.name));
+        let found = self.find(name).await?.filter(|facts| !facts.record.name.starts_with(NODES_PREFIX));
         match found.as_ref().and_then(|facts| self.other_driver(facts)) {
             Some(driver) => Err(VolumeError::Foreign { name: name.into(), driver }),
             None => Ok(found),
@@ -286,7 +285,7 @@ impl<C: Cluster> Volumes<C> {
             for facts in page {
                 let is_unused = || self.attachments_readable(&facts).0.is_empty();
                 let is_others = self.other_driver(&facts).is_some() || (self.is_spared(&facts) && is_unused());
-                if nodes::is_ours(&facts.record.name) || is_others {
+                if facts.record.name.starts_with(NODES_PREFIX) || is_others {
                     continue;
                 }
                 if count > 0 && found.len() == count {

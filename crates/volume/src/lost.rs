@@ -67,7 +67,7 @@ fn lives(session: &SessionStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attach::Access;
+    use crate::attachment::Access;
     use crate::fake::FakeCluster;
     use crate::spec::VolumeSpec;
 

@@ -11,13 +11,13 @@
 //!   nothing.
 //! * A hung mount blocks only the calls that concern it, and only for a bounded time.
 
-use crate::attach::Attachment;
+use crate::attachment::Attachment;
 use crate::cluster::Cluster;
 use crate::errands::Errands;
 use crate::error::VolumeError;
 use crate::lifecycle::Volumes;
 use crate::outlive::Launcher;
-use crate::publish::remove_scratch;
+use crate::scratch::remove_scratch;
 use crate::turns::{Turn, Turns};
 use holdfast_mounts::{Mounted, source_of};
 use holdfast_types::SessionId;

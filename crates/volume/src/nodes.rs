@@ -8,19 +8,14 @@ use crate::cluster::{Cluster, Refusal};
 use crate::error::VolumeError;
 use crate::ledger::digest;
 use crate::lifecycle::Volumes;
+use crate::spec::NODES_PREFIX;
 use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, labels_bytes};
 use holdfast_wire::open::OpenPolicy;
 
-const PREFIX: &str = ".nodes-";
 /// The most registry volumes: enough for twice the nodes that Kubernetes supports.
 const VOLUMES_MAX: u32 = 50;
 /// The longest node id in bytes, as in Kubernetes.
 const ID_BYTES_MAX: usize = 192;
-
-/// Whether a volume belongs to the registry.
-pub(crate) fn is_ours(name: &str) -> bool {
-    name.starts_with(PREFIX)
-}
 
 fn has(facts: &VolumeFacts, node: &str) -> bool {
     facts.labels.get(&digest(node)).is_some_and(|known| known == node)
@@ -46,7 +41,7 @@ impl<C: Cluster> Volumes<C> {
         }
         let node = &self.full_id(node);
         for number in 1..=VOLUMES_MAX {
-            let name = format!("{PREFIX}{number}");
+            let name = format!("{NODES_PREFIX}{number}");
             // Retry until this volume has the id or is full.
             loop {
                 let Some(facts) = self.find(&name).await? else {
@@ -79,7 +74,7 @@ impl<C: Cluster> Volumes<C> {
     pub async fn is_node(&self, node: &str) -> Result<bool, VolumeError> {
         let node = &self.full_id(node);
         for number in 1..=VOLUMES_MAX {
-            match self.find(&format!("{PREFIX}{number}")).await? {
+            match self.find(&format!("{NODES_PREFIX}{number}")).await? {
                 None => return Ok(false),
                 Some(facts) if has(&facts, node) => return Ok(true),
                 Some(_) => {}

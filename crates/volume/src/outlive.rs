@@ -15,16 +15,19 @@
 //!   library of the host's.
 
 mod cgroup;
+mod error;
+mod files;
 mod program;
 mod root;
 mod tend;
 
 pub use cgroup::leave_cgroup;
+pub use error::OutliveError;
 pub use root::leave_root;
 
-use holdfast_client::ClusterFileError;
+use error::cannot;
+use files::check_own_mounts;
 use holdfast_types::ClusterId;
-use std::io;
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
@@ -43,46 +46,6 @@ pub enum Outlive {
     Cgroup,
     /// Its container.
     Container,
-}
-
-/// Why a mount cannot leave its plugin.
-#[derive(Debug, thiserror::Error)]
-pub enum OutliveError {
-    /// A system call failed.
-    #[error("cannot {what} {path}, for mounts to outlive their plugin: {source}")]
-    Io {
-        /// The operation.
-        what: &'static str,
-        /// The path.
-        path: PathBuf,
-        /// Why.
-        source: io::Error,
-    },
-    /// The host's namespaces are not visible.
-    #[error(
-        "--mounts-outlive=container: process 1 has the same mounts as this one; run it in a container that shares the host's \
-         processes (hostPID, pidhost, --pid=host)"
-    )]
-    NoHost,
-    /// The host's namespaces cannot be entered.
-    #[error("--mounts-outlive=container: {said}; the container needs CAP_SYS_ADMIN, CAP_SYS_PTRACE and util-linux")]
-    Refused {
-        /// The error output of the attempt.
-        said: String,
-    },
-    /// The mount would not propagate to the host.
-    #[error(
-        "mounts in {0} would not be visible on the host: give it to the container as a shared mount (Bidirectional, rshared)"
-    )]
-    NotShared(PathBuf),
-    /// The cluster file is unusable.
-    #[error(transparent)]
-    Cluster(#[from] ClusterFileError),
-}
-
-/// For `map_err`.
-fn cannot<E: Into<io::Error>>(what: &'static str, path: impl AsRef<Path>) -> impl FnOnce(E) -> OutliveError {
-    move |source| OutliveError::Io { what, path: path.as_ref().into(), source: source.into() }
 }
 
 /// Starts the processes of mounts.
@@ -158,30 +121,4 @@ fn check_way_out(program: &Path) -> Result<(), OutliveError> {
         return Err(OutliveError::Refused { said: String::from_utf8_lossy(&tried.stderr).trim().into() });
     }
     check_own_mounts()
-}
-
-/// Checks that this process is not in the host's mount namespace.
-fn check_own_mounts() -> Result<(), OutliveError> {
-    let namespace = |link: &str| std::fs::read_link(link).map_err(cannot("read", link));
-    if namespace("/proc/1/ns/mnt")? == namespace("/proc/self/ns/mnt")? { Err(OutliveError::NoHost) } else { Ok(()) }
-}
-
-/// An absolute path within `root`, as seen from outside.
-fn below(root: &Path, path: impl AsRef<Path>) -> PathBuf {
-    let path = path.as_ref();
-    root.join(path.strip_prefix("/").unwrap_or(path))
-}
-
-/// Creates a directory and its parents, accessible only to root.
-fn make(directory: &Path) -> Result<(), OutliveError> {
-    use std::os::unix::fs::DirBuilderExt;
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(cannot("create", directory))
-}
-
-/// Replaces a file atomically, because a worker may start at any moment.
-fn replace(path: &Path, fill: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), OutliveError> {
-    let new = path.with_file_name(".new");
-    // A killed plugin may have left one.
-    let _ = std::fs::remove_file(&new);
-    fill(&new).and_then(|()| std::fs::rename(&new, path)).map_err(cannot("write", path))
 }

@@ -6,16 +6,12 @@
 
 use crate::cluster::Cluster;
 use crate::error::VolumeError;
-use crate::ledger::digest;
 use crate::mount::{LAYERS_MAX, Mounts, absolute, is_on_top, is_volume, mounted_at, table, words};
+use crate::scratch::{is_scratch, remove_scratch, scratch};
 use holdfast_mounts::{Mounted, place_at, place_of};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::path::{Path, PathBuf};
-
-/// The directory for temporary binds. The plugin makes a bind read-only here before it appears at its target, so the
-/// target is never writable, even if the plugin is killed.
-const SCRATCH: &str = "/run/holdfast";
 
 impl<C: Cluster> Mounts<C> {
     /// Binds a volume's mount to another path. Idempotent.
@@ -107,21 +103,6 @@ fn same_mount<'a>(table: &'a [Mounted], name: &str, from: &'a Path) -> impl Iter
     let source = table.iter().rfind(|there| there.point == from && is_volume(there, name));
     let same = move |there: &&Mounted| source.is_some_and(|source| there.device == source.device);
     table.iter().filter(same).filter(move |there| there.point != from && !is_scratch(there))
-}
-
-fn is_scratch(there: &Mounted) -> bool {
-    there.point.parent() == Some(Path::new(SCRATCH))
-}
-
-/// Removes the directory of a temporary bind; does nothing for other paths.
-pub(crate) fn remove_scratch(at: &Path) {
-    if at.parent() == Some(Path::new(SCRATCH)) {
-        let _ = std::fs::remove_dir(at);
-    }
-}
-
-fn scratch(to: &Path) -> PathBuf {
-    Path::new(SCRATCH).join(format!("read-only-{}", digest(&to.to_string_lossy())))
 }
 
 fn bind(source: &Mounted, from: &Path, to: &Path, read_only: bool) -> Result<(), VolumeError> {

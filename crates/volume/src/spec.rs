@@ -107,6 +107,9 @@ pub fn volume_name(asked: &str) -> Result<String, VolumeError> {
     Ok(name)
 }
 
+/// The names of the internal volumes that hold the node registry begin with this.
+pub(crate) const NODES_PREFIX: &str = ".nodes-";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -96,13 +96,17 @@ impl Build {
 
     /// The build that sent a hello.
     pub fn of_hello(hello: &Header) -> Self {
+        // Release 0.1.0 announces no levels.
+        if hello.request == 0 {
+            return Self::RELEASE_0_1;
+        }
         let TraceContext { trace, span } = hello.trace;
-        crate::compat::build_of_hello(hello).unwrap_or(Self {
+        Self {
             version: Version { major: (span >> 32) as u16, minor: (span >> 16) as u16, patch: span as u16 },
             commit: Commit(trace.to_le_bytes()),
             lowest: Level(hello.request as u32),
             highest: Level((hello.request >> 32) as u32),
-        })
+        }
     }
 }
 

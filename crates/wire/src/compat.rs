@@ -4,16 +4,10 @@
 use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
-use crate::frame::Header;
 use crate::level::Level;
 use crate::metadata::{Request, Response};
 use crate::upgrade::ClusterStatusV2;
 use std::collections::BTreeMap;
-
-/// Release 0.1.0, if a hello announces no levels.
-pub(crate) fn build_of_hello(hello: &Header) -> Option<Build> {
-    (hello.request == 0).then_some(Build::RELEASE_0_1)
-}
 
 /// Converts a request to a form that `server` understands, if one exists. The level 1 form drops the extensions.
 pub fn request_for(server: &Build, request: Request) -> Request {

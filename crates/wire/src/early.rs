@@ -10,10 +10,10 @@
 //!   first.
 
 use crate::level::Level;
+pub use crate::namespace::EarlyChange;
 use crate::namespace::{Attributes, FileKind, Mutation, NewNode, RenameMode};
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{Generation, InodeId, Timestamp};
-use serde::{Deserialize, Serialize};
+use holdfast_types::{Generation, InodeId};
 
 /// Maximum changes in one `Mutation::Early`. Estimated to apply in a few milliseconds, during which other requests
 /// wait.
@@ -31,17 +31,6 @@ pub const BOUND_FIRST: u64 = CHUNK_BYTES;
 
 const PERMISSIONS: u16 = 0o777;
 const SET_GROUP_ID: u16 = 0o2000;
-
-/// A change that the mount has already answered.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EarlyChange {
-    /// The timestamp that the change sets.
-    pub stamp: Timestamp,
-    /// The new inode's number for a `Create`; otherwise 0.
-    pub inode: InodeId,
-    /// The change. A `Create` with `open` lets the session write the first [`BOUND_FIRST`] bytes.
-    pub mutation: Mutation,
-}
 
 impl EarlyChange {
     /// Whether this change may be asynchronous. Changes of names may, and so may changes of attributes other than the

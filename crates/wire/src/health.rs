@@ -5,7 +5,7 @@
 
 use crate::extensions::{Extension, tag};
 use crate::namespace::VolumeRecord;
-use crate::peer::PoolSpace;
+use crate::space::PoolSpace;
 use holdfast_types::{DiskId, Timestamp};
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};

@@ -7,7 +7,6 @@
 //! * A cluster's feature level only rises, and only while every server speaks the new level.
 //! * At any feature level, servers still answer mounts of the previous release.
 
-use crate::metadata::MetadataError;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -31,8 +30,8 @@ impl Level {
     /// Checks that a cluster at this level may use `feature`.
     ///
     /// # Errors
-    /// [`MetadataError::Invalid`], which names the command that raises the level.
-    pub fn require(self, needed: Self, feature: &str) -> Result<(), MetadataError> {
+    /// [`LevelTooLow`], which names the command that raises the level.
+    pub fn require(self, needed: Self, feature: &str) -> Result<(), LevelTooLow> {
         if self >= needed {
             return Ok(());
         }
@@ -40,9 +39,14 @@ impl Level {
             "{feature} needs feature level {needed}, and the cluster is at level {self}. Upgrade every server, then run: holdfast admin \
              upgrade finalize"
         );
-        Err(MetadataError::Invalid { reason })
+        Err(LevelTooLow(reason))
     }
 }
+
+/// A feature needs a higher level than the cluster has.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct LevelTooLow(String);
 
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

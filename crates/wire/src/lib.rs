@@ -31,5 +31,7 @@ pub mod namespace;
 pub mod open;
 pub mod peer;
 pub mod reach;
+mod space;
+mod status;
 pub mod traffic;
 pub mod upgrade;

@@ -587,3 +587,9 @@ pub struct Answer {
     /// is silent or has not finished flushing, so the answer shows the state that this holder last committed.
     pub delegated: Option<LogIndex>,
 }
+
+impl From<crate::level::LevelTooLow> for MetadataError {
+    fn from(error: crate::level::LevelTooLow) -> Self {
+        Self::Invalid { reason: error.to_string() }
+    }
+}

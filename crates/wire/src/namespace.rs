@@ -4,7 +4,6 @@
 
 // tidy: long because it is a list: every operation on a namespace, each field said
 
-use crate::early::EarlyChange;
 use crate::lock::{HeldLock, Lock};
 use crate::open::{Access, OpenPolicy};
 use bytes::Bytes;
@@ -489,6 +488,17 @@ pub enum Mutation {
         /// At most [`crate::lease::BATCH_MAX`], each with the access mode to record if the session has it open.
         inodes: Vec<(InodeId, Option<Access>)>,
     },
+}
+
+/// A change that the mount has already answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlyChange {
+    /// The timestamp that the change sets.
+    pub stamp: Timestamp,
+    /// The new inode's number for a `Create`; otherwise 0.
+    pub inode: InodeId,
+    /// The change. A `Create` with `open` lets the session write the first [`crate::early::BOUND_FIRST`] bytes.
+    pub mutation: Mutation,
 }
 
 impl Mutation {

@@ -2,6 +2,7 @@
 //! answer retries.
 
 use crate::metadata::{Answer, Envelope};
+pub use crate::space::PoolSpace;
 use bytes::Bytes;
 use holdfast_types::{LogIndex, ShardId, Term};
 use serde::{Deserialize, Serialize};
@@ -69,17 +70,6 @@ pub enum PeerMessage {
     // ---- protocol level 2 ----
     /// The state of the sender's data directory, and the newest state that it has seen of the receiver's.
     History(Box<crate::history::HistoryReport>),
-}
-
-/// A pool's space in bytes of file data: its disks' bytes divided by the number of replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PoolSpace {
-    /// The capacity of all disks.
-    pub total: u64,
-    /// The free space on the disks in service.
-    pub free: u64,
-    /// What can be written before the first disk is full. Less than `free` if the disks are filled unevenly.
-    pub available: u64,
 }
 
 /// Some rows of a snapshot. The receiver accepts parts only in order, and the sender resends unacknowledged ones.

@@ -1,27 +1,12 @@
 //! Reports on builds and levels for administrators. All of these belong to protocol level 2.
 
-use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::{Extension, Extensions, tag};
 use crate::level::Level;
-use holdfast_types::{NodeId, ServerId, SessionId};
+pub use crate::status::ClusterStatusV2;
+use holdfast_types::SessionId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The cluster as shard 0's leader sees it, with its level and the builds of its servers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterStatusV2 {
-    /// What level 1 reports.
-    pub status: ClusterStatus,
-    /// The feature level.
-    pub level: Level,
-    /// The build with which each metadata server last connected to the leader.
-    pub metadata_builds: BTreeMap<ServerId, Build>,
-    /// The same for storage nodes.
-    pub storage_builds: BTreeMap<NodeId, Build>,
-    /// Later additions.
-    pub extensions: Extensions,
-}
 
 /// What one metadata server knows about an upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@
 //!
 //! Every request gets exactly one [`Effect::Answer`] unless it is cancelled first. Peer messages may be lost.
 
-use crate::admission::History;
+use crate::history::History;
 use crate::report::Report;
 use bytes::Bytes;
 use holdfast_store::Table;

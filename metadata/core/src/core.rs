@@ -1,7 +1,7 @@
 //! The state machine of one metadata server. It routes each input to the module that owns it, and lends the leaders
 //! their contexts.
 
-use crate::admission::{Admission, History, Shards};
+use crate::admission::{Admission, Shards};
 use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError};
 use crate::builds::Builds;
 use crate::clock::Clock;
@@ -12,6 +12,7 @@ use crate::cluster::space::Space;
 use crate::command::VolumesCommand;
 use crate::forwards::{Forwards, ShardRequest};
 use crate::handover::Handover;
+use crate::history::History;
 use crate::machine::Machine;
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};

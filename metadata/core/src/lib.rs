@@ -27,6 +27,7 @@ mod forwards;
 pub mod fsck;
 mod handover;
 pub mod health;
+mod history;
 pub mod inspect;
 pub mod invariants;
 mod machine;
@@ -45,8 +46,8 @@ mod txn;
 mod volumes;
 
 pub use crate::core::MetadataCore;
-pub use admission::History;
 pub use api::{
     Caller, ChunkFailure, Config, Counters, Effect, HardState, Input, Limits, LogEntry, LogPosition, LogRecord,
     Recovered, RecoveredShard, StartError,
 };
+pub use history::History;

@@ -5,8 +5,9 @@
 //! * Hot tables are held entirely in memory, so the few rows that every mutation touches cost no read.
 
 use crate::error::{Applied, Fail};
+use crate::tables::Row;
+use crate::tables::hot::{HOT, is_hot};
 use crate::tables::level::{self, LevelRow};
-use crate::tables::{Row, is_hot};
 use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
 use holdfast_wire::level::Level;
@@ -23,7 +24,7 @@ impl Hot {
     /// Loads the hot rows from a table.
     pub(crate) fn load(view: &dyn View) -> Result<Self, StoreError> {
         let mut rows = BTreeMap::new();
-        for prefix in crate::tables::HOT {
+        for prefix in HOT {
             for pair in view.range(KeyRange::prefix(vec![*prefix])) {
                 let (key, value) = pair?;
                 rows.insert(key, value);

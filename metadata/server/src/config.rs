@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub use crate::disk::Start;
 pub use holdfast_config::ConfigError;
 
 /// `config.toml` of a metadata server.
@@ -173,6 +172,26 @@ impl Checked for Config {
             return nonsense("cache", format!("{} is less than 1 MiB; write for instance \"64 MiB\"", self.cache));
         }
         Ok(())
+    }
+}
+
+/// What a server does at its first start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Start {
+    /// Forms the cluster with the other servers in its configuration.
+    Form,
+    /// Waits for an existing cluster to bring it up to date.
+    Join,
+}
+
+impl Start {
+    /// The content of the START file.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Form => "form\n",
+            Self::Join => "join\n",
+        }
     }
 }
 

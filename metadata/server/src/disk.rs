@@ -20,7 +20,8 @@
 //! * Nothing is written to a directory that is refused as empty, incomplete or another server's.
 
 use crate::config::Config;
-use crate::format::{self, NEWEST, OLDEST};
+pub use crate::config::Start;
+use crate::format::{self, NEWEST, OLDEST, write_file, write_identity};
 use crate::history::{self, HISTORY};
 use crate::log_store::{Birth, LogError, LogStore, RecoveredLog};
 use crate::medium::{self, Medium};
@@ -31,7 +32,6 @@ use holdfast_types::checksum::crc32;
 use holdfast_types::size::MIB;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::history::Trust;
-use serde::{Deserialize, Serialize};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,26 +43,6 @@ pub const RESTORING: &str = "RESTORING";
 /// Name of the file that identifies a table's owner, in the table's directory. Release 0.1 ignores it.
 const OWNER: &str = "OWNER";
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
-
-/// What a server does at its first start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Start {
-    /// Forms the cluster with the other servers in its configuration.
-    Form,
-    /// Waits for an existing cluster to bring it up to date.
-    Join,
-}
-
-impl Start {
-    /// The content of the START file.
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::Form => "form\n",
-            Self::Join => "join\n",
-        }
-    }
-}
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -476,20 +456,6 @@ fn identity(config: &Config) -> Result<Option<u64>, DiskError> {
         found: found.trim().to_owned(),
         expected: expected.trim_end_matches(" life ").to_owned(),
     })
-}
-
-pub(crate) fn write_identity(path: &Path, text: &str) -> std::io::Result<()> {
-    write_file(path, "IDENTITY", text)
-}
-
-/// Replaces a file atomically. Durable on return.
-fn write_file(path: &Path, name: &str, text: &str) -> std::io::Result<()> {
-    let partial = path.join(format!("{name}.new"));
-    let mut file = std::fs::File::create(&partial)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(partial, path.join(name))?;
-    std::fs::File::open(path)?.sync_all()
 }
 
 #[cfg(test)]

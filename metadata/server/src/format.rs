@@ -9,8 +9,8 @@
 //! that release refuses it by its number. Level 2 only adds rows and commands, so the migration from 11 to 12 is one
 //! atomic rename of `IDENTITY`. A crash before the rename loses nothing: the next start repeats it.
 
-use crate::disk::write_identity;
 use holdfast_wire::level::Level;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -57,6 +57,20 @@ pub(crate) async fn follow(data: PathBuf, mut levels: watch::Receiver<Level>) {
             return;
         }
     }
+}
+
+pub(crate) fn write_identity(path: &Path, text: &str) -> std::io::Result<()> {
+    write_file(path, "IDENTITY", text)
+}
+
+/// Replaces a file atomically. Durable on return.
+pub(crate) fn write_file(path: &Path, name: &str, text: &str) -> std::io::Result<()> {
+    let partial = path.join(format!("{name}.new"));
+    let mut file = std::fs::File::create(&partial)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(partial, path.join(name))?;
+    std::fs::File::open(path)?.sync_all()
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 use tokio::sync::watch;
 
 /// Roughly the most arrivals that one caller processes. Estimated to take less time than a sync.
@@ -433,6 +433,3 @@ impl Machine {
 fn log_of<T>(workers: &[T; 2], shard: ShardId) -> &T {
     &workers[if shard == ShardId::CLUSTER { 0 } else { 1 }]
 }
-
-/// The deadline of the metadata service's requests to storage nodes.
-pub const CHUNK_DEADLINE: Duration = Duration::from_secs(10);

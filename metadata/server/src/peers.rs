@@ -1,6 +1,5 @@
 //! Connections to the other metadata servers, and to storage nodes for chunk deletes and truncations.
 
-use crate::node::{Arrival, CHUNK_DEADLINE, Inlet};
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
 use holdfast_rpc::{Address, Identity, Peer, PeerIdentity, PeerOptions, Role, TraceContext, Transport};
@@ -11,7 +10,14 @@ use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
+
+/// The deadline of the metadata service's requests to storage nodes.
+const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Takes the outcome of a chunk request.
+pub type Deliver = Arc<dyn Fn(Input) + Send + Sync>;
 
 /// This server's outgoing connections.
 pub struct Peers {
@@ -20,7 +26,7 @@ pub struct Peers {
     /// Removed servers and their last addresses.
     gone: Vec<(ServerId, String)>,
     storage: BTreeMap<NodeId, (String, Peer)>,
-    inlet: Inlet,
+    deliver: Deliver,
     runtime: tokio::runtime::Handle,
 }
 
@@ -32,10 +38,10 @@ impl Peers {
     pub fn new(
         identity: Identity,
         servers: impl Iterator<Item = (ServerId, String)>,
-        inlet: Inlet,
+        deliver: Deliver,
     ) -> Result<Self, String> {
         let (known, runtime) = (BTreeMap::new(), tokio::runtime::Handle::current());
-        let mut peers = Self { identity, servers: known, gone: Vec::new(), storage: BTreeMap::new(), inlet, runtime };
+        let mut peers = Self { identity, servers: known, gone: Vec::new(), storage: BTreeMap::new(), deliver, runtime };
         servers.into_iter().try_for_each(|(id, address)| peers.add(id, &address, true))?;
         Ok(peers)
     }
@@ -93,8 +99,8 @@ impl Peers {
 
     /// Sends a request to a storage node. The reply becomes an input.
     pub fn chunk(&mut self, job: u64, node: NodeId, address: &str, request: &ChunkRequest) {
-        let inlet = self.inlet.clone();
-        let done = move |result| inlet.send(Arrival::Input(Input::ChunkDone { job, result }));
+        let deliver = Arc::clone(&self.deliver);
+        let done = move |result| deliver(Input::ChunkDone { job, result });
         let failed = |reason: String| Err(ChunkFailure { reason });
         let peer = match self.storage_peer(node, address) {
             Ok(peer) => peer,

@@ -173,7 +173,7 @@ pub fn restore(
     begin(data).map_err(io)?;
     write(config, path, &restoration, decided.incarnation, progress)?;
     let identity = format!("{}{:016x}\n", disk::expected(config, head.rows_format), decided.incarnation);
-    disk::write_identity(data, &identity).map_err(io)?;
+    crate::format::write_identity(data, &identity).map_err(io)?;
     disk::make_private(data);
     std::fs::remove_file(data.join(RESTORING)).map_err(io)?;
     File::open(data).and_then(|directory| directory.sync_all()).map_err(io)?;

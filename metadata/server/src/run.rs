@@ -344,7 +344,9 @@ fn assemble(
         StartError::Config(_) | StartError::Raft(_) => Error::Core(error),
     })?;
     let servers = config.servers.iter().map(|server| (ServerId(server.id), server.address.clone()));
-    let peers = Peers::new(identity.clone(), servers, inlet.clone()).map_err(Error::Address)?;
+    let done = inlet.clone();
+    let deliver = Arc::new(move |input| done.send(Arrival::Input(input)));
+    let peers = Peers::new(identity.clone(), servers, deliver).map_err(Error::Address)?;
     let confirm = || {
         let inlet = inlet.clone();
         move |input: Input| inlet.send(Arrival::Input(input))

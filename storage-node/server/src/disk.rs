@@ -7,20 +7,18 @@
 
 use crate::chunk_store::{Attempt, CheckpointJob, ChunkStore, DamageTotals, Later, Reader};
 use crate::clock::now;
-use crate::failure::Failure;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
+use crate::status::{Vitals, lock};
 use holdfast_storage_core::Input;
-use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -37,77 +35,6 @@ const CHORES: Duration = NODE_HEARTBEAT;
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(30);
 /// Reader threads: enough to keep a disk and two cores busy.
 const READERS: usize = 3;
-
-/// A disk's status, readable from any thread.
-#[derive(Debug, Default)]
-pub(crate) struct Vitals {
-    /// Start of the current batch in nanoseconds of the node's clock, or 0 if idle.
-    busy_since: AtomicU64,
-    pub capacity: AtomicU64,
-    pub free: AtomicU64,
-    /// The low-space threshold in bytes.
-    pub reserve: AtomicU64,
-    pub stored: AtomicU64,
-    pub failed: AtomicBool,
-    pub failure: Failure,
-    /// Recent latency of uncached reads. `writes` has that of batches.
-    reads: Mutex<Reads>,
-    writes: Mutex<Gauge>,
-}
-
-/// Latency and start times of uncached reads.
-#[derive(Debug, Default)]
-struct Reads {
-    gauge: Gauge,
-    /// Number of reads in flight, by start time.
-    under_way: BTreeMap<Instant, usize>,
-}
-
-impl Reads {
-    fn begin(&mut self, at: Instant) {
-        *self.under_way.entry(at).or_default() += 1;
-    }
-
-    fn end(&mut self, at: Instant) {
-        if let Some(count) = self.under_way.get_mut(&at) {
-            *count -= 1;
-            if *count == 0 {
-                self.under_way.remove(&at);
-            }
-        }
-    }
-
-    fn reading(&mut self, now: Instant) -> Option<Duration> {
-        let oldest = self.under_way.keys().next().map_or(Duration::ZERO, |since| now.since(*since));
-        self.gauge.reading(now, oldest)
-    }
-}
-
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Vitals {
-    /// The status of a disk that did not open.
-    pub fn failed() -> Self {
-        Self { failed: AtomicBool::new(true), ..Self::default() }
-    }
-
-    /// Recent read and write latency in microseconds, for heartbeats.
-    pub fn speed(&self) -> (Option<u32>, Option<u32>) {
-        let (now, oldest) = (now(), self.oldest());
-        let reads = lock(&self.reads).reading(now);
-        (reads.map(micros), lock(&self.writes).reading(now, oldest).map(micros))
-    }
-
-    /// Age of the oldest unfinished change. Reads do not count: a hung read demotes a primary, but evicts no replica.
-    pub fn oldest(&self) -> Duration {
-        match self.busy_since.load(Ordering::Relaxed) {
-            0 => Duration::ZERO,
-            since => now().since(Instant(since)),
-        }
-    }
-}
 
 enum Job {
     Apply(Ticket, LocalOp, TraceContext),

@@ -2,10 +2,10 @@
 
 use crate::clock::now;
 use crate::control::Control;
-use crate::disk::Vitals;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
-use crate::shell::{SharedStatus, fetch_map, take_map};
+use crate::shell::{fetch_map, take_map};
+use crate::status::{SharedStatus, Vitals};
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::{Input, StorageCore};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
@@ -140,7 +140,7 @@ impl Beat {
                 }
                 if version.0 > self.shared_status.map_version.load(Ordering::Relaxed) {
                     let runtime = tokio::runtime::Handle::current();
-                    fetch_map(&self.control, &self.shared_status, &self.owner, &self.fetching, &runtime);
+                    fetch_map(&self.control, &self.shared_status, self.owner.clone(), &self.fetching, &runtime);
                 }
             }
             Ok(other) => tracing::warn!(?other, "unexpected reply to a heartbeat"),
@@ -174,7 +174,7 @@ impl Beat {
             let have = MapVersion(self.shared_status.map_version.load(Ordering::Relaxed));
             let asked = Instant::now();
             let result = self.control.ask(Request::GetMap { have, wait: true }, MAP_WAIT, MAP_WAIT).await;
-            let took = take_map(&self.control, &self.owner, result);
+            let took = take_map(&self.control, self.owner.upgrade().as_deref(), result);
             let newer = self.shared_status.map_version.load(Ordering::Relaxed) > have.0;
             if !(took && newer) && asked.elapsed() < MAP_PAUSE {
                 tokio::time::sleep(MAP_PAUSE).await;

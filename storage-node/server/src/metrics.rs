@@ -1,6 +1,6 @@
 //! The storage node's metrics, with their units and meanings.
 
-use crate::shell::SharedStatus;
+use crate::status::SharedStatus;
 use holdfast_journal::IoBackend;
 use holdfast_telemetry::http::Health;
 use holdfast_telemetry::meter::Meter;
@@ -202,8 +202,9 @@ impl Health for Metrics {
     fn alive(&self) -> Result<(), String> {
         let Some(shared_status) = self.shared_status() else { return Ok(()) };
         // A disk recovers once its shortage has ended, so the process must stay alive.
-        let has_failed =
-            |vitals: &crate::disk::Vitals| vitals.failed.load(Ordering::Relaxed) && vitals.failure.shortage().is_none();
+        let has_failed = |vitals: &crate::status::Vitals| {
+            vitals.failed.load(Ordering::Relaxed) && vitals.failure.shortage().is_none()
+        };
         if shared_status.disks.iter().all(|(.., vitals)| has_failed(vitals)) {
             return Err("all disks failed; replace them".into());
         }

@@ -12,6 +12,7 @@
 //! * A panic in the worker leaves the core in an unknown state. The owner is then dead, and the node stops.
 
 use crate::clock::now;
+use crate::inlet::Inlet;
 use crate::shell::{Shell, say_catching_up};
 use holdfast_rpc::TraceContext;
 use holdfast_storage_core::{Effect, Input, StorageCore};
@@ -151,6 +152,12 @@ impl Owner {
     pub fn close(&self) {
         self.inbox().closed = true;
         self.machine.lock().unwrap_or_else(PoisonError::into_inner).shell.close();
+    }
+}
+
+impl Inlet for Owner {
+    fn send(&self, input: Input) {
+        self.submit([input]);
     }
 }
 

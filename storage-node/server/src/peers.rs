@@ -3,7 +3,7 @@
 //! * The first message to a node opens the connection, which is reopened whenever it is lost.
 //! * A full queue closes the connection, so that a message is never dropped unnoticed.
 
-use crate::owner::Owner;
+use crate::inlet::Inlet;
 use holdfast_rpc::{
     Address, CastError, Handler, Identity, Link, Peer, PeerIdentity, PeerOptions, Role, TraceContext, Transport,
 };
@@ -29,7 +29,7 @@ pub(crate) struct Peers {
     transport: Transport,
     addresses: BTreeMap<NodeId, String>,
     streams: BTreeMap<NodeId, Stream>,
-    owner: Weak<Owner>,
+    owner: Weak<dyn Inlet>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -44,7 +44,7 @@ struct Stream {
 struct Watcher {
     node: NodeId,
     retired: Arc<AtomicBool>,
-    owner: Weak<Owner>,
+    owner: Weak<dyn Inlet>,
 }
 
 impl Watcher {
@@ -52,7 +52,7 @@ impl Watcher {
         if !self.retired.load(Ordering::Acquire)
             && let Some(owner) = self.owner.upgrade()
         {
-            owner.submit([input]);
+            owner.send(input);
         }
     }
 }
@@ -73,7 +73,7 @@ impl Handler for Watcher {
 
 impl Peers {
     /// Streams that end when the owner does. Must be called within a tokio runtime.
-    pub fn new(identity: Identity, transport: Transport, owner: Weak<Owner>) -> Self {
+    pub fn new(identity: Identity, transport: Transport, owner: Weak<dyn Inlet>) -> Self {
         let runtime = tokio::runtime::Handle::current();
         Self { identity, transport, addresses: BTreeMap::new(), streams: BTreeMap::new(), owner, runtime }
     }
@@ -88,7 +88,7 @@ impl Peers {
                 stream.retired.store(true, Ordering::Release);
                 // Tell the core here, because the retired stream's events are ignored.
                 if let Some(owner) = self.owner.upgrade() {
-                    owner.submit([Input::PeerLost { node }]);
+                    owner.send(Input::PeerLost { node });
                 }
             }
         }

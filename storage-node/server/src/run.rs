@@ -13,7 +13,6 @@ use crate::config::Config;
 use crate::control::Control;
 use crate::disk::{self, Report, Store, Threads};
 use crate::error::Error;
-use crate::failure::{self, Verdict};
 use crate::heartbeat::{Beat, Contact};
 use crate::inspect::Inspector;
 use crate::map_file::MapFile;
@@ -21,11 +20,14 @@ use crate::metrics::{CoreTotals, Metrics};
 use crate::open::open_disks;
 use crate::owner::Owner;
 use crate::peers::Peers;
+use crate::requests::Requests;
 use crate::scrub_file::ScrubFile;
 use crate::servers_file::ServersFile;
-use crate::service::{Requests, Service};
-use crate::shell::{SharedStatus, Shell};
+use crate::service::Service;
+use crate::shell::Shell;
+use crate::status::SharedStatus;
 use crate::timings::RequestTimings;
+use crate::verdict::{self, Verdict};
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_rpc::{Address, Identity, Role, Server, ServerOptions, Transport};
 use holdfast_storage_core::local::GroupState;
@@ -299,7 +301,7 @@ impl Node {
             groups,
             now(),
         );
-        let owner = Arc::new_cyclic(|owner| {
+        let owner = Arc::new_cyclic(|owner: &std::sync::Weak<Owner>| {
             let shell = Shell {
                 node: config.node_id(),
                 disks: disks.into_iter().map(|disk| (disk.id, disk)).collect(),
@@ -355,7 +357,7 @@ impl Node {
         tasks.spawn(keep_scrubs(Arc::clone(&self.scrubs)));
         let mut dead = self.owner.dead();
         let mut ready = Some(ready);
-        let mut verdict = std::pin::pin!(failure::verdict(&self.shared_status, config, backoff));
+        let mut verdict = std::pin::pin!(verdict::verdict(&self.shared_status, config, backoff));
         let ended = loop {
             tokio::select! {
                 contact = async { contacts.wait_for(|contact| *contact != Contact::Waiting).await.map(|contact| contact.clone()) }, if ready.is_some() => {
@@ -370,7 +372,7 @@ impl Node {
                 verdict = &mut verdict => match verdict {
                     Verdict::Restart(disk) => {
                         tracing::warn!(%disk, "the shortage that failed this disk has ended; restarting the node");
-                        break Ended::ShortageOver { lasting: failure::lasting(&self.shared_status) };
+                        break Ended::ShortageOver { lasting: verdict::lasting(&self.shared_status) };
                     }
                     Verdict::Exit(reasons) => return Err(Error::DisksFailed(reasons)),
                 },

@@ -4,6 +4,7 @@ use crate::clock::from_runtime;
 use crate::inspect::Inspector;
 use crate::metrics::{Metrics, add};
 use crate::owner::Owner;
+use crate::requests::Requests;
 use bytes::Bytes;
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal as RpcRefusal, Responder, Role};
 use holdfast_storage_core::Input;
@@ -12,73 +13,8 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest, Refusal};
 use holdfast_wire::codec;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::kind::Kind;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
-
-/// Requests that wait for their answer, and the connections of sessions.
-#[derive(Default)]
-pub(crate) struct Requests {
-    next: AtomicU64,
-    waiting: Mutex<BTreeMap<u64, (Responder, Instant)>>,
-    /// Connections that a session's requests came over.
-    links: Mutex<BTreeMap<SessionId, Vec<Link>>>,
-}
-
-impl Requests {
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, (Responder, Instant)>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn links(&self) -> MutexGuard<'_, BTreeMap<SessionId, Vec<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn enter(&self, session: SessionId, arrived: Instant, respond: Responder) -> u64 {
-        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-        if session != SessionId::SERVICE {
-            let link = respond.link();
-            let mut links = self.links();
-            let known = links.entry(session).or_default();
-            if !known.contains(&link) {
-                known.push(link);
-            }
-        }
-        self.waiting().insert(id, (respond, arrived));
-        id
-    }
-
-    /// Removes a request in order to answer it, and returns when it arrived. `None` if its caller has left.
-    pub fn take(&self, id: u64) -> Option<(Responder, Instant)> {
-        self.waiting().remove(&id)
-    }
-
-    /// Removes and returns the requests that their callers have cancelled.
-    pub fn take_cancelled(&self) -> Vec<u64> {
-        let mut waiting = self.waiting();
-        let left: Vec<u64> =
-            waiting.iter().filter(|(_, (respond, _))| respond.cancelled()).map(|(id, _)| *id).collect();
-        for id in &left {
-            waiting.remove(id);
-        }
-        left
-    }
-
-    /// The session is over: its connections are dropped.
-    pub fn end_session(&self, session: SessionId) {
-        for link in self.links().remove(&session).unwrap_or_default() {
-            link.close();
-        }
-    }
-
-    fn forget_link(&self, link: &Link) {
-        self.links().retain(|_, links| {
-            links.retain(|known| known != link);
-            !links.is_empty()
-        });
-    }
-}
 
 /// Gives requests and messages to the owner.
 pub(crate) struct Service {

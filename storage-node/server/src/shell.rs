@@ -1,13 +1,14 @@
 //! Starts the core's effects. It makes no decisions and never waits.
 
 use crate::control::Control;
-use crate::disk::{Disk, Vitals};
+use crate::disk::Disk;
+use crate::inlet::Inlet;
 use crate::map_file::MapFile;
 use crate::metrics::{CoreTotals, Metrics, add};
-use crate::owner::Owner;
 use crate::peers::Peers;
+use crate::requests::Requests;
 use crate::scrub_file::ScrubFile;
-use crate::service::Requests;
+use crate::status::SharedStatus;
 use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::local::LocalError;
 use holdfast_storage_core::{CatchUp, Effect, Input, Moment, Scrubbed};
@@ -18,33 +19,14 @@ use holdfast_wire::group::ScrubResult;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
 
 /// Deadline of a request from the core to the leader. The core retries.
 const ASK_DEADLINE: Duration = Duration::from_secs(3);
 /// How long one metadata server may take to answer such a request.
 const ASK_PATIENCE: Duration = Duration::from_secs(1);
-
-/// The node's status, shared with the heartbeat task.
-pub(crate) struct SharedStatus {
-    /// The core's map.
-    pub map_version: AtomicU64,
-    /// The highest map version whose fences have all passed.
-    pub acknowledged: AtomicU64,
-    /// Each open disk's incarnation and status.
-    pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
-    /// Disks whose directories are empty. Heartbeats report them as failed, so that the cluster keeps them on record.
-    pub missing: Vec<DiskId>,
-    /// A planned stop is in progress.
-    pub leaving: AtomicBool,
-    /// Something changed that the leader should hear at once.
-    pub news: Notify,
-    /// The number of views that this node can leave: those with one of its disks and another node in sync.
-    pub shared_views: watch::Sender<usize>,
-}
 
 /// The destinations of the core's effects.
 pub(crate) struct Shell {
@@ -54,7 +36,7 @@ pub(crate) struct Shell {
     pub requests: Arc<Requests>,
     pub control: Arc<Control>,
     pub shared_status: Arc<SharedStatus>,
-    pub owner: Weak<Owner>,
+    pub owner: Weak<dyn Inlet>,
     pub runtime: tokio::runtime::Handle,
     /// A map fetch is in flight.
     pub fetching: Arc<AtomicBool>,
@@ -102,7 +84,7 @@ impl Shell {
             Effect::Answer { id, answer, payload } => self.answer(id, &answer, payload),
             Effect::AskView { token, request } => self.ask(token, request),
             Effect::FetchMap { .. } => {
-                fetch_map(&self.control, &self.shared_status, &self.owner, &self.fetching, &self.runtime)
+                fetch_map(&self.control, &self.shared_status, Weak::clone(&self.owner), &self.fetching, &self.runtime)
             }
             Effect::Acknowledged(version) => {
                 self.shared_status.acknowledged.fetch_max(version.0, Ordering::Relaxed);
@@ -142,7 +124,7 @@ impl Shell {
 
     fn tell(&self, input: Input) {
         if let Some(owner) = self.owner.upgrade() {
-            owner.submit([input]);
+            owner.send(input);
         }
     }
 
@@ -151,7 +133,7 @@ impl Shell {
         self.runtime.spawn(async move {
             let result = control.ask(request, ASK_DEADLINE, ASK_PATIENCE).await;
             if let Some(owner) = owner.upgrade() {
-                owner.submit([Input::ViewAnswer { token, result }]);
+                owner.send(Input::ViewAnswer { token, result });
             }
         });
     }
@@ -193,7 +175,7 @@ pub(crate) fn say_catching_up(news: &CatchUp) {
 pub(crate) fn fetch_map(
     control: &Arc<Control>,
     shared_status: &Arc<SharedStatus>,
-    owner: &Weak<Owner>,
+    owner: Weak<dyn Inlet>,
     fetching: &Arc<AtomicBool>,
     runtime: &tokio::runtime::Handle,
 ) {
@@ -201,23 +183,27 @@ pub(crate) fn fetch_map(
         return;
     }
     let (control, shared_status) = (Arc::clone(control), Arc::clone(shared_status));
-    let (owner, fetching) = (Weak::clone(owner), Arc::clone(fetching));
+    let fetching = Arc::clone(fetching);
     runtime.spawn(async move {
         let have = MapVersion(shared_status.map_version.load(Ordering::Relaxed));
         let result = control.ask(Request::GetMap { have, wait: false }, ASK_DEADLINE, ASK_PATIENCE).await;
         fetching.store(false, Ordering::Release);
-        take_map(&control, &owner, result);
+        take_map(&control, owner.upgrade().as_deref(), result);
     });
 }
 
 /// Submits a fetched map to the core. Returns whether the reply held one.
-pub(crate) fn take_map(control: &Control, owner: &Weak<Owner>, result: Result<Response, MetadataError>) -> bool {
-    match (result, owner.upgrade()) {
+pub(crate) fn take_map(
+    control: &Control,
+    owner: Option<&(impl Inlet + ?Sized)>,
+    result: Result<Response, MetadataError>,
+) -> bool {
+    match (result, owner) {
         (Ok(Response::Map(update)), Some(owner)) => {
             if let MapUpdate::Full(map) = &update {
                 control.learn(&map.servers);
             }
-            owner.submit([Input::Map(update)]);
+            owner.send(Input::Map(update));
             true
         }
         (Ok(other), _) => {

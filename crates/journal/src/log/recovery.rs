@@ -9,12 +9,13 @@
 //!    cache, and after an earlier process's failed sync the pages are not even dirty.
 //! 5. A superblock with a new life (the count of opens) is made durable before anything is appended.
 
+use super::config::{JournalConfig, first_facts};
 use super::format::{
     ALIGNMENT, BLOCK_BYTES, Found, RECORD_HEADER_BYTES, SegmentHeader, SuperFacts, Superblock, decode_record,
     record_bytes,
 };
-use super::segments::{Segments, Slot, super_name};
-use super::{JournalConfig, JournalError, Position, ReplayError, first_facts, read_at};
+use super::segments::{Segments, Slot, read_at, super_name};
+use super::{JournalError, Position, ReplayError};
 use crate::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //! * A free file's header is older than the durable head, torn or zero, so recovery never treats it as live.
 
 use super::format::{BLOCK_BYTES, RECORD_HEADER_BYTES, SegmentHeader, SuperFacts, Superblock, decode_record};
-use super::{JournalError, Usage, read_at};
+use super::{JournalError, Usage};
 use crate::disk::{Disk, DiskFile};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -227,4 +227,14 @@ impl<D: Disk> Segments<D> {
         let bytes = read_at(&slot.file, &slot.name, RECORD_HEADER_BYTES + length, offset)?;
         Ok(decode_record(&bytes, self.facts.id, position).map(|record| record.payload.to_vec()))
     }
+}
+
+/// Reads `bytes` bytes from a file. `name` is used in errors.
+pub(super) fn read_at<F: DiskFile>(file: &F, name: &str, bytes: u64, offset: u64) -> Result<Vec<u8>, JournalError> {
+    let mut buffer = vec![0; bytes as usize];
+    if buffer.is_empty() {
+        return Ok(buffer); // The offset may be beyond the end of the file.
+    }
+    file.read_at(&mut buffer, offset).map_err(|error| JournalError::io("read", name, error))?;
+    Ok(buffer)
 }

@@ -1,6 +1,7 @@
 use super::*;
 use crate::DirectoryDisk;
 use crate::directory::Syncing;
+use crate::disk::DiskFile;
 use crate::memory::{Loss, MemoryDisk};
 use holdfast_types::prng::Prng;
 

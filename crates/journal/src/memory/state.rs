@@ -1,7 +1,6 @@
 //! The state of a simulated disk: names, files, counters and pending faults.
 
 use super::content::{Content, Fate, PAGE_BYTES};
-use super::{Counters, Loss};
 use crate::disk::Space;
 use holdfast_types::prng::Prng;
 use std::collections::BTreeMap;
@@ -392,4 +391,24 @@ fn apply(names: &mut BTreeMap<String, u64>, change: Change) {
             }
         }
     }
+}
+
+/// The kind of crash that precedes a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The process died. The page cache survives, so nothing is lost.
+    Process,
+    /// The power failed. Unsynced data may be lost, kept or torn.
+    Power,
+}
+
+/// Counts of a disk's calls since it was created, across restarts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Calls that change anything, syncs included.
+    pub operations: u64,
+    /// Syncs of files and of the directory.
+    pub syncs: u64,
+    /// Bytes given to `write_at`.
+    pub bytes_written: u64,
 }

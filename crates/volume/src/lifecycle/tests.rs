@@ -1,5 +1,5 @@
 use super::*;
-use crate::attach::Access;
+use crate::attachment::Access;
 use crate::fake::{Cut, FakeCluster};
 
 fn spec(name: &str) -> VolumeSpec {

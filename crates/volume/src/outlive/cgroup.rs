@@ -4,7 +4,8 @@
 //! Invariant: a process leaves the plugin's cgroup in every hierarchy. Container runtimes use different hierarchies to
 //! find the processes to kill, and they cannot remove a cgroup that has a member.
 
-use super::{OutliveError, below, cannot};
+use super::error::{OutliveError, cannot};
+use super::files::below;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::io;

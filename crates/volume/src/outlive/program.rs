@@ -10,7 +10,8 @@
 //! * The program file is replaced only if something differs, so a plain restart of the plugin disturbs no mount.
 //! * Nothing is synced or trusted: no mount survives a reboot, and each starting plugin compares every byte.
 
-use super::{OutliveError, cannot, make, replace};
+use super::error::{OutliveError, cannot};
+use super::files::{make, replace};
 use crate::ledger::digest;
 use std::fs::File;
 use std::io;

@@ -13,8 +13,9 @@
 //! * The mounts and unmounts that build it do not propagate.
 //! * No key is written to a disk, and the administrator's key stays with the plugin.
 
+use super::error::{OutliveError, cannot};
+use super::files::{below, check_own_mounts, make, replace};
 use super::program::{LIBRARIES, PROGRAM, libraries};
-use super::{OutliveError, below, cannot, check_own_mounts, make, replace};
 use holdfast_client::{Cluster, ClusterFile, TlsFiles};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount};
 use std::io;

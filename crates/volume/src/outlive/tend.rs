@@ -7,9 +7,10 @@
 //! * A mount is told only once to upgrade to this binary. If that fails, the previous binary continues and is left
 //!   alone.
 
+use super::cgroup;
+use super::files::below;
 use super::program::PROGRAM;
 use super::root::{HOME, furnish};
-use super::{below, cgroup};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashSet;
 use std::fs::{File, Metadata};

@@ -4,28 +4,13 @@
 //! * A peer's mark only rises.
 
 use crate::api::ticks;
+use crate::history::History;
 use holdfast_types::{LogIndex, ServerId};
-use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{Mark, Run, Trust};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Minimum time between writes that only raise applied indexes. Chosen by eye to be rare compared with log syncs.
 const WRITE_TICKS: u64 = ticks(Duration::from_secs(2));
-
-/// The durable history record. A directory without one gets the default.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
-    /// The trust level with which the next start begins.
-    pub trust: Trust,
-    /// This server's progress. If a log ends before this mark, it was restored without the rest of the directory.
-    pub own: Mark,
-    /// The furthest progress that this server has seen of each peer.
-    pub peers: BTreeMap<ServerId, Mark>,
-    /// None so far.
-    pub extensions: Extensions,
-}
 
 /// Tracks the history in memory, its durable version, and the write in flight.
 #[derive(Debug)]

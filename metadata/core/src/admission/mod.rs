@@ -24,11 +24,11 @@ mod rule;
 
 use crate::api::{Caller, Config, Effect, StartError, ticks};
 use crate::cluster::Cluster;
+use crate::history::History;
 use crate::replica::Replica;
 use crate::replica::gate::LogEnd;
 use crate::report::Report;
 use crate::volumes::Volumes;
-pub use history::History;
 use history::Recorder;
 use holdfast_types::{InjectedBug, Instant, LogIndex, ServerId, ShardId, Term, prng};
 use holdfast_wire::build::Build;

@@ -10,7 +10,7 @@
 //! * A node that is `Gone` holds nothing, and its id is never reused.
 
 use super::Cluster;
-use super::map::Change;
+use super::deltas::Change;
 use super::placement::moves::Placed;
 use crate::command::{Move, ViewStep, home};
 use crate::error::{Applied, Fail};

@@ -253,7 +253,7 @@ impl ClusterLead {
         let replaces =
             views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
         match cx.replica.machine.level().require(Level::V2, "restarting a group from a disk that is not in sync") {
-            Err(error) if replaces => cx.refuse(asker, error),
+            Err(error) if replaces => cx.refuse(asker, error.into()),
             Ok(()) | Err(_) => self.propose_for(cx, asker, ClusterCommand::Update { nodes: Vec::new(), views }),
         }
     }

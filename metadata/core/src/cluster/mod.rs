@@ -9,6 +9,7 @@
 
 mod admission;
 pub(crate) mod context;
+mod deltas;
 mod fences;
 mod formation;
 mod gone;
@@ -46,6 +47,7 @@ use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::tables::session::superseding;
 use crate::txn::{Txn, decode};
+use deltas::{Change, Deltas};
 use groups::Groups;
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
@@ -55,7 +57,6 @@ use holdfast_wire::level::Level;
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::Labels;
-use map::{Change, Deltas};
 use std::collections::BTreeMap;
 
 /// Shard 0's state machine.

@@ -10,7 +10,7 @@
 //!   acknowledgements, and is refused.
 
 use super::Cluster;
-use super::map::Change;
+use super::deltas::Change;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::replica::members::Wanted;

@@ -1,7 +1,7 @@
 //! One merged pass over the tables that are sorted by volume and inode, checking each inode with all its rows.
 
+use super::check::{At, Check, Cursor, get};
 use super::names::Names;
-use super::{At, Check, Cursor, get};
 use crate::error::Applied;
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, InodeRow};

@@ -14,6 +14,7 @@
 //! * Two sets of names with equal sums count as equal. The sums use a 64-bit hash.
 //! * An undecodable row is a finding. An unreadable table ends the check with an error.
 
+mod check;
 mod merge;
 mod names;
 #[cfg(test)]
@@ -21,31 +22,20 @@ mod tests;
 #[cfg(test)]
 pub(crate) use tests::found_in;
 
-use crate::error::{Applied, Fail};
+use crate::error::Applied;
 use crate::replica::describe;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::purge;
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, Row, number_at};
+use crate::tables::{Key, number_at};
 use crate::txn::decode;
-use bytes::Bytes;
-use holdfast_store::{KeyRange, Pair, Pairs, View};
+pub use check::Watch;
+use check::{Check, get};
+use holdfast_store::{KeyRange, View};
 use holdfast_types::{InodeId, VolumeId};
 use holdfast_wire::admin::{InodeFacts, WholeFile};
 use holdfast_wire::namespace::FileKind;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-
-/// Rows between two cancellation checks.
-const ROWS_BETWEEN: u64 = 1024;
-
-/// Receives a check's progress and findings.
-pub trait Watch {
-    /// Reports the inodes and entries checked since the last call. Returning false cancels the check.
-    fn looked_at(&mut self, inodes: u64, entries: u64) -> bool;
-    /// Reports a finding.
-    fn found(&mut self, what: String);
-}
 
 /// The number of inodes according to the volumes' totals, for progress reports.
 ///
@@ -140,101 +130,4 @@ pub fn files(
         Ok((files, None))
     };
     run().map_err(|fail| describe(&fail))
-}
-
-fn get<R: Row>(view: &dyn View, key: &[u8]) -> Applied<Option<R>> {
-    view.get(key)?.map(|bytes| decode(key, &bytes)).transpose()
-}
-
-/// Which inode a row of the namespace belongs to.
-type At = (VolumeId, InodeId);
-
-/// A running check.
-struct Check<'a> {
-    view: &'a dyn View,
-    watch: &'a mut dyn Watch,
-    /// Volumes being deleted, whose rows are removed in any order.
-    dropped: BTreeSet<VolumeId>,
-    volumes: BTreeMap<VolumeId, volume::VolumeRow>,
-    looked_at: (u64, u64),
-    stopped: bool,
-}
-
-impl<'a> Check<'a> {
-    fn new(view: &'a dyn View, watch: &'a mut dyn Watch) -> Applied<Self> {
-        let mut dropped = BTreeSet::new();
-        for pair in view.range(KeyRange::prefix(vec![volume::DROPPED])) {
-            dropped.insert(VolumeId(number_at(&pair?.0, 0)));
-        }
-        let mut check = Self { view, watch, dropped, volumes: BTreeMap::new(), looked_at: (0, 0), stopped: false };
-        for pair in view.range(KeyRange::prefix(vec![volume::VOLUME])) {
-            let (key, value) = pair?;
-            let id = VolumeId(number_at(&key, 0));
-            if let Some(row) = check.row(&key, &value)
-                && !check.dropped.contains(&id)
-            {
-                check.volumes.insert(id, row);
-            }
-        }
-        Ok(check)
-    }
-
-    fn found(&mut self, what: String) {
-        self.watch.found(what);
-    }
-
-    /// Decodes a row, or reports a finding.
-    fn row<R: Row>(&mut self, key: &[u8], value: &Bytes) -> Option<R> {
-        match decode(key, value) {
-            Ok(row) => Some(row),
-            Err(Fail::Broken(what)) => {
-                self.found(what);
-                None
-            }
-            Err(other) => {
-                self.found(describe(&other));
-                None
-            }
-        }
-    }
-
-    /// Records progress. Returns false once the check is cancelled.
-    fn goes_on(&mut self, inodes: u64, entries: u64) -> bool {
-        self.looked_at.0 += inodes;
-        self.looked_at.1 += entries;
-        if self.looked_at.0 + self.looked_at.1 >= ROWS_BETWEEN {
-            let (inodes, entries) = std::mem::take(&mut self.looked_at);
-            self.stopped |= !self.watch.looked_at(inodes, entries);
-        }
-        !self.stopped
-    }
-}
-
-/// Rows of one table whose keys begin with volume and inode, taken inode by inode.
-struct Cursor {
-    pairs: Pairs,
-    next: Option<Pair>,
-}
-
-impl Cursor {
-    fn new(view: &dyn View, table: u8) -> Applied<Self> {
-        let mut pairs = view.range(KeyRange::prefix(vec![table]));
-        let next = pairs.next().transpose()?;
-        Ok(Self { pairs, next })
-    }
-
-    /// The inode of the next row.
-    fn at(&self) -> Option<At> {
-        self.next.as_ref().map(|(key, _)| (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1))))
-    }
-
-    /// The next row, if it is of this inode.
-    fn take(&mut self, at: At) -> Applied<Option<Pair>> {
-        if self.at() != Some(at) {
-            return Ok(None);
-        }
-        let taken = self.next.take();
-        self.next = self.pairs.next().transpose()?;
-        Ok(taken)
-    }
 }

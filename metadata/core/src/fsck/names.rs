@@ -3,7 +3,7 @@
 //! Each entry adds a hash of its target to a bucket, and each inode subtracts the same hash once per expected name.
 //! Only the inodes in a bucket with a nonzero sum are then counted individually.
 
-use super::{At, Check};
+use super::check::{At, Check};
 use crate::error::Applied;
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};

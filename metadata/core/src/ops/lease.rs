@@ -4,27 +4,16 @@
 //! * A leased inode exists, and no other session has it open.
 //! * The leader checks the read leases, which only it knows, before it proposes a grant.
 
+use super::lease_rows::{holder, remove};
 use super::{InodeRow, Op, policy};
 use crate::error::Applied;
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::{inode, lock, mark};
-use crate::txn::Txn;
 use bytes::Bytes;
-use holdfast_types::{InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_types::{InodeId, LogIndex, SessionId};
 use holdfast_wire::lease::BATCH_MAX;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::{Access, OpenRule};
-
-/// The session that holds an inode's write lease.
-pub(crate) fn holder(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Option<SessionId>> {
-    Ok(txn.get::<LeaseRow>(&lease::key(volume, inode))?.map(|row| row.session))
-}
-
-/// Removes a write lease.
-pub(crate) fn remove(txn: &mut Txn<'_>, session: SessionId, volume: VolumeId, inode: InodeId) {
-    txn.remove(lease::key(volume, inode));
-    txn.remove(lease::by_session(session, volume, inode));
-}
 
 impl Op<'_, '_> {
     /// Whether the session holds an inode's write lease.

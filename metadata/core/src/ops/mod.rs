@@ -12,10 +12,12 @@
 mod acl;
 mod create;
 mod early;
-pub(crate) mod lease;
+mod lease;
+pub(crate) mod lease_rows;
 mod length;
 mod link;
 pub(crate) mod lock;
+mod mutate;
 mod open;
 mod query;
 mod rename;
@@ -34,9 +36,9 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{mark, purge};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
-use holdfast_types::{FileName, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::level::Level;
-use holdfast_wire::namespace::{Attributes, FileKind, Limits, Mutation, NamespaceError, NewNode, Outcome};
+use holdfast_wire::namespace::{Attributes, FileKind, Limits, NamespaceError};
 use holdfast_wire::open::Access;
 
 /// Beyond what it needs, a file may reserve `1 / ROOM_SHARE` of the volume's remaining quota. Chosen by eye.
@@ -55,58 +57,6 @@ pub(crate) struct Op<'t, 'a> {
 }
 
 impl Op<'_, '_> {
-    /// Applies a mutation of the log entry `at`.
-    pub(crate) fn mutate(&mut self, mutation: &Mutation, at: LogIndex) -> Applied<Outcome> {
-        match mutation {
-            Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
-                let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: *open };
-                self.create(*parent, name, &new, *exclusive)
-            }
-            Mutation::CreateUnnamed { parent, mode, umask, uid, gid } => {
-                let node = &NewNode::File;
-                let new =
-                    create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: Some(Access::Write) };
-                self.create_unnamed(*parent, &new)
-            }
-            Mutation::Link { inode, parent, name } => self.link(*inode, *parent, name),
-            Mutation::Unlink { parent, name, open } => self.unlink(*parent, name, *open),
-            Mutation::RemoveDirectory { parent, name } => self.remove_directory(*parent, name),
-            Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open } => {
-                self.rename((*from_parent, from_name), (*to_parent, to_name), *mode, *open)
-            }
-            Mutation::SetAttributes { inode, set } => self.set_attributes(*inode, set),
-            Mutation::Reserve { inode, generation, bound, least } => {
-                self.reserve(*inode, *generation, (*bound, *least))
-            }
-            Mutation::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
-                let done = length::Published {
-                    generation: *generation,
-                    size: *size,
-                    mtime: *mtime,
-                    release: *release,
-                    clear_set_ids: *clear_set_ids,
-                    sparse: *sparse,
-                };
-                self.publish(*inode, &done)
-            }
-            Mutation::SetAccessTimes { times } => self.set_access_times(times),
-            Mutation::Open { inode, access } => self.open(*inode, *access),
-            Mutation::Close { inode, keep_reading: false } => self.closed(*inode),
-            Mutation::Close { inode, keep_reading: true } => self.close(*inode, true),
-            Mutation::SetXattr { inode, name, value, mode } => self.set_xattr(*inode, name, value, *mode),
-            Mutation::RemoveXattr { inode, name } => self.remove_xattr(*inode, name),
-            Mutation::SetAcl { inode, default, value, clear_set_group_id } => {
-                self.set_acl(*inode, *default, value.as_ref(), *clear_set_group_id)
-            }
-            Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
-            Mutation::ReturnDelegation { inode, since } => self.return_delegation(*inode, *since),
-            Mutation::Early { changes, .. } => self.early(changes, at),
-            Mutation::Acquire { inodes } => self.acquire(inodes, at),
-            Mutation::Release { inodes } => self.release_leases(inodes),
-            Mutation::TakeNumbers { count } => self.give_numbers(*count),
-        }
-    }
-
     /// An inode; `Stale` if there is none.
     pub(crate) fn inode(&self, inode: InodeId) -> Applied<InodeRow> {
         find_inode(self.txn, self.volume, inode)
@@ -281,8 +231,8 @@ impl Op<'_, '_> {
         for (key, _) in self.txn.prefix(mark::xattrs(self.volume, inode), usize::MAX)? {
             self.txn.remove(key.to_vec());
         }
-        if let Some(holder) = lease::holder(self.txn, self.volume, inode)? {
-            lease::remove(self.txn, holder, self.volume, inode);
+        if let Some(holder) = lease_rows::holder(self.txn, self.volume, inode)? {
+            lease_rows::remove(self.txn, holder, self.volume, inode);
         }
         if row.kind == FileKind::Symlink {
             self.txn.remove(mark::symlink(self.volume, inode));

@@ -3,7 +3,7 @@
 //! Opens under a write lease on the file or the volume cannot conflict. They are recorded when the session releases
 //! the lease, regardless of policy.
 
-use super::{InodeRow, Op, find_inode, lease, settle_bounds};
+use super::{InodeRow, Op, find_inode, lease_rows, settle_bounds};
 use crate::error::{Applied, Fail};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{inode, mark};
@@ -60,7 +60,7 @@ impl Op<'_, '_> {
             let openers = self.txn.prefix(mark::openers(self.volume, inode), 1)?;
             let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
             let holders =
-                delegated.map(|(key, _)| mark::opener_in(key)).chain(lease::holder(self.txn, self.volume, inode)?);
+                delegated.map(|(key, _)| mark::opener_in(key)).chain(lease_rows::holder(self.txn, self.volume, inode)?);
             others = holders.filter(|holder| *holder != self.session).collect();
         }
         Ok(others.first().map(|holder| Outcome::OpenElsewhere { inode, holder: *holder }))

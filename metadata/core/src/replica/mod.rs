@@ -7,21 +7,24 @@
 //! * A replica that finds its own state inconsistent reports the entry and halts permanently.
 
 mod apply;
+mod event;
 pub(crate) mod gate;
 mod log;
 pub(crate) mod members;
 mod reads;
 mod ready;
 mod snapshot;
+mod transfer;
 
 use crate::api::{Config, Counters, Effect, HardState, LogRecord, RecoveredShard, StartError};
 use crate::command::{Command, Proposal};
 use crate::error::Fail;
-use crate::machine::{Machine, Output};
+use crate::machine::Machine;
 use crate::tables::Row;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::members::MembersRow;
 use crate::txn::Hot;
+pub(crate) use event::{Event, Outcome, Token};
 use gate::{Gate, LogEnd, Verdict};
 use holdfast_store::Table;
 use holdfast_types::prng::Prng;
@@ -49,35 +52,6 @@ const COMMITTED_BYTES_MAX: u64 = 4 << 20;
 const INFLIGHT_MESSAGES_MAX: usize = 256;
 /// With this many log writes in flight (one running, one queued), proposals wait and are batched into the next write.
 const PERSISTS_BEFORE_WAITING: usize = 2;
-
-/// Identifies a proposal or read in the event that completes it.
-pub(crate) type Token = u64;
-
-/// What became of a command.
-#[derive(Clone, Debug)]
-pub(crate) enum Outcome {
-    /// Applied.
-    Applied(Box<Output>),
-    /// A temporary conflict blocked the command when it was applied, so nothing changed.
-    Wait,
-    /// This server lost its leadership, or Raft refused the proposal. The command may or may not be applied later.
-    Lost,
-}
-
-/// An event that a replica reports to the core.
-#[derive(Debug)]
-pub(crate) enum Event {
-    /// The outcome of a command that was proposed here.
-    Proposed(Token, Outcome),
-    /// If true, the read may now be served from the table. False means that this server does not lead.
-    Read(Token, bool),
-    /// This server leads, and has applied all entries of earlier terms.
-    Leading,
-    /// This server no longer leads.
-    Deposed,
-    /// Rows have changed.
-    Changed,
-}
 
 struct Waiting {
     token: Token,
@@ -128,8 +102,8 @@ pub(crate) struct Replica<M> {
     leading: Option<u64>,
     announced: bool,
     reads: reads::Reads,
-    sending: BTreeMap<ServerId, snapshot::Sending>,
-    receiving: Option<snapshot::Receiving>,
+    sending: BTreeMap<ServerId, transfer::Sending>,
+    receiving: Option<transfer::Receiving>,
     transfer_next: u64,
     ticks: u64,
     /// When each server was last heard, in ticks.
@@ -197,6 +171,11 @@ impl<M: Machine> Replica<M> {
     pub(crate) fn leader(&self) -> Option<ServerId> {
         let leader = self.node.raft.leader_id;
         (leader != 0 && self.halted.is_none()).then_some(ServerId(leader))
+    }
+
+    /// Requests a linearizable read. An `Event::Read` reports when it may be served.
+    pub(crate) fn read(&mut self, token: Token) {
+        self.reads.push(token);
     }
 
     /// The leader, if it is known and is another server.

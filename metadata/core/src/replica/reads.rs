@@ -8,10 +8,9 @@
 //! * A read joins only a round that begins after it arrived.
 //! * No round begins before the leader has committed in its term.
 
-use super::{Event, Replica, Token};
+use super::event::{Event, Token};
 use crate::api::Counters;
-use crate::machine::Machine;
-use holdfast_types::InjectedBug;
+use holdfast_types::LogIndex;
 use raft::ReadState;
 use std::collections::BTreeMap;
 
@@ -35,6 +34,51 @@ pub(super) struct Reads {
 }
 
 impl Reads {
+    /// Queues a read for the next round.
+    pub(super) fn push(&mut self, token: Token) {
+        self.waiting.push(token);
+    }
+
+    /// Whether any read waits for a round to begin.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Injected bug: serves the waiting reads without a round.
+    pub(super) fn serve_unconfirmed(&mut self, events: &mut Vec<Event>) {
+        events.extend(self.waiting.drain(..).map(|token| Event::Read(token, true)));
+    }
+
+    /// Begins a round for the waiting reads, unless too many are in flight. Returns its context for Raft.
+    pub(super) fn begin_round(&mut self, now: u64) -> Option<Vec<u8>> {
+        if self.rounds.len() >= ROUNDS_MAX {
+            return None;
+        }
+        self.next += 1;
+        self.rounds.insert(self.next, Round { asked: now, tokens: std::mem::take(&mut self.waiting) });
+        Some(self.next.to_be_bytes().to_vec())
+    }
+
+    /// Handles the rounds for which a quorum has confirmed this server's leadership since they began.
+    pub(super) fn confirm(&mut self, states: Vec<ReadState>) {
+        for state in states {
+            let Ok(number) = <[u8; 8]>::try_from(state.request_ctx.as_slice()) else { continue };
+            if let Some(round) = self.rounds.remove(&u64::from_be_bytes(number)) {
+                self.confirmed.entry(state.index).or_default().extend(round.tokens);
+            }
+        }
+    }
+
+    /// Releases the confirmed reads whose index has been applied.
+    pub(super) fn serve(&mut self, applied: LogIndex, events: &mut Vec<Event>, counters: &mut Counters) {
+        while let Some(first) = self.confirmed.first_entry().filter(|first| *first.key() <= applied.0) {
+            for token in first.remove() {
+                counters.reads += 1;
+                events.push(Event::Read(token, true));
+            }
+        }
+    }
+
     /// Restarts the rounds that got no reply.
     pub(super) fn ask_again(&mut self, now: u64) {
         let Self { waiting, rounds, .. } = self;
@@ -53,57 +97,5 @@ impl Reads {
         let rounds = std::mem::take(rounds).into_values().flat_map(|round| round.tokens);
         let confirmed = std::mem::take(confirmed).into_values().flatten();
         events.extend(waiting.drain(..).chain(rounds).chain(confirmed).map(|token| Event::Read(token, false)));
-    }
-}
-
-impl<M: Machine> Replica<M> {
-    /// Requests a linearizable read. An `Event::Read` reports when it may be served.
-    pub(crate) fn read(&mut self, token: Token) {
-        self.reads.waiting.push(token);
-    }
-
-    /// Begins a round if reads wait.
-    pub(super) fn ask_reads(&mut self, events: &mut Vec<Event>, counters: &mut Counters) {
-        if self.reads.waiting.is_empty() {
-            return;
-        }
-        if !self.is_leader() {
-            return self.reads.lose(events);
-        }
-        if self.config.bugs.has(InjectedBug::ReadIndexSkipped) {
-            events.extend(self.reads.waiting.drain(..).map(|token| Event::Read(token, true)));
-            return;
-        }
-        if self.reads.rounds.len() >= ROUNDS_MAX || !self.node.raft.commit_to_current_term() {
-            return;
-        }
-        self.reads.next += 1;
-        let tokens = std::mem::take(&mut self.reads.waiting);
-        self.reads.rounds.insert(self.reads.next, Round { asked: self.ticks, tokens });
-        counters.read_rounds += 1;
-        self.node.read_index(self.reads.next.to_be_bytes().to_vec());
-    }
-
-    /// Handles the rounds for which a quorum has confirmed this server's leadership since they began.
-    pub(super) fn reads_confirmed(&mut self, states: Vec<ReadState>) {
-        for state in states {
-            let Ok(number) = <[u8; 8]>::try_from(state.request_ctx.as_slice()) else { continue };
-            if let Some(round) = self.reads.rounds.remove(&u64::from_be_bytes(number)) {
-                self.reads.confirmed.entry(state.index).or_default().extend(round.tokens);
-            }
-        }
-    }
-
-    /// Releases the confirmed reads whose index has been applied.
-    pub(super) fn serve_reads(&mut self, events: &mut Vec<Event>, counters: &mut Counters) {
-        while let Some(first) = self.reads.confirmed.first_entry() {
-            if *first.key() > self.applied.index.0 {
-                return;
-            }
-            for token in first.remove() {
-                counters.reads += 1;
-                events.push(Event::Read(token, true));
-            }
-        }
     }
 }

@@ -70,7 +70,7 @@ impl<M: Machine> Replica<M> {
         let mut records = std::mem::take(&mut self.first_records);
         let mut must_sync = ready.must_sync() || !records.is_empty();
         self.send_all(ready.take_messages(), effects);
-        self.reads_confirmed(ready.take_read_states());
+        self.reads.confirm(ready.take_read_states());
         let snapshot = ready.snapshot().get_metadata();
         let restarted = (snapshot.index > 0).then_some(LogIndex(snapshot.index));
         if restarted.is_some() {
@@ -115,7 +115,7 @@ impl<M: Machine> Replica<M> {
                 self.node.advance_apply_to(last);
             }
         }
-        self.serve_reads(events, counters);
+        self.reads.serve(self.applied.index, events, counters);
     }
 
     /// The shell has persisted everything up to a ticket.
@@ -207,5 +207,22 @@ impl<M: Machine> Replica<M> {
     pub(super) fn report_snapshot(&mut self, to: ServerId, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(to.0, status);
+    }
+
+    /// Begins a round of ReadIndex if reads wait.
+    fn ask_reads(&mut self, events: &mut Vec<Event>, counters: &mut Counters) {
+        if !self.reads.is_waiting() {
+            return;
+        }
+        if !self.is_leader() {
+            self.reads.lose(events);
+        } else if self.config.bugs.has(holdfast_types::InjectedBug::ReadIndexSkipped) {
+            self.reads.serve_unconfirmed(events);
+        } else if self.node.raft.commit_to_current_term()
+            && let Some(context) = self.reads.begin_round(self.ticks)
+        {
+            counters.read_rounds += 1;
+            self.node.read_index(context);
+        }
     }
 }

@@ -9,6 +9,7 @@
 //!   A crash after it, but before the log is updated, is detected at the next start (`Replica::new`).
 //! * Parts are accepted in order, and only a few are in flight.
 
+use super::transfer::{Receiving, Sending};
 use super::{Event, Replica, describe, members_of};
 use crate::api::{Counters, Effect, LogPosition};
 use crate::error::Fail;
@@ -16,44 +17,10 @@ use crate::machine::Machine;
 use crate::tables::Row;
 use crate::tables::applied::{self, AppliedRow};
 use crate::txn::Hot;
-use bytes::Bytes;
-use holdfast_store::{Batch, KeyRange, Replacement, StoreError, View};
-use holdfast_types::{LogIndex, ServerId, Term};
+use holdfast_store::{Batch, Replacement};
+use holdfast_types::{ServerId, Term};
 use holdfast_wire::peer::{PeerMessage, SnapshotPart};
 use raft::eraftpb::{Message, MessageType, Snapshot};
-use std::collections::VecDeque;
-use std::ops::Bound;
-use std::sync::Arc;
-
-/// Ticks without a reply after which the parts in flight are sent again.
-const RESEND_TICKS: u64 = 6;
-/// Ticks without a reply after which a transfer is abandoned.
-const GIVE_UP_TICKS: u64 = 100;
-
-/// A transfer to a follower.
-pub(super) struct Sending {
-    transfer: u64,
-    at: LogPosition,
-    view: Arc<dyn View>,
-    /// Parts that are sent but not confirmed. The first has the number `confirmed`.
-    in_flight: VecDeque<SnapshotPart>,
-    confirmed: u32,
-    next: u32,
-    /// The last key sent.
-    after: Option<Bytes>,
-    finished: bool,
-    heard: u64,
-    sent: u64,
-}
-
-/// A transfer from the leader.
-pub(super) struct Receiving {
-    from: ServerId,
-    transfer: u64,
-    at: LogPosition,
-    next: u32,
-    replacement: Box<dyn Replacement>,
-}
 
 impl<M: Machine> Replica<M> {
     /// Starts sending a snapshot to a follower, unless a transfer is already running.
@@ -63,37 +30,21 @@ impl<M: Machine> Replica<M> {
         }
         let transfer = self.transfer_next;
         self.transfer_next += 1;
-        let sending = Sending {
-            transfer,
-            at: self.applied.at(),
-            view: self.table.snapshot(),
-            in_flight: VecDeque::new(),
-            confirmed: 0,
-            next: 0,
-            after: None,
-            finished: false,
-            heard: self.ticks,
-            sent: self.ticks,
-        };
+        let sending = Sending::new(transfer, self.applied.at(), self.table.snapshot(), self.ticks);
         self.sending.insert(to, sending);
         self.send_parts(to, effects);
     }
 
     /// Sends as many parts as may be in flight.
     fn send_parts(&mut self, to: ServerId, effects: &mut Vec<Effect>) {
-        let (shard, term, limits) = (self.shard, self.term(), self.config.limits.clone());
+        let term = self.term();
         let Some(sending) = self.sending.get_mut(&to) else { return };
-        while !sending.finished && (sending.in_flight.len() as u32) < limits.snapshot_parts_in_flight {
-            let part = match sending.cut_part(shard, term, limits.snapshot_part_bytes) {
-                Ok(part) => part,
-                Err(error) => {
-                    let reason = describe(&Fail::from(error));
-                    return self.halt(self.applied.index, reason);
-                }
-            };
-            sending.sent = self.ticks;
-            effects.push(Effect::Send { to, message: PeerMessage::Snapshot(part.clone()) });
-            sending.in_flight.push_back(part);
+        loop {
+            match sending.next_part((self.shard, term), &self.config.limits, self.ticks) {
+                Ok(Some(part)) => effects.push(Effect::Send { to, message: PeerMessage::Snapshot(part) }),
+                Ok(None) => return,
+                Err(error) => return self.halt(self.applied.index, describe(&Fail::from(error))),
+            }
         }
     }
 
@@ -106,14 +57,13 @@ impl<M: Machine> Replica<M> {
         counters: &mut Counters,
     ) {
         let now = self.ticks;
-        let Some(sending) = self.sending.get_mut(&from).filter(|sending| sending.transfer == transfer) else { return };
-        sending.heard = now;
+        let Some(sending) = self.sending.get_mut(&from).filter(|sending| sending.is(transfer)) else { return };
         if done {
-            counters.snapshots_sent += u64::from(sending.finished);
+            counters.snapshots_sent += u64::from(sending.is_finished());
             self.sending.remove(&from);
             return self.report_snapshot(from, true);
         }
-        if next < sending.confirmed {
+        if !sending.confirm(next, now) {
             if next == 0 {
                 // The follower has restarted the transfer, so start again from the current applied state.
                 self.sending.remove(&from);
@@ -121,27 +71,21 @@ impl<M: Machine> Replica<M> {
             }
             return;
         }
-        while sending.confirmed < next && sending.in_flight.pop_front().is_some() {
-            sending.confirmed += 1;
-        }
         self.send_parts(from, effects);
     }
 
     /// Resends the parts that may be lost, and abandons transfers to silent followers.
     pub(super) fn tick_snapshots(&mut self, effects: &mut Vec<Effect>) {
         let now = self.ticks;
-        let silent = |sending: &Sending| now >= sending.heard + GIVE_UP_TICKS;
-        let given_up: Vec<ServerId> = self.sending.iter().filter(|(_, s)| silent(s)).map(|(to, _)| *to).collect();
+        let given_up: Vec<ServerId> =
+            self.sending.iter().filter(|(_, s)| s.is_abandoned(now)).map(|(to, _)| *to).collect();
         for to in given_up {
             self.sending.remove(&to);
             self.report_snapshot(to, false);
         }
         for (to, sending) in &mut self.sending {
-            if now >= sending.sent.max(sending.heard) + RESEND_TICKS {
-                sending.sent = now;
-                let parts = sending.in_flight.iter().cloned().map(PeerMessage::Snapshot);
-                effects.extend(parts.map(|message| Effect::Send { to: *to, message }));
-            }
+            let parts = sending.overdue(now).into_iter().map(PeerMessage::Snapshot);
+            effects.extend(parts.map(|message| Effect::Send { to: *to, message }));
         }
     }
 
@@ -246,35 +190,5 @@ impl<M: Machine> Replica<M> {
         self.machine = M::load(&*self.table).map_err(|fail| describe(&fail))?;
         self.node.mut_store().set_applied(at);
         Ok(())
-    }
-}
-
-impl Sending {
-    /// The next part.
-    fn cut_part(
-        &mut self,
-        shard: holdfast_types::ShardId,
-        term: Term,
-        bytes_max: usize,
-    ) -> Result<SnapshotPart, StoreError> {
-        let start = self.after.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rows = Vec::new();
-        let mut bytes = 0;
-        let mut last = true;
-        for pair in self.view.range(KeyRange { start, end: Bound::Unbounded }) {
-            let (key, value) = pair?;
-            bytes += key.len() + value.len();
-            if bytes > bytes_max && !rows.is_empty() {
-                last = false;
-                break;
-            }
-            rows.push((key, value));
-        }
-        self.after = rows.last().map(|(key, _): &(Bytes, Bytes)| key.clone()).or(self.after.take());
-        self.finished = last;
-        let part = self.next;
-        self.next += 1;
-        let (index, index_term): (LogIndex, Term) = (self.at.index, self.at.term);
-        Ok(SnapshotPart { shard, transfer: self.transfer, term, index, index_term, part, rows, last })
     }
 }

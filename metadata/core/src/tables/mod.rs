@@ -44,6 +44,7 @@ pub(crate) mod answer;
 pub(crate) mod applied;
 pub(crate) mod cluster;
 pub(crate) mod entry;
+pub(crate) mod hot;
 pub(crate) mod inode;
 pub(crate) mod lease;
 pub(crate) mod level;
@@ -56,23 +57,6 @@ pub(crate) mod volume;
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-
-/// Tables whose rows are held in memory.
-pub(crate) const HOT: &[u8] = &[
-    volume::VOLUME,
-    volume::DROPPED,
-    session::SESSION,
-    session::ENDED,
-    session::ENDED_FLOOR,
-    answer::ANSWERS,
-    mark::SHORT_OF_ROOM,
-    level::LEVEL,
-];
-
-/// Whether a key is of a hot table.
-pub(crate) fn is_hot(key: &[u8]) -> bool {
-    key.first().is_some_and(|first| HOT.contains(first))
-}
 
 /// Why a row cannot be decoded.
 #[derive(Debug, thiserror::Error)]

@@ -146,7 +146,9 @@ impl VolumesContext<'_> {
             Request::Mutate(mutation) => {
                 let (needed, feature) =
                     mutation.level_2_feature().map_or((Level::V1, ""), |feature| (Level::V2, feature));
-                if let Err(mut error) = self.volumes.machine.level().require(needed, feature) {
+                if let Err(mut error) =
+                    self.volumes.machine.level().require(needed, feature).map_err(MetadataError::from)
+                {
                     if self.level() >= needed {
                         // This shard follows shard 0 through its own log, a moment later.
                         error = MetadataError::Unavailable { reason: "the feature level is rising; try again".into() };

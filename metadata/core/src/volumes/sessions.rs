@@ -244,14 +244,14 @@ pub(super) fn end_step(
     }
     for (key, _) in txn.prefix(mark::bounds_of(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        let is_leased = row.caching || ops::lease::holder(txn, volume, inode)? == Some(session);
+        let is_leased = row.caching || ops::lease_rows::holder(txn, volume, inode)? == Some(session);
         make_stale(txn, context, (volume, inode), (session, is_leased))?;
         left -= 1;
     }
     // After the reservations, so that no other session sees a file before its length recovery has begun.
     for (key, _) in txn.prefix(lease::all_of(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        ops::lease::remove(txn, session, volume, inode);
+        ops::lease_rows::remove(txn, session, volume, inode);
         left -= 1;
     }
     for (key, _) in txn.prefix(answer::of(session), left)? {

@@ -39,3 +39,15 @@ pub enum OpenError {
     #[error("the journal failed")]
     Journal(#[from] holdfast_journal::JournalError),
 }
+
+/// Formats an error's causes for the log, each after a colon.
+pub(crate) fn cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut text = String::new();
+    let mut source = error.source();
+    while let Some(inner) = source {
+        text.push_str(": ");
+        text.push_str(&inner.to_string());
+        source = inner.source();
+    }
+    text
+}

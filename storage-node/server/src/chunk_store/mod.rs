@@ -43,6 +43,7 @@ mod read;
 mod record;
 mod recovery;
 mod rows;
+mod shared;
 mod space;
 mod stage;
 #[cfg(test)]
@@ -56,83 +57,17 @@ pub(crate) use identity::NAME as IDENTITY_FILE;
 pub use options::StoreOptions;
 pub use read::{Attempt, Later, Reader};
 
-use damage::Damage;
-use extents::Files;
+pub(crate) use error::cause;
 use history::History;
 use holdfast_journal::{Disk, Journal};
 use holdfast_storage_core::local::{GroupState, LocalError, LocalOp};
-use holdfast_store::Table;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, Incarnation, InjectedBug};
 use holdfast_wire::evidence::IncarnationRecord;
 use probe::is_of_device;
+use shared::Shared;
 use stage::{StageError, Staged, Writer};
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
-
-/// After read errors on this many distinct blocks in a row, the store reads the probe block to tell a bad region from a
-/// dead disk.
-const REFUSED_MAX: usize = 8;
-
-/// What writer, readers and checkpoints share.
-pub(crate) struct Shared<D: Disk> {
-    disk: D,
-    table: Arc<dyn Table>,
-    files: Arc<Files<D::File>>,
-    /// Held by the writer while data and checksums may disagree: from the first in-place write to the index commit.
-    placing: RwLock<()>,
-    /// Blocks found damaged and not overwritten since.
-    damage: Mutex<Damage>,
-    /// Position of the last checkpoint; held while one runs, so that two never overtake each other.
-    checkpoint: Mutex<u64>,
-    /// Blocks with read errors since the last successful read. `refuses` is set if there are any.
-    refused: Mutex<BTreeSet<(GroupId, ChunkKey, u32)>>,
-    refuses: AtomicBool,
-    /// The file of the probe block, which holds no data.
-    probe: OnceLock<D::File>,
-    failed: AtomicBool,
-    fault: Mutex<Option<String>>,
-}
-
-impl<D: Disk> Shared<D> {
-    /// Fails the store permanently. The first reason is kept.
-    fn fail(&self, reason: String) -> LocalError {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
-        self.failed.store(true, Ordering::Release);
-        LocalError::Failed
-    }
-
-    /// Records a successful read.
-    fn read_well(&self) {
-        if self.refuses.swap(false, Ordering::Relaxed) {
-            self.refused.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        }
-    }
-
-    /// Records a read error. A few errors, even adjacent ones, are bad blocks. If the probe block is unreadable too,
-    /// the disk is dead and the reason is returned.
-    fn read_failed(&self, block: (GroupId, ChunkKey, u32), error: &std::io::Error) -> Option<String> {
-        if !is_of_device(error) {
-            return None;
-        }
-        {
-            let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-            self.refuses.store(true, Ordering::Relaxed);
-            refused.insert(block);
-            if refused.len() < REFUSED_MAX {
-                return None;
-            }
-            refused.clear();
-        }
-        let elsewhere = self.read_probe().err().filter(is_of_device);
-        elsewhere.map(|elsewhere| format!("the disk is unreadable; the last errors were: {error}; {elsewhere}"))
-    }
-
-    fn check(&self) -> Result<(), LocalError> {
-        if self.failed.load(Ordering::Acquire) { Err(LocalError::Failed) } else { Ok(()) }
-    }
-}
+use std::sync::{Arc, PoisonError};
 
 /// The store of one disk, for one writer. [`ChunkStore::reader`] gives handles that read from any thread.
 pub struct ChunkStore<D: Disk> {
@@ -207,6 +142,32 @@ impl<D: Disk> ChunkStore<D> {
     /// Why the store failed, if it did.
     pub fn fault(&self) -> Option<String> {
         self.shared.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Writes the probe block durably. Returns false if that failed for a reason other than the disk.
+    ///
+    /// # Errors
+    /// [`LocalError::Failed`]: the store has failed.
+    pub fn probe_write(&mut self) -> Result<bool, LocalError> {
+        self.shared.check()?;
+        let written = self.shared.probe_file().and_then(probe::write);
+        match written {
+            Ok(()) => Ok(true),
+            Err(error) if is_of_device(&error) || error.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
+                Err(self.shared.fail(format!("probe of the disk: {error}")))
+            }
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Reads the probe block. Returns false if it is unreadable. That alone does not fail the store: a single block may
+    /// be bad, and is rewritten eventually.
+    ///
+    /// # Errors
+    /// [`LocalError::Failed`]: the store has failed.
+    pub fn probe_read(&mut self) -> Result<bool, LocalError> {
+        self.shared.check()?;
+        Ok(self.shared.read_probe().is_ok())
     }
 
     /// Fails the store because the disk has disappeared.
@@ -348,16 +309,4 @@ impl<D: Disk> ChunkStore<D> {
     fn fail_with(&self, what: &str, error: &(dyn std::error::Error + 'static)) -> LocalError {
         self.shared.fail(format!("{what}: {error}{}", cause(error)))
     }
-}
-
-/// Formats an error's causes for the log, each after a colon.
-pub(crate) fn cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = String::new();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        text.push_str(": ");
-        text.push_str(&inner.to_string());
-        source = inner.source();
-    }
-    text
 }

@@ -1,0 +1,61 @@
+//! Routes each mutation to its operation.
+
+use super::{Op, create, length};
+use crate::error::Applied;
+use holdfast_types::LogIndex;
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
+use holdfast_wire::open::Access;
+
+impl Op<'_, '_> {
+    /// Applies a mutation of the log entry `at`.
+    pub(crate) fn mutate(&mut self, mutation: &Mutation, at: LogIndex) -> Applied<Outcome> {
+        match mutation {
+            Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
+                let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: *open };
+                self.create(*parent, name, &new, *exclusive)
+            }
+            Mutation::CreateUnnamed { parent, mode, umask, uid, gid } => {
+                let node = &NewNode::File;
+                let new =
+                    create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: Some(Access::Write) };
+                self.create_unnamed(*parent, &new)
+            }
+            Mutation::Link { inode, parent, name } => self.link(*inode, *parent, name),
+            Mutation::Unlink { parent, name, open } => self.unlink(*parent, name, *open),
+            Mutation::RemoveDirectory { parent, name } => self.remove_directory(*parent, name),
+            Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open } => {
+                self.rename((*from_parent, from_name), (*to_parent, to_name), *mode, *open)
+            }
+            Mutation::SetAttributes { inode, set } => self.set_attributes(*inode, set),
+            Mutation::Reserve { inode, generation, bound, least } => {
+                self.reserve(*inode, *generation, (*bound, *least))
+            }
+            Mutation::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
+                let done = length::Published {
+                    generation: *generation,
+                    size: *size,
+                    mtime: *mtime,
+                    release: *release,
+                    clear_set_ids: *clear_set_ids,
+                    sparse: *sparse,
+                };
+                self.publish(*inode, &done)
+            }
+            Mutation::SetAccessTimes { times } => self.set_access_times(times),
+            Mutation::Open { inode, access } => self.open(*inode, *access),
+            Mutation::Close { inode, keep_reading: false } => self.closed(*inode),
+            Mutation::Close { inode, keep_reading: true } => self.close(*inode, true),
+            Mutation::SetXattr { inode, name, value, mode } => self.set_xattr(*inode, name, value, *mode),
+            Mutation::RemoveXattr { inode, name } => self.remove_xattr(*inode, name),
+            Mutation::SetAcl { inode, default, value, clear_set_group_id } => {
+                self.set_acl(*inode, *default, value.as_ref(), *clear_set_group_id)
+            }
+            Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
+            Mutation::ReturnDelegation { inode, since } => self.return_delegation(*inode, *since),
+            Mutation::Early { changes, .. } => self.early(changes, at),
+            Mutation::Acquire { inodes } => self.acquire(inodes, at),
+            Mutation::Release { inodes } => self.release_leases(inodes),
+            Mutation::TakeNumbers { count } => self.give_numbers(*count),
+        }
+    }
+}

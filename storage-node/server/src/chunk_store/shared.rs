@@ -1,0 +1,89 @@
+//! What the writer, the readers and the checkpoints of one store share, and whether the store has failed.
+
+use super::damage::Damage;
+use super::extents::Files;
+use super::probe::{self, is_of_device};
+use holdfast_journal::Disk;
+use holdfast_storage_core::local::LocalError;
+use holdfast_store::Table;
+use holdfast_types::{ChunkKey, GroupId};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+
+/// After read errors on this many distinct blocks in a row, the store reads the probe block to tell a bad region from a
+/// dead disk.
+const REFUSED_MAX: usize = 8;
+
+/// What writer, readers and checkpoints share.
+pub(crate) struct Shared<D: Disk> {
+    pub(super) disk: D,
+    pub(super) table: Arc<dyn Table>,
+    pub(super) files: Arc<Files<D::File>>,
+    /// Held by the writer while data and checksums may disagree: from the first in-place write to the index commit.
+    pub(super) placing: RwLock<()>,
+    /// Blocks found damaged and not overwritten since.
+    pub(super) damage: Mutex<Damage>,
+    /// Position of the last checkpoint; held while one runs, so that two never overtake each other.
+    pub(super) checkpoint: Mutex<u64>,
+    /// Blocks with read errors since the last successful read. `refuses` is set if there are any.
+    pub(super) refused: Mutex<BTreeSet<(GroupId, ChunkKey, u32)>>,
+    pub(super) refuses: AtomicBool,
+    /// The file of the probe block, which holds no data.
+    pub(super) probe: OnceLock<D::File>,
+    pub(super) failed: AtomicBool,
+    pub(super) fault: Mutex<Option<String>>,
+}
+
+impl<D: Disk> Shared<D> {
+    /// Fails the store permanently. The first reason is kept.
+    pub(super) fn fail(&self, reason: String) -> LocalError {
+        self.fault.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
+        self.failed.store(true, Ordering::Release);
+        LocalError::Failed
+    }
+
+    /// Records a successful read.
+    pub(super) fn read_well(&self) {
+        if self.refuses.swap(false, Ordering::Relaxed) {
+            self.refused.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        }
+    }
+
+    /// Records a read error. A few errors, even adjacent ones, are bad blocks. If the probe block is unreadable too,
+    /// the disk is dead and the reason is returned.
+    pub(super) fn read_failed(&self, block: (GroupId, ChunkKey, u32), error: &std::io::Error) -> Option<String> {
+        if !is_of_device(error) {
+            return None;
+        }
+        {
+            let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+            self.refuses.store(true, Ordering::Relaxed);
+            refused.insert(block);
+            if refused.len() < REFUSED_MAX {
+                return None;
+            }
+            refused.clear();
+        }
+        let elsewhere = self.read_probe().err().filter(is_of_device);
+        elsewhere.map(|elsewhere| format!("the disk is unreadable; the last errors were: {error}; {elsewhere}"))
+    }
+
+    pub(super) fn check(&self) -> Result<(), LocalError> {
+        if self.failed.load(Ordering::Acquire) { Err(LocalError::Failed) } else { Ok(()) }
+    }
+
+    /// Opens or creates the probe file. The store calls this when it opens, so that the block exists when needed.
+    pub(super) fn probe_file(&self) -> std::io::Result<&D::File> {
+        if let Some(file) = self.probe.get() {
+            return Ok(file);
+        }
+        let file = probe::open(&self.disk)?;
+        Ok(self.probe.get_or_init(|| file))
+    }
+
+    /// Reads the probe block from the disk itself.
+    pub(super) fn read_probe(&self) -> std::io::Result<()> {
+        probe::read(self.probe_file()?)
+    }
+}

@@ -1,0 +1,73 @@
+//! The requests that wait for an answer from the core.
+
+use holdfast_rpc::{Link, Responder};
+use holdfast_types::SessionId;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// Requests that wait for their answer, and the connections of sessions.
+#[derive(Default)]
+pub(crate) struct Requests {
+    next: AtomicU64,
+    waiting: Mutex<BTreeMap<u64, (Responder, Instant)>>,
+    /// Connections that a session's requests came over.
+    links: Mutex<BTreeMap<SessionId, Vec<Link>>>,
+}
+
+impl Requests {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, (Responder, Instant)>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn links(&self) -> MutexGuard<'_, BTreeMap<SessionId, Vec<Link>>> {
+        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers a request, and returns its id.
+    pub fn enter(&self, session: SessionId, arrived: Instant, respond: Responder) -> u64 {
+        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        if session != SessionId::SERVICE {
+            let link = respond.link();
+            let mut links = self.links();
+            let known = links.entry(session).or_default();
+            if !known.contains(&link) {
+                known.push(link);
+            }
+        }
+        self.waiting().insert(id, (respond, arrived));
+        id
+    }
+
+    /// Removes a request in order to answer it, and returns when it arrived. `None` if its caller has left.
+    pub fn take(&self, id: u64) -> Option<(Responder, Instant)> {
+        self.waiting().remove(&id)
+    }
+
+    /// Removes and returns the requests that their callers have cancelled.
+    pub fn take_cancelled(&self) -> Vec<u64> {
+        let mut waiting = self.waiting();
+        let left: Vec<u64> =
+            waiting.iter().filter(|(_, (respond, _))| respond.cancelled()).map(|(id, _)| *id).collect();
+        for id in &left {
+            waiting.remove(id);
+        }
+        left
+    }
+
+    /// The session is over: its connections are dropped.
+    pub fn end_session(&self, session: SessionId) {
+        for link in self.links().remove(&session).unwrap_or_default() {
+            link.close();
+        }
+    }
+
+    /// Forgets a connection that has closed.
+    pub fn forget_link(&self, link: &Link) {
+        self.links().retain(|_, links| {
+            links.retain(|known| known != link);
+            !links.is_empty()
+        });
+    }
+}

@@ -1,0 +1,100 @@
+//! The status of the node and its disks, which the core's shell and the disk threads write and any task reads.
+
+use crate::clock::now;
+use crate::failure::Failure;
+use holdfast_storage_core::latency::{Gauge, micros};
+use holdfast_types::{DiskId, Incarnation, Instant};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// The node's status, shared with the heartbeat task.
+pub(crate) struct SharedStatus {
+    /// The core's map.
+    pub map_version: AtomicU64,
+    /// The highest map version whose fences have all passed.
+    pub acknowledged: AtomicU64,
+    /// Each open disk's incarnation and status.
+    pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
+    /// Disks whose directories are empty. Heartbeats report them as failed, so that the cluster keeps them on record.
+    pub missing: Vec<DiskId>,
+    /// A planned stop is in progress.
+    pub leaving: AtomicBool,
+    /// Something changed that the leader should hear at once.
+    pub news: Notify,
+    /// The number of views that this node can leave: those with one of its disks and another node in sync.
+    pub shared_views: watch::Sender<usize>,
+}
+
+/// A disk's status, readable from any thread.
+#[derive(Debug, Default)]
+pub(crate) struct Vitals {
+    /// Start of the current batch in nanoseconds of the node's clock, or 0 if idle.
+    pub busy_since: AtomicU64,
+    pub capacity: AtomicU64,
+    pub free: AtomicU64,
+    /// The low-space threshold in bytes.
+    pub reserve: AtomicU64,
+    pub stored: AtomicU64,
+    pub failed: AtomicBool,
+    pub failure: Failure,
+    /// Recent latency of uncached reads. `writes` has that of batches.
+    pub reads: Mutex<Reads>,
+    pub writes: Mutex<Gauge>,
+}
+
+/// Latency and start times of uncached reads.
+#[derive(Debug, Default)]
+pub(crate) struct Reads {
+    pub gauge: Gauge,
+    /// Number of reads in flight, by start time.
+    pub under_way: BTreeMap<Instant, usize>,
+}
+
+impl Reads {
+    pub fn begin(&mut self, at: Instant) {
+        *self.under_way.entry(at).or_default() += 1;
+    }
+
+    pub fn end(&mut self, at: Instant) {
+        if let Some(count) = self.under_way.get_mut(&at) {
+            *count -= 1;
+            if *count == 0 {
+                self.under_way.remove(&at);
+            }
+        }
+    }
+
+    fn reading(&mut self, now: Instant) -> Option<Duration> {
+        let oldest = self.under_way.keys().next().map_or(Duration::ZERO, |since| now.since(*since));
+        self.gauge.reading(now, oldest)
+    }
+}
+
+pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Vitals {
+    /// The status of a disk that did not open.
+    pub fn failed() -> Self {
+        Self { failed: AtomicBool::new(true), ..Self::default() }
+    }
+
+    /// Recent read and write latency in microseconds, for heartbeats.
+    pub fn speed(&self) -> (Option<u32>, Option<u32>) {
+        let (now, oldest) = (now(), self.oldest());
+        let reads = lock(&self.reads).reading(now);
+        (reads.map(micros), lock(&self.writes).reading(now, oldest).map(micros))
+    }
+
+    /// Age of the oldest unfinished change. Reads do not count: a hung read demotes a primary, but evicts no replica.
+    pub fn oldest(&self) -> Duration {
+        match self.busy_since.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since => now().since(Instant(since)),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Decides when failed disks make the node restart or exit. `failure.rs` has the diagram.
+
+use crate::config::Config;
+use crate::failure::ROOM_LASTS;
+use crate::status::SharedStatus;
+use holdfast_journal::shortage::{RestartBackoff, Shortage, can_write};
+use holdfast_types::DiskId;
+use holdfast_types::limits::NODE_HEARTBEAT;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// How long a node without a disk stays, so that the leader and one scrape of its metrics learn the cause.
+const EXIT_AFTER: Duration = Duration::from_secs(15);
+
+/// The disks that have failed for good, with the reasons.
+pub(crate) fn lasting(status: &SharedStatus) -> BTreeMap<DiskId, String> {
+    status.disks.iter().filter_map(|(disk, _, vitals)| Some((*disk, vitals.failure.lasting()?.to_owned()))).collect()
+}
+
+/// Why the node cannot continue as it is.
+pub(crate) enum Verdict {
+    /// The shortage that made this disk fail has ended.
+    Restart(DiskId),
+    /// All disks have failed for good, for these reasons.
+    Exit(String),
+}
+
+/// Waits until failed disks call for a restart or an exit.
+pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: RestartBackoff) -> Verdict {
+    let mut ticks = tokio::time::interval(NODE_HEARTBEAT);
+    let mut since: BTreeMap<DiskId, Instant> = BTreeMap::new();
+    loop {
+        ticks.tick().await;
+        let lasting = lasting(status);
+        if lasting.len() == status.disks.len() {
+            tokio::time::sleep(EXIT_AFTER).await;
+            let reasons: Vec<String> = lasting.iter().map(|(disk, why)| format!("disk {}: {why}", disk.0)).collect();
+            return Verdict::Exit(reasons.join("; "));
+        }
+        // Closing waits for every disk, also for one that hangs.
+        let hangs = status.disks.iter().any(|(.., vitals)| vitals.oldest() >= ROOM_LASTS);
+        for (disk, _, vitals) in &status.disks {
+            let Some(lasts) = vitals.failure.recovery().filter(|_| !hangs) else {
+                since.remove(disk);
+                continue;
+            };
+            let now = Instant::now();
+            if now < *since.entry(*disk).or_insert(now) + backoff.wait(lasts, now) {
+                continue;
+            }
+            if vitals.failure.shortage() != Some(Shortage::Space) || takes_data(config, *disk).await {
+                return Verdict::Restart(*disk);
+            }
+            since.remove(disk);
+        }
+    }
+}
+
+/// Whether a trial write in the disk's directory succeeds.
+async fn takes_data(config: &Config, disk: DiskId) -> bool {
+    let directory = config.disks.iter().find(|known| known.disk_id() == disk).map(|known| known.path.clone());
+    tokio::task::spawn_blocking(move || directory.is_some_and(|path| can_write(&path))).await.unwrap_or(false)
+}
