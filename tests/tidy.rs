@@ -1,6 +1,11 @@
-//! Conventions that a machine can check: dependencies, purity, file and function length, and the docs' references.
+//! Conventions that a machine can check: dependencies, import cycles, purity, lengths, and the docs' references.
 //!
 //! Each test prints every offence at once, as `path:line: what to do`. Rules and reasons are in CONTRIBUTING.md.
+
+#[path = "tidy/imports.rs"]
+mod imports;
+#[path = "tidy/modules.rs"]
+mod modules;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
