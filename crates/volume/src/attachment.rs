@@ -87,7 +87,7 @@ pub struct Attachment {
     pub read_only: bool,
     /// The instance name of its mounts. All single-node attachments of a volume share one, so that a later attachment
     /// fences an earlier one; other attachments have one per node. For a volume with a single user, the caller supplies
-    /// that user's name ([`Volumes::attach_as`]). A guest that has taken a volume over keeps its own instance name.
+    /// that user's name (`Volumes::attach_as`). A guest that has taken a volume over keeps its own instance name.
     pub instance: String,
     /// The generation of its mounts. It rises with every attachment of the volume.
     pub generation: u64,

@@ -14,7 +14,7 @@ pub struct JournalConfig {
     pub segment_bytes: u64,
     /// Segments preallocated when the journal is created.
     pub segments_min: u32,
-    /// Maximum segments, at least 2. Beyond it, appends fail with [`JournalError::Full`] until records are released.
+    /// Maximum segments, at least 2. Beyond it, appends fail with `JournalError::Full` until records are released.
     pub segments_max: u32,
 }
 

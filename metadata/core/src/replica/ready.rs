@@ -154,7 +154,7 @@ impl<M: Machine> Replica<M> {
                 message: PeerMessage::Raft {
                     shard: self.shard,
                     from_incarnation: self.config.incarnation,
-                    // `MetadataCore::address_lives` fills this in.
+                    // `peers::add_incarnations` fills this in.
                     to_incarnation: 0,
                     bytes: Bytes::from(bytes),
                 },

@@ -5,6 +5,7 @@
 //!     ▲                                                                                            │
 //!     └─────────────────────────────────own disk refused a change──────────────────────────────────┘
 //! ```
+//!
 //! The primary only orders the work of its parts, each of which owns its state. `pipeline.rs` has the invariants.
 
 use crate::group::admit::Admission;
