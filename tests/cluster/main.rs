@@ -11,6 +11,7 @@ mod exclusive;
 mod fsck;
 mod full_disk;
 mod large_directory;
+mod leases;
 mod limits;
 mod locks;
 mod many_sessions;

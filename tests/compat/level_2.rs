@@ -2,8 +2,8 @@
 
 use crate::{Fixtures, samples};
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, LogIndex, MapVersion, NodeId, OpCount, OpNumber, ServerId, SessionId, Term,
-    Timestamp,
+    DiskId, Epoch, GroupId, Incarnation, InodeId, LogIndex, MapVersion, NodeId, OpCount, OpNumber, ServerId, SessionId,
+    Term, Timestamp,
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
@@ -12,7 +12,8 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::RenameMode;
+use holdfast_wire::namespace::{Mutation, Outcome, Query, RenameMode};
+use holdfast_wire::open::Access;
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::reach::{Locate, Located, PathReport};
 use holdfast_wire::traffic::{Tally, Traffic};
@@ -114,6 +115,11 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("rename-mode.whiteout", &RenameMode::Whiteout { replace: true, uid: 2, gid: 3 });
     fixtures
         .check("extensions.settings", &Extensions::default().with(&IgnoredSettings { notices: vec!["why".into()] }));
+    fixtures.check("mutation.acquire", &Mutation::Acquire { inodes: vec![InodeId(7), InodeId(8)] });
+    let inodes = vec![(InodeId(7), None), (InodeId(8), Some(Access::Write))];
+    fixtures.check("mutation.release", &Mutation::Release { inodes });
+    fixtures.check("query.list-leases", &Query::ListLeases);
+    fixtures.check("outcome.leases", &Outcome::Leases(vec![InodeId(7)]));
     fixtures.check("admin.noted", &AdminAnswer::Noted);
     fixtures.check("extensions.disks", &disks());
     fixtures.check("admin.admission", &AdminRequest::Admission);

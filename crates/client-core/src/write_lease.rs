@@ -264,7 +264,9 @@ impl ClientCore {
         self.is_sweep_set = false;
         self.demand.age(self.now);
         self.write_leases.age();
-        let is_in_use = |inode| self.files.get(&inode).is_some_and(|file| file.writers > 0 || !file.is_settled());
+        // A lock that is held for long is recorded, so that administrators see it.
+        let keeps = |file: &File| file.writers > 0 && !self.locks.has_unrecorded(file.inode);
+        let is_in_use = |inode| self.files.get(&inode).is_some_and(|file| keeps(file) || !file.is_settled());
         let leases = self.write_leases.iter().filter(|(_, lease)| lease.rights == Rights::WRITE);
         let idle: Vec<_> =
             leases.filter(|(inode, lease)| self.now.since(lease.used) >= IDLE && !is_in_use(*inode)).collect();

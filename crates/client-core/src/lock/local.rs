@@ -109,7 +109,7 @@ impl Locks {
     }
 
     /// Whether a file's locks were granted here. If a request for them is in flight, the service has decided so far.
-    fn has_unrecorded(&self, inode: InodeId) -> bool {
+    pub fn has_unrecorded(&self, inode: InodeId) -> bool {
         self.local.changed.range(owners_of(inode)).next().is_some() && !self.is_busy(inode)
     }
 
