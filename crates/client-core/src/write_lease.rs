@@ -266,7 +266,7 @@ impl ClientCore {
         self.write_leases.age();
         // A lock that is held for long is recorded, so that administrators see it.
         let keeps = |file: &File| file.writers > 0 && !self.locks.has_unrecorded(file.inode);
-        let is_in_use = |inode| self.files.get(&inode).is_some_and(|file| keeps(file) || !file.is_settled());
+        let is_in_use = |inode| self.files.get(&inode).is_some_and(|file| keeps(file) || !file.is_told());
         let leases = self.write_leases.iter().filter(|(_, lease)| lease.rights == Rights::WRITE);
         let idle: Vec<_> =
             leases.filter(|(inode, lease)| self.now.since(lease.used) >= IDLE && !is_in_use(*inode)).collect();
