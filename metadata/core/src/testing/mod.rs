@@ -11,6 +11,8 @@ mod fences;
 pub(crate) mod figures;
 mod generations;
 mod gone;
+mod guards;
+mod late_commands;
 mod leases;
 mod levels;
 mod limits;

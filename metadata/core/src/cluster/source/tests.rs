@@ -15,6 +15,8 @@ enum Disk {
     Closed(u64, u64),
     /// Restored from a copy that was taken before incarnation 10.
     Older(u64, u64),
+    /// It was being resynced.
+    Syncing(u64, u64),
     New,
     /// It has no map yet.
     Starting,
@@ -27,7 +29,7 @@ fn member(node: u64, incarnation: u64) -> MemberId {
 
 fn evidence(disk: Disk) -> DiskEvidence {
     let (record, closed, last) = match disk {
-        Crashed(epoch, count) => (10, false, Some((epoch, count))),
+        Crashed(epoch, count) | Syncing(epoch, count) => (10, false, Some((epoch, count))),
         Closed(epoch, count) => (10, true, Some((epoch, count))),
         Older(epoch, count) => (5, true, Some((epoch, count))),
         New => (3, false, Some((0, 0))),
@@ -41,7 +43,13 @@ fn evidence(disk: Disk) -> DiskEvidence {
 /// The verdict as text. `former` lists the other members of the last writable view, which had epoch 4.
 fn verdict(in_sync: &[u64], former: &[u64], disks: [Disk; 3]) -> String {
     let members = |nodes: &[u64]| nodes.iter().map(|node| member(*node, 10)).collect::<Vec<_>>();
-    let view = View { epoch: Epoch(6), primary: member(in_sync[0], 10), in_sync: members(in_sync), syncing: vec![] };
+    let syncing: Vec<u64> = (1..).zip(disks).filter(|(_, disk)| matches!(disk, Syncing(..))).map(|(n, _)| n).collect();
+    let view = View {
+        epoch: Epoch(6),
+        primary: member(in_sync[0], 10),
+        in_sync: members(in_sync),
+        syncing: members(&syncing),
+    };
     let homes = (1..=3).map(|node| (NodeId(node), DiskId(0))).collect();
     let row = GroupRow { view, changed: MapVersion(1), homes, leaving: Vec::new() };
     let writable = LastWritableRow { epoch: Epoch(4), members: members(&[in_sync, former].concat()) };
@@ -106,4 +114,9 @@ fn the_last_member_in_sync_is_checked_against_the_last_writable_view() {
 fn a_single_replica_restarts_by_itself_unless_it_is_an_older_copy() {
     assert_eq!(verdict(&[1], &[], [Crashed(6, 8), Absent, Absent]), "now [1]");
     assert_eq!(verdict(&[1], &[], [Older(2, 3), Absent, Absent]), "DataLoss only 1");
+}
+
+#[test]
+fn a_syncing_disk_is_the_last_choice_however_high_its_number() {
+    assert_eq!(verdict(&[1], &[], [Absent, Older(2, 3), Syncing(6, 99)]), "DataLoss only 2");
 }
