@@ -16,6 +16,7 @@ mod runtime;
 mod setup;
 mod signals;
 mod sync;
+mod top;
 mod up;
 mod version;
 
@@ -67,6 +68,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             runtime::start(Some("failover-controller"))?.block_on(role::failover_controller(controller))
         }
         Command::HelmHook(hook) => runtime::start(None)?.block_on(helm::run(hook)),
+        Command::Top(top) => runtime::start(None)?.block_on(top::run(top)),
         Command::Sync { paths } => sync::run(paths),
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;

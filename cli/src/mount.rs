@@ -6,15 +6,18 @@
 use crate::args::Mount;
 use crate::{role, runtime, signals};
 use anyhow::{Context, Result, bail};
+use holdfast_client::WAITING;
 use holdfast_fuse_client::{Keeper, protection};
 use holdfast_types::escape;
 use std::ffi::OsString;
-use std::io::{BufRead, BufReader, Write};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
-use std::sync::Arc;
+use std::process::{ChildStdout, Command, ExitCode, Stdio};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 /// Mounts and serves until umount(8), SIGINT or SIGTERM. `arguments` are those of this program.
 pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
@@ -82,9 +85,9 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
         holdfast_volume::leave_cgroup()?;
     }
     let log = log_file(&mount.directory)?;
-    let errors = std::fs::File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+    let errors = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
     // Open the log now: its path is unreachable after the root changes.
-    let logged = std::fs::File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
+    let logged = File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
     let (cluster, point) = (std::path::absolute(&mount.cluster)?, std::path::absolute(&mount.directory)?);
     let (mut command, cluster) = match &mount.leave_root {
         Some(home) => {
@@ -103,16 +106,13 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     // Use a new process group, so that Ctrl-C at the terminal does not reach the mount.
     command.process_group(0);
     let mut child = command.spawn().context("cannot start the mount's process")?;
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().context("cannot read the output of the mount's process")?)
-        .read_line(&mut line)?;
+    let output = child.stdout.take().context("cannot read the output of the mount's process")?;
+    let (line, log_text) = wait_ready(output, logged)?;
     if line.is_empty() {
         let status = child.wait()?;
-        let log_text = std::io::read_to_string(logged).unwrap_or_default();
         bail!("the mount did not start ({status}): {}", log_text.lines().last().unwrap_or("its log is empty").trim());
     }
     // Repeat the log's warning on the terminal, because the user is unlikely to read the log.
-    let log_text = std::io::read_to_string(logged).unwrap_or_default();
     for warning in log_text.lines().filter(|line| line.contains(holdfast_fuse_client::mount::FLUSH_ADVICE)) {
         let _ = writeln!(std::io::stderr(), "{warning}");
     }
@@ -120,6 +120,30 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
         print!("{line}");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits for the mount's `ready` line, and shows meanwhile what the mount is waiting for. Returns the line, which is
+/// empty if the mount has exited, and the log so far.
+fn wait_ready(output: ChildStdout, mut log: File) -> Result<(String, String)> {
+    let (sender, ready) = mpsc::channel();
+    std::thread::Builder::new().spawn(move || {
+        let mut line = String::new();
+        sender.send(BufReader::new(output).read_line(&mut line).map(|_| line))
+    })?;
+    let (mut logged, mut shown) = (Vec::new(), 0);
+    loop {
+        let line = ready.recv_timeout(Duration::from_millis(250));
+        // An unreadable log costs only these messages.
+        let _ = log.read_to_end(&mut logged);
+        if let Ok(line) = line {
+            return Ok((line?, String::from_utf8_lossy(&logged).into_owned()));
+        }
+        let whole = logged.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        for wait in String::from_utf8_lossy(&logged[shown..whole]).lines().filter(|line| line.contains(WAITING)) {
+            let _ = writeln!(std::io::stderr(), "{wait}");
+        }
+        shown = whole;
+    }
 }
 
 /// Where a background mount writes its log.

@@ -1,19 +1,31 @@
 //! Answers a mount's health checks.
 
+use crate::activity::{Recorder, Source};
 use crate::sync::lock;
-use holdfast_client::Client;
+use holdfast_client::{Client, MountOptions};
 use holdfast_telemetry::http;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 /// A mount's state for health checks.
-#[derive(Default)]
 pub(crate) struct MountHealth {
+    /// Also what `holdfast top` reads.
+    pub activity: Arc<Source>,
     client: Mutex<Option<Client>>,
     /// Why the session is over, and where lost writes are quarantined.
     over: Mutex<Option<String>>,
 }
 
 impl MountHealth {
+    pub fn new(options: &MountOptions) -> Self {
+        let activity = Source {
+            volume: options.volume.clone(),
+            recorder: Arc::new(Recorder::new(options.traces.clone())),
+            metrics: options.metrics.clone(),
+            waits: options.waits.subscribe(),
+        };
+        Self { activity: Arc::new(activity), client: Mutex::default(), over: Mutex::default() }
+    }
+
     pub(crate) fn serves(&self, client: Client) {
         *lock(&self.client) = Some(client);
     }
@@ -36,6 +48,9 @@ impl http::Health for MountHealth {
     fn ready(&self) -> Result<(), String> {
         if let Some(why) = &*lock(&self.over) {
             return Err(format!("the session is over ({why}); mount again"));
+        }
+        if let Some(wait) = self.activity.waits.borrow().first() {
+            return Err(format!("waiting for {}", wait.what));
         }
         match &*lock(&self.client) {
             None => Err("attaching to the volume: is the cluster up?".into()),

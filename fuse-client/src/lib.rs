@@ -11,8 +11,10 @@
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
 //! * Worker restarts: `supervisor`, `survival`, `journal`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
+//! * Traces and `holdfast top`: `activity`.
 //! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `sync`.
 
+pub mod activity;
 mod aftermath;
 pub mod attrs;
 mod barrier;

@@ -1,5 +1,6 @@
 //! The kernel's side of a mount: the mount itself, the FUSE session and its serving threads. It needs no cluster.
 
+use crate::activity::{Observer, Recorder};
 use crate::barrier::Barriers;
 use crate::device::{Caching, Keep, Notifier, Session, SessionError};
 use crate::error::Error;
@@ -38,7 +39,7 @@ impl Mounted {
     /// [`Error::Mount`] or [`Error::Session`]. Nothing stays mounted after an error.
     pub fn start<V: Volume>(point: &Path, volume: &str, options: &Options, fs: Shared<V>) -> Result<Self, Error> {
         // The caller flushes its volume itself.
-        Self::start_surviving(point, (volume, InodeId::ROOT), options, fs, None)
+        Self::start_surviving(point, (volume, InodeId::ROOT), options, (fs, Arc::default()), None)
             .inspect(|mounted| mounted.barriers.release())
     }
 
@@ -47,7 +48,7 @@ impl Mounted {
         point: &Path,
         (volume, root): (&str, InodeId),
         options: &Options,
-        fs: Shared<V>,
+        (fs, recorder): (Shared<V>, Arc<Recorder>),
         surviving: Option<&Surviving>,
     ) -> Result<Self, Error> {
         let (mount, channel) = Mount::new(point, volume, options)?;
@@ -66,7 +67,8 @@ impl Mounted {
             }
             fs.set_kernel(Notifier::new(session.channel(), session.negotiated(), root))
                 .map_err(SessionError::Thread)?;
-            let service = barriers.guard(gate::guard(Server(fs.clone()), mount.point(), options));
+            let service =
+                barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
             let Some(surviving) = surviving else {
                 session.serve(service, keep(options), move || signal.notify_one())?;
                 return Ok(session);
@@ -95,7 +97,7 @@ impl Mounted {
     pub(crate) fn resume<V: Volume>(
         earlier: Earlier,
         options: &Options,
-        fs: Shared<V>,
+        (fs, recorder): (Shared<V>, Arc<Recorder>),
         called: impl FnOnce(),
     ) -> Result<Self, Error> {
         let Earlier { store, mount, mut session, left, .. } = earlier;
@@ -106,7 +108,7 @@ impl Mounted {
         fs.set_kernel(Notifier::new(session.channel(), session.negotiated(), root))?;
         fs.take_over(&store);
         let (keep, request_log) = (keep_in(store.arena()), Some(store.clone() as _));
-        let service = barriers.guard(gate::guard(Server(fs), mount.point(), options));
+        let service = barriers.guard(Observer { service: gate::guard(Server(fs), mount.point(), options), recorder });
         session.serve_all(service, keep, request_log, (left, called), move || signal.notify_one())?;
         Ok(Self { mount, root, session, ended, barriers, store: Some(store) })
     }

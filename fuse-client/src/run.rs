@@ -8,6 +8,7 @@
 //!   waits for that.
 //! * The end of caching is confirmed only after the kernel's caches are invalidated.
 
+use crate::activity;
 use crate::aftermath::Aftermath;
 use crate::barrier::Barriers;
 use crate::blocking::apart;
@@ -107,7 +108,7 @@ async fn mount_or_go_on(
         None => None,
     };
     let (mut options, registry, invalidator) = mount_options(&config);
-    let health = Arc::new(MountHealth::default());
+    let health = Arc::new(MountHealth::new(&options));
     let address = config.options.telemetry.as_deref().unwrap_or(http::ADDRESS_DEFAULT);
     let endpoint = http::serve(address, registry, health.clone()).await?;
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
@@ -129,7 +130,8 @@ async fn mount_or_go_on(
     });
     let fs = FileSystem::new(client.clone());
     invalidator.set(&fs);
-    let (mounting, served) = ((config.mount_point.clone(), config.volume.clone(), config.options.clone()), fs.clone());
+    let mounting = (config.mount_point.clone(), config.volume.clone(), config.options.clone());
+    let served = (fs.clone(), health.activity.recorder.clone());
     let begun = apart(move || {
         Mounted::start_surviving(&mounting.0, (&mounting.1, root?), &mounting.2, served, surviving.as_ref())
     });
@@ -153,7 +155,7 @@ async fn go_on(
     let begun = std::time::Instant::now();
     let (mut options, registry, invalidator) = mount_options(&config);
     options.journal = Some(earlier.store.clone());
-    let health = Arc::new(MountHealth::default());
+    let health = Arc::new(MountHealth::new(&options));
     // Reuse the previous address if it is still free, so that scrapers notice nothing.
     let address = earlier.telemetry.clone().unwrap_or_else(|| http::OFF.into());
     let (requests, files) = (earlier.left.len(), earlier.handles.len());
@@ -162,7 +164,8 @@ async fn go_on(
     health.serves(client.clone());
     let fs = FileSystem::new(client.clone());
     invalidator.set(&fs);
-    let (served, calls, given) = (fs.clone(), client.clone(), config.options.clone());
+    let (served, calls, given) =
+        ((fs.clone(), health.activity.recorder.clone()), client.clone(), config.options.clone());
     // If this fails, the session stays open and the next worker can try again.
     let mounted = apart(move || Mounted::resume(earlier, &given, served, move || calls.all_called())).await??;
     if client.is_attached() && client.cache_ttl().is_zero() {
@@ -275,12 +278,14 @@ async fn serve(
     let (client, mount) = (fs.volume().clone(), mounted.mount.clone());
     let watch = tokio::spawn(barriers.clone().watch(move || client.is_over(), move || mount.is_detached()));
     let sweep = tokio::spawn(sweep(fs.clone()));
+    let top =
+        mounted.mount.device().map(|device| tokio::spawn(activity::serve(device.into(), health.activity.clone())));
     tokio::select! {
         // The kernel keeps the connection open, and `umount` waiting, until the flush is over.
         () = barriers.destroyed() => tracing::info!("unmounting"),
         () = disconnected(mounted, &fs, stopped) => {}
     }
-    for task in [sweep, sync, watch] {
+    for task in [sweep, sync, watch].into_iter().chain(top) {
         task.abort();
     }
     Ok(Served { heed, aftermath, barriers })
@@ -390,9 +395,9 @@ async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier
                 }
                 return;
             }
-            Notice::Reachable { reachable: true, detail } => tracing::info!(detail, "cluster answers again"),
-            Notice::Reachable { reachable: false, detail } => {
-                tracing::warn!(detail, "cluster does not answer: calls wait")
+            // The client logs what it is waiting for, which is often not the server that it has asked.
+            Notice::Reachable { reachable, detail } => {
+                tracing::debug!(reachable, detail, "a server's state has changed")
             }
             Notice::WriteLost { inode, error } => {
                 tracing::error!(%inode, %error, "buffered writes could not be stored")

@@ -68,6 +68,20 @@ fn every_object_is_valid_for_kubernetes() {
 }
 
 #[test]
+fn extra_variables_reach_the_servers_and_the_mounts() {
+    if !can_render("kubernetes::extra_variables_reach_the_servers_and_the_mounts") {
+        return;
+    }
+    let objects = objects(&[r#"-set=extraEnv=[{"name":"OTEL_SERVICE_NAME","value":"a"}]"#]);
+    let has_it = |object: &&serde_json::Value| {
+        let variables = object["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+        variables.is_some_and(|variables| variables.iter().any(|variable| variable["name"] == "OTEL_SERVICE_NAME"))
+    };
+    let kinds: Vec<_> = objects.iter().filter(has_it).filter_map(|object| object["kind"].as_str()).collect();
+    assert_eq!((kinds.len(), kinds.iter().filter(|kind| **kind == "DaemonSet").count()), (3, 1), "{kinds:?}");
+}
+
+#[test]
 fn values_that_the_release_lacks_have_defaults_in_the_templates() {
     if !can_render("kubernetes::values_that_the_release_lacks_have_defaults_in_the_templates") {
         return;

@@ -18,6 +18,7 @@ use crate::janitor::{Duty, Janitor};
 pub struct Process {
     name: String,
     command: Vec<String>,
+    variables: Vec<(String, String)>,
     log: PathBuf,
     janitor: Janitor,
     running: Option<Running>,
@@ -36,7 +37,14 @@ impl Process {
     /// Names a command and its log without starting it.
     pub fn new(name: &str, command: Vec<String>, log: &Path, janitor: &Janitor) -> Self {
         assert!(!command.is_empty(), "a command has at least its program");
-        Self { name: name.to_string(), command, log: log.to_path_buf(), janitor: janitor.clone(), running: None }
+        Self {
+            name: name.to_string(),
+            command,
+            variables: Vec::new(),
+            log: log.to_path_buf(),
+            janitor: janitor.clone(),
+            running: None,
+        }
     }
 
     /// The name used in logs and errors.
@@ -52,6 +60,11 @@ impl Process {
     /// Appends arguments to the command, from the next start on.
     pub fn add_words(&mut self, words: &[&str]) {
         self.command.extend(words.iter().map(ToString::to_string));
+    }
+
+    /// Sets an environment variable, from the next start on.
+    pub fn set_variable(&mut self, name: &str, value: &str) {
+        self.variables.push((name.into(), value.into()));
     }
 
     /// Its process id while it runs.
@@ -93,6 +106,7 @@ impl Process {
         writeln!(log, "--- {}", self.command.join(" "))?;
         let mut child = Command::new(&self.command[0])
             .args(&self.command[1..])
+            .envs(self.variables.iter().cloned())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log.try_clone()?)

@@ -6,6 +6,7 @@ mod console;
 mod kubernetes;
 mod mount;
 mod plugins;
+mod top;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
@@ -14,6 +15,7 @@ pub use console::{ConsoleAddress, Loopback};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
+pub use top::Top;
 pub use volume::{Limit, LimitArguments, VolumeCommand};
 
 use clap::{Parser, Subcommand};
@@ -47,6 +49,8 @@ pub enum Command {
     Storage(Server),
     /// Mount a volume.
     Mount(Mount),
+    /// Show a mount's operations, throughput, latency, cache hits and busiest files, live.
+    Top(Top),
     /// Serve volumes to this host's Docker engine, in the foreground.
     DockerPlugin(DockerPlugin),
     /// Serve volumes to Kubernetes or another orchestrator over the Container Storage Interface.

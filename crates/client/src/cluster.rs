@@ -1,7 +1,7 @@
 //! Requests outside a session, as sent by `holdfast admin` and by `up` while it starts.
 
 use crate::cluster_file::ClusterFile;
-use crate::transport::Transport;
+use crate::transport::{Member, Transport};
 use holdfast_client_core::Failure;
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
@@ -23,15 +23,6 @@ pub struct Cluster {
     servers: Arc<RwLock<Vec<ServerId>>>,
     /// Index into `servers` of the server that last answered.
     favourite: Arc<AtomicUsize>,
-}
-
-/// A server of the cluster.
-#[derive(Clone, Debug)]
-pub enum Member {
-    /// A metadata server.
-    Metadata(ServerId),
-    /// A storage node, and its `HOST:PORT`.
-    Storage(NodeId, String),
 }
 
 /// A request in flight. Resolves to the response and the log index that the response reflects.

@@ -5,16 +5,21 @@
 //! * [`Cluster`] is a plain connection for requests outside a session (`holdfast admin`).
 //! * [`ClusterFile`] is `cluster.toml`: the metadata servers' addresses, and the certificate to present to them.
 
+mod clock;
 mod cluster;
 mod cluster_file;
-mod metered;
+mod flights;
+mod message;
 mod metrics;
 mod mount;
 mod operations;
+mod options;
 mod paths;
+mod traces;
 mod transport;
+mod waits;
 
-pub use cluster::{Asked, Cluster, Member, RequestError};
+pub use cluster::{Asked, Cluster, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
 pub use holdfast_client_core::{
     CAPABILITY_XATTR, Call, CallId, ClientError, Config, Data, Durability, Expired, HandleId, LostFile, Notice,
@@ -22,5 +27,9 @@ pub use holdfast_client_core::{
 };
 pub use holdfast_config::{Size, Span, nearest, port};
 pub use metrics::Metrics;
-pub use mount::{CacheInvalidator, Client, MountError, MountOptions, Notices, Pending, RecoveryJournal};
+pub use mount::{Client, Notices, Pending};
 pub use operations::Opened;
+pub use options::{CacheInvalidator, MountError, MountOptions, RecoveryJournal};
+pub use traces::RequestTraces;
+pub use transport::Member;
+pub use waits::{WAITING, Wait};

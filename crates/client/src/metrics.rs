@@ -1,8 +1,11 @@
 //! A mount's metrics, with their units and meanings, and its log of slow calls and messages.
 
+use crate::flights::Blame;
+use crate::message::{Cause, Message};
 use holdfast_client_core::{Call, ClientError};
 use holdfast_telemetry::metrics::{self, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
+use holdfast_telemetry::trace::{self, TraceContext};
 use std::time::{Duration, Instant};
 use strum::VariantNames;
 
@@ -22,7 +25,8 @@ pub struct Metrics {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Begun {
     name: &'static str,
-    at: Instant,
+    pub at: Instant,
+    pub trace: TraceContext,
 }
 
 impl Metrics {
@@ -56,12 +60,12 @@ impl Metrics {
         Self::register(&mut Registry::default(), Duration::MAX)
     }
 
-    pub(crate) fn begun(&self, call: &Call) -> Begun {
+    pub(crate) fn begun(&self, call: &Call, trace: TraceContext) -> Begun {
         self.waiting.inc();
-        Begun { name: call.into(), at: Instant::now() }
+        Begun { name: call.into(), at: Instant::now(), trace }
     }
 
-    pub(crate) fn ended(&self, begun: Begun, error: Option<&ClientError>) {
+    pub(crate) fn ended(&self, begun: Begun, blame: &Blame, error: Option<&ClientError>) {
         let took = begun.at.elapsed();
         self.waiting.dec();
         self.calls.observe(begun.name, took, error.is_some());
@@ -69,51 +73,67 @@ impl Metrics {
             return;
         }
         if let Some(suppressed) = self.slow.wants(took) {
-            let error = error.map(tracing::field::display);
-            tracing::warn!(operation = begun.name, total_ms = took.as_millis() as u64, error, suppressed, "slow call");
+            let cause = blame.verdict(took);
+            tracing::warn!(
+                operation = begun.name,
+                server = cause.map(|cause| tracing::field::display(cause.server)),
+                // Without a message of its own, the call has waited for the session or for other calls.
+                stage = %cause.map_or("mount", |cause| cause.stage),
+                total_ms = took.as_millis() as u64,
+                error = error.map(tracing::field::display),
+                trace_id = trace::id(begun.trace),
+                suppressed,
+                "slow call"
+            );
         }
     }
 
-    /// Records a message's outcome. `told` is false for requests that a server holds on purpose: they are never logged
-    /// as slow.
-    pub(crate) fn message(
-        &self,
-        peer: &'static str,
-        (to, name): (u64, &'static str),
-        begun: Instant,
-        failed: bool,
-        told: bool,
-    ) {
-        let took = begun.elapsed();
+    /// Records a message's outcome.
+    pub(crate) fn message(&self, message: &Message, took: Duration, cause: Cause, failed: bool) {
+        let peer = message.to.role.name();
         self.messages.observe(peer, took, failed);
-        if told && let Some(suppressed) = self.slow.wants(took) {
+        if !message.is_held
+            && let Some(suppressed) = self.slow.wants(took)
+        {
             tracing::warn!(
                 peer,
-                to,
-                message = name,
+                to = message.to.id,
+                operation = message.name,
+                server = %cause.server,
+                stage = %cause.stage,
                 total_ms = took.as_millis() as u64,
+                stage_ms = cause.took.as_millis() as u64,
                 failed,
                 suppressed,
-                "slow message: the network or the server was slow; see that server's log"
+                "slow message"
             );
         }
+    }
+
+    /// The number of calls in flight.
+    pub fn calls_waiting(&self) -> u64 {
+        u64::try_from(self.waiting.get()).unwrap_or(0)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message::Purpose;
+    use holdfast_rpc::{PeerIdentity, Role};
     use holdfast_telemetry::metrics::{offences, text};
-    use holdfast_types::InodeId;
+    use holdfast_types::{GroupId, InodeId};
 
     #[test]
     fn names_are_unique_and_calls_are_counted() {
         let mut registry = Registry::default();
         let metrics = Metrics::register(&mut registry, Duration::from_secs(1));
         assert_eq!(offences(&registry, "holdfast_client_"), Vec::<String>::new());
-        let begun = metrics.begun(&Call::GetAttributes { inode: InodeId::ROOT });
-        metrics.ended(begun, Some(&ClientError::TimedOut));
-        metrics.message("storage", (2, "read"), Instant::now(), true, true);
+        let begun = metrics.begun(&Call::GetAttributes { inode: InodeId::ROOT }, TraceContext::default());
+        metrics.ended(begun, &Blame::default(), Some(&ClientError::TimedOut));
+        let (to, purpose) = (PeerIdentity { role: Role::Storage, id: 2 }, Purpose::Read(GroupId(0)));
+        let message = Message { to, name: "read", purpose, inode: None, is_held: false, sent: Instant::now() };
+        metrics.message(&message, Duration::ZERO, message.cause(message.sent, None, None), true);
         let text = text(&registry);
         for line in [
             "holdfast_client_operation_seconds_count{operation=\"get_attributes\"} 1",

@@ -1,120 +1,42 @@
 //! A mounted volume: the core behind a lock, and the tasks that carry out its effects.
 //!
-//! Invariant: a panic fails only its own call, so each part of a step is guarded separately. A core that panicked stays
-//! in use: types keep its tables valid, the servers bound its mistakes, and ending the mount would fail every call.
+//! Invariants:
+//! * A core that has panicked is never used again, because it could acknowledge data that it has lost. The process
+//!   exits before any effect of that step runs. A supervisor then starts a new worker from the recovery journal.
+//! * A panic in a callback fails only that callback's call.
 
 mod expiries;
 mod servers;
 mod setup;
 
+use crate::clock::now;
 use crate::cluster_file::ClusterFile;
-use crate::metrics::Metrics;
-use crate::transport::Transport;
+use crate::flights::{Flight, Flights};
+use crate::message::{Cause, Message, Trouble};
+use crate::metrics::{Begun, Metrics};
+use crate::options::{CacheInvalidator, MountError, MountOptions, RecoveryJournal};
+use crate::traces::RequestTraces;
+use crate::transport::{Boxed, Outcome, Transport};
+use crate::waits::{self, Waits};
 use expiries::Expiries;
-use holdfast_client_core::memory::Change;
 use holdfast_client_core::{
-    Call, CallId, ClientCore, ClientError, Effect, Expired, Failure, Input, LostFile, Memory, Notice, PageLease,
-    Reopened, Reply, Ticket,
+    Call, CallId, ClientCore, ClientError, Effect, Failure, Input, LostFile, Memory, Notice, PageLease, Reopened,
+    Reply, Ticket,
 };
 use holdfast_types::{FileName, InodeId, Instant, SessionId};
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::codec::CodecError;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::MapUpdate;
-use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request, Response};
+use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
 use holdfast_wire::namespace::{Attributes, Query};
 use servers::RecordedServers;
 use setup::{prepare, random_u128};
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
-
-/// What to mount, and how.
-#[derive(Clone, Debug)]
-pub struct MountOptions {
-    /// Name of the volume.
-    pub volume: String,
-    /// The client's identity, as administrators see it.
-    pub client: ClientRecord,
-    /// Refuse all changes.
-    pub read_only: bool,
-    /// Calls fail with `TimedOut` after waiting this long for the cluster. `None`: they wait forever.
-    pub soft: Option<Duration>,
-    /// Maximum bytes of unflushed writes. `None`: 256 MiB.
-    pub write_buffer_bytes: Option<u64>,
-    /// Maximum bytes of cached file data. `None`: 64 MiB.
-    pub read_cache_bytes: Option<u64>,
-    /// How long a write may stay buffered. `None`: 1 s.
-    pub writeback_delay: Option<Duration>,
-    /// After the session has ended, calls block until they are cancelled instead of failing.
-    pub block_when_over: bool,
-    /// Reads update the access time by the rules of `relatime`.
-    pub relatime: bool,
-    /// Namespace changes are durable when they return, even while this mount has the volume lease.
-    pub dirsync: bool,
-    /// See [`crate::Config::flush_on_close`].
-    pub flush_on_close: bool,
-    /// See [`crate::Config::times_above`].
-    pub times_above: bool,
-    /// Where calls and messages are counted.
-    pub metrics: Arc<Metrics>,
-    /// The recovery journal from which a new worker resumes the mount. `None`: the mount ends with this process.
-    pub journal: Option<Arc<dyn RecoveryJournal>>,
-    /// Invalidates the kernel's cache, which may keep replies for [`Client::leased_for`]. `None`: no such cache.
-    pub invalidator: Option<Arc<dyn CacheInvalidator>>,
-}
-
-/// The recovery journal: stores what a new worker needs to resume the mount.
-pub trait RecoveryJournal: std::fmt::Debug + Send + Sync + 'static {
-    /// Applies the changes atomically, in storage that outlives this process, before returning. Must not block.
-    fn remember(&self, changes: Vec<Change>);
-}
-
-/// Invalidates the kernel's cache.
-pub trait CacheInvalidator: std::fmt::Debug + Send + Sync + 'static {
-    /// Invalidates `expired`, also in replies being written concurrently. Must neither wait for a call nor make one.
-    fn expire(&self, expired: &Expired);
-}
-
-impl MountOptions {
-    /// A hard, writable mount with the usual limits.
-    pub fn new(volume: impl Into<String>, client: ClientRecord) -> Self {
-        Self {
-            volume: volume.into(),
-            client,
-            read_only: false,
-            soft: None,
-            write_buffer_bytes: None,
-            read_cache_bytes: None,
-            writeback_delay: None,
-            block_when_over: false,
-            relatime: true,
-            dirsync: false,
-            flush_on_close: false,
-            times_above: false,
-            metrics: Arc::new(Metrics::unseen()),
-            journal: None,
-            invalidator: None,
-        }
-    }
-}
-
-/// Why a volume cannot be mounted.
-#[derive(Debug, thiserror::Error)]
-pub enum MountError {
-    /// The certificate or key is unusable.
-    #[error("cannot use the certificate: {0}")]
-    Identity(String),
-    /// The cluster refused the mount.
-    #[error(transparent)]
-    Client(#[from] ClientError),
-    /// The recovery journal cannot be decoded, because another release wrote it.
-    #[error("cannot read the previous worker's recovery journal: {0}")]
-    Memory(#[from] CodecError),
-}
 
 /// Events that concern the whole mount, in order. The owner must read them: `StopCaching` waits for an answer.
 pub type Notices = mpsc::UnboundedReceiver<Notice>;
@@ -131,6 +53,8 @@ struct Shared {
     state: Mutex<State>,
     transport: Box<dyn Transport>,
     metrics: Arc<Metrics>,
+    traces: Arc<RequestTraces>,
+    waits: Arc<Waits>,
     runtime: tokio::runtime::Handle,
     /// Woken when `State::timer` changed.
     timer_changed: Notify,
@@ -142,23 +66,14 @@ struct Shared {
 
 struct State {
     core: ClientCore,
-    waiting: HashMap<CallId, Done>,
+    waiting: HashMap<CallId, (Done, Begun)>,
+    flights: Flights,
     call_next: u64,
     timer: Option<Instant>,
     notices: mpsc::UnboundedSender<Notice>,
     effects: Vec<Effect>,
     /// Long-polling requests, which are aborted when the core no longer needs the answer.
     held: HashMap<Ticket, AbortHandle>,
-}
-
-#[cfg(feature = "faults")]
-pub(crate) use holdfast_faults::clock::now;
-
-/// Time since boot, suspended time included.
-#[cfg(not(feature = "faults"))]
-pub(crate) fn now() -> Instant {
-    let t = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Instant(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
 }
 
 impl Client {
@@ -171,7 +86,7 @@ impl Client {
     pub async fn connect(cluster: &ClusterFile, options: MountOptions) -> Result<(Self, Notices), MountError> {
         let (config, transport) = prepare(cluster, &options)?;
         let core = ClientCore::new(config, now(), random_u128() as u64);
-        let (client, notices) = Self::begin(core, transport, options);
+        let (client, notices) = Self::begin(core, Flights::default(), transport, options);
         client.ask(Call::Mount).await?;
         Ok((client, notices))
     }
@@ -190,8 +105,9 @@ impl Client {
     ) -> Result<(Self, Notices), MountError> {
         let (mut config, transport) = prepare(cluster, &options)?;
         servers::restore(&memory, &mut config, &*transport)?;
+        let flights = Flights::new(&handles);
         let core = ClientCore::successor(config, memory, handles, now(), random_u128() as u64)?;
-        Ok(Self::begin(core, transport, options))
+        Ok(Self::begin(core, flights, transport, options))
     }
 
     /// After [`Client::resume`], signals that every in-flight call has been replayed.
@@ -201,20 +117,27 @@ impl Client {
 
     #[cfg(test)]
     pub(crate) async fn start(
-        config: crate::Config,
+        config: holdfast_client_core::Config,
         transport: Box<dyn Transport>,
     ) -> Result<(Self, Notices), MountError> {
         let options = MountOptions::new(config.volume.clone(), config.client.clone());
-        let (client, notices) = Self::begin(ClientCore::new(config, now(), random_u128() as u64), transport, options);
+        let core = ClientCore::new(config, now(), random_u128() as u64);
+        let (client, notices) = Self::begin(core, Flights::default(), transport, options);
         client.ask(Call::Mount).await?;
         Ok((client, notices))
     }
 
-    fn begin(core: ClientCore, transport: Box<dyn Transport>, options: MountOptions) -> (Self, Notices) {
+    fn begin(
+        core: ClientCore,
+        flights: Flights,
+        transport: Box<dyn Transport>,
+        options: MountOptions,
+    ) -> (Self, Notices) {
         let (sender, notices) = mpsc::unbounded_channel();
         let state = State {
             core,
             waiting: HashMap::new(),
+            flights,
             call_next: 1,
             timer: None,
             notices: sender,
@@ -225,6 +148,8 @@ impl Client {
             state: Mutex::new(state),
             transport,
             metrics: options.metrics,
+            traces: options.traces,
+            waits: Arc::default(),
             runtime: tokio::runtime::Handle::current(),
             timer_changed: Notify::new(),
             journal: options.journal,
@@ -233,6 +158,7 @@ impl Client {
             servers: RecordedServers::default(),
         });
         tokio::spawn(tick(Arc::downgrade(&shared)));
+        tokio::spawn(waits::report(Arc::downgrade(&shared.waits), options.waits));
         (Self { shared }, notices)
     }
 
@@ -249,15 +175,12 @@ impl Client {
         call: Call,
         done: impl FnOnce(Result<Reply, ClientError>) + Send + 'static,
     ) -> CallId {
-        let (metrics, begun) = (Arc::clone(&self.shared.metrics), self.shared.metrics.begun(&call));
-        let done = move |result: Result<Reply, ClientError>| {
-            metrics.ended(begun, result.as_ref().err());
-            done(result);
-        };
+        let begun = self.shared.metrics.begun(&call, self.shared.traces.of(request));
         let mut state = self.shared.lock();
         let id = CallId(state.call_next);
         state.call_next += 1;
-        state.waiting.insert(id, Box::new(done));
+        state.waiting.insert(id, (Box::new(done), begun));
+        state.flights.calling(id, &call, begun.at, begun.trace);
         let input = if request == 0 { Input::Call { id, call } } else { Input::Request { request, id, call } };
         self.shared.step(state, input);
         id
@@ -408,14 +331,14 @@ impl Drop for CancelOnDrop<'_> {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(|_| exit_after_panic())
     }
 
     /// Steps the core and runs its effects: order-sensitive ones under the lock, the rest after releasing it.
     fn step(self: &Arc<Self>, mut state: MutexGuard<'_, State>, input: Input) {
         let state_ref = &mut *state;
         let mut effects = std::mem::take(&mut state_ref.effects);
-        step_contained(state_ref, input, &mut effects);
+        step_or_exit(&mut state_ref.core, input, &mut effects);
         let mut completed = Vec::new();
         let mut sends = Vec::new();
         let mut expired = Vec::new();
@@ -428,8 +351,9 @@ impl Shared {
                     }
                 }
                 Effect::Complete { id, result } => {
-                    if let Some(done) = state_ref.waiting.remove(&id) {
-                        completed.push((done, result));
+                    let blame = state_ref.flights.completed(id, result.as_ref().ok());
+                    if let Some((done, begun)) = state_ref.waiting.remove(&id) {
+                        completed.push((done, begun, blame, result));
                     }
                 }
                 Effect::SetTimer { at } => {
@@ -442,17 +366,16 @@ impl Shared {
                 }
                 Effect::SendMetadata { ticket, server, envelope, deadline } if may_be_held(&envelope) => {
                     // Under the lock, so that the abort handle is stored before a cancellation or an answer.
+                    let flight = state_ref.flights.sending(Message::to_metadata(server, &envelope));
                     let answer = self.transport.metadata(server, envelope, deadline.since(now()));
-                    let shared = Arc::clone(self);
-                    let task = self.runtime.spawn(async move {
-                        let result = answer.await;
-                        let mut state = shared.lock();
-                        state.held.remove(&ticket);
-                        shared.step(state, Input::MetadataAnswer { ticket, result });
-                    });
-                    state_ref.held.insert(ticket, task.abort_handle());
+                    state_ref.held.insert(ticket, self.hold(ticket, flight, answer));
                 }
-                Effect::SendMetadata { .. } | Effect::SendChunk { .. } => sends.push(effect),
+                Effect::SendMetadata { server, ref envelope, .. } => {
+                    sends.push((state_ref.flights.sending(Message::to_metadata(server, envelope)), effect));
+                }
+                Effect::SendChunk { ref call, .. } => {
+                    sends.push((state_ref.flights.sending(Message::to_storage(call)), effect))
+                }
                 // Only long polls need aborting. Other unwanted requests end at their deadlines.
                 Effect::Forget { ticket } => {
                     if let Some(held) = state_ref.held.remove(&ticket) {
@@ -462,6 +385,7 @@ impl Shared {
             }
         }
         state_ref.effects = effects;
+        state_ref.flights.stepped();
         // Registered under the lock, so that the sends of any later step wait for this invalidation.
         let expiry = (!expired.is_empty()).then(|| self.expiries.begin());
         drop(state);
@@ -474,15 +398,11 @@ impl Shared {
         if !sends.is_empty() {
             self.expiries.wait();
         }
-        for effect in sends {
-            let unsent = unsent(&effect);
-            if !contained("a message was not sent", || self.send(effect))
-                && let Some(input) = unsent
-            {
-                self.step(self.lock(), input);
-            }
+        for (flight, effect) in sends {
+            self.send_contained(flight, effect);
         }
-        for (done, result) in completed {
+        for (done, begun, blame, result) in completed {
+            self.metrics.ended(begun, &blame, result.as_ref().err());
             // Unwinding drops the callback's reply handle, which tells the caller that the call failed.
             contained("completing a call", || done(result));
         }
@@ -491,48 +411,104 @@ impl Shared {
     /// Takes the addresses from a map, before the core sends anything to them.
     fn learn(&self, update: &MapUpdate) {
         self.transport.learn_nodes(update);
+        self.waits.learn(update);
         if let MapUpdate::Full(map) = update {
             self.transport.learn(&map.servers);
             self.journal.iter().for_each(|journal| self.servers.record(map, &**journal));
         }
     }
 
-    fn send(self: &Arc<Self>, effect: Effect) {
+    /// Waits, in a task that can be aborted, for the answer to a request that the server holds.
+    fn hold(self: &Arc<Self>, ticket: Ticket, flight: Flight, answer: Boxed<Result<Answer, Failure>>) -> AbortHandle {
         let shared = Arc::clone(self);
+        let task = self.runtime.spawn(async move {
+            let outcome = Outcome::from(answer.await);
+            shared.lock().held.remove(&ticket);
+            shared.answered(ticket, flight, outcome, |result| Input::MetadataAnswer { ticket, result });
+        });
+        task.abort_handle()
+    }
+
+    /// Sends a message. If that panics, tells the core that the server is unreachable.
+    fn send_contained(self: &Arc<Self>, flight: Flight, effect: Effect) {
+        let (unsent, message) = (unsent(&effect), flight.message);
+        if !contained("a message was not sent", || self.send(flight, effect))
+            && let Some((ticket, input)) = unsent
+        {
+            self.waits.ended(ticket, &message, Some(&Trouble::of(Failure::Unreachable)), std::time::Instant::now());
+            self.step(self.lock(), input);
+        }
+    }
+
+    fn send(self: &Arc<Self>, flight: Flight, effect: Effect) {
+        let (shared, trace) = (Arc::clone(self), flight.trace());
         match effect {
             Effect::SendMetadata { ticket, server, envelope, deadline } => {
-                let then = move |result| {
-                    if let Ok(Answer { result: Ok(Response::Map(update)), .. }) = &result {
+                self.waits.sent(ticket, flight.message);
+                let then = move |outcome: Outcome<Answer>| {
+                    if let Ok(Answer { result: Ok(Response::Map(update)), .. }) = &outcome.result {
                         shared.learn(update);
                     }
-                    shared.step(shared.lock(), Input::MetadataAnswer { ticket, result });
+                    shared.answered(ticket, flight, outcome, |result| Input::MetadataAnswer { ticket, result });
                 };
                 let timeout = deadline.since(now());
-                self.transport.metadata_then(&self.runtime, server, envelope, timeout, Box::new(then));
+                self.transport.metadata_then(&self.runtime, server, envelope, timeout, trace, Box::new(then));
             }
             Effect::SendChunk { ticket, call, deadline } => {
-                let then = move |result| shared.step(shared.lock(), Input::ChunkAnswer { ticket, result });
+                self.waits.sent(ticket, flight.message);
+                let then = move |outcome| {
+                    shared.answered(ticket, flight, outcome, |result| Input::ChunkAnswer { ticket, result })
+                };
                 let timeout = deadline.since(now());
                 // The transport computes checksums when it seals the call, which is here, outside the lock.
-                self.transport.chunk_then(&self.runtime, call, timeout, Box::new(then));
+                self.transport.chunk_then(&self.runtime, call, timeout, trace, Box::new(then));
             }
             _ => {}
         }
     }
+
+    /// Records a message's outcome, and gives it to the core.
+    fn answered<T>(
+        self: &Arc<Self>,
+        ticket: Ticket,
+        flight: Flight,
+        Outcome { result, delay, trouble }: Outcome<T>,
+        input: impl FnOnce(Result<T, Failure>) -> Input,
+    ) {
+        let (message, trouble, at) = (flight.message, trouble.as_ref(), std::time::Instant::now());
+        let mut cause = message.cause(at, delay, trouble);
+        if let Some(server) = self.waits.ended(ticket, &message, trouble, at) {
+            cause = Cause { server, stage: Cause::DOWN, took: at - message.sent };
+        }
+        self.metrics.message(&message, at - message.sent, cause, result.is_err());
+        let ended = flight.end(cause, trouble);
+        let mut state = self.lock();
+        state.flights.answered(ended);
+        self.step(state, input(result));
+    }
 }
 
-/// Steps the core. After a panic the step's call fails, and the effects decided before the panic still run.
-fn step_contained(state: &mut State, input: Input, effects: &mut Vec<Effect>) {
-    let call = if let Input::Call { id, .. } | Input::Request { id, .. } = &input { Some(*id) } else { None };
-    if contained("a step of the client", || state.core.step(now(), input, effects)) {
-        return;
-    }
-    effects.extend(call.map(|id| Effect::Complete { id, result: Err(ClientError::Internal) }));
-    // The core emits effects at the end of a step. Run another step to emit them and to cancel the rest of the call.
-    let next = call.map_or(Input::Tick, |id| Input::Cancel { id });
-    contained("a step of the client after a panic", || state.core.step(now(), next, effects));
-    // The panic may have left the timer unset.
-    state.timer.get_or_insert(now() + TICK_MAX);
+/// Steps the core. Does not return if it panics.
+fn step_or_exit(core: &mut ClientCore, input: Input, effects: &mut Vec<Effect>) {
+    let step = || {
+        #[cfg(feature = "faults")]
+        if let Input::Request { call: Call::Lookup { name, .. }, .. } = &input {
+            holdfast_faults::current().client.look_up(name.as_bytes());
+        }
+        core.step(now(), input, effects);
+    };
+    // Unwinding any further would drop the replies of requests, which fails them. The next worker can answer them.
+    catch_unwind(AssertUnwindSafe(step)).unwrap_or_else(|_| exit_after_panic());
+}
+
+/// Ends the process as a panic of its main thread would.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "destructors must not run: they would fail requests and close the session"
+)]
+fn exit_after_panic() -> ! {
+    tracing::error!("the client's core has panicked, so this process exits; please report it");
+    std::process::exit(101)
 }
 
 /// Runs `work` and catches a panic. Returns false if it panicked.
@@ -545,14 +521,14 @@ fn contained(what: &str, work: impl FnOnce()) -> bool {
     ended
 }
 
-/// The input that tells the core that this message could not be sent.
-fn unsent(effect: &Effect) -> Option<Input> {
+/// The ticket and the input that tell the core that this message could not be sent.
+fn unsent(effect: &Effect) -> Option<(Ticket, Input)> {
     match effect {
         Effect::SendMetadata { ticket, .. } => {
-            Some(Input::MetadataAnswer { ticket: *ticket, result: Err(Failure::Unreachable) })
+            Some((*ticket, Input::MetadataAnswer { ticket: *ticket, result: Err(Failure::Unreachable) }))
         }
         Effect::SendChunk { ticket, .. } => {
-            Some(Input::ChunkAnswer { ticket: *ticket, result: Err(Failure::Unreachable) })
+            Some((*ticket, Input::ChunkAnswer { ticket: *ticket, result: Err(Failure::Unreachable) }))
         }
         Effect::Remember(_)
         | Effect::Complete { .. }

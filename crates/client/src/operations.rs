@@ -1,6 +1,6 @@
 //! One `async` method per file system operation, for callers other than the kernel: tests, tools and drivers.
 
-use crate::Client;
+use crate::mount::Client;
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply};
 use holdfast_types::{FileName, InodeId};

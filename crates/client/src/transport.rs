@@ -1,20 +1,24 @@
 //! The client's transport: a trait, so that tests need no sockets, and its implementation over `holdfast-rpc`.
 
-use crate::cluster::Member;
 use crate::cluster_file::ClusterFile;
+use crate::message::Trouble;
 use crate::paths::PathWatch;
 use bytes::{Bytes, BytesMut};
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
-use holdfast_rpc::{Address, Expect, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Response, Role, RpcError};
+use holdfast_rpc::{
+    Address, Delay, Expect, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Request, Response, Role, RpcError,
+    TraceContext,
+};
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::Build;
-use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::chunk::{self, ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
-use holdfast_wire::metadata::{Answer, Envelope};
+use holdfast_wire::metadata::{self, Answer, Envelope, MetadataError};
+use holdfast_wire::namespace;
 use holdfast_wire::reach::PathReport;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -42,7 +46,56 @@ const APART_BYTES: usize = 64 << 10;
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A callback for an answer. It runs once, on any thread, and must not block.
-pub(crate) type Then<T> = Box<dyn FnOnce(Result<T, Failure>) + Send>;
+pub(crate) type Then<T> = Box<dyn FnOnce(Outcome<T>) + Send>;
+
+/// A server of the cluster.
+#[derive(Clone, Debug)]
+pub enum Member {
+    /// A metadata server.
+    Metadata(ServerId),
+    /// A storage node, and its `HOST:PORT`.
+    Storage(NodeId, String),
+}
+
+/// The result of a request, and what else the transport has learned.
+pub(crate) struct Outcome<T> {
+    pub result: Result<T, Failure>,
+    /// The server's report of where the time went.
+    pub delay: Option<Delay>,
+    /// Set if the core will have to send the request again.
+    pub trouble: Option<Trouble>,
+}
+
+impl<T> Outcome<T> {
+    fn untimed(result: Result<T, Failure>) -> Self {
+        Self { delay: None, trouble: result.as_ref().err().map(|failure| Trouble::of(*failure)), result }
+    }
+
+    /// The outcome of an RPC error, after the delay of [`failed`].
+    async fn failed(error: &RpcError) -> Self {
+        let failure = failed(error).await;
+        let trouble = match (failure, error) {
+            (Failure::Unreachable, RpcError::Unreachable { source, .. }) => Trouble::Unreachable(source.to_string()),
+            (Failure::Unreachable, other) => Trouble::Unreachable(other.to_string()),
+            (failure, _) => Trouble::of(failure),
+        };
+        Self { result: Err(failure), delay: None, trouble: Some(trouble) }
+    }
+}
+
+impl From<Result<Answer, Failure>> for Outcome<Answer> {
+    fn from(result: Result<Answer, Failure>) -> Self {
+        let trouble = match result.as_ref().map(|answer| &answer.result) {
+            Err(failure) => Some(Trouble::of(*failure)),
+            Ok(Err(MetadataError::NotLeader { hint })) => Some(Trouble::NotLeader(*hint)),
+            Ok(Err(MetadataError::Unavailable { reason })) => Some(Trouble::Refused(reason.clone())),
+            Ok(Err(error @ MetadataError::Backpressure)) => Some(Trouble::Refused(error.to_string())),
+            Ok(Ok(metadata::Response::Outcome(namespace::Outcome::Aborted))) => Some(Trouble::Aborted),
+            Ok(_) => None,
+        };
+        Self { result, delay: None, trouble }
+    }
+}
 
 /// Sends requests and waits for their answers, at most for `timeout`.
 pub(crate) trait Transport: Send + Sync + 'static {
@@ -71,8 +124,6 @@ pub(crate) trait Transport: Send + Sync + 'static {
     fn build_of(&self, _member: &Member) -> Option<Build> {
         None
     }
-    /// Sends a request to a storage node. Computes the payload's checksums and verifies the reply's.
-    fn chunk(&self, call: ChunkCall, timeout: Duration) -> Boxed<Result<ChunkReply, Failure>>;
 
     /// Like [`Transport::metadata`], but avoids spawning a task if it can: waking one costs as much as the request.
     fn metadata_then(
@@ -81,17 +132,22 @@ pub(crate) trait Transport: Send + Sync + 'static {
         server: ServerId,
         envelope: Envelope,
         timeout: Duration,
+        _trace: TraceContext,
         then: Then<Answer>,
     ) {
         let answer = self.metadata(server, envelope, timeout);
-        runtime.spawn(async move { then(answer.await) });
+        runtime.spawn(async move { then(answer.await.into()) });
     }
 
-    /// Like [`Transport::chunk`], but avoids spawning a task if it can.
-    fn chunk_then(&self, runtime: &Handle, call: ChunkCall, timeout: Duration, then: Then<ChunkReply>) {
-        let answer = self.chunk(call, timeout);
-        runtime.spawn(async move { then(answer.await) });
-    }
+    /// Sends a request to a storage node. Computes the payload's checksums and verifies the reply's.
+    fn chunk_then(
+        &self,
+        runtime: &Handle,
+        call: ChunkCall,
+        timeout: Duration,
+        trace: TraceContext,
+        then: Then<ChunkReply>,
+    );
 }
 
 /// Concatenates the pieces. Copies only if there are several.
@@ -221,21 +277,29 @@ fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Respons
 }
 
 /// Decodes a storage node's answer and verifies its checksums.
-fn check(node: NodeId, request: &ChunkRequest, answer: Response) -> Result<ChunkReply, Failure> {
-    match codec::decode(&answer.message) {
-        Ok(message) => Ok(ChunkReply::check(request, message, answer.payload)),
+fn check(node: NodeId, request: &ChunkRequest, answer: Response) -> Outcome<ChunkReply> {
+    use chunk::Refusal::{NotPrimary, NotServing, OldMap, WrongEpoch};
+    let message = match codec::decode(&answer.message) {
+        Ok(message) => message,
         Err(error) => {
             tracing::warn!(%node, %error, "cannot decode a reply");
-            Err(Failure::Malformed)
+            return Outcome::untimed(Err(Failure::Malformed));
         }
-    }
+    };
+    let trouble = match &message {
+        ChunkAnswer::Refused(refusal @ (WrongEpoch { .. } | NotPrimary | OldMap { .. } | NotServing { .. })) => {
+            Some(Trouble::Refused(refusal.to_string()))
+        }
+        _ => None,
+    };
+    Outcome { result: Ok(ChunkReply::check(request, message, answer.payload)), delay: answer.delay, trouble }
 }
 
 /// Reports an unreachable peer after the same delay as [`failed`].
 fn fail_later<T: 'static>(runtime: &Handle, then: Then<T>) {
     runtime.spawn(async move {
         tokio::time::sleep(FAILURE_PAUSE).await;
-        then(Err(Failure::Unreachable));
+        then(Outcome::untimed(Err(Failure::Unreachable)));
     });
 }
 
@@ -306,40 +370,33 @@ impl Transport for Sockets {
         })
     }
 
-    fn chunk(&self, call: ChunkCall, timeout: Duration) -> Boxed<Result<ChunkReply, Failure>> {
-        let node = call.node;
-        let peer = self.storage(node, &call.address);
-        Box::pin(async move {
-            let peer = peer?;
-            let (request, pieces) = call.seal();
-            let message = codec::encode(&request);
-            let answer = match peer.call(Kind::Chunk as u16, message, join(pieces), timeout).await {
-                Ok(answer) => answer,
-                Err(error) => return Err(failed(&error).await),
-            };
-            check(node, &request, answer)
-        })
-    }
-
     fn metadata_then(
         &self,
         runtime: &Handle,
         server: ServerId,
         envelope: Envelope,
         timeout: Duration,
+        trace: TraceContext,
         then: Then<Answer>,
     ) {
         let Some(peer) = self.server(server) else { return fail_later(runtime, then) };
         let runtime = runtime.clone();
-        peer.call_then(Kind::Metadata as u16, codec::encode(&envelope), Bytes::new(), timeout, move |answer| {
-            match answer {
-                Ok(answer) => then(understood(server, &answer)),
-                Err(error) => drop(runtime.spawn(async move { then(Err(failed(&error).await)) })),
-            }
+        let (kind, message) = (Kind::Metadata as u16, codec::encode(&envelope));
+        let request = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
+        peer.request_then(request, move |answer| match answer {
+            Ok(answer) => then(Outcome { delay: answer.delay, ..understood::<Answer>(server, &answer).into() }),
+            Err(error) => drop(runtime.spawn(async move { then(Outcome::failed(&error).await) })),
         });
     }
 
-    fn chunk_then(&self, runtime: &Handle, call: ChunkCall, timeout: Duration, then: Then<ChunkReply>) {
+    fn chunk_then(
+        &self,
+        runtime: &Handle,
+        call: ChunkCall,
+        timeout: Duration,
+        trace: TraceContext,
+        then: Then<ChunkReply>,
+    ) {
         let node = call.node;
         // The caller may be a FUSE thread, and new connections spawn tasks on the runtime.
         let entered = runtime.enter();
@@ -348,13 +405,16 @@ impl Transport for Sockets {
         drop(entered);
         let (request, pieces) = call.seal();
         let (message, paths) = (codec::encode(&request), Arc::clone(&self.paths));
-        peer.call_then(Kind::Chunk as u16, message, join(pieces), timeout, move |answer| match answer {
-            Ok(answer) if answer.payload.len() < APART_BYTES => then(check(node, &request, answer)),
-            Ok(answer) => drop(runtime.spawn(async move { then(check(node, &request, answer)) })),
-            Err(error) => drop(runtime.spawn(async move {
-                paths.suspect(node);
-                then(Err(failed(&error).await));
-            })),
+        let (kind, payload) = (Kind::Chunk as u16, join(pieces));
+        peer.request_then(Request { kind, message, payload, deadline: timeout, trace, lane: None }, move |answer| {
+            match answer {
+                Ok(answer) if answer.payload.len() < APART_BYTES => then(check(node, &request, answer)),
+                Ok(answer) => drop(runtime.spawn(async move { then(check(node, &request, answer)) })),
+                Err(error) => drop(runtime.spawn(async move {
+                    paths.suspect(node);
+                    then(Outcome::failed(&error).await);
+                })),
+            }
         });
     }
 }

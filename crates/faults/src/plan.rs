@@ -21,6 +21,29 @@ pub struct Plan {
     pub clock: ClockFaults,
     /// Faults of incoming and outgoing connections.
     pub connection: ConnectionFaults,
+    /// Bugs of a mount's client.
+    pub client: ClientFaults,
+}
+
+/// Bugs of a mount's client.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct ClientFaults {
+    /// The core panics in every lookup of this name.
+    pub panic_on_lookup: Option<String>,
+}
+
+impl ClientFaults {
+    /// Called in the step that looks `name` up.
+    ///
+    /// # Panics
+    /// If the plan says so.
+    pub fn look_up(&self, name: &[u8]) {
+        assert!(
+            self.panic_on_lookup.as_ref().is_none_or(|bad| bad.as_bytes() != name),
+            "the fault plan asks for a panic"
+        );
+    }
 }
 
 /// Disk faults. Writes to the page cache are not delayed. With a read delay or read errors, every read misses the page

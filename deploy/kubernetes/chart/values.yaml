@@ -14,6 +14,9 @@ servers: true
 # release is impossible. See docs/upgrading.md.
 finalizeUpgrade: ""
 
+# Environment variables for the servers and the mounts, as in a pod's `env`. See docs/tracing.md.
+extraEnv: []
+
 metadata:
   # 1, 3 or 5. It cannot change after the install.
   replicas: 3

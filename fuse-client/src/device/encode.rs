@@ -221,6 +221,18 @@ impl DirectoryBuffer {
         self.bytes.0.is_empty()
     }
 
+    /// The names and inodes that were added.
+    pub fn names(&self) -> impl Iterator<Item = (&[u8], holdfast_types::InodeId)> {
+        let (mut rest, start) = (self.bytes.0.as_slice(), if self.plus { ENTRY_BYTES } else { 0 });
+        std::iter::from_fn(move || {
+            let (dirent, after) = rest.get(start..)?.split_first_chunk::<DIRENT_BYTES>()?;
+            let inode = u64::from_ne_bytes(*dirent.first_chunk()?);
+            let length = u32::from_ne_bytes(*dirent[16..].first_chunk()?) as usize;
+            rest = rest.get((start + DIRENT_BYTES + length).next_multiple_of(8)..)?;
+            Some((after.get(..length)?, holdfast_types::InodeId(inode)))
+        })
+    }
+
     /// Adds an entry. Returns false and adds nothing if it does not fit.
     pub fn add(&mut self, listed: &Listed<'_>) -> bool {
         let start = if self.plus { ENTRY_BYTES } else { 0 };

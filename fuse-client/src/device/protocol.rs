@@ -63,7 +63,8 @@ pub struct NewAttributes {
 }
 
 /// An operation and its arguments. Flags are those of the system calls (`O_*`, `RENAME_*`, `XATTR_*`, `FALLOC_FL_*`).
-#[derive(Debug)]
+#[derive(Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[allow(missing_docs)] // fields repeat the system call's own words
 pub enum Operation<'a> {
     Lookup {

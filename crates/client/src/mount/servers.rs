@@ -1,7 +1,7 @@
 //! Keeps the current metadata servers in the recovery journal. A mount may outlive every server in its cluster file, and
 //! its next worker must still find the cluster.
 
-use super::RecoveryJournal;
+use crate::options::RecoveryJournal;
 use crate::transport::Transport;
 use holdfast_client_core::memory::{Change, Key, Value};
 use holdfast_client_core::{Config, Memory};

@@ -1,11 +1,10 @@
 //! Turns a cluster file and mount options into the core's configuration and a transport.
 
-use super::{MountError, MountOptions, now};
+use crate::clock::now;
 use crate::cluster_file::ClusterFile;
-use crate::metered::Metered;
+use crate::options::{MountError, MountOptions};
 use crate::transport::Transport;
 use holdfast_client_core::Config;
-use std::sync::Arc;
 
 pub(super) fn prepare(
     cluster: &ClusterFile,
@@ -28,7 +27,6 @@ pub(super) fn prepare(
     config.block_when_over = options.block_when_over;
     config.remember = options.journal.is_some();
     config.told_above = options.invalidator.is_some();
-    let transport = Box::new(Metered { inner: transport, metrics: Arc::clone(&options.metrics) });
     Ok((config, transport))
 }
 

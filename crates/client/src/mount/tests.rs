@@ -1,9 +1,10 @@
 //! The shell around the core, over a transport without sockets.
 
 use super::{Client, MountError};
-use crate::transport::{Boxed, Transport};
+use crate::transport::{Boxed, Outcome as Transported, Then, Transport};
 use crate::{Call, ClientError, Config, Notice};
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure, Input};
+use holdfast_rpc::TraceContext;
 use holdfast_types::{
     FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, ServerId, SessionId, ShardId, SnapshotNumber,
 };
@@ -15,6 +16,7 @@ use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, Outcome, Qu
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use tokio::runtime::Handle;
 
 /// The state of the stub metadata service.
 #[derive(Default)]
@@ -136,8 +138,8 @@ impl Transport for StubTransport {
         Box::pin(async { Err(Failure::Unreachable) })
     }
 
-    fn chunk(&self, _: ChunkCall, _: Duration) -> Boxed<Result<ChunkReply, Failure>> {
-        Box::pin(async { Err(Failure::Unreachable) })
+    fn chunk_then(&self, runtime: &Handle, _: ChunkCall, _: Duration, _: TraceContext, then: Then<ChunkReply>) {
+        runtime.spawn(async { then(Transported { result: Err(Failure::Unreachable), delay: None, trouble: None }) });
     }
 }
 
@@ -227,18 +229,34 @@ async fn panicking_completion_spares_other_calls() {
     assert_eq!(receiver.iter().collect::<Vec<_>>(), [("first", true), ("third", true)]);
 }
 
+/// The test runs itself again, because its process has to exit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn panicking_step_fails_only_its_call() {
+async fn a_panic_under_the_cores_lock_ends_the_process() {
+    const CASE: &str = "HOLDFAST_TEST_PANIC";
+    let Ok(case) = std::env::var(CASE) else {
+        for case in ["step", "query"] {
+            let mut again = std::process::Command::new(std::env::current_exe().expect("a test runs"));
+            again.args(["--nocapture", "a_panic_under_the_cores_lock_ends_the_process"]).env(CASE, case);
+            let output = again.output().expect("runs");
+            let said = String::from_utf8_lossy(&output.stdout);
+            assert!(said.contains("about to panic") && !said.contains("test result"), "{case}: {said}");
+            assert!(!said.contains("answered"), "{case}: the next worker has to answer the call: {said}");
+            assert_eq!(output.status.code(), Some(101), "{case}");
+        }
+        return;
+    };
     let stub = Arc::new(Stub::default());
     stub.silent.store(true, Ordering::SeqCst);
     let (client, _notices) = Client::start(config("main"), transport(&stub)).await.expect("mounts");
-    let (sender, receiver) = mpsc::channel();
-    let id = client.call(lookup("a"), move |result| sender.send(result).expect("received"));
-    // A duplicate call id makes the core panic.
-    client.shared.step(client.shared.lock(), Input::Call { id, call: lookup("b") });
-    assert_eq!(receiver.try_recv(), Ok(Err(ClientError::Internal)));
-    assert!(client.shared.lock().waiting.is_empty(), "nothing is kept for it");
-    stub.silent.store(false, Ordering::SeqCst);
-    assert_eq!(client.ask(lookup("c")).await, Err(NamespaceError::NotFound.into()));
-    client.unmount().await.expect("unmounts");
+    let id = client.call(lookup("a"), |_| println!("answered"));
+    println!("about to panic");
+    if case == "step" {
+        // A duplicate call id makes the core panic.
+        client.shared.step(client.shared.lock(), Input::Call { id, call: lookup("b") });
+    } else {
+        let querying = client.clone();
+        let query = std::thread::spawn(move || assert!(querying.shared.lock().core.is_over(), "a panic on purpose"));
+        assert!(query.join().is_err());
+        client.cancel(id);
+    }
 }

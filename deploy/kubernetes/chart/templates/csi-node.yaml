@@ -49,6 +49,9 @@ spec:
             - name: NODE_ID
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+            {{- with $.Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - { name: telemetry, containerPort: {{ .Values.csi.node.telemetryPort }} }
           livenessProbe:

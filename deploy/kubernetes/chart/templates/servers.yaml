@@ -93,6 +93,9 @@ spec:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+            {{- with $.Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - { name: {{ $kind.name }}, containerPort: {{ $kind.port }}, protocol: {{ $kind.protocol }} }
             - { name: telemetry, containerPort: 9100 }

@@ -1,0 +1,304 @@
+//! Links the messages that the core sends to the calls that wait for them, for traces and the slow-operation log.
+//!
+//! The core does not say why it sends a message, so this module infers it. A message belongs to the call whose step
+//! sends it. One that is sent later belongs to the call that waits for the same inode, or to a waiting sync. The rest,
+//! such as write-back, begin traces of their own. A wrong guess misplaces a span and changes nothing else.
+
+use crate::message::{Cause, Message, Purpose, Trouble};
+use holdfast_client_core::{Call, CallId, HandleId, Reopened, Reply};
+use holdfast_telemetry::trace::{Kind, Span, TraceContext};
+use holdfast_types::InodeId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// A message in flight.
+pub(crate) struct Flight {
+    pub message: Message,
+    owner: Option<CallId>,
+    span: Span,
+}
+
+impl Flight {
+    /// The trace fields for its frame.
+    pub fn trace(&self) -> TraceContext {
+        self.span.context()
+    }
+
+    /// Ends the message's span.
+    pub fn end(mut self, cause: Cause, trouble: Option<&Trouble>) -> Ended {
+        self.span.text("holdfast.cause.server", cause.server).text("holdfast.cause.stage", cause.stage);
+        if let Some(trouble) = trouble {
+            self.span.fail(format_args!("{} {trouble}", self.message.to));
+        }
+        Ended { message: self.message, owner: self.owner, trace: self.trace(), cause, failed: trouble.is_some() }
+    }
+}
+
+/// A message that was answered, or has failed.
+#[derive(Clone, Copy)]
+pub(crate) struct Ended {
+    message: Message,
+    owner: Option<CallId>,
+    trace: TraceContext,
+    cause: Cause,
+    failed: bool,
+}
+
+/// What a call has waited for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Blame {
+    longest: Option<Cause>,
+    failure: Option<Cause>,
+}
+
+impl Blame {
+    fn add(&mut self, cause: Cause, failed: bool) {
+        if self.longest.is_none_or(|longest| cause.took > longest.took) {
+            self.longest = Some(cause);
+        }
+        // Later failures usually follow from the first, until the map shows what is really down.
+        if failed && (self.failure.is_none() || cause.stage == Cause::DOWN) {
+            self.failure = Some(cause);
+        }
+    }
+
+    /// The cause of a call that took `total`. If no message accounts for half of that, the time went into retries.
+    pub fn verdict(&self, total: Duration) -> Option<Cause> {
+        self.longest.filter(|longest| longest.took * 2 >= total).or(self.failure).or(self.longest)
+    }
+}
+
+/// The messages that a call waits for although it has not sent them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Interest {
+    None,
+    Inode(InodeId),
+    /// Those of the inode, and the batches of namespace changes.
+    Sync(InodeId),
+    All,
+}
+
+struct Waiter {
+    interest: Interest,
+    trace: TraceContext,
+    begun: Instant,
+    blame: Blame,
+    /// It has been charged for the message that ended in this step.
+    charged_in: u64,
+}
+
+/// The calls that wait, and the step that is running.
+#[derive(Default)]
+pub(crate) struct Flights {
+    handles: BTreeMap<HandleId, InodeId>,
+    calls: BTreeMap<CallId, Waiter>,
+    by_inode: BTreeSet<(InodeId, CallId)>,
+    syncs: BTreeSet<CallId>,
+    /// The call of this step, and whether it still waits. Most calls end in their first step and are never indexed.
+    calling: Option<(CallId, Waiter, bool)>,
+    /// The message that ended in this step.
+    ended: Option<Ended>,
+    step: u64,
+}
+
+impl Flights {
+    /// Begins with the handles that a previous worker has opened.
+    pub fn new(handles: &[Reopened]) -> Self {
+        Self { handles: handles.iter().map(|open| (open.handle, open.inode)).collect(), ..Self::default() }
+    }
+
+    /// The next step starts a call.
+    pub fn calling(&mut self, id: CallId, call: &Call, begun: Instant, trace: TraceContext) {
+        let interest = match call {
+            Call::Fsync { inode, .. } => Interest::Sync(*inode),
+            Call::SyncAll | Call::Unmount => Interest::All,
+            Call::Release { handle } => self.handles.remove(handle).map_or(Interest::None, Interest::Inode),
+            Call::Flush { handle }
+            | Call::Read { handle, .. }
+            | Call::Write { handle, .. }
+            | Call::Zero { handle, .. }
+            | Call::Seek { handle, .. } => self.handles.get(handle).map_or(Interest::None, |of| Interest::Inode(*of)),
+            Call::Lookup { parent: inode, .. }
+            | Call::Create { parent: inode, .. }
+            | Call::CreateUnnamed { parent: inode, .. }
+            | Call::Link { parent: inode, .. }
+            | Call::Unlink { parent: inode, .. }
+            | Call::RemoveDirectory { parent: inode, .. }
+            | Call::Rename { from_parent: inode, .. }
+            | Call::GetAttributes { inode }
+            | Call::SetAttributes { inode, .. }
+            | Call::ReadLink { inode }
+            | Call::Open { inode, .. }
+            | Call::ReadDirectory { inode, .. }
+            | Call::GetXattr { inode, .. }
+            | Call::ListXattrs { inode }
+            | Call::SetXattr { inode, .. }
+            | Call::RemoveXattr { inode, .. }
+            | Call::SetAcl { inode, .. }
+            | Call::TestLock { inode, .. }
+            | Call::SetLock { inode, wait: false, .. } => Interest::Inode(*inode),
+            // A call that waits for a lock must not adopt the writes of the lock's holder.
+            _ => Interest::None,
+        };
+        self.calling = Some((id, Waiter { interest, trace, begun, blame: Blame::default(), charged_in: 0 }, true));
+    }
+
+    /// The next step takes a message's outcome.
+    pub fn answered(&mut self, ended: Ended) {
+        if matches!(ended.message.purpose, Purpose::Upkeep(_)) {
+            return;
+        }
+        self.step += 1;
+        self.ended = Some(ended);
+        if let Some(owner) = ended.owner {
+            self.charge(owner);
+        }
+    }
+
+    /// Charges a call for the message that ended in this step: its own, or one that let it go on.
+    fn charge(&mut self, id: CallId) {
+        let Some(ended) = &self.ended else { return };
+        let Some(waiter) = self.calls.get_mut(&id).filter(|waiter| waiter.charged_in != self.step) else { return };
+        waiter.charged_in = self.step;
+        let now = Instant::now();
+        let waited = ended.message.sent.max(waiter.begun)..now;
+        let took = ended.cause.took.min(now.saturating_duration_since(waited.start));
+        waiter.blame.add(Cause { took, ..ended.cause }, ended.failed);
+        if ended.owner != Some(id) {
+            let mut span = Span::child(waiter.trace, Kind::Internal, format_args!("wait.{}", ended.message.name));
+            span.during(waited).link(ended.trace);
+            span.text("holdfast.cause.server", ended.cause.server).text("holdfast.cause.stage", ended.cause.stage);
+        }
+    }
+
+    /// The step sends a message.
+    pub fn sending(&mut self, message: Message) -> Flight {
+        if matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Attach) {
+            return Flight { message, owner: None, span: Span::default() };
+        }
+        let owner = match &self.calling {
+            Some((id, waiter, _)) => Some((*id, waiter.trace)),
+            None => self.waiter_for(&message).map(|id| (id, self.calls[&id].trace)),
+        };
+        let name = format_args!("rpc.{}", message.name);
+        let mut span = match owner {
+            Some((_, trace)) => Span::child(trace, Kind::Client, name),
+            None => Span::root(Kind::Client, name),
+        };
+        span.text("holdfast.peer", message.to);
+        if let Some(inode) = message.inode {
+            span.number("holdfast.inode", inode.0);
+        }
+        let owner = owner.map(|(id, _)| id);
+        if let Some(owner) = owner {
+            self.charge(owner);
+        }
+        Flight { message, owner, span }
+    }
+
+    fn waiter_for(&self, message: &Message) -> Option<CallId> {
+        let previous = self.ended.as_ref().and_then(|ended| ended.owner).filter(|id| self.calls.contains_key(id));
+        let Some(inode) = message.inode else { return previous.or(self.syncs.first().copied()) };
+        let is_about =
+            |id: &CallId| matches!(self.calls[id].interest, Interest::Inode(of) | Interest::Sync(of) if of == inode);
+        let oldest = || self.by_inode.range((inode, CallId(0))..=(inode, CallId(u64::MAX))).next().map(|(_, id)| *id);
+        let syncs_all = || self.syncs.iter().copied().find(|id| self.calls[id].interest == Interest::All);
+        let is_read = matches!(message.purpose, Purpose::Read(_));
+        let follows = || previous.filter(|id| !matches!(self.calls[id].interest, Interest::Sync(_)));
+        previous.filter(is_about).or_else(oldest).or_else(follows).or_else(|| syncs_all().filter(|_| !is_read))
+    }
+
+    /// The step completes a call. Returns what the call has waited for.
+    pub fn completed(&mut self, id: CallId, reply: Option<&Reply>) -> Blame {
+        if let Some(
+            Reply::Opened { handle, attributes, .. } | Reply::Created { handle: Some(handle), attributes, .. },
+        ) = reply
+        {
+            self.handles.insert(*handle, attributes.inode);
+        }
+        if let Some((_, _, waits)) = self.calling.as_mut().filter(|(calling, ..)| *calling == id) {
+            *waits = false;
+            return Blame::default();
+        }
+        self.charge(id);
+        let Some(waiter) = self.calls.remove(&id) else { return Blame::default() };
+        if let Interest::Inode(inode) | Interest::Sync(inode) = waiter.interest {
+            self.by_inode.remove(&(inode, id));
+        }
+        self.syncs.remove(&id);
+        waiter.blame
+    }
+
+    /// The step is over.
+    pub fn stepped(&mut self) {
+        self.ended = None;
+        let Some((id, waiter, true)) = self.calling.take() else { return };
+        if let Interest::Inode(inode) | Interest::Sync(inode) = waiter.interest {
+            self.by_inode.insert((inode, id));
+        }
+        if matches!(waiter.interest, Interest::Sync(_) | Interest::All) {
+            self.syncs.insert(id);
+        }
+        self.calls.insert(id, waiter);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_rpc::{PeerIdentity, Role};
+    use holdfast_types::GroupId;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const TRACE: TraceContext = TraceContext { trace: 3, span: 4 };
+
+    fn node(id: u64) -> PeerIdentity {
+        PeerIdentity { role: Role::Storage, id }
+    }
+
+    fn write(inode: Option<u64>) -> Message {
+        let (purpose, inode, sent) = (Purpose::Change(GroupId(0)), inode.map(InodeId), Instant::now() - 9 * SECOND);
+        Message { to: node(1), name: "write", purpose, inode, is_held: false, sent }
+    }
+
+    fn begin_fsync(flights: &mut Flights) {
+        let fsync = Call::Fsync { inode: InodeId(7), handle: None, data_only: false };
+        flights.calling(CallId(1), &fsync, Instant::now() - 9 * SECOND, TRACE);
+        flights.stepped();
+    }
+
+    #[test]
+    fn a_waiting_fsync_adopts_only_the_messages_that_it_needs() {
+        let mut flights = Flights::default();
+        begin_fsync(&mut flights);
+        let traced = [Some(7), Some(8), None].map(|inode| flights.sending(write(inode)).trace() == TRACE);
+        assert_eq!(traced, [true, false, true]);
+        flights.completed(CallId(1), None);
+        assert!(!flights.sending(write(Some(7))).span.is_sampled());
+        assert!(flights.calls.is_empty() && flights.by_inode.is_empty() && flights.syncs.is_empty());
+    }
+
+    #[test]
+    fn a_call_is_charged_for_write_back_that_began_before_it() {
+        let mut flights = Flights::default();
+        let earlier = flights.sending(write(Some(7)));
+        begin_fsync(&mut flights);
+        let slow = Cause { server: node(3), stage: "disk", took: 8 * SECOND };
+        flights.answered(earlier.end(slow, None));
+        let publish = flights.sending(write(Some(7)));
+        flights.stepped();
+        flights.answered(publish.end(Cause { server: node(1), stage: "log", took: SECOND }, None));
+        assert_eq!(flights.completed(CallId(1), None).verdict(9 * SECOND), Some(slow));
+    }
+
+    #[test]
+    fn a_call_that_was_retried_names_the_failure() {
+        let mut blame = Blame::default();
+        let cause = |id, stage, took| Cause { server: node(id), stage, took };
+        blame.add(cause(2, "unreachable", SECOND / 100), true);
+        blame.add(cause(1, "refused", SECOND / 100), true);
+        blame.add(cause(1, "disk", SECOND / 10), false);
+        assert_eq!(blame.verdict(3 * SECOND).map(|cause| cause.stage), Some("unreachable"));
+        assert_eq!(blame.verdict(SECOND / 8).map(|cause| cause.stage), Some("disk"));
+    }
+}

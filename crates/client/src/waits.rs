@@ -1,0 +1,353 @@
+//! Works out what a mount is waiting for, from the outcomes of its messages and from the cluster map, and says so.
+//!
+//! The server that does not answer is often not the cause. A primary waits for replicas that are down, and a leader for
+//! another mount.
+
+use crate::message::{Message, Purpose, Trouble};
+use holdfast_client_core::Ticket;
+use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_types::{InodeId, NodeId, ShardId};
+use holdfast_wire::map::{ClusterMap, MapUpdate};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// The message of the log line about a wait.
+pub const WAITING: &str = "waiting for the cluster";
+
+/// Shorter waits are not reported. An election takes about half of this.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// A failure that has not recurred for this long is over. The core retries more often.
+const STALE: Duration = Duration::from_secs(6);
+/// How often the waits are worked out.
+const LOOK: Duration = Duration::from_millis(500);
+/// A wait is logged again after the first of these times if its description has changed, and else after the second.
+const REPEAT: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(60);
+
+/// Something that a mount is waiting for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Wait {
+    /// Completes "waiting for". It names no file.
+    pub what: String,
+    /// When the wait began.
+    pub since: Instant,
+}
+
+/// What the mount knows of a shard's leader.
+#[derive(Default)]
+struct Shard {
+    /// The server that last served a request, and when, unless it has failed since.
+    leader: Option<(PeerIdentity, Instant)>,
+    /// What each server has answered since then.
+    troubles: BTreeMap<PeerIdentity, Trouble>,
+    /// The first and the last failure without a leader.
+    failing: Option<Range<Instant>>,
+}
+
+/// A request that the core keeps sending.
+struct Stall {
+    /// Its first attempt, to the server of its last.
+    message: Message,
+    trouble: Trouble,
+    last: Instant,
+}
+
+/// Identifies a request and its retries well enough.
+type Subject = (Purpose, &'static str, Option<InodeId>);
+
+#[derive(Default)]
+struct State {
+    map: ClusterMap,
+    in_flight: BTreeMap<Ticket, Message>,
+    shards: BTreeMap<ShardId, Shard>,
+    /// Bounded by the requests that failed within [`STALE`].
+    stalls: BTreeMap<Subject, Stall>,
+    has_attached: bool,
+}
+
+/// The state from which a mount's waits are worked out.
+#[derive(Default)]
+pub(crate) struct Waits(Mutex<State>);
+
+impl Waits {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn learn(&self, update: &MapUpdate) {
+        let map = &mut self.state().map;
+        match update {
+            MapUpdate::Full(full) if full.version > map.version => map.clone_from(full),
+            MapUpdate::Delta(delta) if !map.views.is_empty() => {
+                map.apply(delta);
+            }
+            MapUpdate::Full(_) | MapUpdate::Delta(_) | MapUpdate::Unchanged => {}
+        }
+    }
+
+    pub fn sent(&self, ticket: Ticket, message: Message) {
+        if !matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Await) {
+            self.state().in_flight.insert(ticket, message);
+        }
+    }
+
+    /// Records a message's outcome. If it has failed because a node of its group is down, returns that node.
+    pub fn ended(
+        &self,
+        ticket: Ticket,
+        message: &Message,
+        trouble: Option<&Trouble>,
+        now: Instant,
+    ) -> Option<PeerIdentity> {
+        let mut state = self.state();
+        state.in_flight.remove(&ticket);
+        let subject = (message.purpose, message.name, message.inode);
+        match (message.purpose, trouble) {
+            (_, None) => drop(state.stalls.remove(&subject)),
+            (Purpose::Upkeep(_) | Purpose::Await, Some(_)) => {}
+            (_, Some(trouble)) => {
+                let sent = state.stalls.get(&subject).map_or(message.sent, |stall| stall.message.sent);
+                state.stalls.insert(
+                    subject,
+                    Stall { message: Message { sent, ..*message }, trouble: trouble.clone(), last: now },
+                );
+            }
+        }
+        match (message.purpose, trouble) {
+            (Purpose::Read(_) | Purpose::Change(_), _) => {
+                return trouble.and_then(|_| state.down(message.purpose).first().copied().map(storage));
+            }
+            // A leader holds a request for the map for seconds, so silence says nothing. No call needs the answer.
+            (Purpose::Upkeep(_), _) if message.name == "get_map" => {}
+            (Purpose::Upkeep(shard), _) => state.heard(shard, message.to, trouble, now),
+            // A live leader may hold these too.
+            (_, Some(Trouble::Timeout)) => {}
+            (_, trouble) => {
+                state.heard(ShardId::VOLUMES, message.to, trouble.filter(|trouble| **trouble != Trouble::Aborted), now);
+            }
+        }
+        None
+    }
+
+    fn list(&self, now: Instant) -> Vec<Wait> {
+        let mut state = self.state();
+        state.stalls.retain(|_, stall| now.saturating_duration_since(stall.last) < STALE);
+        state.list(now)
+    }
+}
+
+fn storage(node: NodeId) -> PeerIdentity {
+    PeerIdentity { role: Role::Storage, id: node.0 }
+}
+
+impl State {
+    fn heard(&mut self, shard: ShardId, from: PeerIdentity, trouble: Option<&Trouble>, now: Instant) {
+        self.has_attached |= shard == ShardId::VOLUMES && trouble.is_none();
+        let shard = self.shards.entry(shard).or_default();
+        let Some(trouble) = trouble else { return *shard = Shard { leader: Some((from, now)), ..Shard::default() } };
+        shard.troubles.insert(from, trouble.clone());
+        shard.leader.take_if(|(leader, _)| *leader == from);
+        if shard.leader.is_none() {
+            shard.failing.get_or_insert(now..now).end = now;
+        }
+    }
+
+    /// The nodes that are down, if the group of a request cannot serve without them.
+    fn down(&self, purpose: Purpose) -> BTreeSet<NodeId> {
+        let (Purpose::Read(group) | Purpose::Change(group)) = purpose else { return BTreeSet::new() };
+        let Some(view) = self.map.view(group) else { return BTreeSet::new() };
+        let is_down = |node: &NodeId| self.map.nodes.get(node).is_some_and(|node| !node.alive);
+        let serving = view.in_sync.iter().filter(|member| !is_down(&member.node)).count();
+        if serving >= self.map.min_in_sync as usize && !is_down(&view.primary.node) {
+            return BTreeSet::new();
+        }
+        let homes = self.map.homes.get(group.0 as usize).into_iter().flatten().map(|(node, _)| *node);
+        homes.chain(view.members().map(|member| member.node)).filter(is_down).collect()
+    }
+
+    fn list(&self, now: Instant) -> Vec<Wait> {
+        let age = |since: Instant| now.saturating_duration_since(since);
+        // A failure is listed after the attempt in flight, so that its reason replaces "does not answer".
+        let in_flight = self.in_flight.values().map(|message| (message, &Trouble::Timeout));
+        let stalls = self.stalls.values().map(|stall| (&stall.message, &stall.trouble));
+        let mut waits = BTreeMap::<Option<PeerIdentity>, Wait>::new();
+        let mut add = |about: Option<PeerIdentity>, what: String, since: Instant| {
+            let since = waits.get(&about).map_or(since, |wait| wait.since.min(since));
+            waits.insert(about, Wait { what, since });
+        };
+        let leaderless =
+            self.shards.values().find(|shard| shard.failing.as_ref().is_some_and(|at| age(at.end) < STALE));
+        if let Some((shard, failing)) = leaderless.and_then(|shard| Some((shard, shard.failing.as_ref()?)))
+            && failing.end - failing.start >= PATIENCE
+        {
+            add(None, shard.describe(), failing.start);
+        }
+        let (mut down, mut down_since) = (BTreeSet::new(), now);
+        for (message, trouble) in in_flight.chain(stalls).filter(|(message, _)| age(message.sent) >= PATIENCE) {
+            let nodes = self.down(message.purpose);
+            if !nodes.is_empty() {
+                down.extend(nodes);
+                down_since = down_since.min(message.sent);
+            } else if message.to.role == Role::Storage {
+                add(Some(message.to), format!("{}, which {trouble}", message.to), message.sent);
+            } else {
+                add(None, leaderless.map_or_else(|| self.describe_held(message), Shard::describe), message.sent);
+            }
+        }
+        if let Some(first) = down.first() {
+            let names: Vec<String> = down.iter().map(|node| storage(*node).to_string()).collect();
+            let verb = if down.len() == 1 { "is" } else { "are" };
+            let what =
+                format!("{}, which {verb} down and needed by a group; see `holdfast admin status`", names.join(", "));
+            add(Some(storage(*first)), what, down_since);
+        }
+        waits.into_values().collect()
+    }
+
+    /// Describes a request that a leader has not answered.
+    fn describe_held(&self, message: &Message) -> String {
+        match self.shards.get(&ShardId::VOLUMES).and_then(|shard| shard.leader) {
+            _ if message.purpose == Purpose::Attach => {
+                "admission to the volume: another mount has to give up its lease, \
+                or its session has to end; see `holdfast admin sessions`"
+                    .into()
+            }
+            Some((leader, served)) if served > message.sent => format!(
+                "{leader}, which holds a request while it serves others. Another mount may have to return a lease; see \
+                 `holdfast admin leases`"
+            ),
+            Some((leader, _)) => format!("{leader}, which does not answer"),
+            None => format!("{}, which does not answer", message.to),
+        }
+    }
+}
+
+impl Shard {
+    fn describe(&self) -> String {
+        // A server that gives a reason is the leader, or has the wrong build. Either way the others add nothing.
+        if let Some((leader, trouble)) =
+            self.troubles.iter().find(|(_, trouble)| matches!(trouble, Trouble::Refused(_)))
+        {
+            return format!("{leader}, which {trouble}");
+        }
+        let servers: Vec<String> =
+            self.troubles.iter().map(|(server, trouble)| format!("{server} {trouble}")).collect();
+        format!("a metadata leader: {}", servers.join(", "))
+    }
+}
+
+/// Publishes and logs the waits until the client is dropped.
+pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait>>) {
+    let mut logged: Option<(String, Instant)> = None;
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let (Some(waits), now) = (waits.upgrade(), Instant::now()) else { return };
+        let list = waits.list(now);
+        let what = list.iter().map(|wait| wait.what.as_str()).collect::<Vec<_>>().join("; and ");
+        let is_due =
+            |(said, at): &(String, Instant)| now - *at >= if *said == what { REPEAT.end } else { REPEAT.start };
+        match list.iter().map(|wait| (now - wait.since).as_secs()).max() {
+            None if logged.take().is_some() => tracing::info!("the wait is over"),
+            Some(seconds) if logged.as_ref().is_none_or(is_due) => {
+                // It is normal that a mount starts before its cluster.
+                if waits.state().has_attached {
+                    tracing::warn!(waits_for = what, seconds, "{WAITING}");
+                } else {
+                    tracing::info!(waits_for = what, seconds, "{WAITING}");
+                }
+                logged = Some((what, now));
+            }
+            None | Some(_) => {}
+        }
+        published.send_replace(list);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId};
+    use holdfast_wire::map::{NodeRecord, View};
+
+    /// Feeds outcomes to the waits, on a clock of whole seconds.
+    struct World(Waits, Instant);
+
+    impl World {
+        fn new() -> Self {
+            Self(Waits::default(), Instant::now())
+        }
+
+        fn end(&self, second: u64, (role, id): (Role, u64), purpose: Purpose, trouble: Option<Trouble>) -> Option<u64> {
+            let (to, sent) = (PeerIdentity { role, id }, self.1 + Duration::from_secs(second));
+            let message = Message { to, name: "request", purpose, inode: None, is_held: false, sent };
+            self.0.sent(Ticket(1), message);
+            self.0.ended(Ticket(1), &message, trouble.as_ref(), sent).map(|node| node.id)
+        }
+
+        fn said(&self, second: u64) -> String {
+            self.0.list(self.1 + Duration::from_secs(second)).into_iter().map(|wait| wait.what).collect()
+        }
+    }
+
+    const RENEWAL: Purpose = Purpose::Upkeep(ShardId::VOLUMES);
+
+    #[test]
+    fn a_lost_quorum_is_reported_with_each_server_but_an_election_is_not() {
+        let world = World::new();
+        world.end(0, (Role::Metadata, 1), RENEWAL, None);
+        world.end(1, (Role::Metadata, 1), RENEWAL, Some(Trouble::Unreachable("refused".into())));
+        world.end(1, (Role::Metadata, 2), RENEWAL, Some(Trouble::NotLeader(None)));
+        assert_eq!(world.said(4), "", "the new leader holds the renewal");
+        world.end(4, (Role::Metadata, 3), RENEWAL, Some(Trouble::Timeout));
+        assert_eq!(
+            world.said(4),
+            "a metadata leader: metadata-1 cannot be reached (refused), metadata-2 knows of no leader, metadata-3 does not answer"
+        );
+        world.end(5, (Role::Metadata, 2), RENEWAL, None);
+        assert_eq!(world.said(5), "");
+    }
+
+    #[test]
+    fn a_leader_that_holds_a_request_is_not_taken_for_lost() {
+        let world = World::new();
+        world.end(0, (Role::Metadata, 1), RENEWAL, None);
+        world.end(1, (Role::Metadata, 1), Purpose::Namespace, Some(Trouble::Timeout));
+        world.end(2, (Role::Metadata, 1), RENEWAL, None);
+        world.end(2, (Role::Metadata, 2), Purpose::Namespace, Some(Trouble::Unreachable("refused".into())));
+        assert!(world.said(4).starts_with("metadata-1, which holds a request"), "{}", world.said(4));
+        assert_eq!(world.said(9), "", "the core has stopped asking");
+    }
+
+    #[test]
+    fn the_nodes_that_are_down_are_named_instead_of_the_survivor() {
+        let map = |version, alive: u64| {
+            let member = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
+            let node = |id| NodeRecord {
+                id: NodeId(id),
+                address: String::new(),
+                labels: vec![],
+                disks: vec![],
+                alive: id <= alive,
+            };
+            MapUpdate::Full(Box::new(ClusterMap {
+                version: MapVersion(version),
+                min_in_sync: 2,
+                nodes: (1..=4).map(|id| (NodeId(id), node(id))).collect(),
+                views: vec![View { epoch: Epoch(1), primary: member, in_sync: vec![member], syncing: vec![] }],
+                homes: vec![(1..=3).map(|id| (NodeId(id), DiskId(1))).collect()],
+                ..ClusterMap::default()
+            }))
+        };
+        let (world, change) = (World::new(), Purpose::Change(GroupId(0)));
+        world.0.learn(&map(1, 1));
+        assert_eq!(world.end(0, (Role::Storage, 1), change, Some(Trouble::Refused("too few".into()))), Some(2));
+        world.end(1, (Role::Storage, 1), Purpose::Read(GroupId(0)), None);
+        assert!(world.said(3).starts_with("storage-2, storage-3, which are down"), "{}", world.said(3));
+        world.0.learn(&map(2, 4));
+        assert_eq!(world.said(3), "storage-1, which cannot serve now (too few)");
+        world.end(4, (Role::Storage, 1), change, None);
+        assert_eq!(world.said(4), "");
+    }
+}
