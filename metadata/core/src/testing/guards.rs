@@ -2,17 +2,18 @@
 
 use super::{World, envelope};
 use crate::api::{Caller, ChunkFailure, Input, ticks};
+use crate::command::{Trimmed, VolumesCommand};
 use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
 use holdfast_types::size::MIB;
 use holdfast_types::{
-    DiskId, Epoch, Generation, GroupId, InodeId, MapVersion, MemberId, NodeId, OpCount, OpNumber, SessionId, ShardId,
-    Term, Timestamp,
+    DiskId, Epoch, Generation, GroupId, InodeId, LogIndex, MapVersion, MemberId, NodeId, OpCount, OpNumber, SessionId,
+    ShardId, Term, Timestamp,
 };
 use holdfast_wire::evidence::{DiskEvidence, NodeEvidence};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{ClientRecord, Heartbeat, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NewNode, SetAttributes};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, SetAttributes};
 use std::collections::BTreeSet;
 
 const GROUP: GroupId = GroupId(0);
@@ -184,4 +185,45 @@ fn a_recovered_size_stays_within_the_reservation() {
     world.call(ShardId::VOLUMES, first, Request::Detach).unwrap();
     let (second, _) = world.attach();
     assert_eq!(world.attributes(second, inode).size, 2 * MIB);
+}
+
+#[test]
+fn a_report_of_an_earlier_trim_does_not_end_the_current_one() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let inode = written(&mut world, session, 3 * MIB, 3 * MIB);
+    world.chunks_stuck = true;
+    for size in [2 * MIB, MIB] {
+        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+        world.mutate(session, Mutation::SetAttributes { inode, set }).unwrap();
+    }
+    let volume = world.core(1).volumes.machine.sessions()[&session].volume;
+    let trimmed = vec![Trimmed { volume, inode, generation: Generation(1), from: 2 * MIB, to: 3 * MIB }];
+    world.command(1, VolumesCommand::Cleaned { purged: Vec::new(), trimmed, measured: Vec::new() });
+    assert_eq!(world.attributes(session, inode).trim_from, Some(MIB));
+}
+
+#[test]
+fn a_reservation_for_an_earlier_generation_is_refused() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let inode = written(&mut world, session, MIB, MIB);
+    let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+    world.mutate(session, Mutation::SetAttributes { inode, set }).unwrap();
+    let reserve = Mutation::Reserve { inode, generation: Generation(1), bound: MIB, least: MIB };
+    assert_eq!(world.mutate(session, reserve), Err(NamespaceError::Stale.into()));
+}
+
+/// The third server knows of no lost entries, and would grant its vote.
+#[test]
+fn a_server_whose_log_ends_below_its_floor_wins_no_election() {
+    let mut world = World::formed(3, 3);
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    world.isolated.insert(leader);
+    for (term, elects) in [(u64::MAX, false), (0, true)] {
+        let core = world.servers.get_mut(&(leader % 3 + 1)).and_then(|server| server.core.as_mut()).unwrap();
+        core.volumes.set_floor((Term(term), LogIndex(0)));
+        world.run(100);
+        assert_eq!(world.leader(ShardId::VOLUMES).is_some(), elects);
+    }
 }
