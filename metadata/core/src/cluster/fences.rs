@@ -3,6 +3,7 @@
 use super::Cluster;
 use super::liveness::Liveness;
 use crate::api::ticks;
+use crate::replica::Replica;
 use crate::replies::{Asker, Waiter};
 use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
 use holdfast_types::{InjectedBug, Instant, MapVersion, NodeId, SessionId};
@@ -31,8 +32,18 @@ impl Fences {
     }
 
     /// Queues a request. A retry replaces the earlier request.
-    pub(super) fn add(&mut self, machine: &Cluster, waiter: Waiter, session: SessionId) -> Result<(), MetadataError> {
-        if session > machine.settings.session_newest {
+    pub(super) fn add(
+        &mut self,
+        replica: &Replica<Cluster>,
+        waiter: Waiter,
+        session: SessionId,
+    ) -> Result<(), MetadataError> {
+        if session > replica.machine.settings.session_newest {
+            if !replica.is_ready_to_lead() {
+                // An earlier leader may have opened it with a command that this one has not applied yet.
+                let reason = format!("session {session} is not known here yet; try again");
+                return Err(MetadataError::Unavailable { reason });
+            }
             return Err(MetadataError::Invalid { reason: format!("no session {session} was ever opened") });
         }
         self.waiting.retain(|fence| fence.waiter.asker != waiter.asker);

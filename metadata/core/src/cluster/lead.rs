@@ -141,7 +141,7 @@ impl ClusterLead {
                 self.propose_for(cx, asker, ClusterCommand::DeleteVolume { name, seen });
             }
             Request::FenceSession { session } => {
-                if let Err(error) = self.fences.add(&cx.replica.machine, waiter, session) {
+                if let Err(error) = self.fences.add(cx.replica, waiter, session) {
                     cx.refuse(asker, error);
                 }
             }
