@@ -119,7 +119,7 @@ pub struct Limits {
     /// Maximum read leases across all sessions.
     pub leases: usize,
     /// Cooldown after a recall, during which the inode is not leased: frequently changed data is not worth caching.
-    pub restless: Duration,
+    pub cooldown: Duration,
     /// How long an inode gets no write lease after one was recalled. Two hosts that take turns thus cause few recalls.
     pub contended: Duration,
 }
@@ -143,7 +143,7 @@ impl Default for Limits {
             // About 50 bytes each.
             leases_per_session: 500_000,
             leases: 1_000_000,
-            restless: Duration::from_secs(1),
+            cooldown: Duration::from_secs(1),
             contended: Duration::from_secs(10),
         }
     }

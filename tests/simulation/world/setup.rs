@@ -101,7 +101,7 @@ impl Setup {
             leases_per_session: prng.fork(9).between(4, 200) as usize,
             leases: prng.fork(10).between(20, 400) as usize,
             contended: Duration::from_millis(prng.fork(14).below(4) * 300),
-            restless: Duration::from_millis(prng.fork(11).below(3) * 100),
+            cooldown: Duration::from_millis(prng.fork(11).below(3) * 100),
             ..metadata::Limits::default()
         };
         let storage_limits = storage::Limits {

@@ -55,13 +55,10 @@ impl VolumesContext<'_> {
             }
             let mut holders = self.lockers(txn, volume, inode)?;
             let locks = std::mem::replace(&mut holders.held, self.openers(txn, volume, inode)?);
-            holders.held.extend(self.keepers(volume, inode).chain(locks).chain(alone));
+            holders.held.extend(self.readers(volume, inode).chain(locks).chain(alone));
             let opens = self.volumes_lead.open_waits.iter().filter_map(|wait| wait.is_for(volume, inode));
             let opens = opens.map(|(session, access)| (session, Holding::Open(access)));
-            let looks = self.volumes_lead.recalls.readers((volume, inode));
-            let looks = looks.map(|session| (session, Holding::Kept { bytes: false }));
-            let changes = self.volumes_lead.delayed.iter().filter_map(|delayed| delayed.is_for((volume, inode)));
-            holders.wanted.extend(opens.chain(looks).chain(changes).take(HOLDERS_MAX));
+            holders.wanted.extend(opens.chain(self.volumes_lead.leases.waiting_on((volume, inode))).take(HOLDERS_MAX));
             Ok(vec![holders])
         })
     }
@@ -112,13 +109,13 @@ impl VolumesContext<'_> {
     }
 
     /// The sessions with a read lease on an inode.
-    fn keepers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = Held> + '_ {
-        let keepers = self.volumes_lead.leases.keepers((volume, inode), self.ticks).take(HOLDERS_MAX);
+    fn readers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = Held> + '_ {
+        let readers = self.volumes_lead.leases.readers((volume, inode), self.ticks).take(HOLDERS_MAX);
         let ago = |ticks: u64| {
             let nanos = u128::from(ticks) * TICK.as_nanos();
             Timestamp::from_nanos(self.stamp().as_nanos() - nanos as i128)
         };
-        keepers.map(move |(session, bytes, [has, left])| Held {
+        readers.map(move |(session, bytes, [has, left])| Held {
             session,
             what: Holding::Kept { bytes },
             since: Some(ago(has)),

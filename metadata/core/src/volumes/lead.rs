@@ -2,13 +2,11 @@
 //!
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
-use super::changes::{Asked, Delayed};
 use super::context::VolumesContext;
-use super::leases::{Change, Leases};
+use super::leases::{Change, LeaseManager, MutationRequest, Visibility};
 use super::locks::LockWaits;
 use super::opens::OpenWait;
 use super::purge::Cleaner;
-use super::recalls::{Recalls, Told};
 use super::reply_cache::live;
 use super::takeovers::{FENCED, Takeovers};
 use super::waiting::{Leaving, Superseded, Waiting};
@@ -96,10 +94,7 @@ pub(crate) struct VolumesLead {
     pub(super) mutations: BTreeMap<(SessionId, Sequence), Vec<Waiter>>,
     pub(super) held: Vec<Held>,
     pub(super) held_reads: Vec<(Waiter, SessionId, InodeId)>,
-    pub(super) leases: Leases,
-    pub(super) recalls: Recalls,
-    /// Mutations that wait for a lease recall, in arrival order.
-    pub(super) delayed: Vec<Delayed>,
+    pub(super) leases: LeaseManager,
     /// The version of each volume's limits that this shard has applied.
     limits: BTreeMap<VolumeId, u64>,
     /// Requests waiting for a lock.
@@ -156,7 +151,7 @@ impl VolumesContext<'_> {
                     return self.refuse(waiter.asker, error);
                 }
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
-                self.mutate(waiter, Asked { session, sequence, command, aside });
+                self.mutate(waiter, MutationRequest { session, sequence, command, aside });
             }
             Request::Query(query) => self.volumes_read(ReadFor::Query(waiter, session, query)),
             Request::Renew { seen, wait, recalled, unused } => {
@@ -211,24 +206,24 @@ impl VolumesContext<'_> {
         self.propose_volumes(Purpose::Raise(waiter, by), command);
     }
 
-    fn mutate(&mut self, waiter: Waiter, asked: Asked) {
-        if asked.sequence.0 == 0 {
+    fn mutate(&mut self, waiter: Waiter, request: MutationRequest) {
+        if request.sequence.0 == 0 {
             let reason = "a mutation needs a sequence number".into();
             return self.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
-        let key = (asked.session, asked.sequence);
+        let key = (request.session, request.sequence);
         let is_under_way = self.volumes_lead.mutations.contains_key(&key);
         self.volumes_lead.mutations.entry(key).or_default().push(waiter);
         if is_under_way {
             self.counters.requests_joined += 1;
             return;
         }
-        self.change(asked);
+        self.with_leases(|leases, view, out| leases.submit(view, request, out));
     }
 
     /// Proposes a mutation. No other session may still cache what it changes.
-    pub(super) fn propose_mutation(&mut self, asked: Asked, change: Option<Change>) {
-        let Asked { session, sequence, command, .. } = asked;
+    pub(super) fn propose_mutation(&mut self, request: MutationRequest, change: Option<Change>) {
+        let MutationRequest { session, sequence, command, .. } = request;
         let may_wait = matches!(command, VolumesCommand::Mutate { mutation: Mutation::Reserve { .. }, .. });
         if self.config.bugs.has(InjectedBug::ReplyBeforeCommit) {
             self.answer_too_early((session, sequence), &command);
@@ -318,7 +313,9 @@ impl VolumesContext<'_> {
             Event::Leading => {
                 self.volumes_lead.since = Some(self.ticks);
                 self.follow_takeovers();
-                self.begin_leases();
+                let wall = self.stamp();
+                self.with_leases(|leases, view, _| leases.begin_term(view, wall));
+                self.advance_mutations();
                 self.volumes_lead.waiting.begin();
                 self.volumes_lead.cleaner.begin();
             }
@@ -330,11 +327,13 @@ impl VolumesContext<'_> {
                 self.wake_lock_waits(changed.locks);
                 if changed.openers || changed.sessions {
                     self.decide_open_waits();
-                    self.decide_returns();
+                    self.with_leases(LeaseManager::on_release);
+                    self.advance_mutations();
                 }
                 if changed.sessions {
                     self.volumes_lead.waiting.look = true;
-                    self.lease_sessions_changed();
+                    self.with_leases(|leases, view, _| leases.drop_ended_sessions(view));
+                    self.advance_mutations();
                     self.follow_takeovers();
                     self.tell_sessions();
                 }
@@ -348,7 +347,7 @@ impl VolumesContext<'_> {
                 let leased = match &output.result {
                     // Of the two mutations with this outcome, only `Acquire` conflicts with read leases.
                     Ok(Response::Outcome(Output::Leases(released))) if change.is_none() && !output.repeated => {
-                        self.downgrade(session, released)
+                        self.with_leases(|leases, view, out| leases.downgrade(view, session, released, out))
                     }
                     _ => self.end_change(change.as_deref(), Some(&output)),
                 };
@@ -410,16 +409,16 @@ impl VolumesContext<'_> {
             return self.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         if let ReadFor::Query(_, _, query) = &read
-            && let Some(place) = self.leased_elsewhere(session, query)
+            && let Some(place) = self.read_leases(|_, view| LeaseManager::query_blocker(view, session, query))
         {
-            return self.await_return(waiter, session, query.clone(), place);
+            return self.await_release(waiter, session, query.clone(), place);
         }
         match read {
             ReadFor::Query(_, _, query) => match self.query(session, &query) {
-                Ok(mut response) => match self.hide_delegated(session, &mut response) {
-                    Told::All => self.answer_query(waiter, session, &query, Ok(response)),
-                    Told::NotYet(file) => self.await_return(waiter, session, query, file),
-                    Told::Published(since) => {
+                Ok(mut response) => match self.screen(session, &mut response) {
+                    Visibility::Current => self.answer_query(waiter, session, &query, Ok(response)),
+                    Visibility::Blocked(file) => self.await_release(waiter, session, query, file),
+                    Visibility::Committed(since) => {
                         self.answer_leased(waiter.asker, None, Ok(response), (None, Some(since)));
                     }
                 },
@@ -465,7 +464,7 @@ impl VolumesContext<'_> {
         query: &Query,
         answer: Result<Response, MetadataError>,
     ) {
-        let leased = self.lease_answer(session, query, &answer);
+        let leased = self.with_leases(|leases, view, out| leases.grants(view, out).for_query(session, query, &answer));
         self.answer_leased(waiter.asker, None, answer, (leased, None));
     }
 
@@ -513,13 +512,12 @@ impl VolumesContext<'_> {
         let hint = self.volumes.leader();
         let lead = std::mem::take(self.volumes_lead);
         let held = lead.held.iter().map(|held| (held.session, held.sequence));
-        let delayed = lead.delayed.iter().map(|delayed| (delayed.asked.session, delayed.asked.sequence));
-        let unproposed: BTreeSet<_> = held.chain(delayed).collect();
+        let unproposed: BTreeSet<_> = held.chain(lead.leases.waiting_mutations()).collect();
         let held = unproposed.iter().filter_map(|key| lead.mutations.get(key)).flatten().copied();
         let locks = lead.lock_waits.all().map(|wait| wait.waiter);
         let opens = lead.open_waits.iter().map(|wait| wait.waiter);
         let reads = lead.held_reads.iter().map(|(waiter, ..)| *waiter).chain(locks).chain(opens);
-        let reads = reads.chain(lead.recalls.waiters());
+        let reads = reads.chain(lead.leases.waiting_queries());
         let waiters: Vec<Waiter> = held.chain(reads).chain(lead.waiting.waiters()).collect();
         for waiter in waiters {
             self.refuse(waiter.asker, MetadataError::NotLeader { hint });
@@ -536,10 +534,10 @@ impl VolumesContext<'_> {
             return;
         }
         self.tick_held();
-        self.tick_leases();
+        self.tick_waiting_mutations();
         self.tick_lock_waits();
         self.tick_open_waits();
-        self.tick_returns();
+        self.tick_waiting_queries();
         self.tick_measuring();
         self.tick_limits();
         self.tick_waiting();
@@ -568,7 +566,7 @@ impl VolumesContext<'_> {
             if done {
                 self.volumes_lead.limits.insert(record.id, record.limits_version);
                 if record.open.rule == OpenRule::Exclusive {
-                    self.forget_in(record.id);
+                    self.with_leases(|leases, view, out| leases.recall_volume(view, record.id, out));
                 }
             } else {
                 let (volume, version) = (record.id, record.limits_version);

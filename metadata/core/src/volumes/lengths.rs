@@ -9,21 +9,19 @@
 //! * Until a file's length is known, no session sees its attributes or changes it. A new session waits a while for that
 //!   before it attaches. After that only the file is busy, so the rest of the volume is usable even if a group is down.
 
-use super::changes::Asked;
 use super::context::VolumesContext;
 use super::purge::groups_of;
 use crate::api::ticks;
-use crate::command::{Measured, VolumesCommand};
+use crate::command::Measured;
 use crate::error::{Applied, Fail};
 use crate::ops::{Op, settle_bounds};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use crate::txn::Txn;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, FileName, GroupId, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{ChunkIndex, GroupId, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
+use holdfast_wire::namespace::{NamespaceError, Outcome};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -77,12 +75,6 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
 }
 
 impl VolumesContext<'_> {
-    /// Whether any of a volume's files is in length recovery.
-    pub(super) fn is_measuring(&self, volume: VolumeId) -> bool {
-        let first = (volume, InodeId(0));
-        self.volumes.machine.unmeasured().range(first..).next().is_some_and(|((of, _), _)| *of == volume)
-    }
-
     /// Notes since when each file is in length recovery.
     pub(super) fn tick_measuring(&mut self) {
         let before = std::mem::take(&mut self.volumes_lead.measuring);
@@ -90,65 +82,16 @@ impl VolumesContext<'_> {
         self.volumes_lead.measuring = self.volumes.machine.unmeasured().keys().map(since).collect();
     }
 
-    /// Refuses a mutation that involves a file of unknown length.
-    pub(super) fn concerns_measured(&self, asked: &Asked) -> Result<(), MetadataError> {
-        let VolumesCommand::Mutate { session, mutation, .. } = &asked.command else { return Ok(()) };
-        let volume = self.volumes.machine.sessions().get(session).map(|row| row.volume);
-        let Some(volume) = volume.filter(|volume| self.is_measuring(*volume)) else { return Ok(()) };
-        self.files_of(volume, mutation).into_iter().flatten().try_for_each(|inode| self.is_measured((volume, inode)))
-    }
-
-    /// The files that a mutation changes or that its answer may describe.
-    pub(super) fn files_of(&self, volume: VolumeId, mutation: &Mutation) -> [Option<InodeId>; 2] {
-        let named = |parent: &InodeId, name: &FileName| self.named(volume, *parent, name);
-        match mutation {
-            Mutation::Create { parent, name, .. } => [named(parent, name), None],
-            Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-                [named(from_parent, from_name), named(to_parent, to_name)]
-            }
-            Mutation::Unlink { parent, name, .. } => [named(parent, name), None],
-            Mutation::Link { inode, .. }
-            | Mutation::SetAttributes { inode, .. }
-            | Mutation::Reserve { inode, .. }
-            | Mutation::Publish { inode, .. }
-            | Mutation::Open { inode, .. }
-            | Mutation::SetXattr { inode, .. }
-            | Mutation::RemoveXattr { inode, .. }
-            | Mutation::SetAcl { inode, .. }
-            | Mutation::SetLock { inode, .. } => [Some(*inode), None],
-            // Asynchronous operations involve only files that the client already knows.
-            Mutation::Early { .. }
-            | Mutation::RemoveDirectory { .. }
-            | Mutation::SetAccessTimes { .. }
-            | Mutation::Close { .. }
-            | Mutation::ReturnDelegation { .. }
-            | Mutation::Acquire { .. }
-            | Mutation::Release { .. }
-            | Mutation::TakeNumbers { .. }
-            | Mutation::CreateUnnamed { .. } => [None, None],
-        }
-    }
-
-    fn is_measured(&self, file: (VolumeId, InodeId)) -> Result<(), MetadataError> {
-        if !self.volumes.machine.unmeasured().contains_key(&file) {
-            return Ok(());
-        }
-        let reason = format!(
-            "the size of file {} is not known yet: its writer's session has ended, and the storage nodes have \
-             not reported the size; try again",
-            file.1
-        );
-        Err(MetadataError::Unavailable { reason })
-    }
-
     /// Keeps unknown lengths out of an answer. A listing omits those attributes. After a while a lookup fails with `Busy`, because
     /// the kernel locks the directory during a lookup, which would block its other files. All other queries wait.
     pub(super) fn hide_unmeasured(&self, volume: VolumeId, outcome: &mut Outcome) -> Applied<()> {
-        if !self.is_measuring(volume) {
+        if !self.volumes.machine.is_measuring(volume) {
             return Ok(());
         }
         if let Outcome::Directory { entries, .. } = outcome {
-            for entry in entries.iter_mut().filter(|entry| self.is_measured((volume, entry.inode)).is_err()) {
+            for entry in
+                entries.iter_mut().filter(|entry| self.volumes.machine.require_length((volume, entry.inode)).is_err())
+            {
                 entry.attributes = None;
             }
             return Ok(());
@@ -157,7 +100,9 @@ impl VolumesContext<'_> {
             // Usage is about to grow by an unknown amount, so promise no space.
             usage.pool_share = 0;
         }
-        let known = outcome.attributes().try_for_each(|attributes| self.is_measured((volume, attributes.inode)));
+        let known = outcome
+            .attributes()
+            .try_for_each(|attributes| self.volumes.machine.require_length((volume, attributes.inode)));
         let since = |inode| self.volumes_lead.measuring.get(&(volume, inode));
         let is_overdue = |inode| since(inode).is_some_and(|since| self.ticks + 1 >= since + PATIENCE_TICKS);
         match outcome {

@@ -7,18 +7,17 @@
 //! * A session is never admitted with a lower generation than one admitted earlier for its instance, attached or not.
 //! * A mutation takes effect once per `(session, sequence)`. Its first reply is kept until the session acknowledges it.
 
-mod changes;
 pub(crate) mod context;
 pub(crate) mod deletion;
 mod generations;
 mod holders;
 pub(crate) mod lead;
 mod leases;
+mod leasing;
 mod lengths;
 mod locks;
 mod opens;
 pub(crate) mod purge;
-mod recalls;
 pub(crate) mod reply_cache;
 pub(crate) mod sessions;
 mod takeovers;
@@ -104,6 +103,24 @@ impl Volumes {
     /// Files in length recovery, with the session that was writing each.
     pub(crate) fn unmeasured(&self) -> &BTreeMap<(VolumeId, InodeId), SessionId> {
         &self.unmeasured
+    }
+
+    /// Whether any of a volume's files is in length recovery.
+    pub(crate) fn is_measuring(&self, volume: VolumeId) -> bool {
+        self.unmeasured.range((volume, InodeId(0))..).next().is_some_and(|((of, _), _)| *of == volume)
+    }
+
+    /// Fails while a file is in length recovery.
+    pub(crate) fn require_length(&self, file: (VolumeId, InodeId)) -> Result<(), MetadataError> {
+        if !self.unmeasured.contains_key(&file) {
+            return Ok(());
+        }
+        let reason = format!(
+            "the size of file {} is not known yet: its writer's session has ended, and the storage nodes have \
+             not reported the size; try again",
+            file.1
+        );
+        Err(MetadataError::Unavailable { reason })
     }
 
     /// Delegated files, with the holder and the index of the grant.

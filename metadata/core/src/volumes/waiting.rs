@@ -16,6 +16,7 @@ mod attaching;
 use super::context::VolumesContext;
 use super::generations;
 use super::lead::Work;
+use super::leases::LeaseManager;
 use super::takeovers::{FENCED, WANTED};
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
@@ -177,8 +178,8 @@ impl VolumesContext<'_> {
             return self.refuse(waiter.asker, error);
         }
         let Some(row) = self.volumes.machine.sessions().get(&session) else { return };
-        let hold = wait && !self.is_sign_wanted(session) && !self.volumes_lead.leases.has_recalls(session);
-        let hold = hold && !self.is_return_untold(session);
+        let hold = wait && !self.is_sign_wanted(session);
+        let hold = hold && !self.read_leases(|leases, view| leases.has_recalls_to_send(view, session));
         if hold && events_after(row, seen).is_empty() && !waiter.is_due(self.now) {
             self.volumes_lead.waiting.renewing.push(Renewing { waiter, session, seen });
         } else {
@@ -191,11 +192,10 @@ impl VolumesContext<'_> {
         if let Err(error) = self.session_state(renewing.session) {
             return self.refuse(asker, error);
         }
-        let wanted = self.wanted_from(renewing.session);
+        let (recalls, wanted) = self.with_leases(|leases, view, _| leases.send_recalls(view, renewing.session));
         let Some(row) = self.volumes.machine.sessions().get(&renewing.session) else { return };
         let events = events_after(row, renewing.seen);
         let caching = row.caching && row.told != Told::Stop;
-        let recalls = self.volumes_lead.leases.recalls_of(renewing.session);
         let response = Response::Renewed { events, recalls, wanted, caching, now: self.stamp() };
         self.answer(asker, None, Ok(response));
     }
@@ -297,7 +297,7 @@ impl VolumesContext<'_> {
             (self.at_ends_of_files(), "the end of a file"),
             (self.holders_wanted(), "a lock of its"),
             (self.openers_wanted(), "to open a file that it has open"),
-            (self.delegations_needed(), "a file or directory that it was writing to"),
+            (self.read_leases(LeaseManager::blocking_holders), "a file or directory that it was writing to"),
         ];
         for (holder, (by, since), what) in
             wanted.into_iter().flat_map(|(all, what)| all.into_iter().map(move |(holder, claim)| (holder, claim, what)))

@@ -141,7 +141,7 @@ impl VolumesContext<'_> {
         }
         let now = self.ticks;
         // Wait only briefly for length recovery. After that, only users of the affected files wait.
-        let measuring = !is_attached && now < since + PATIENCE_TICKS && self.is_measuring(volume);
+        let measuring = !is_attached && now < since + PATIENCE_TICKS && self.volumes.machine.is_measuring(volume);
         let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
         if !clear {
             attaching.since = now;

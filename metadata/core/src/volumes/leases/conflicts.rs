@@ -1,0 +1,209 @@
+//! The conflict table: how a request uses which inodes, and what each use takes from which kind of lease.
+
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::Mutation;
+use holdfast_wire::open::Access;
+
+/// An inode that a request uses. The caller looks entries up, and only if it must.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Target<'a> {
+    Inode(InodeId),
+    /// The inode that this entry of this directory names, if any.
+    Entry(InodeId, &'a FileName),
+}
+
+/// How a request uses an inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Use<'a> {
+    /// Runs a query on it.
+    Query,
+    /// Takes a new file's attributes from the directory, without changing it.
+    Inherit,
+    /// Adds, replaces or removes an entry of the directory.
+    ChangeEntry(&'a FileName),
+    /// Sets a lock, or reserves a size.
+    Lock,
+    /// Opens it for reading, or finds it in the way of a create.
+    Open,
+    /// Opens it for writing, which may delegate it.
+    OpenForWriting,
+    /// Changes its attributes.
+    Change,
+    /// Removes, moves or replaces one of its names.
+    Unlink,
+    /// Removes it, if it is a directory.
+    RemoveDirectory,
+    /// Asks for its write lease. The leader drops contended inodes from the request, and recalls nothing for them.
+    Acquire,
+}
+
+/// What a use takes from read leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FromReaders<'a> {
+    Nothing,
+    /// The directory's attributes and this entry.
+    Entry(&'a FileName),
+    /// The whole lease. The requester keeps its own only if it has set the inode aside.
+    All,
+    /// The whole lease of every other session, because the requester may get a write lease or a delegation.
+    AllOfOthers,
+}
+
+/// What a use takes from the leases that the log records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FromWriter {
+    Nothing,
+    /// Another session's write lease, but not its delegation, which covers no locks, reservations or entries.
+    WriteLease,
+    /// Another session's write lease or delegation.
+    Any,
+    /// Also the requester's own write lease, unless it has set the inode aside. Otherwise it does not know that this is
+    /// the target, and may open or change it meanwhile.
+    AnyAndOwn,
+}
+
+impl FromWriter {
+    /// Whether another session must release a lease with these rights first.
+    pub(super) fn recalls(self, rights: Rights) -> bool {
+        match self {
+            Self::Nothing => false,
+            Self::WriteLease => rights == Rights::WRITE,
+            Self::Any | Self::AnyAndOwn => true,
+        }
+    }
+}
+
+/// A row of the conflict table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Conflict<'a> {
+    pub(super) readers: FromReaders<'a>,
+    pub(super) writer: FromWriter,
+    /// The mutation changes the file or its answer describes it, so the file must not be in length recovery.
+    pub(super) needs_length: bool,
+}
+
+/// The conflict table.
+pub(super) fn conflict(used: Use<'_>) -> Conflict<'_> {
+    let (readers, writer, needs_length) = match used {
+        // The leader checks a query's result for delegated files afterwards.
+        Use::Query | Use::Inherit => (FromReaders::Nothing, FromWriter::WriteLease, false),
+        Use::ChangeEntry(name) => (FromReaders::Entry(name), FromWriter::WriteLease, false),
+        Use::Lock => (FromReaders::Nothing, FromWriter::WriteLease, true),
+        Use::Open => (FromReaders::Nothing, FromWriter::Any, true),
+        Use::OpenForWriting => (FromReaders::AllOfOthers, FromWriter::Any, true),
+        Use::Change => (FromReaders::All, FromWriter::Any, true),
+        Use::Unlink => (FromReaders::All, FromWriter::AnyAndOwn, true),
+        Use::RemoveDirectory => (FromReaders::All, FromWriter::AnyAndOwn, false),
+        Use::Acquire => (FromReaders::AllOfOthers, FromWriter::Nothing, false),
+    };
+    Conflict { readers, writer, needs_length }
+}
+
+/// The inodes that a mutation uses. Directories come first: their committed entries are stale under a write lease.
+pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
+    let entry = |parent: &InodeId, name| (Target::Inode(*parent), Use::ChangeEntry(name));
+    match mutation {
+        Mutation::Create { parent, name, open, exclusive, .. } => {
+            let used = if *open == Some(Access::Write) && !exclusive { Use::OpenForWriting } else { Use::Open };
+            vec![entry(parent, name), (Target::Entry(*parent, name), used)]
+        }
+        Mutation::CreateUnnamed { parent, .. } => vec![(Target::Inode(*parent), Use::Inherit)],
+        Mutation::Link { inode, parent, name } => vec![entry(parent, name), (Target::Inode(*inode), Use::Change)],
+        Mutation::Unlink { parent, name, .. } => vec![entry(parent, name), (Target::Entry(*parent, name), Use::Unlink)],
+        Mutation::RemoveDirectory { parent, name } => {
+            vec![entry(parent, name), (Target::Entry(*parent, name), Use::RemoveDirectory)]
+        }
+        Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
+            let from = (Target::Entry(*from_parent, from_name), Use::Unlink);
+            let to = (Target::Entry(*to_parent, to_name), Use::Unlink);
+            if from == to {
+                vec![entry(from_parent, from_name), from]
+            } else {
+                vec![entry(from_parent, from_name), entry(to_parent, to_name), from, to]
+            }
+        }
+        Mutation::SetAttributes { inode, .. }
+        | Mutation::Publish { inode, .. }
+        | Mutation::SetXattr { inode, .. }
+        | Mutation::RemoveXattr { inode, .. }
+        | Mutation::SetAcl { inode, .. } => vec![(Target::Inode(*inode), Use::Change)],
+        Mutation::Open { inode, access: Access::Write } => vec![(Target::Inode(*inode), Use::OpenForWriting)],
+        Mutation::Open { inode, .. } => vec![(Target::Inode(*inode), Use::Open)],
+        Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
+        Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
+        // No lease covers opens. Every host that reads a file reports its access time, and late in any case.
+        // Asynchronous operations involve only inodes that the session holds, or that no other session can name yet.
+        Mutation::SetAccessTimes { .. }
+        | Mutation::Close { .. }
+        | Mutation::ReturnDelegation { .. }
+        | Mutation::Release { .. }
+        | Mutation::Early { .. }
+        | Mutation::TakeNumbers { .. } => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_wire::namespace::{NewNode, RenameMode};
+
+    const ONE: InodeId = InodeId(1);
+    const TWO: InodeId = InodeId(2);
+
+    #[test]
+    fn each_use_recalls_only_the_leases_that_conflict() {
+        let name = FileName::new(b"a").unwrap();
+        // The use, what it takes from read leases, and whether it recalls a delegation and a write lease.
+        let table = [
+            (Use::Query, FromReaders::Nothing, false, true),
+            (Use::Inherit, FromReaders::Nothing, false, true),
+            (Use::ChangeEntry(&name), FromReaders::Entry(&name), false, true),
+            (Use::Lock, FromReaders::Nothing, false, true),
+            (Use::Open, FromReaders::Nothing, true, true),
+            (Use::OpenForWriting, FromReaders::AllOfOthers, true, true),
+            (Use::Change, FromReaders::All, true, true),
+            (Use::Unlink, FromReaders::All, true, true),
+            (Use::RemoveDirectory, FromReaders::All, true, true),
+            (Use::Acquire, FromReaders::AllOfOthers, false, false),
+        ];
+        for (used, readers, delegation, write) in table {
+            let row = conflict(used);
+            let found = (row.readers, row.writer.recalls(Rights::DELEGATION), row.writer.recalls(Rights::WRITE));
+            assert_eq!(found, (readers, delegation, write), "{used:?}");
+        }
+    }
+
+    #[test]
+    fn each_mutation_names_its_directories_before_its_files() {
+        let (a, b) = (&FileName::new(b"a").unwrap(), &FileName::new(b"b").unwrap());
+        let create = |open, exclusive| {
+            let (name, node) = (a.clone(), NewNode::File);
+            Mutation::Create { parent: ONE, name, node, mode: 0, umask: 0, uid: 0, gid: 0, exclusive, open }
+        };
+        let rename = |to_parent, to: &FileName| {
+            let (from_name, to_name, mode) = (a.clone(), to.clone(), RenameMode::Replace);
+            Mutation::Rename { from_parent: ONE, from_name, to_parent, to_name, mode, open: None }
+        };
+        let (parent, child) = ((Target::Inode(ONE), Use::ChangeEntry(a)), |used| (Target::Entry(ONE, a), used));
+        let (new_parent, replaced) = ((Target::Inode(TWO), Use::ChangeEntry(b)), (Target::Entry(TWO, b), Use::Unlink));
+        let file = |used| (Target::Inode(TWO), used);
+        let table = [
+            (create(Some(Access::Write), false), vec![parent, child(Use::OpenForWriting)]),
+            (create(Some(Access::Write), true), vec![parent, child(Use::Open)]),
+            (create(None, false), vec![parent, child(Use::Open)]),
+            (Mutation::Link { inode: TWO, parent: ONE, name: a.clone() }, vec![parent, file(Use::Change)]),
+            (Mutation::Unlink { parent: ONE, name: a.clone(), open: None }, vec![parent, child(Use::Unlink)]),
+            (Mutation::RemoveDirectory { parent: ONE, name: a.clone() }, vec![parent, child(Use::RemoveDirectory)]),
+            (rename(TWO, b), vec![parent, new_parent, child(Use::Unlink), replaced]),
+            (rename(ONE, a), vec![parent, child(Use::Unlink)]),
+            (Mutation::Open { inode: TWO, access: Access::Read }, vec![file(Use::Open)]),
+            (Mutation::Open { inode: TWO, access: Access::Write }, vec![file(Use::OpenForWriting)]),
+            (Mutation::Acquire { inodes: vec![TWO] }, vec![file(Use::Acquire)]),
+            (Mutation::Close { inode: TWO, keep_reading: false }, vec![]),
+        ];
+        for (mutation, expected) in &table {
+            assert_eq!(uses(mutation), *expected, "{mutation:?}");
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! What the lease manager asks the leader to do.
+
+use super::queue::MutationRequest;
+use super::read_leases::Change;
+use super::view::Place;
+use crate::api::Counters;
+use crate::command::VolumesCommand;
+use crate::replies::Waiter;
+use crate::report::Report;
+use holdfast_types::{LogIndex, Sequence, SessionId};
+use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::namespace::Query;
+
+/// One step for the leader to take.
+#[derive(Debug)]
+pub(crate) enum Decision {
+    /// Propose a mutation. The leader hands the change back when the mutation is applied or lost.
+    Propose(MutationRequest, Option<Change>),
+    /// Refuse all requests that wait for a mutation, which this leader has not proposed.
+    Refuse((SessionId, Sequence), MetadataError),
+    /// Log that a mutation is aborted.
+    Abort(VolumesCommand),
+    /// Run a query again, and answer it.
+    Answer(Waiter, SessionId, Query),
+    /// Refuse a query.
+    RefuseQuery(Waiter, MetadataError),
+    /// Answer the pending renewals of these sessions, which delivers their recalls.
+    WakeRenewals(Vec<SessionId>),
+    /// Report how long a recall took.
+    Report(Report),
+}
+
+/// The results of one call: decisions in the order in which they must be carried out, and counts.
+pub(crate) struct Decisions<'a> {
+    pub(crate) list: Vec<Decision>,
+    pub(crate) counters: &'a mut Counters,
+}
+
+impl Decisions<'_> {
+    pub(super) fn push(&mut self, decision: Decision) {
+        self.list.push(decision);
+    }
+}
+
+/// Whether a session may see the result of its query.
+pub(crate) enum Visibility {
+    /// Yes: it shows nothing that another session may have buffered changes to.
+    Current,
+    /// Not before the holder of this inode has released it.
+    Blocked(Place),
+    /// Yes, but it is only the committed state of a file whose holder is silent or stuck. The file was delegated at this
+    /// index.
+    Committed(LogIndex),
+}

@@ -1,0 +1,129 @@
+//! Decides which read leases come with an answer.
+
+use super::read_leases::{Change, ReadLeases};
+use super::view::{Place, View};
+use crate::api::Counters;
+use crate::machine::Output;
+use crate::ops::{find_inode, policy};
+use crate::tables::session::Phase;
+use holdfast_types::{InjectedBug, InodeId, SessionId};
+use holdfast_wire::lease::Leased;
+use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, Query};
+use holdfast_wire::open::OpenRule;
+use std::collections::BTreeSet;
+
+/// Grants the read leases of one answer.
+pub(crate) struct Grants<'a> {
+    pub(super) table: &'a mut ReadLeases,
+    pub(super) view: &'a View<'a>,
+    pub(super) counters: &'a mut Counters,
+}
+
+impl Grants<'_> {
+    /// The leases for the answer to an applied mutation.
+    pub(crate) fn for_change(&mut self, change: &Change, output: &Output) -> Option<Leased> {
+        let (Ok(Response::Outcome(outcome)), false) = (&output.result, output.repeated) else { return None };
+        let gone: Vec<InodeId> = outcome.attributes().filter(|a| a.links == 0).map(|a| a.inode).collect();
+        gone.iter().for_each(|inode| self.table.remove_inode((change.volume, *inode)));
+        let shown = outcome.attributes().map(|attributes| attributes.inode);
+        let all = change.inodes.iter().copied().chain(shown).filter(|inode| !gone.contains(inode)).collect();
+        let opened = match outcome {
+            // Only an open for reading brings the right to cache data.
+            Outcome::Attributes { attributes } if change.inodes.is_empty() && change.written.is_empty() => {
+                (attributes.kind == FileKind::File).then_some(attributes.inode)
+            }
+            _ => None,
+        };
+        // All or nothing: a part of a change is a state that never existed.
+        self.grant(change.by, all, opened).filter(|leased| leased.but.is_empty())
+    }
+
+    /// The leases for the answer to a query.
+    pub(crate) fn for_query(
+        &mut self,
+        session: SessionId,
+        query: &Query,
+        answer: &Result<Response, MetadataError>,
+    ) -> Option<Leased> {
+        let outcome = match answer {
+            Ok(Response::Outcome(outcome)) => Some(outcome),
+            Err(MetadataError::Namespace(NamespaceError::NotFound | NamespaceError::NoAttribute)) => None,
+            _ => return None,
+        };
+        let queried = match query {
+            Query::AwaitTrim { .. } | Query::AwaitOpen { .. } | Query::AwaitLock { .. } | Query::TestLock { .. } => {
+                None
+            }
+            _ => query.inode(),
+        }?;
+        let shown = || outcome.into_iter().flat_map(Outcome::attributes);
+        let inodes = std::iter::once(queried).chain(shown().map(|attributes| attributes.inode)).collect();
+        let mut files =
+            shown().filter(|attributes| attributes.kind == FileKind::File).map(|attributes| attributes.inode);
+        if !matches!(outcome, Some(Outcome::Directory { .. })) {
+            return self.grant(session, inodes, files.next());
+        }
+        let mut leased = self.grant(session, inodes, None)?;
+        let volume = self.view.volume_of(session)?;
+        let files = files.filter(|inode| !leased.but.contains(inode));
+        let (cacheable, written): (Vec<_>, Vec<_>) =
+            files.partition(|inode| self.may_cache_data(session, (volume, *inode)));
+        // An answer grants the data of all its leased files or of none.
+        if cacheable.len() > written.len() {
+            cacheable.iter().for_each(|inode| self.table.grant_data(session, (volume, *inode)));
+            self.counters.leased_bytes += cacheable.len() as u64;
+            leased.but.extend(written);
+            leased.quiet = Some(queried);
+        }
+        Some(leased)
+    }
+
+    /// The read leases that replace released write leases, except on the inodes that a mutation has `awaited`.
+    pub(super) fn for_release(
+        &mut self,
+        session: SessionId,
+        inodes: &[InodeId],
+        awaited: &BTreeSet<Place>,
+    ) -> Option<Leased> {
+        let volume = self.view.volume_of(session)?;
+        let (changing, free): (Vec<_>, Vec<_>) = inodes.iter().partition(|inode| awaited.contains(&(volume, **inode)));
+        let mut leased = self.grant(session, free, None)?;
+        leased.but.extend(changing);
+        Some(leased)
+    }
+
+    /// Grants read leases on `inodes`, and on the data of `file` if no other session writes it. `None` if it grants none.
+    fn grant(&mut self, session: SessionId, inodes: Vec<InodeId>, file: Option<InodeId>) -> Option<Leased> {
+        let row = self.view.machine().sessions().get(&session)?;
+        if row.caching || row.phase != Phase::Attached {
+            return None;
+        }
+        let (volume, all, now, config) = (row.volume, inodes.len(), self.view.ticks, self.view.config);
+        let ignore_changes = config.bugs.has(InjectedBug::GrantedWhileChanging);
+        let but: Vec<InodeId> = inodes
+            .into_iter()
+            .filter(|inode| !self.table.grant(session, (volume, *inode), now, &config.limits, ignore_changes))
+            .collect();
+        let quiet = file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, (volume, *inode)));
+        if let Some(inode) = quiet {
+            self.table.grant_data(session, (volume, inode));
+            self.counters.leased_bytes += 1;
+        }
+        let any = but.len() < all;
+        self.counters.leased += u64::from(any);
+        any.then_some(Leased { but, quiet })
+    }
+
+    /// Whether no other session has a file open for writing, and its open policy excludes no reader. An open for
+    /// writing that is in flight prevents the read lease itself.
+    fn may_cache_data(&self, session: SessionId, (volume, inode): Place) -> bool {
+        if self.table.holds_data(session, (volume, inode)) {
+            // A writer or a new policy would have recalled the lease.
+            return true;
+        }
+        let policy = self.view.read(|txn| find_inode(txn, volume, inode).and_then(|row| policy(txn, volume, &row)));
+        policy.is_ok_and(|policy| policy.rule != OpenRule::Exclusive)
+            && !self.view.machine().has_other_writer(session, (volume, inode))
+    }
+}

@@ -1,0 +1,474 @@
+//! Decides when a request may proceed, and which leases to recall for it.
+//!
+//! ```text
+//! mutation ──another mutation is changing its entries──▶ waits for its turn
+//!   ├──a write lease or delegation conflicts──▶ waits for the release ──deadline──▶ aborted, and resubmitted
+//!   └──▶ grants stop, read leases are recalled ──all acknowledged or expired──▶ proposed ──applied──▶ grants resume
+//! ```
+//! * The leader aborts a mutation that would wait past its deadline, and the client resubmits it. The client may have
+//!   to finish it before it can release a lease itself.
+//! * A delegation defers nothing that `fsync` has promised. So if its holder is silent or stuck, a query gets the
+//!   committed state after a while. Under a write lease the committed state may be stale, and a query waits.
+//! * A listing omits the attributes of leased inodes, so it disturbs no writer.
+
+use super::conflicts::{FromReaders, FromWriter, Target, Use, conflict, uses};
+use super::decision::{Decision, Decisions, Visibility};
+use super::grants::Grants;
+use super::queue::{MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
+use super::read_leases::{Change, ReadLeases};
+use super::recalls::WriteRecalls;
+use super::view::{Place, View};
+use crate::api::ticks;
+use crate::command::VolumesCommand;
+use crate::ops::in_the_way_of_opening;
+use crate::replies::Waiter;
+use crate::report::{Recalled, Report};
+use crate::tables::session::{Phase, SessionRow};
+use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
+use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::admin::Holding;
+use holdfast_wire::lease::{Leased, Recall, Rights};
+use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::namespace::{Mutation, Outcome, Query};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The leader's state of all leases on inodes.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseManager {
+    read_leases: ReadLeases,
+    recalls: WriteRecalls,
+    queue: WaitQueue,
+}
+
+impl LeaseManager {
+    // ---- mutations ----
+
+    /// Proposes, refuses or queues a new mutation.
+    pub(crate) fn submit(&mut self, view: &View<'_>, request: MutationRequest, out: &mut Decisions<'_>) {
+        let awaited = BTreeMap::new();
+        let new = WaitingMutation { request, change: None, awaited, recalled_at: view.now, blocked_on: None };
+        self.advance(view, new, out);
+    }
+
+    /// Takes all waiting mutations. The caller passes each to [`Self::advance`], in order.
+    pub(crate) fn take_mutations(&mut self) -> Vec<WaitingMutation> {
+        self.queue.take_mutations(|_| true)
+    }
+
+    /// Proposes or refuses a mutation, or puts it at the end of the queue.
+    pub(crate) fn advance(&mut self, view: &View<'_>, mut waiting: WaitingMutation, out: &mut Decisions<'_>) {
+        if self.is_still_blocked(view, &waiting, out) {
+            return self.queue.push_mutation(waiting);
+        }
+        let is_new = waiting.change.is_none();
+        if is_new {
+            if let Err(error) = require_lengths(view, &waiting.request) {
+                return out.push(Decision::Refuse(waiting.request.key(), error));
+            }
+            self.drop_contended(view, &mut waiting.request);
+            // It holds no names meanwhile: the holder may need the same names before it can release its lease.
+            waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
+            if waiting.blocked_on.is_some() {
+                return self.queue.push_mutation(waiting);
+            }
+            let Some(change) = self.describe(view, &waiting.request) else {
+                let inherited = self.begin_inheriting(view, &waiting.request);
+                return out.push(Decision::Propose(waiting.request, inherited));
+            };
+            if self.read_leases.has_busy_name(&change) {
+                return self.queue.push_mutation(waiting);
+            }
+            waiting.awaited = self.recall_readers(view, &change, out);
+            (waiting.recalled_at, waiting.change) = (view.now, Some(change));
+        }
+        let (rows, volume) = (view.machine().sessions(), waiting.change.as_ref().map(|change| change.volume));
+        waiting.awaited.retain(|session, number| {
+            let lives = rows.get(session).is_some_and(|row| row.phase == Phase::Attached && Some(row.volume) == volume);
+            lives && self.read_leases.is_unacknowledged(*session, *number)
+        });
+        if !waiting.awaited.is_empty() && !view.config.bugs.has(InjectedBug::RecallNotAwaited) {
+            return self.queue.push_mutation(waiting);
+        }
+        if !is_new {
+            // The leader may have granted a write lease or a delegation while the mutation waited.
+            waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
+            if waiting.blocked_on.is_some() {
+                if let Some(change) = waiting.change.take() {
+                    self.read_leases.cancel_change(&change);
+                }
+                return self.queue.push_mutation(waiting);
+            }
+            let took = view.now.since(waiting.recalled_at);
+            out.push(Decision::Report(Report::Recalled { what: Recalled::Memory, took }));
+        }
+        if let Some(change) = &waiting.change {
+            self.read_leases.propose_change(change);
+        }
+        if let VolumesCommand::Mutate { term, .. } = &mut waiting.request.command {
+            *term = view.replica.term();
+        }
+        out.push(Decision::Propose(waiting.request, waiting.change));
+    }
+
+    /// Whether a mutation must wait, judged without the conflict table. Repeats the recall that it waits for.
+    fn is_still_blocked(&mut self, view: &View<'_>, waiting: &WaitingMutation, out: &mut Decisions<'_>) -> bool {
+        let (session, bugs) = (waiting.request.session, &view.config.bugs);
+        if !view.is_leading && !bugs.has(InjectedBug::ChangedBeforeLeading) {
+            // This server knows neither all that earlier leaders have done, nor which sessions hold leases.
+            return true;
+        }
+        if bugs.has(InjectedBug::QueuedBehindRecall)
+            && (self.recalls.has_any(view, session) || self.read_leases.has_recalls(session))
+        {
+            return true;
+        }
+        let Some(place) = waiting.blocked_on.filter(|place| view.is_held_by_other(session, *place)) else {
+            return false;
+        };
+        self.recalls.recall(view, place, Some(session), out);
+        true
+    }
+
+    /// Removes from a request for write leases all inodes that conflict with what the leader knows of other sessions.
+    fn drop_contended(&self, view: &View<'_>, request: &mut MutationRequest) {
+        let session = request.session;
+        let VolumesCommand::Mutate { mutation: Mutation::Acquire { inodes }, .. } = &mut request.command else {
+            return;
+        };
+        let Some(volume) = view.shared_volume_of(session) else { return inodes.clear() };
+        let is_peer = |other: SessionId| other != session && view.volume_of(other) == Some(volume);
+        if self.read_leases.unrenewed().any(is_peer) {
+            return inodes.clear();
+        }
+        inodes.retain(|inode| {
+            let place = (volume, *inode);
+            !self.recalls.is_contended(place)
+                && !view.is_held_by_other(session, place)
+                && self.read_leases.is_uncontended(session, place, view.ticks)
+                && !(view.is_withheld)(session, place)
+        });
+    }
+
+    /// Recalls and returns an inode whose lease must be released, or whose grant applied, before a mutation is proposed.
+    fn recall_writer(&mut self, view: &View<'_>, request: &MutationRequest, out: &mut Decisions<'_>) -> Option<Place> {
+        if !view.machine().has_exclusive() && !self.read_leases.is_granting_any() {
+            return None;
+        }
+        let (session, mutation) = (request.session, request.mutation()?);
+        let volume = view.shared_volume_of(session)?;
+        let skips_children =
+            matches!(mutation, Mutation::Rename { .. }) && view.config.bugs.has(InjectedBug::RenamedChildKeepsLease);
+        let (place, used) = uses(mutation)
+            .into_iter()
+            .filter(|(_, used)| !(skips_children && *used == Use::Unlink))
+            .filter_map(|(target, used)| Some(((volume, resolve(view, volume, target)?), used)))
+            .find(|(place, used)| match conflict(*used).writer {
+                FromWriter::Nothing => false,
+                FromWriter::AnyAndOwn if view.writer_of(*place) == Some(session) => !request.aside.contains(&place.1),
+                _ => {
+                    is_recalled_by(view, session, *place, *used) || self.read_leases.is_granting_other(session, *place)
+                }
+            })?;
+        if matches!(used, Use::Open | Use::OpenForWriting) && is_refused_anyway(view, session, place, mutation) {
+            return None;
+        }
+        self.recalls.recall(view, place, Some(session), out);
+        Some(place)
+    }
+
+    /// What a mutation changes that read leases may cover. `None` if there is nothing, or no other session.
+    fn describe(&self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
+        let (mutation, volume) = (request.mutation()?, view.shared_volume_of(request.session)?);
+        let mut change = self.read_leases.new_change(request.session, volume, request.aside.clone());
+        // These two may change nothing, but their answers grant leases.
+        let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
+        for (target, used) in uses(mutation) {
+            let inode = || resolve(view, volume, target);
+            match conflict(used).readers {
+                FromReaders::Nothing => continue,
+                FromReaders::Entry(name) => {
+                    change.inodes.extend(inode());
+                    change.names.extend(inode().map(|parent| (parent, name.clone())));
+                }
+                FromReaders::All => change.inodes.extend(inode()),
+                FromReaders::AllOfOthers => change.written.extend(inode()),
+            }
+            matters = true;
+        }
+        matters.then_some(change)
+    }
+
+    /// Marks the inodes that asynchronous operations create as being granted, since they inherit write leases. No
+    /// session can have a lease on them yet, so this never waits.
+    fn begin_inheriting(&mut self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
+        let Mutation::Early { changes, .. } = request.mutation()? else { return None };
+        let volume = view.shared_volume_of(request.session)?;
+        let mut change = self.read_leases.new_change(request.session, volume, Vec::new());
+        change.written = changes.iter().map(|early| early.inode).filter(|inode| *inode != InodeId(0)).collect();
+        self.read_leases.begin_change(&change);
+        self.read_leases.propose_change(&change);
+        Some(change)
+    }
+
+    /// Stops the grants that conflict with a change, and recalls the read leases. Returns the sessions to wait for,
+    /// each with the number of its recall, or with 0 if it has yet to renew with this leader.
+    fn recall_readers(
+        &mut self,
+        view: &View<'_>,
+        change: &Change,
+        out: &mut Decisions<'_>,
+    ) -> BTreeMap<SessionId, u64> {
+        self.read_leases.begin_change(change);
+        let mut awaited = self.read_leases.recall_for(change, (view.ticks, ticks(view.config.limits.cooldown)));
+        if !awaited.is_empty() {
+            out.counters.recalls += 1;
+            out.push(Decision::WakeRenewals(awaited.keys().copied().collect()));
+        }
+        awaited.extend(self.read_leases.unrenewed_for(change).map(|session| (session, 0)));
+        awaited
+    }
+
+    /// Ends a change whose mutation is applied or lost.
+    pub(crate) fn end_change(&mut self, change: &Change) {
+        self.read_leases.end_change(change);
+    }
+
+    /// Aborts or refuses the mutations that are `due` and have not recalled read leases yet. The others stay, since
+    /// a read lease soon ends whatever its holder does.
+    pub(crate) fn expire_mutations(
+        &mut self,
+        view: &View<'_>,
+        due: &BTreeSet<(SessionId, Sequence)>,
+        out: &mut Decisions<'_>,
+    ) {
+        let late = self.queue.take_mutations(|one| one.change.is_none() && due.contains(&one.request.key()));
+        let (blocked, next): (Vec<_>, Vec<_>) =
+            late.into_iter().partition(|one| one.blocked_on.is_some_and(|place| view.holder_of(place).is_some()));
+        out.list.extend(blocked.into_iter().map(|one| Decision::Abort(one.request.command)));
+        // Their turn comes soon. The client retries, or no longer waits.
+        out.list.extend(next.into_iter().map(|one| Decision::Refuse(one.request.key(), Self::recall_pending())));
+    }
+
+    /// The error for a request that reaches its deadline while its mutation waits.
+    pub(crate) fn recall_pending() -> MetadataError {
+        MetadataError::Unavailable { reason: "another host has not answered the recall of its lease".into() }
+    }
+
+    // ---- grants ----
+
+    /// Grants read leases with an answer.
+    pub(crate) fn grants<'a>(&'a mut self, view: &'a View<'a>, out: &'a mut Decisions<'_>) -> Grants<'a> {
+        Grants { table: &mut self.read_leases, view, counters: out.counters }
+    }
+
+    /// Turns the write leases that a session has just released into read leases, unless a mutation waits for them.
+    pub(crate) fn downgrade(
+        &mut self,
+        view: &View<'_>,
+        session: SessionId,
+        inodes: &[InodeId],
+        out: &mut Decisions<'_>,
+    ) -> Option<Leased> {
+        let awaited = self.queue.mutations().filter_map(|waiting| waiting.blocked_on).collect();
+        self.grants(view, out).for_release(session, inodes, &awaited)
+    }
+
+    // ---- queries ----
+
+    /// The inode that a query reads, if another session must release its lease before the query runs.
+    pub(crate) fn query_blocker(view: &View<'_>, session: SessionId, query: &Query) -> Option<Place> {
+        let place = (view.volume_of(session)?, query.inode()?);
+        is_recalled_by(view, session, place, Use::Query).then_some(place)
+    }
+
+    /// Checks a query's result for inodes to which another session may have buffered changes, and removes their
+    /// attributes from a listing. `is_holder_silent` tells whether an inode's holder has stopped renewing.
+    pub(crate) fn screen(
+        &self,
+        view: &View<'_>,
+        session: SessionId,
+        response: &mut Response,
+        is_holder_silent: impl Fn(Place) -> bool,
+    ) -> Visibility {
+        let (Response::Outcome(outcome), Some(volume)) = (response, view.volume_of(session)) else {
+            return Visibility::Current;
+        };
+        if !view.machine().has_exclusive() || view.config.bugs.has(InjectedBug::DelegationIgnored) {
+            return Visibility::Current;
+        }
+        let is_held = |inode: &InodeId| view.is_held_by_other(session, (volume, *inode));
+        if let Outcome::Directory { entries, .. } = outcome {
+            entries.iter_mut().filter(|entry| is_held(&entry.inode)).for_each(|entry| entry.attributes = None);
+            return Visibility::Current;
+        }
+        let Some(inode) = outcome.attributes().map(|attributes| attributes.inode).find(is_held) else {
+            return Visibility::Current;
+        };
+        let place = (volume, inode);
+        let stalled = self.stalled_delegation(view, place, is_holder_silent(place));
+        stalled.map_or(Visibility::Blocked(place), Visibility::Committed)
+    }
+
+    /// The index of a file's delegation, if its holder is silent or stuck. Queries then get the committed state, so
+    /// that a mere query never ends the session of a delegation's holder.
+    fn stalled_delegation(&self, view: &View<'_>, place: Place, is_holder_silent: bool) -> Option<LogIndex> {
+        let lease = view.machine().exclusive(place).filter(|lease| lease.rights == Rights::DELEGATION)?;
+        (is_holder_silent || self.recalls.is_overdue(place, view.ticks)).then_some(lease.seq)
+    }
+
+    /// Queues a query, and recalls the lease that it waits for.
+    pub(crate) fn queue_query(&mut self, view: &View<'_>, waiting: WaitingQuery, out: &mut Decisions<'_>) {
+        self.recalls.recall(view, waiting.place, view.writer_of(waiting.place).map(|_| waiting.session), out);
+        self.queue.push_query(waiting);
+    }
+
+    /// Takes all waiting queries. The caller passes those that are still open to [`Self::tick_query`], in order.
+    pub(crate) fn take_queries(&mut self) -> Vec<WaitingQuery> {
+        self.queue.take_queries(|_| true)
+    }
+
+    /// Refuses a query at its deadline, answers it if its delegation has stalled, or else queues it again.
+    pub(crate) fn tick_query(
+        &mut self,
+        view: &View<'_>,
+        waiting: WaitingQuery,
+        is_holder_silent: bool,
+        out: &mut Decisions<'_>,
+    ) {
+        if waiting.waiter.is_due(view.now) {
+            let reason = "another host has not released its write lease yet".into();
+            out.push(Decision::RefuseQuery(waiting.waiter, MetadataError::Unavailable { reason }));
+        } else if self.stalled_delegation(view, waiting.place, is_holder_silent).is_some() {
+            out.push(Decision::Answer(waiting.waiter, waiting.session, waiting.query));
+        } else {
+            self.queue_query(view, waiting, out);
+        }
+    }
+
+    /// Ends the recalls of released write leases and delegations, and answers the queries that waited for them.
+    pub(crate) fn on_release(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
+        self.recalls.end_released(view, out);
+        let free = self.queue.take_queries(|one| !view.is_held_by_other(one.session, one.place));
+        out.list.extend(free.into_iter().map(|one| Decision::Answer(one.waiter, one.session, one.query)));
+    }
+
+    // ---- sessions ----
+
+    /// Begins a term as leader. Sessions may still use the read leases of the previous leader.
+    pub(crate) fn begin_term(&mut self, view: &View<'_>, wall: Timestamp) {
+        // A session that was parked a moment ago may have come back, and got a lease, just before.
+        let lease_nanos = (LEASE_TTL + DRIFT_MARGIN).as_nanos() as i128;
+        let is_gone =
+            |row: &SessionRow| row.parked.is_some_and(|since| wall.as_nanos() - since.as_nanos() > 2 * lease_nanos);
+        let forgets = view.config.bugs.has(InjectedBug::OlderLeasesForgotten);
+        let holders = view.machine().sessions().iter().filter(|(_, row)| !is_gone(row) && !row.caching && !forgets);
+        self.read_leases.begin(view.replica.term().0, view.ticks, holders.map(|(session, _)| *session));
+    }
+
+    /// Handles a renewal in this term, which acknowledges the recalls up to `recalled` and gives up `unused` leases.
+    pub(crate) fn renew(&mut self, view: &View<'_>, session: SessionId, recalled: u64, unused: &[InodeId]) {
+        // A zombie must not become a holder again: it would own the records of its former leases without a count.
+        if let Some(volume) = view.volume_of(session) {
+            self.read_leases.renew(session, recalled, view.ticks);
+            self.read_leases.recall_unused(session, volume, unused, view.ticks);
+        }
+    }
+
+    /// Whether a session's renewal must be answered at once, to deliver a recall.
+    pub(crate) fn has_recalls_to_send(&self, view: &View<'_>, session: SessionId) -> bool {
+        self.read_leases.has_recalls(session) || self.recalls.has_unsent(view, session)
+    }
+
+    /// The recalls for the answer to a session's renewal: of read leases, and of write leases and delegations.
+    pub(crate) fn send_recalls(
+        &mut self,
+        view: &View<'_>,
+        session: SessionId,
+    ) -> (Vec<Recall>, Vec<(InodeId, LogIndex)>) {
+        (self.read_leases.recalls_of(session), self.recalls.send(view, session))
+    }
+
+    /// Recalls all read leases in a volume, whose open policy no longer allows the local opens that they permit.
+    pub(crate) fn recall_volume(&mut self, view: &View<'_>, volume: VolumeId, out: &mut Decisions<'_>) {
+        let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && !row.caching);
+        let sessions: Vec<SessionId> = rows.map(|(session, _)| *session).collect();
+        sessions.iter().for_each(|session| self.read_leases.recall_all(*session, view.ticks));
+        out.push(Decision::WakeRenewals(sessions));
+    }
+
+    /// Drops the read leases of the sessions that are gone.
+    pub(crate) fn drop_ended_sessions(&mut self, view: &View<'_>) {
+        self.read_leases.retain(|session| view.volume_of(session).is_some());
+    }
+
+    /// Expires read leases. Returns how many sessions have lost theirs.
+    pub(crate) fn tick_read_leases(&mut self, now: u64) -> u64 {
+        self.read_leases.tick(now)
+    }
+
+    /// Expires contention, and the recalls that no request waits for any more.
+    pub(crate) fn tick_recalls(&mut self, now: u64) {
+        self.recalls.tick(now);
+    }
+
+    // ---- inspection ----
+
+    /// The holders whose release another session requires, each with that session and the start of the recall.
+    pub(crate) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
+        self.recalls.blocking_holders(view)
+    }
+
+    /// The waiting mutations, in order.
+    pub(crate) fn waiting_mutations(&self) -> impl Iterator<Item = (SessionId, Sequence)> + '_ {
+        self.queue.mutations().map(|waiting| waiting.request.key())
+    }
+
+    /// The waiting queries, in order.
+    pub(crate) fn waiting_queries(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.queue.queries().map(|waiting| waiting.waiter)
+    }
+
+    /// The sessions that wait for a lease on an inode, each with its purpose.
+    pub(crate) fn waiting_on(&self, place: Place) -> impl Iterator<Item = (SessionId, Holding)> + '_ {
+        let queries = self.queue.queries().filter(move |waiting| waiting.place == place);
+        let queries = queries.map(|waiting| (waiting.session, Holding::Kept { bytes: false }));
+        queries.chain(self.queue.mutations().filter_map(move |waiting| waiting.waits_on(place)))
+    }
+
+    /// The read leases on an inode: the session, whether it may cache data, and the lease's age and remaining ticks.
+    pub(crate) fn readers(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, bool, [u64; 2])> + '_ {
+        self.read_leases.holders(place, now)
+    }
+}
+
+fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<InodeId> {
+    match target {
+        Target::Inode(inode) => Some(inode),
+        Target::Entry(parent, name) => view.lookup(volume, parent, name),
+    }
+}
+
+/// Whether a session's use of an inode recalls another session's write lease or delegation.
+fn is_recalled_by(view: &View<'_>, session: SessionId, place: Place, used: Use<'_>) -> bool {
+    let lease = view.machine().exclusive(place);
+    lease.is_some_and(|lease| lease.session != session && conflict(used).writer.recalls(lease.rights))
+}
+
+/// Whether an open will be refused whatever the holder does, so that it need not disturb the holder.
+fn is_refused_anyway(view: &View<'_>, session: SessionId, place: Place, mutation: &Mutation) -> bool {
+    let access = match mutation {
+        Mutation::Create { exclusive: true, .. } => return true,
+        Mutation::Open { access, .. } | Mutation::Create { open: Some(access), .. } => *access,
+        _ => return false,
+    };
+    view.read(|txn| in_the_way_of_opening(txn, place, session, access)).is_ok_and(|held| !held.is_empty())
+}
+
+/// Refuses a mutation that involves a file in length recovery.
+fn require_lengths(view: &View<'_>, request: &MutationRequest) -> Result<(), MetadataError> {
+    let volume = view.volume_of(request.session).filter(|volume| view.machine().is_measuring(*volume));
+    let (Some(volume), Some(mutation)) = (volume, request.mutation()) else { return Ok(()) };
+    let files = uses(mutation).into_iter().filter(|(_, used)| conflict(*used).needs_length);
+    let mut inodes = files.filter_map(|(target, _)| resolve(view, volume, target));
+    inodes.try_for_each(|inode| view.machine().require_length((volume, inode)))
+}

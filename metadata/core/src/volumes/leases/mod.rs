@@ -1,0 +1,29 @@
+//! Leases on inodes, as shard 1's leader manages them. The design is in `docs/leases.md`.
+//!
+//! [`LeaseManager`] reads the replicated state through a [`View`] and returns [`Decision`]s. It neither proposes nor
+//! replies: `leasing.rs` does that. `waiting/attaching.rs` recalls the lease of a whole volume.
+//!
+//! Invariants:
+//! * The leader recalls conflicting leases before it proposes a change, so no client serves stale data afterwards.
+//! * From the proposal of a write lease or a delegation until it is applied, the leader proposes no other session's
+//!   change of the inode.
+//! * A request never waits for its own session's read lease: it names the inodes that the client has set aside, and the
+//!   session's renewals acknowledge the other recalls.
+//! * While a session holds the volume lease, the leader looks up and recalls nothing. Another session attaches only
+//!   after the release, and whatever was proposed before the release is applied before it.
+//! * Write leases and delegations are in the log, so a new leader knows them. All state here is in memory.
+
+mod conflicts;
+mod decision;
+mod grants;
+mod manager;
+mod queue;
+mod read_leases;
+mod recalls;
+mod view;
+
+pub(super) use decision::{Decision, Decisions, Visibility};
+pub(super) use manager::LeaseManager;
+pub(super) use queue::{MutationRequest, WaitingQuery};
+pub(super) use read_leases::Change;
+pub(super) use view::{Place, View};

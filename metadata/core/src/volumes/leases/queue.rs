@@ -1,0 +1,115 @@
+//! The requests that wait for leases. Mutations keep their order of arrival, and so do queries.
+
+use super::read_leases::Change;
+use super::view::Place;
+use crate::command::VolumesCommand;
+use crate::replies::Waiter;
+use holdfast_types::{InodeId, Instant, Sequence, SessionId};
+use holdfast_wire::admin::Holding;
+use holdfast_wire::namespace::{Mutation, Query};
+use std::collections::BTreeMap;
+
+/// A mutation that has not been proposed yet.
+#[derive(Debug)]
+pub(crate) struct MutationRequest {
+    pub(crate) session: SessionId,
+    pub(crate) sequence: Sequence,
+    pub(crate) command: VolumesCommand,
+    /// Inodes that the session does not serve from its cache until it has the answer.
+    pub(crate) aside: Vec<InodeId>,
+}
+
+impl MutationRequest {
+    pub(super) fn key(&self) -> (SessionId, Sequence) {
+        (self.session, self.sequence)
+    }
+
+    pub(super) fn mutation(&self) -> Option<&Mutation> {
+        let VolumesCommand::Mutate { mutation, .. } = &self.command else { return None };
+        Some(mutation)
+    }
+}
+
+/// A mutation, and what it waits for.
+#[derive(Debug)]
+pub(crate) struct WaitingMutation {
+    pub(super) request: MutationRequest,
+    /// What it changes, once its turn has come.
+    pub(super) change: Option<Change>,
+    /// The sessions that must acknowledge a recall of a read lease, each with the recall's number.
+    pub(super) awaited: BTreeMap<SessionId, u64>,
+    /// When the leader recalled those leases.
+    pub(super) recalled_at: Instant,
+    /// An inode whose write lease or delegation must be released before anything else.
+    pub(super) blocked_on: Option<Place>,
+}
+
+impl WaitingMutation {
+    /// Its session and purpose, if it waits for a lease on this inode.
+    pub(super) fn waits_on(&self, place: Place) -> Option<(SessionId, Holding)> {
+        let changes = |change: &Change| change.touches(place) && !self.awaited.is_empty();
+        let waits = self.blocked_on == Some(place) || self.change.as_ref().is_some_and(changes);
+        let purpose = match self.request.mutation() {
+            Some(Mutation::Open { access, .. }) => Holding::Open(*access),
+            _ => Holding::Change,
+        };
+        waits.then_some((self.request.session, purpose))
+    }
+}
+
+/// A query that waits for the release of a write lease or a delegation.
+#[derive(Debug)]
+pub(crate) struct WaitingQuery {
+    pub(crate) waiter: Waiter,
+    pub(crate) session: SessionId,
+    pub(crate) query: Query,
+    pub(crate) place: Place,
+}
+
+#[derive(Debug)]
+enum Request {
+    Mutation(Box<WaitingMutation>),
+    Query(Box<WaitingQuery>),
+}
+
+/// The wait queue.
+#[derive(Debug, Default)]
+pub(super) struct WaitQueue {
+    requests: Vec<Request>,
+}
+
+impl WaitQueue {
+    pub(super) fn push_mutation(&mut self, mutation: WaitingMutation) {
+        self.requests.push(Request::Mutation(Box::new(mutation)));
+    }
+
+    pub(super) fn push_query(&mut self, query: WaitingQuery) {
+        self.requests.push(Request::Query(Box::new(query)));
+    }
+
+    pub(super) fn mutations(&self) -> impl Iterator<Item = &WaitingMutation> {
+        self.requests.iter().filter_map(|request| match request {
+            Request::Mutation(mutation) => Some(&**mutation),
+            Request::Query(_) => None,
+        })
+    }
+
+    pub(super) fn queries(&self) -> impl Iterator<Item = &WaitingQuery> {
+        self.requests.iter().filter_map(|request| match request {
+            Request::Mutation(_) => None,
+            Request::Query(query) => Some(&**query),
+        })
+    }
+
+    /// Removes and returns the selected mutations.
+    pub(super) fn take_mutations(&mut self, select: impl Fn(&WaitingMutation) -> bool) -> Vec<WaitingMutation> {
+        let taken = self.requests.extract_if(.., |request| matches!(request, Request::Mutation(one) if select(one)));
+        taken.filter_map(|request| if let Request::Mutation(one) = request { Some(*one) } else { None }).collect()
+    }
+
+    /// Removes and returns the selected queries.
+    pub(super) fn take_queries(&mut self, select: impl Fn(&WaitingQuery) -> bool) -> Vec<WaitingQuery> {
+        let taken = self.requests.extract_if(.., |request| matches!(request, Request::Query(one) if select(one)));
+        taken.filter_map(|request| if let Request::Query(one) = request { Some(*one) } else { None }).collect()
+    }
+}

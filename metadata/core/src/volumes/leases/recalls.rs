@@ -1,0 +1,134 @@
+//! The outstanding recalls of write leases and delegations, and the inodes that are contended after one.
+//!
+//! ```text
+//! another session asks ──recall──▶ the holder commits what it has buffered, and releases ──▶ answered, or proposed
+//!                         └──silent for its TTL and the margin──▶ ended and fenced; its leases are removed
+//! ```
+//! * A recall lasts until the lease is released, or no request has asked for it for a while.
+//! * After a recall the inode is contended, and gets no write lease for a while.
+
+use super::decision::{Decision, Decisions};
+use super::view::{Place, View};
+use crate::api::ticks;
+use crate::report::{Recalled, Report};
+use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
+use holdfast_types::{InodeId, Instant, LogIndex, SessionId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The leader drops a recall that no request has repeated for this long.
+const UNREQUESTED_TICKS: u64 = ticks(Duration::from_secs(2));
+/// The longest that a query waits for a delegation.
+const QUERY_WAIT_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
+/// The most recalls in one answer to a renewal.
+const SENT_MAX: usize = 1000;
+
+/// The recall of one lease.
+#[derive(Debug)]
+struct Recall {
+    /// When it began, in ticks.
+    since: u64,
+    /// The same moment, for reports.
+    begun: Instant,
+    /// The tick at which a request last waited for it.
+    requested: u64,
+    /// The last session that could not go on without the release, and the tick of its request.
+    required_by: Option<(SessionId, u64)>,
+    /// An answer to a renewal has named it. That answer may be lost, so each later one repeats it.
+    sent: bool,
+}
+
+/// The recalls of write leases and delegations.
+#[derive(Debug, Default)]
+pub(super) struct WriteRecalls {
+    outstanding: BTreeMap<Place, Recall>,
+    /// The tick until which each recalled inode is contended.
+    contended: BTreeMap<Place, u64>,
+}
+
+impl WriteRecalls {
+    /// Recalls an inode's lease, if it has one. `required_by` is the requester, unless the committed state would do.
+    pub(super) fn recall(
+        &mut self,
+        view: &View<'_>,
+        place: Place,
+        required_by: Option<SessionId>,
+        out: &mut Decisions<'_>,
+    ) {
+        let Some(holder) = view.holder_of(place) else { return };
+        let now = view.ticks;
+        if required_by != Some(holder) {
+            self.contended.insert(place, now + ticks(view.config.limits.contended));
+        }
+        let recall = self.outstanding.entry(place).or_insert_with(|| {
+            out.counters.delegations_recalled += 1;
+            Recall { since: now, begun: view.now, requested: now, required_by: None, sent: false }
+        });
+        recall.requested = now;
+        recall.required_by = required_by.filter(|by| *by != holder).map(|by| (by, now)).or(recall.required_by);
+        if !recall.sent {
+            out.push(Decision::WakeRenewals(vec![holder]));
+        }
+    }
+
+    pub(super) fn is_contended(&self, place: Place) -> bool {
+        self.contended.contains_key(&place)
+    }
+
+    /// Whether an inode's recall has taken longer than a query waits.
+    pub(super) fn is_overdue(&self, place: Place, now: u64) -> bool {
+        self.outstanding.get(&place).is_some_and(|recall| now > recall.since + QUERY_WAIT_TICKS)
+    }
+
+    /// The holders whose release another session requires, each with that session and the start of the recall.
+    pub(super) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
+        let blocking = |(place, recall): (&Place, &Recall)| {
+            let (by, _) = recall.required_by.filter(|(_, requested)| view.ticks <= requested + UNREQUESTED_TICKS)?;
+            Some((view.holder_of(*place)?, (by, recall.begun)))
+        };
+        self.outstanding.iter().filter_map(blocking).collect()
+    }
+
+    /// Whether any of a session's leases is recalled.
+    pub(super) fn has_any(&self, view: &View<'_>, session: SessionId) -> bool {
+        self.outstanding.keys().any(|place| view.holder_of(*place) == Some(session))
+    }
+
+    /// Whether a session has a recall that the leader has not sent yet.
+    pub(super) fn has_unsent(&self, view: &View<'_>, session: SessionId) -> bool {
+        self.outstanding.iter().any(|(place, recall)| !recall.sent && view.holder_of(*place) == Some(session))
+    }
+
+    /// Marks a session's recalls as sent, and returns each inode with the index of its grant. Unsent ones come first.
+    pub(super) fn send(&mut self, view: &View<'_>, session: SessionId) -> Vec<(InodeId, LogIndex)> {
+        let held = |(place, recall): (&Place, _)| {
+            let lease = view.machine().exclusive(*place).filter(|lease| lease.session == session)?;
+            Some((recall, (place.1, lease.seq)))
+        };
+        let mut recalls: Vec<(&mut Recall, _)> = self.outstanding.iter_mut().filter_map(held).collect();
+        recalls.sort_by_key(|(recall, _)| recall.sent);
+        let sent = recalls.into_iter().take(SENT_MAX).map(|(recall, lease)| {
+            recall.sent = true;
+            lease
+        });
+        sent.collect()
+    }
+
+    /// Ends the recalls whose lease is gone.
+    pub(super) fn end_released(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
+        self.outstanding.retain(|place, recall| {
+            let is_held = view.holder_of(*place).is_some();
+            if !is_held {
+                let took = view.now.since(recall.begun);
+                out.push(Decision::Report(Report::Recalled { what: Recalled::File, took }));
+            }
+            is_held
+        });
+    }
+
+    /// Drops the recalls that no request waits for any more, and the contention that has expired.
+    pub(super) fn tick(&mut self, now: u64) {
+        self.outstanding.retain(|_, recall| now <= recall.requested + UNREQUESTED_TICKS);
+        self.contended.retain(|_, until| now < *until);
+    }
+}

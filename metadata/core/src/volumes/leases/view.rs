@@ -1,0 +1,68 @@
+//! What the lease manager may read during one input.
+
+use crate::api::Config;
+use crate::replica::Replica;
+use crate::tables::entry::{self, EntryRow};
+use crate::txn::Txn;
+use crate::volumes::Volumes;
+use holdfast_store::Batch;
+use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
+use holdfast_wire::lease::Rights;
+
+/// An inode of a volume.
+pub(crate) type Place = (VolumeId, InodeId);
+
+/// The replicated state as applied on this server, and the time.
+pub(crate) struct View<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) replica: &'a Replica<Volumes>,
+    pub(crate) now: Instant,
+    pub(crate) ticks: u64,
+    /// Whether this server leads, and has applied all commands of earlier leaders.
+    pub(crate) is_leading: bool,
+    /// Whether something other than a lease forbids giving a session the write lease of an inode.
+    pub(crate) is_withheld: &'a dyn Fn(SessionId, Place) -> bool,
+}
+
+impl View<'_> {
+    pub(super) fn machine(&self) -> &Volumes {
+        &self.replica.machine
+    }
+
+    /// Reads the table.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Txn<'_>) -> T) -> T {
+        read(&Txn::new(&**self.replica.table(), self.replica.hot(), &Batch::new()))
+    }
+
+    /// The inode that an entry names now.
+    pub(super) fn lookup(&self, volume: VolumeId, parent: InodeId, name: &FileName) -> Option<InodeId> {
+        // Applying the mutation reports an unreadable table.
+        let row: Option<EntryRow> = self.read(|txn| txn.get(&entry::key(volume, parent, name)).unwrap_or_default());
+        row.map(|row| row.inode)
+    }
+
+    /// The volume that a session is attached to.
+    pub(super) fn volume_of(&self, session: SessionId) -> Option<VolumeId> {
+        self.machine().sessions().get(&session).map(|row| row.volume)
+    }
+
+    /// The volume that a session is attached to, unless it holds that volume's lease.
+    pub(super) fn shared_volume_of(&self, session: SessionId) -> Option<VolumeId> {
+        self.machine().sessions().get(&session).filter(|row| !row.caching).map(|row| row.volume)
+    }
+
+    /// The session that holds an inode's write lease or delegation.
+    pub(super) fn holder_of(&self, place: Place) -> Option<SessionId> {
+        self.machine().exclusive(place).map(|lease| lease.session)
+    }
+
+    /// Whether another session holds an inode's write lease or delegation.
+    pub(super) fn is_held_by_other(&self, session: SessionId, place: Place) -> bool {
+        self.holder_of(place).is_some_and(|holder| holder != session)
+    }
+
+    /// The session that holds an inode's write lease.
+    pub(super) fn writer_of(&self, place: Place) -> Option<SessionId> {
+        self.machine().exclusive(place).filter(|lease| lease.rights == Rights::WRITE).map(|lease| lease.session)
+    }
+}
