@@ -10,6 +10,7 @@
 //! * ctime never decreases.
 
 mod acl;
+mod compat;
 mod create;
 mod early;
 mod lease;

@@ -128,15 +128,6 @@ impl Op<'_, '_> {
         Ok(own.is_some_and(|value| mark::delegated_since(&value).is_some()))
     }
 
-    /// Releases the delegation that was granted at `since`.
-    pub(super) fn return_delegation(&mut self, inode: InodeId, since: LogIndex) -> Applied<Outcome> {
-        let key = mark::opener(self.volume, inode, self.session);
-        if self.txn.get_raw(&key)?.is_some_and(|value| mark::delegated_since(&value) == Some(since)) {
-            self.txn.put_raw(key, Bytes::from_static(mark::WRITES));
-        }
-        Ok(Outcome::Done)
-    }
-
     /// Handles the session's last close of a file. It has committed its size and writes no more.
     pub(super) fn closed(&mut self, inode: InodeId) -> Applied<Outcome> {
         // Close first: if that deletes the inode, the purge must cover the chunks up to the size reservation.

@@ -48,7 +48,7 @@ pub(crate) enum Visibility {
     Current,
     /// Not before the holder of this inode has released it.
     Blocked(Place),
-    /// Yes, but it is only the committed state of a file whose holder is silent or stuck. The file was delegated at this
-    /// index.
+    /// Yes, but it is only the committed state of a file whose holder is silent or stuck. The file was delegated at
+    /// this index.
     Committed(LogIndex),
 }

@@ -93,7 +93,7 @@ impl Grants<'_> {
         Some(leased)
     }
 
-    /// Grants read leases on `inodes`, and on the data of `file` if no other session writes it. `None` if it grants none.
+    /// Grants read leases on `inodes`, and on the data of `file` if no other session writes it.
     fn grant(&mut self, session: SessionId, inodes: Vec<InodeId>, file: Option<InodeId>) -> Option<Leased> {
         let row = self.view.machine().sessions().get(&session)?;
         if row.caching || row.phase != Phase::Attached {

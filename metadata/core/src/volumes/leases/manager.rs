@@ -149,7 +149,7 @@ impl LeaseManager {
         });
     }
 
-    /// Recalls and returns an inode whose lease must be released, or whose grant applied, before a mutation is proposed.
+    /// Recalls and returns an inode whose lease must be released, or whose grant applied, before a mutation proceeds.
     fn recall_writer(&mut self, view: &View<'_>, request: &MutationRequest, out: &mut Decisions<'_>) -> Option<Place> {
         if !view.machine().has_exclusive() && !self.read_leases.is_granting_any() {
             return None;

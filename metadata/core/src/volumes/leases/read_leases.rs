@@ -402,7 +402,7 @@ impl ReadLeases {
         }
         let mut expired = 0;
         for holder in self.sessions.values_mut().filter(|h| !h.expired && now > h.renewed + LEASE_TICKS) {
-            // The client has dropped all leases by its own clock, or does so before it accepts the next renewal's answer.
+            // By its own clock the client has dropped all leases, and it does so before it accepts another renewal.
             holder.next_epoch();
             holder.recalls.clear();
             (holder.expired, holder.acknowledged) = (true, self.recall_last);
