@@ -289,13 +289,7 @@ impl Node {
                 lineage,
                 seed: prng::mix(config.id ^ now().0 ^ u64::from(std::process::id()) << 32),
                 bugs: InjectedBugs::default(),
-                limits: Limits {
-                    scrub_every: config.scrub.every.0,
-                    scrub_rate: config.scrub.rate.0,
-                    rebuild_rate: config.rebuild.rate.0,
-                    rebuild_share: config.rebuild.share,
-                    ..Limits::default()
-                },
+                limits: limits(config),
                 scrubbed: scrubs.kept(),
             },
             groups,
@@ -417,6 +411,17 @@ impl Node {
         if joined.is_err() {
             tracing::error!("a disk's thread panicked");
         }
+    }
+}
+
+/// The core's limits, as far as they are configured.
+fn limits(config: &Config) -> Limits {
+    Limits {
+        scrub_every: config.scrub.every.0,
+        scrub_rate: config.scrub.rate.0,
+        rebuild_rate: config.rebuild.rate.0,
+        rebuild_share: config.rebuild.share,
+        ..Limits::default()
     }
 }
 

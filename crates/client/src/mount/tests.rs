@@ -255,7 +255,10 @@ async fn a_panic_under_the_cores_lock_ends_the_process() {
         client.shared.step(client.shared.lock(), Input::Call { id, call: lookup("b") });
     } else {
         let querying = client.clone();
-        let query = std::thread::spawn(move || assert!(querying.shared.lock().core.is_over(), "a panic on purpose"));
+        let query = std::thread::spawn(move || {
+            let state = querying.shared.lock();
+            assert!(state.core.is_over(), "a panic on purpose");
+        });
         assert!(query.join().is_err());
         client.cancel(id);
     }
