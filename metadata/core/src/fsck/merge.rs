@@ -5,6 +5,7 @@ use super::names::Names;
 use crate::error::Applied;
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::lease::{self, LeaseRow};
 use crate::tables::purge::{self, TrimRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::{mark, number_at};
@@ -311,6 +312,16 @@ pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
         let (session, (volume, number)) = (SessionId(number_at(&key, 0)), mark::volume_and_inode(&key));
         if !check.dropped.contains(&volume) && view.get(&mark::opener(volume, number, session))?.is_none() {
             check.found(format!("{volume}/{number}: {session} has it open, but is not among its openers"));
+        }
+    }
+    for pair in view.range(KeyRange::prefix(vec![lease::LEASE])) {
+        let (key, value) = pair?;
+        let (volume, number) = lease::place(&key);
+        let Some(LeaseRow { session, .. }) = check.row(&key, &value) else { continue };
+        if view.get(&session::key(session))?.is_none()
+            || view.get(&lease::by_session(session, volume, number))?.is_none()
+        {
+            check.found(format!("{volume}/{number}: no session will release the write lease of {session}"));
         }
     }
     let mut caching: BTreeMap<VolumeId, u32> = BTreeMap::new();

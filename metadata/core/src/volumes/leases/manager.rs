@@ -144,7 +144,7 @@ impl LeaseManager {
             let place = (volume, *inode);
             !self.recalls.is_contended(place)
                 && !view.is_held_by_other(session, place)
-                && self.read_leases.is_uncontended(session, place, view.ticks)
+                && self.read_leases.is_uncontended(session, place, view.ticks, ticks(view.config.limits.cooldown))
                 && !(view.is_withheld)(session, place)
         });
     }
@@ -305,15 +305,21 @@ impl LeaseManager {
             return Visibility::Current;
         };
         let place = (volume, inode);
-        let stalled = self.stalled_delegation(view, place, is_holder_silent(place));
+        let stalled = self.stalled_lease(view, place, is_holder_silent(place));
         stalled.map_or(Visibility::Blocked(place), Visibility::Committed)
     }
 
-    /// The index of a file's delegation, if its holder is silent or stuck. Queries then get the committed state, so
-    /// that a mere query never ends the session of a delegation's holder.
-    fn stalled_delegation(&self, view: &View<'_>, place: Place, is_holder_silent: bool) -> Option<LogIndex> {
-        let lease = view.machine().exclusive(place).filter(|lease| lease.rights == Rights::DELEGATION)?;
-        (is_holder_silent || self.recalls.is_overdue(place, view.ticks)).then_some(lease.seq)
+    /// The index of a lease whose holder is stuck, or of a delegation whose holder is silent. A query for a delegated
+    /// file then gets the committed state. Under a write lease only a lookup does, because the kernel locks the
+    /// directory meanwhile. Its answer may not be cached, so a `stat` or an open still waits.
+    fn stalled_lease(&self, view: &View<'_>, place: Place, is_holder_silent: bool) -> Option<LogIndex> {
+        let lease = view.machine().exclusive(place)?;
+        let is_stalled = if is_holder_silent {
+            lease.rights == Rights::DELEGATION
+        } else {
+            self.recalls.is_overdue(place, view.ticks)
+        };
+        is_stalled.then_some(lease.seq)
     }
 
     /// Queues a query, and recalls the lease that it waits for.
@@ -327,7 +333,7 @@ impl LeaseManager {
         self.queue.take_queries(|_| true)
     }
 
-    /// Refuses a query at its deadline, answers it if its delegation has stalled, or else queues it again.
+    /// Refuses a query at its deadline, answers it if the recall has stalled, or else queues it again.
     pub(crate) fn tick_query(
         &mut self,
         view: &View<'_>,
@@ -338,7 +344,9 @@ impl LeaseManager {
         if waiting.waiter.is_due(view.now) {
             let reason = "another host has not released its write lease yet".into();
             out.push(Decision::RefuseQuery(waiting.waiter, MetadataError::Unavailable { reason }));
-        } else if self.stalled_delegation(view, waiting.place, is_holder_silent).is_some() {
+        } else if self.stalled_lease(view, waiting.place, is_holder_silent).is_some()
+            && Self::query_blocker(view, waiting.session, &waiting.query).is_none()
+        {
             out.push(Decision::Answer(waiting.waiter, waiting.session, waiting.query));
         } else {
             self.queue_query(view, waiting, out);

@@ -182,11 +182,14 @@ impl ReadLeases {
         }
     }
 
-    /// Whether no other session may cache an inode, is changing it, or has changed it just now.
-    pub(super) fn is_uncontended(&self, session: SessionId, place: Place, now: u64) -> bool {
+    /// Whether no other session is changing an inode, has changed it just now, or has got a lease on it in the last
+    /// `recent` ticks. An older lease may be left from a scan, which must not keep a whole tree from write leases.
+    pub(super) fn is_uncontended(&self, session: SessionId, place: Place, now: u64, recent: u64) -> bool {
         let is_cooling = self.cooldowns.get(&place).is_some_and(|r| r.until > now && r.by != Some(session));
         let is_changing = self.changing.get(&place).is_some_and(|by| by.iter().any(|by| *by != session));
-        !is_cooling && !is_changing && self.holders(place, now).all(|(holder, ..)| holder == session)
+        !is_cooling
+            && !is_changing
+            && self.holders(place, now).all(|(holder, _, [age, _])| holder == session || age > recent)
     }
 
     /// The sessions that may still use the read leases of an earlier leader.
