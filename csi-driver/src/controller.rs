@@ -19,7 +19,9 @@ use crate::proto::{
 };
 use crate::status::{finish, status};
 use holdfast_volume::OpenPolicy;
-use holdfast_volume::{Attachment, BYTES_MAX, Cluster, Condition, Limits, VolumeFacts, VolumeSpec, Volumes};
+use holdfast_volume::{
+    Attachment, BYTES_MAX, Cluster, Condition, Conditions, Limits, VolumeFacts, VolumeSpec, Volumes,
+};
 use std::collections::HashMap;
 use tonic::{Request, Response, Status, async_trait};
 
@@ -74,10 +76,10 @@ impl<C: Cluster> ControllerService<C> {
 
     /// The nodes to which a volume is published, and its condition. If an attachment is unreadable, the condition is
     /// abnormal and the other nodes are still listed.
-    fn published(&self, facts: &VolumeFacts, cluster: &Condition) -> (Vec<String>, Option<VolumeCondition>) {
+    fn published(&self, facts: &VolumeFacts, conditions: &Conditions) -> (Vec<String>, Option<VolumeCondition>) {
         let (attachments, broken) = self.volumes.attachments_readable(facts);
         let condition = match broken {
-            None => condition(cluster),
+            None => condition(&conditions.of(&facts.record.name)),
             Some(error) => VolumeCondition { abnormal: true, message: error.to_string() },
         };
         (attachments.into_iter().map(|attachment| attachment.node).collect(), Some(condition))
@@ -162,7 +164,7 @@ impl<C: Cluster> ControllerService<C> {
             })?,
         };
         let (found, next) = self.volumes.list(after, count).await.map_err(status)?;
-        let now = self.volumes.condition().await.map_err(status)?;
+        let now = self.volumes.conditions().await.map_err(status)?;
         let entry = |facts: &VolumeFacts| {
             let (published_node_ids, volume_condition) = self.published(facts, &now);
             list_volumes_response::Entry {
@@ -179,7 +181,7 @@ impl<C: Cluster> ControllerService<C> {
     async fn get(self, request: ControllerGetVolumeRequest) -> Result<ControllerGetVolumeResponse, Status> {
         let name = params::required("volume_id", &request.volume_id)?;
         let facts = self.volumes.get(name).await.map_err(status)?;
-        let now = self.volumes.condition().await.map_err(status)?;
+        let now = self.volumes.conditions().await.map_err(status)?;
         let (published_node_ids, volume_condition) = self.published(&facts, &now);
         Ok(ControllerGetVolumeResponse {
             volume: Some(self.volume(&facts)),

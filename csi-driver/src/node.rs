@@ -273,7 +273,9 @@ impl<C: Cluster> NodeService<C> {
         let (usage, now) = match self.mounts.usage(at).await {
             Ok(found) => {
                 let usage = vec![usage(found.bytes, Unit::Bytes), usage(found.inodes, Unit::Inodes)];
-                (usage, Condition { abnormal: false, message: "mounted and responding".into() })
+                let abnormal = usage.iter().any(|usage| usage.available == 0);
+                let message = if abnormal { "the volume or the pool is full" } else { "mounted and responding" };
+                (usage, Condition { abnormal, message: message.into() })
             }
             Err(error) => (Vec::new(), Condition { abnormal: true, message: error.to_string() }),
         };

@@ -34,7 +34,7 @@ done
 install -D -m 644 -t "$usr/lib/systemd/system" "$repository"/deploy/systemd/*.service
 install -D -m 644 "$here/sysusers.conf" "$usr/lib/sysusers.d/holdfast.conf"
 install -D -m 644 -t "$usr/share/doc/holdfast" "$repository"/docs/*.md "$repository/CHANGELOG.md"
-install -D -m 644 -t "$usr/share/doc/holdfast/examples" "$repository"/deploy/systemd/*.mount
+install -D -m 644 -t "$usr/share/doc/holdfast/examples" "$repository"/deploy/systemd/*.mount "$repository"/deploy/monitoring/*
 install -m 644 "$repository/LICENSE" "$usr/share/doc/holdfast/copyright"
 
 "$1" manual "$usr/share/man"

@@ -127,8 +127,8 @@ impl<C: Cluster> ClusterVolumes<C> {
         let mut seconds = 0;
         while seconds < STUCK_HOLDER_SECONDS {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let asked = tokio::time::timeout(Duration::from_secs(1), self.volumes.condition()).await;
-            seconds = if matches!(asked, Ok(Ok(condition)) if !condition.abnormal) { seconds + 1 } else { 0 };
+            let asked = tokio::time::timeout(Duration::from_secs(1), self.volumes.writes_wait()).await;
+            seconds = if matches!(asked, Ok(Ok(false))) { seconds + 1 } else { 0 };
         }
     }
 }

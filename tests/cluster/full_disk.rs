@@ -172,6 +172,10 @@ fn one_full_metadata_disk_stops_no_client() {
     cluster.mounted(mount).unmount().expect("unmounts");
 }
 
+fn assert_none_halted(status: &serde_json::Value) {
+    assert!(status["metadata"].as_array().expect("a list").iter().all(|server| server["state"] == "up"), "{status}");
+}
+
 #[test]
 fn all_metadata_disks_full_is_a_clean_error() {
     if !can_mount("all_metadata_disks_full_is_a_clean_error", &["losetup", "mkfs.ext4"]) {
@@ -198,7 +202,9 @@ fn all_metadata_disks_full_is_a_clean_error() {
     std::fs::rename(at.join("f1"), at.join("f2")).expect("replaced");
     assert_eq!(std::fs::metadata(at.join(format!("f{}", made - 1))).expect("stat").len(), 0);
     assert!(cluster.servers().iter_mut().all(|server| server.is_running()), "a server is down");
-    cluster.wait_healthy(LIMIT).expect("no server has halted");
+    let status = cluster.status().expect("a status");
+    assert!(status["state"] == "unavailable" && status["findings"][0]["code"] == "metadata_full", "{status}");
+    assert_none_halted(&status);
     // The last file exists if its creation was admitted and its attribute was not.
     let last = at.join(format!("f{made}"));
     for path in (0..made)
@@ -209,7 +215,7 @@ fn all_metadata_disks_full_is_a_clean_error() {
         std::fs::remove_file(path).expect("removing always works");
     }
     // When the space returns depends on table compaction. All clients must keep working regardless.
-    cluster.wait_healthy(LIMIT).expect("no server has halted");
+    assert_none_halted(&cluster.status().expect("a status"));
     assert_eq!(std::fs::read_dir(&at).expect("listed").count(), 0);
     assert!(!cluster.log_tails().contains("panicked"), "{}", cluster.log_tails());
     cluster.mounted(mount).unmount().expect("unmounts");

@@ -2,6 +2,7 @@
 //!
 //! Run them with `cargo xtask test --only cluster`, as root, because power cuts need loop devices.
 
+mod admin_output;
 mod backup;
 mod bad_input;
 mod chaos;
@@ -11,6 +12,7 @@ mod durable_sync;
 mod exclusive;
 mod fsck;
 mod full_disk;
+mod health;
 mod large_directory;
 mod leases;
 mod limits;

@@ -181,3 +181,44 @@ fn failover_is_fast_and_a_dead_client_stalls_only_its_volume() {
     assert!(sessions.iter().flatten().all(Client::is_attached), "all other sessions survive");
     lives.shutdown_background();
 }
+
+/// Every volume is at its limit, so the status also carries a finding for each.
+#[test]
+fn status_is_quick_with_a_thousand_volumes_and_sessions() {
+    let count = if report::long() { 1000 } else { 50 };
+    allow_descriptors();
+    let cluster = Cluster::start(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("healthy");
+    let (file, lives) = (ClusterFile::load(&cluster.file()).expect("readable"), runtime(2));
+    let create = |number| {
+        let file = file.clone();
+        async move {
+            let (limits, open, labels) =
+                (Limits { bytes: Some(0), inodes: None }, OpenPolicy::default(), Labels::new());
+            let request = Request::CreateVolume { name: volume(number), limits, open, labels };
+            let admin = holdfast_client::Cluster::connect(&file).expect("a certificate");
+            admin.request(ShardId::CLUSTER, request, LIMIT).await.expect("created");
+            connect(&file, number, 0).await
+        }
+    };
+    let mut sessions = Vec::new();
+    for from in (0..count).step_by(AT_ONCE) {
+        sessions
+            .extend(lives.block_on(async { JoinSet::from_iter((from..from + AT_ONCE).map(create)).join_all().await }));
+    }
+    for (words, list) in
+        [(&["status", "--json"][..], "/findings"), (&["volume", "list", "--json"], ""), (&["events", "--json"], "")]
+    {
+        let begun = Instant::now();
+        let text = cluster.admin(words).expect("answered");
+        let took = begun.elapsed();
+        note(&format!("{words:?} took {} ms with {count} volumes and sessions", took.as_millis()));
+        let answer: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        assert!(
+            answer.pointer(list).and_then(|list| list.as_array()).is_some_and(|list| list.len() >= count),
+            "{words:?}"
+        );
+        assert!(took < if report::long() { Duration::from_secs(1) } else { SERVES }, "{words:?} took {took:?}");
+    }
+    assert_eq!(cluster.status().expect("a status")["sessions"], sessions.len());
+    lives.shutdown_background();
+}

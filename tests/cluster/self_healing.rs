@@ -241,7 +241,8 @@ fn normal_operation_logs_no_warning() {
     check_files(up.mount()).expect("read");
     assert!(up.process().terminate(LIMIT).expect("stops").success());
     let log = up.process().log() + &second.process().log();
-    // Whether a call is slow depends on the machine's load.
-    let is_warning = |line: &&str| (line.contains("WARN") || line.contains("ERROR")) && !line.contains("slow");
+    // Whether a call is slow depends on the machine's load, and whether the pool is nearly full on its disk.
+    let is_local = |line: &str| line.contains("slow") || line.contains("pool_nearly_full");
+    let is_warning = |line: &&str| (line.contains("WARN") || line.contains("ERROR")) && !is_local(line);
     assert_eq!(log.lines().filter(is_warning).collect::<Vec<_>>(), Vec::<&str>::new());
 }

@@ -7,14 +7,16 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
+use holdfast_wire::events::{Actor, ClusterEvent, EventPage, Phase};
 use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, DiskFaults, IncarnationRecord, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::health::{DiskDamage, DiskReports, Finding, GroupState, Health, Severity, VolumeUse};
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query, RenameMode};
 use holdfast_wire::open::Access;
-use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use holdfast_wire::reach::{Locate, Located, PathReport};
 use holdfast_wire::traffic::{Tally, Traffic};
 use holdfast_wire::upgrade::{ClusterStatusV2, IgnoredSettings, MountBuild, ServerUpgrade, TakeoverFailure};
@@ -98,6 +100,49 @@ fn traffic() -> Traffic {
     Traffic { uptime_us: 1, reads, writes, metadata, copied_bytes: 11, extensions: extensions() }
 }
 
+/// Findings, events and the usage of volumes.
+fn check_health(fixtures: &mut Fixtures) {
+    let at = Timestamp { seconds: 8, nanos: 9 };
+    let [code, subject, summary, effect, action] = ["code", "subject", "what", "effect", "action"].map(str::to_owned);
+    let event = ClusterEvent {
+        id: 7,
+        at,
+        code: code.clone(),
+        subject: subject.clone(),
+        phase: Phase::Ended,
+        severity: Severity::Warning,
+        message: summary.clone(),
+        cause: "why".into(),
+        actor: Actor { role: "role".into(), name: Some("name".into()) },
+        extensions: extensions(),
+    };
+    let findings =
+        vec![Finding { code, subject, severity: Severity::Unavailable, summary, effect, action, since: Some(at) }];
+    let groups =
+        [GroupState::Healthy, GroupState::Moving, GroupState::Rebuilding, GroupState::Degraded, GroupState::Blocked];
+    let pool = Some(PoolSpace { total: 3, free: 2, available: 1 });
+    let health = Health { findings: findings.clone(), groups: groups.into(), pool };
+    let reports = DiskReports {
+        empty: vec![DiskId(1)],
+        damage: vec![DiskDamage { disk: DiskId(2), unrepaired: 3, repaired: 4 }],
+    };
+    let record = samples::results().into_iter().find_map(|(_, result)| match result {
+        Ok(Response::Volume(record)) => Some(record),
+        _ => None,
+    });
+    let volumes = vec![VolumeUse { record: record.expect("a sample"), bytes: 7, inodes: 8, sessions: 9 }];
+    let page = EventPage { recorded: vec![(6, event.clone())], pending: vec![event.clone()], complete: true };
+    fixtures.check("extensions.health", &Extensions::default().with(&health).with(&reports));
+    fixtures.check("admin.findings", &AdminRequest::Findings);
+    fixtures.check("admin.findings-answer", &AdminAnswer::Findings(findings));
+    fixtures.check("admin.events", &AdminRequest::Events { after: 7 });
+    fixtures.check("admin.events-answer", &AdminAnswer::Events(page));
+    fixtures.check("admin.usage", &AdminRequest::Usage { name: Some("name".into()) });
+    fixtures.check("admin.usage-answer", &AdminAnswer::Usage { volumes, current: true });
+    fixtures.check("admin.report-disks", &AdminRequest::ReportDisks(reports));
+    fixtures.check("peer.events", &PeerMessage::Events(vec![event]));
+}
+
 #[test]
 fn level_2_messages_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.2.0");
@@ -132,5 +177,6 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("locate", &Locate { role: 1, id: 7 });
     fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
     fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
+    check_health(&mut fixtures);
     fixtures.finish();
 }

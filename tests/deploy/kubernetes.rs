@@ -86,8 +86,13 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
     if !can_render("kubernetes::values_that_the_release_lacks_have_defaults_in_the_templates") {
         return;
     }
-    let lacking =
-        ["-set=failover=null", "-set=finalizeUpgrade=null", "-set=metadata.replace=null", "-set=storage.replace=null"];
+    let lacking = [
+        "-set=monitoring=null",
+        "-set=failover=null",
+        "-set=finalizeUpgrade=null",
+        "-set=metadata.replace=null",
+        "-set=storage.replace=null",
+    ];
     assert!(objects(&lacking) == objects(&[]), "`helm upgrade --reuse-values` would give other objects");
     let disabled = objects(&["-set=failover.enabled=false"]);
     assert!(disabled.iter().all(|object| object["metadata"]["name"] != "holdfast-failover"));

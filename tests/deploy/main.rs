@@ -3,6 +3,7 @@
 
 mod compose;
 mod kubernetes;
+mod monitoring;
 mod package;
 mod pods;
 

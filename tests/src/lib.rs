@@ -23,6 +23,7 @@ pub mod pages;
 pub mod postgres;
 pub mod power;
 pub mod process;
+pub mod prometheus;
 pub mod rebuild;
 pub mod report;
 pub mod site;

@@ -36,6 +36,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("pgrep", "procps"),
     ("runc", "runc"),
     ("chromium", "chromium"),
+    ("promtool", "prometheus"),
     DPKG_DEV,
     // The chart's renderer.
     ("go", "golang-go"),

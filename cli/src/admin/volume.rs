@@ -84,17 +84,23 @@ pub async fn run(cluster: &Cluster, command: VolumeCommand, output: Output) -> R
 
 /// All volumes with their usage: the value of `volume list --json`.
 pub async fn list(cluster: &Cluster) -> Result<Vec<VolumeReport>> {
-    let records = volumes(cluster).await?;
-    let usage = usage(cluster, None).await;
-    Ok(records.iter().map(|record| VolumeReport::new(record, usage.get(&record.id))).collect())
+    Ok(with_usage(cluster, &volumes(cluster).await?, None).await)
 }
 
-async fn usage(cluster: &Cluster, name: Option<String>) -> BTreeMap<VolumeId, VolumeUse> {
+/// Adds the usage to records. `name` is given if there is only that one.
+async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<String>) -> Vec<VolumeReport> {
     let is_current = |answer: &AdminAnswer| matches!(answer, AdminAnswer::Usage { current: true, .. });
-    match ask_all(cluster, AdminRequest::Usage { name }, is_current).await.answers.pop() {
-        Some(AdminAnswer::Usage { volumes, .. }) => volumes.into_iter().map(|used| (used.record.id, used)).collect(),
-        Some(_) | None => BTreeMap::new(),
-    }
+    let (usage, current) = match ask_all(cluster, AdminRequest::Usage { name }, is_current).await.answers.pop() {
+        Some(AdminAnswer::Usage { volumes, current }) => (volumes, current),
+        Some(_) | None => (Vec::new(), false),
+    };
+    let usage: BTreeMap<VolumeId, VolumeUse> = usage.into_iter().map(|used| (used.record.id, used)).collect();
+    let report = |record: &VolumeRecord| {
+        // Shard 1's leader may not have heard of a new volume yet.
+        let unused = current.then(|| VolumeUse { record: record.clone(), bytes: 0, inodes: 0, sessions: 0 });
+        VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()))
+    };
+    records.iter().map(report).collect()
 }
 
 async fn named(cluster: &Cluster, name: &str) -> Result<VolumeRecord> {
@@ -103,7 +109,7 @@ async fn named(cluster: &Cluster, name: &str) -> Result<VolumeRecord> {
 }
 
 async fn described(cluster: &Cluster, record: &VolumeRecord) -> VolumeReport {
-    VolumeReport::new(record, usage(cluster, Some(record.name.clone())).await.get(&record.id))
+    with_usage(cluster, std::slice::from_ref(record), Some(record.name.clone())).await.swap_remove(0)
 }
 
 fn print_usage(volumes: &[VolumeReport], long: bool, output: Output) -> Result<()> {

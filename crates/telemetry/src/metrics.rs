@@ -3,6 +3,9 @@
 //! Each crate registers its metrics, with help text and unit, in one file named `metrics.rs`. A name consists of
 //! `holdfast_`, the component, the quantity and the unit. Tests check names with [`offences`].
 
+pub use prometheus_client::collector::Collector;
+pub use prometheus_client::encoding::DescriptorEncoder;
+pub use prometheus_client::metrics::MetricType;
 pub use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 pub use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
@@ -64,6 +67,12 @@ pub fn start_time(registry: &mut Registry, name: &'static str, help: &'static st
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     start.set(i64::try_from(now.as_secs()).unwrap_or(0));
     registry.register_with_unit(name, help, Unit::Seconds, start);
+}
+
+/// A user's text as a label value: escaped as on a terminal, because alerts and dashboards show it.
+pub fn label(text: &str) -> String {
+    // With the backslashes doubled, two different names never get the same label.
+    holdfast_types::escape::name(&text.replace('\\', r"\\")).into_owned()
 }
 
 /// Encodes a registry in the OpenMetrics text format.

@@ -4,6 +4,7 @@ use crate::error::VolumeError;
 use holdfast_client::RequestError;
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
+use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
@@ -104,6 +105,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
 
     /// The cluster's nodes, disks and sessions.
     fn status(&self) -> impl Future<Output = Result<ClusterStatus, Refusal>> + Send;
+
+    /// The leader's findings; `None` from release 0.1.0, which makes none.
+    fn health(&self) -> impl Future<Output = Result<Option<Health>, Refusal>> + Send;
 }
 
 impl From<RequestError> for Refusal {
@@ -191,6 +195,15 @@ impl Cluster for holdfast_client::Cluster {
         match self.request(ShardId::VOLUMES, request, FENCE_PATIENCE).await? {
             Response::Done => Ok(()),
             other => odd(&other),
+        }
+    }
+
+    async fn health(&self) -> Result<Option<Health>, Refusal> {
+        match self.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
+            Ok(Response::StatusV2(status)) => Ok(status.extensions.get().ok().flatten()),
+            Ok(other) => odd(&other),
+            Err(RequestError::Unsupported { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -6,6 +6,7 @@ use holdfast_types::{
     ClusterId, InstanceGeneration, MapVersion, SessionId, ShardId, SnapshotNumber, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
+use holdfast_wire::health::Health;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use std::collections::BTreeMap;
@@ -235,6 +236,10 @@ impl Cluster for FakeCluster {
             Ok(())
         })
         .await
+    }
+
+    async fn health(&self) -> Result<Option<Health>, Refusal> {
+        self.ask(|_| Ok(None)).await
     }
 
     async fn status(&self) -> Result<ClusterStatus, Refusal> {

@@ -22,6 +22,7 @@
 mod attach;
 mod attachment;
 mod cluster;
+mod condition;
 mod errands;
 mod error;
 pub mod fake;
@@ -39,13 +40,14 @@ mod turns;
 
 pub use attachment::{Access, Attachment};
 pub use cluster::{Cluster, Refusal};
+pub use condition::{Condition, Conditions};
 pub use error::VolumeError;
 pub use holdfast_mounts::host_name;
 pub use holdfast_wire::acl;
 pub use holdfast_wire::namespace::{Limits, VolumeFacts};
 pub use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
 pub use ledger::digest;
-pub use lifecycle::{Condition, Managed, Volumes};
+pub use lifecycle::{Managed, Volumes};
 pub use mount::{MountHow, Mounts, PathUsage};
 pub use outlive::{Launcher, Outlive, OutliveError, leave_cgroup, leave_root};
 pub use socket::{ListenError, listen};

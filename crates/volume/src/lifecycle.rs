@@ -2,6 +2,7 @@
 
 use crate::attachment::Attachment;
 use crate::cluster::{Cluster, PAGE, Refusal};
+use crate::condition::Conditions;
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
 use crate::spec::{Capacity, NODES_PREFIX, VolumeSpec, volume_name};
@@ -32,15 +33,6 @@ pub struct Managed {
     pub parameters: BTreeMap<String, String>,
     /// For an inline volume, the node of its pod.
     pub ephemeral_on: Option<String>,
-}
-
-/// The cluster's health, as reported to a volume's users.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Condition {
-    /// Applications are affected.
-    pub abnormal: bool,
-    /// A description.
-    pub message: String,
 }
 
 impl<C: Cluster> Volumes<C> {
@@ -308,21 +300,23 @@ impl<C: Cluster> Volumes<C> {
         Ok(disks.map(|disk| disk.free).sum::<u64>() / u64::from(status.replicas.max(1)))
     }
 
-    /// The cluster's health.
+    /// The health of all volumes.
     ///
     /// # Errors
     /// When the cluster does not answer.
-    pub async fn condition(&self) -> Result<Condition, VolumeError> {
-        let status = self.cluster.status().await.map_err(|refusal| refusal.about(""))?;
-        let (all, degraded, waiting) = (status.groups_total, status.groups_degraded, status.groups_waiting);
-        let message = if waiting > 0 {
-            format!("{waiting} of {all} groups have too few copies: writes to them wait until a storage node is back")
-        } else if degraded > 0 {
-            format!("usable; {degraded} of {all} groups have too few replicas and are being repaired")
-        } else {
-            "all data is fully replicated".into()
-        };
-        Ok(Condition { abnormal: waiting > 0, message })
+    pub async fn conditions(&self) -> Result<Conditions, VolumeError> {
+        Ok(match self.cluster.health().await.map_err(|refusal| refusal.about(""))? {
+            Some(health) => Conditions::Assessed(health),
+            None => Conditions::of_status(&self.cluster.status().await.map_err(|refusal| refusal.about(""))?),
+        })
+    }
+
+    /// Whether writes to some groups wait for storage nodes.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn writes_wait(&self) -> Result<bool, VolumeError> {
+        Ok(self.cluster.status().await.map_err(|refusal| refusal.about(""))?.groups_waiting > 0)
     }
 
     /// The mounts of a volume.

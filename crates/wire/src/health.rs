@@ -70,6 +70,9 @@ pub struct Finding {
     pub since: Option<Timestamp>,
 }
 
+/// The code of the finding that a volume has reached a limit.
+pub const VOLUME_FULL: &str = "volume_full";
+
 /// The subject of a finding or event about the cluster as a whole.
 pub const CLUSTER: &str = "cluster";
 

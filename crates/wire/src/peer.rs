@@ -70,6 +70,8 @@ pub enum PeerMessage {
     // ---- protocol level 2 ----
     /// The state of the sender's data directory, and the newest state that it has seen of the receiver's.
     History(Box<crate::history::HistoryReport>),
+    /// Events for shard 0's leader to record. Repeated until the sender's replica has them.
+    Events(Vec<crate::events::ClusterEvent>),
 }
 
 /// Some rows of a snapshot. The receiver accepts parts only in order, and the sender resends unacknowledged ones.

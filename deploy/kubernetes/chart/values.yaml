@@ -49,6 +49,16 @@ failover:
   resources:
     requests: { cpu: 50m, memory: 64Mi }
 
+# Objects for the Prometheus operator, which must be installed first. See docs/monitoring.md.
+monitoring:
+  serviceMonitor: false
+  prometheusRule: false
+  interval: 5s
+  # The labels by which your Prometheus selects these objects, such as `release: kube-prometheus-stack`.
+  labels: {}
+  # Where you publish docs/runbooks.md. The alerts link to it.
+  runbookUrl: ""
+
 csi:
   driverName: csi.holdfast.io
   # The `--root-dir` of the kubelets.

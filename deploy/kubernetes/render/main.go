@@ -39,6 +39,14 @@ func (c choices) Has(version string) bool {
 	return false
 }
 
+// files serves a chart's directory as Helm's .Files.
+type files string
+
+func (f files) Get(name string) (string, error) {
+	text, err := os.ReadFile(filepath.Join(string(f), name))
+	return string(text), err
+}
+
 func main() {
 	asJSON := flag.Bool("json", false, "print a JSON list of the objects")
 	release := flag.String("release", "holdfast", "name of the release")
@@ -126,6 +134,7 @@ func render(chart, release, namespace string, set, apis choices) (string, error)
 	}
 	root := values{
 		"Capabilities": map[string]interface{}{"APIVersions": apis},
+		"Files":        files(chart),
 		"Values":       map[string]interface{}(chosen),
 		"Chart":        map[string]interface{}(described),
 		"Release":      map[string]interface{}{"Name": release, "Namespace": namespace, "Service": "Helm"},

@@ -348,6 +348,13 @@ pub enum Input {
         /// The outcome.
         report: holdfast_wire::reach::PathReport,
     },
+    /// A storage node that cannot start has reported on its disks.
+    Disks {
+        /// The node.
+        from: NodeId,
+        /// The report.
+        reports: holdfast_wire::health::DiskReports,
+    },
     /// A `Chunk` effect is done.
     ChunkDone {
         /// The effect's job id.

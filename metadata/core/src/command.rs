@@ -8,6 +8,7 @@ use holdfast_types::{
     Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
@@ -137,6 +138,8 @@ pub(crate) enum ClusterCommand {
     // ---- feature level 2 ----
     /// Raises the feature level if the number of servers and nodes ever recorded is still `checked`.
     RaiseLevel { to: Level, checked: u64 },
+    /// Appends events to the list.
+    Record { events: Vec<ClusterEvent> },
 }
 
 /// Moves one home of a group to another disk. Refused if `from` is no longer a home or `to` may not be one.

@@ -12,8 +12,10 @@ use crate::cluster::space::Space;
 use crate::command::VolumesCommand;
 use crate::forwards::{Forwards, ShardRequest};
 use crate::handover::Handover;
+use crate::health::Overview;
 use crate::history::History;
 use crate::machine::Machine;
+use crate::monitor::{self, Monitor, Sources};
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
@@ -25,9 +27,12 @@ use crate::volumes::lead::{VolumesLead, Work};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{Instant, MapVersion, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{RebuildStatus, ShardStatus};
+use holdfast_wire::events::EventPage;
+use holdfast_wire::health::{Finding, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError};
 use holdfast_wire::peer::PeerMessage;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a request from another server is worked on before that server must retry.
@@ -52,6 +57,7 @@ pub struct MetadataCore {
     handover: Handover,
     room: Room,
     space: Space,
+    monitor: Monitor,
     /// The effects of the current step.
     out: Vec<Effect>,
 }
@@ -70,6 +76,7 @@ impl MetadataCore {
             builds: Builds::new(config.id, config.build),
             clock: Clock::new(now, cluster.stamp().max(volumes.stamp())),
             forwards: Forwards::new(config.id, config.seed),
+            monitor: Monitor::new(config.id, config.seed),
             config,
             counters: Counters::default(),
             cluster,
@@ -108,6 +115,7 @@ impl MetadataCore {
                 self.admission.persisted(Shards(&mut self.cluster, &mut self.volumes), &mut self.out)
             }
             Input::Proceed { without } => {
+                self.monitor.proceeded(&without, self.clock, &mut self.out);
                 self.admission.waive(&without, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
             }
             Input::Leave => {
@@ -115,6 +123,9 @@ impl MetadataCore {
                 self.hand_all_over();
             }
             Input::Paths { from, report } => self.cluster_lead.hear_paths(self.clock.ticks(), from, report),
+            Input::Disks { from, reports } => {
+                self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
+            }
             Input::Room { low } => self.room.set_low(low),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {
@@ -145,6 +156,7 @@ impl MetadataCore {
         }
         self.peers.tell_addresses(&self.cluster, &self.admission, &mut self.out);
         peers::add_incarnations(&self.cluster.machine, &mut self.out);
+        self.monitor.note_takeovers(&self.out, &self.cluster.machine, self.clock);
         effects.append(&mut self.out);
     }
 
@@ -206,6 +218,26 @@ impl MetadataCore {
         self.cluster_lead.rebuild_status()
     }
 
+    /// The last assessment of the cluster's health, about a second old. `None` if this server does not lead shard 0.
+    pub fn overview(&self) -> Option<Arc<Overview>> {
+        self.monitor.overview()
+    }
+
+    /// What this server finds wrong without a leader's help.
+    pub fn own_findings(&self) -> Vec<Finding> {
+        self.monitor.own_findings()
+    }
+
+    /// The events that this server knows, without the recorded ones up to position `after`.
+    pub fn events(&self, after: u64) -> EventPage {
+        self.monitor.events(&self.cluster, after)
+    }
+
+    /// The usage of all volumes or of one, as applied here.
+    pub fn usage(&self, name: Option<&str>) -> Vec<VolumeUse> {
+        monitor::usage(&self.cluster.machine, &self.volumes, name)
+    }
+
     /// The event counts since this server started.
     pub fn counters(&self) -> Counters {
         self.counters
@@ -238,6 +270,12 @@ impl MetadataCore {
         let before = self.progress();
         self.on_cluster(ClusterLead::drive);
         self.on_volumes(|cx| cx.drive_volumes());
+        self.monitor.follow(&self.cluster, self.clock, &mut self.out);
+        if self.cluster_lead.can_record(&self.cluster)
+            && let Some(events) = self.monitor.unrecorded(&self.cluster.machine)
+        {
+            self.on_cluster(|lead, cx| lead.record(cx, events));
+        }
         before != self.progress()
     }
 
@@ -265,12 +303,26 @@ impl MetadataCore {
         }
         let gauge = self.space.gauge(&self.cluster.machine, self.cluster_lead.heard());
         self.space.tick(gauge, me, tick, &mut self.out);
+        self.tick_monitor();
         self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
         if self.replies.is_leaving() {
             self.hand_all_over();
         }
         self.forwards.send_due(&self.cluster, tick, &mut self.out);
         self.deliver_locally();
+    }
+
+    fn tick_monitor(&mut self) {
+        let sources = Sources { cluster: &self.cluster, volumes: &self.volumes, room: &self.room, clock: self.clock };
+        let mut seen = None;
+        if self.monitor.tick(sources, &mut self.out) {
+            self.on_cluster(|lead, cx| seen = Some(lead.observe(cx)));
+        }
+        if let Some(seen) = seen {
+            let sources =
+                Sources { cluster: &self.cluster, volumes: &self.volumes, room: &self.room, clock: self.clock };
+            self.monitor.look(seen, sources, &mut self.out);
+        }
     }
 
     fn hand_all_over(&mut self) {
@@ -289,7 +341,10 @@ impl MetadataCore {
         if shard == ShardId::CLUSTER {
             match unable(&self.cluster, waiting_max) {
                 Some(error) => self.refuse(waiter.asker, shard, error),
-                None => self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request)),
+                None => {
+                    self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
+                    self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
+                }
             }
         } else {
             match unable(&self.volumes, waiting_max) {
@@ -325,6 +380,7 @@ impl MetadataCore {
                     self.admission.receive(self.clock.now(), from, &report, shards, &mut self.out);
                 }
             }
+            PeerMessage::Events(events) => self.monitor.hear_events(events, &self.cluster),
             PeerMessage::LittleRoom => self.room.hear_low(from, self.clock.ticks()),
             PeerMessage::Space(space) => self.space.hear(space),
             PeerMessage::Stranger { incarnation } => {
@@ -381,7 +437,9 @@ impl MetadataCore {
 
     /// Calls shard 0's leader.
     fn on_cluster(&mut self, call: impl FnOnce(&mut ClusterLead, &mut ClusterContext<'_>)) {
+        let (monitor, volumes, room, clock) = (&self.monitor, &self.volumes, &self.room, self.clock);
         let mut cx = ClusterContext {
+            assess: &|cluster, seen| monitor.health(seen, Sources { cluster, volumes, room, clock }),
             config: &self.config,
             builds: &self.builds,
             replica: &mut self.cluster,

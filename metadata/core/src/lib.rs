@@ -31,6 +31,7 @@ mod history;
 pub mod inspect;
 pub mod invariants;
 mod machine;
+mod monitor;
 mod ops;
 mod peers;
 mod replica;

@@ -1,6 +1,7 @@
 //! Events for the operator's log and metrics. No behaviour depends on them.
 
 use holdfast_types::{SessionId, VolumeId};
+use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::metadata::ClientRecord;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ pub enum Report {
     Admission(String),
     /// The first notice that this server waits before it votes, which a normal start on a busy host can cause.
     AdmissionDelayed(String),
+    /// An event that this server has noted for the cluster's list.
+    Event(Box<ClusterEvent>),
 }
 
 /// The kind of lease that was recalled.

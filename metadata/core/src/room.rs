@@ -14,7 +14,7 @@ use crate::replica::Replica;
 use crate::volumes::Volumes;
 use holdfast_types::ServerId;
 use holdfast_wire::peer::PeerMessage;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Ticks between two low-space reports.
@@ -75,6 +75,12 @@ impl Room {
     /// Records another server's low-space report.
     pub(crate) fn hear_low(&mut self, from: ServerId, now: u64) {
         self.low_there.insert(from, now);
+    }
+
+    /// The servers that report low space now.
+    pub(crate) fn low_servers(&self, me: ServerId, now: u64) -> BTreeSet<ServerId> {
+        let others = self.low_there.iter().filter(|(_, said)| now < **said + SILENT_TICKS).map(|(id, _)| *id);
+        others.chain(self.low_here.then_some(me)).collect()
     }
 
     /// Tells the other servers once a second while this one is low on space.

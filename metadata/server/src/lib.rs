@@ -8,6 +8,7 @@
 
 pub mod backup;
 mod check;
+mod cluster_metrics;
 pub mod config;
 pub mod disk;
 mod failure;

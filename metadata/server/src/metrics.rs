@@ -1,16 +1,21 @@
 //! The metadata server's metrics.
 
+use crate::cluster_metrics::ClusterMetrics;
 use holdfast_metadata_core::Counters;
+use holdfast_metadata_core::health::Overview;
 use holdfast_metadata_core::report::{Cause, Recalled, Report, Takeover};
 use holdfast_telemetry::meter::Meter;
 use holdfast_telemetry::metrics::{self, Counter, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
+use holdfast_types::escape;
 use holdfast_wire::admin::{RebuildStatus, ServerStatus};
+use holdfast_wire::events::ClusterEvent;
+use holdfast_wire::health::{Finding, Severity};
 use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::traffic::{Tally, Traffic};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use strum::VariantNames;
 
@@ -98,12 +103,28 @@ pub struct Metrics {
     log_index: [Gauge; 2],
     halted: Gauge,
     rebuild: [Gauge; 4],
+    cluster: ClusterMetrics,
     slow: SlowLog,
     /// When the event loop last reported its status, in milliseconds since the start.
     heard_ms: AtomicU64,
     started: Instant,
     status: Mutex<Option<ServerStatus>>,
 }
+
+/// The name and help text of each gauge of a rebuild.
+const REBUILD_GAUGES: [(&str, &str); 4] = [
+    ("holdfast_metadata_rebuild_groups_left", "Group replicas still to be rebuilt; 0 unless this server leads shard 0"),
+    (
+        "holdfast_metadata_rebuild_groups_under_way",
+        "Group replicas being rebuilt now; 0 unless this server leads shard 0",
+    ),
+    ("holdfast_metadata_rebuild_bytes_left", "Estimated bytes still to be rebuilt; 0 unless this server leads shard 0"),
+    (
+        "holdfast_metadata_rebuild_seconds_left",
+        "Estimated seconds until the rebuild ends; -1 if unknown, 0 if nothing is left or this server is \
+         not the leader",
+    ),
+];
 
 /// A gauge for each shard.
 fn by_shard(registry: &mut Registry, name: &'static str, help: &'static str) -> [Gauge; 2] {
@@ -122,26 +143,7 @@ impl Metrics {
         };
         let waiting = gauge("holdfast_metadata_requests_waiting", "Requests in flight");
         let halted = gauge("holdfast_metadata_halted", "1 if a shard has halted on this server; replace the server");
-        let rebuild = [
-            (
-                "holdfast_metadata_rebuild_groups_left",
-                "Group replicas still to be rebuilt; 0 unless this server leads shard 0",
-            ),
-            (
-                "holdfast_metadata_rebuild_groups_under_way",
-                "Group replicas being rebuilt now; 0 unless this server leads shard 0",
-            ),
-            (
-                "holdfast_metadata_rebuild_bytes_left",
-                "Estimated bytes still to be rebuilt; 0 unless this server leads shard 0",
-            ),
-            (
-                "holdfast_metadata_rebuild_seconds_left",
-                "Estimated seconds until the rebuild ends; -1 if unknown, 0 if nothing is left or this server is \
-                 not the leader",
-            ),
-        ]
-        .map(|(name, help)| gauge(name, help));
+        let rebuild = REBUILD_GAUGES.map(|(name, help)| gauge(name, help));
         metrics::start_time(registry, "holdfast_metadata_start_time", "Start time of this server (Unix time)");
         let ended_sessions_refused = Counter::default();
         registry.register(
@@ -188,6 +190,7 @@ impl Metrics {
             log_index: by_shard(registry, "holdfast_metadata_log_index", "Index of the last log entry"),
             halted,
             rebuild,
+            cluster: ClusterMetrics::register(registry),
             slow: SlowLog::new(slow),
             heard_ms: AtomicU64::new(0),
             started: Instant::now(),
@@ -234,6 +237,7 @@ impl Metrics {
             Report::Recalled { what, took } => self.recalls.observe(what.name(), *took, false),
             Report::Admission(text) => tracing::warn!("{text}"),
             Report::AdmissionDelayed(text) => tracing::info!("{text}"),
+            Report::Event(event) => say_event(event),
             Report::TakenOver(takeover) => {
                 self.takeovers.observe(takeover.cause.name(), takeover.took, false);
                 say_taken_over(takeover);
@@ -256,6 +260,11 @@ impl Metrics {
         *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
+    /// Records the cluster's health as its leader sees it, and what this server finds itself.
+    pub fn assessed(&self, overview: Option<Arc<Overview>>, own: Vec<Finding>) {
+        self.cluster.set(overview, own);
+    }
+
     /// Records the rebuild's progress. `None` unless this server leads the cluster shard.
     pub fn rebuilds(&self, status: Option<&RebuildStatus>) {
         let gauged = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
@@ -271,6 +280,17 @@ impl Metrics {
 
     fn silent_for(&self) -> Duration {
         self.started.elapsed().saturating_sub(Duration::from_millis(self.heard_ms.load(Ordering::Relaxed)))
+    }
+}
+
+/// Logs an event of the cluster. A warning means that an operator should look.
+fn say_event(event: &ClusterEvent) {
+    let (code, phase, actor): (&str, &str, _) = (&event.code, event.phase.into(), event.actor.to_string());
+    let [subject, message, cause] = [&event.subject, &event.message, &event.cause].map(|text| escape::line(text));
+    if event.severity == Severity::Notice {
+        tracing::info!(event = code, phase, subject = &*subject, cause = &*cause, actor, "{message}");
+    } else {
+        tracing::warn!(event = code, phase, subject = &*subject, cause = &*cause, actor, "{message}");
     }
 }
 
@@ -340,7 +360,7 @@ mod tests {
     #[test]
     fn metric_names_are_unique_and_documented() {
         let (_, registry) = metrics();
-        assert_eq!(offences(&registry, "holdfast_metadata_"), Vec::<String>::new());
+        assert_eq!(offences(&registry, "holdfast_"), Vec::<String>::new());
         let mut all: Vec<_> = names().collect();
         all.sort_unstable();
         all.dedup();

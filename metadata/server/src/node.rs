@@ -60,8 +60,8 @@ pub enum Arrival {
     Input(Input),
     /// An administrator asks for this server's own state.
     Status(Responder),
-    /// An administrator asks what this server waits for.
-    Admission(Responder),
+    /// An administrator's question that the core's state answers.
+    Question(Box<dyn FnOnce(&MetadataCore) -> AdminAnswer + Send>, Responder),
     /// The periodic timer.
     Tick,
 }
@@ -346,9 +346,8 @@ impl Machine {
             Arrival::Status(respond) => {
                 return respond.send(codec::encode(&AdminAnswer::Server(self.status())), bytes::Bytes::new());
             }
-            Arrival::Admission(respond) => {
-                let answer = AdminAnswer::Admission { waiting: self.core.waiting() };
-                return respond.send(codec::encode(&answer), bytes::Bytes::new());
+            Arrival::Question(question, respond) => {
+                return respond.send(codec::encode(&question(&self.core)), bytes::Bytes::new());
             }
             Arrival::Tick => {
                 self.drop_cancelled();
@@ -362,6 +361,7 @@ impl Machine {
         self.headers.resize(self.effects.len(), header);
         if ticked {
             self.metrics.heard(self.status(), &self.core.counters(), self.waiting.len());
+            self.metrics.assessed(self.core.overview(), self.core.own_findings());
             let rebuild = self.core.rebuild_status();
             self.metrics.rebuilds(rebuild.as_ref());
             self.rebuilds.look(std::time::Instant::now(), rebuild.as_ref());

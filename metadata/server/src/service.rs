@@ -5,9 +5,9 @@ use crate::metrics::Metrics;
 use crate::mounts::Mounts;
 use crate::node::{Arrival, Inlet};
 use crate::snapshots::Snapshots;
-use holdfast_metadata_core::{Caller, Input};
+use holdfast_metadata_core::{Caller, Input, MetadataCore};
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal, Responder, Role};
-use holdfast_types::{NodeId, ServerId};
+use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::codec;
 use holdfast_wire::extensions::Extensions;
@@ -46,6 +46,11 @@ fn caller(peer: &PeerIdentity) -> Caller {
 }
 
 impl Service {
+    /// Answers from the core's state, inside the event loop.
+    fn ask(&self, respond: Responder, question: impl FnOnce(&MetadataCore) -> AdminAnswer + Send + 'static) {
+        self.inlet.send(Arrival::Question(Box::new(question), respond));
+    }
+
     /// Serves an admin request, mostly outside the event loop.
     fn administer(&self, from: &PeerIdentity, request: AdminRequest, respond: Responder) {
         let answer = match request {
@@ -62,7 +67,21 @@ impl Service {
                 self.inlet.send(Arrival::Input(Input::Paths { from: caller(from), report }));
                 AdminAnswer::Noted
             }
-            AdminRequest::Admission => return self.inlet.send(Arrival::Admission(respond)),
+            AdminRequest::ReportDisks(reports) if from.role == Role::Storage => {
+                self.inlet.send(Arrival::Input(Input::Disks { from: NodeId(from.id), reports }));
+                AdminAnswer::Noted
+            }
+            AdminRequest::ReportDisks(_) => AdminAnswer::Refused("only a storage node reports on disks".into()),
+            AdminRequest::Admission => {
+                return self.ask(respond, |core| AdminAnswer::Admission { waiting: core.waiting() });
+            }
+            AdminRequest::Findings => return self.ask(respond, |core| AdminAnswer::Findings(core.own_findings())),
+            AdminRequest::Usage { name } => {
+                return self.ask(respond, move |core| AdminAnswer::Usage {
+                    volumes: core.usage(name.as_deref()),
+                    current: core.leads(ShardId::VOLUMES),
+                });
+            }
             _ if from.role != Role::Admin => {
                 AdminAnswer::Refused("this needs the administrator's certificate (admin/cert.pem)".into())
             }
@@ -71,6 +90,9 @@ impl Service {
                 AdminAnswer::Noted
             }
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
+            AdminRequest::Events { after } => {
+                return self.ask(respond, move |core| AdminAnswer::Events(core.events(after)));
+            }
             AdminRequest::CheckBegin => self.checks.begin(),
             AdminRequest::CheckPoll { check } => self.checks.poll(check),
             AdminRequest::BackupBegin { at_least } => self.snapshots.begin(at_least),
@@ -86,10 +108,6 @@ impl Service {
                 return in_the_background(respond, move || checks.files(after, limit));
             }
             AdminRequest::ServerStatus
-            | AdminRequest::Findings
-            | AdminRequest::Events { .. }
-            | AdminRequest::Usage { .. }
-            | AdminRequest::ReportDisks(_)
             | AdminRequest::ListChunks { .. }
             | AdminRequest::HeldMap
             | AdminRequest::ScrubStatus

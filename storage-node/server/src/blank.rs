@@ -10,6 +10,8 @@ use crate::control::Control;
 use crate::servers_file::ServersFile;
 use holdfast_rpc::{ConnectError, Identity};
 use holdfast_types::{DiskId, MapVersion, NodeId};
+use holdfast_wire::admin::AdminRequest;
+use holdfast_wire::health::DiskReports;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Request, Response};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
@@ -44,9 +46,16 @@ pub(crate) async fn refused(
         map = fetch_map(&control) => Some(map),
         _ = shutdown.wait_for(|stop| *stop) => None,
     };
-    control.close().await;
     let refusal = |map: &ClusterMap, disk: &DiskConfig| Some((disk.disk_id(), refusal(config.node_id(), disk, map)?));
-    Ok(map.map(|map| doubtful.iter().filter_map(|disk| refusal(&map, disk)).collect()))
+    let refused: Option<BTreeMap<DiskId, String>> =
+        map.map(|map| doubtful.iter().filter_map(|disk| refusal(&map, disk)).collect());
+    let empty: Vec<DiskId> = refused.iter().flat_map(BTreeMap::keys).copied().collect();
+    if !empty.is_empty() {
+        // A node with no other disk exits before its first heartbeat.
+        control.tell_and_wait(&AdminRequest::ReportDisks(DiskReports { empty, damage: Vec::new() })).await;
+    }
+    control.close().await;
+    Ok(refused)
 }
 
 async fn fetch_map(control: &Control) -> ClusterMap {

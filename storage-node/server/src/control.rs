@@ -130,6 +130,18 @@ impl Control {
         }
     }
 
+    /// Like `tell`, but waits for the answers, so that the process can exit afterwards.
+    pub async fn tell_and_wait(&self, report: &AdminRequest) {
+        for (_, peer) in self.known() {
+            if peer.build().is_some_and(|build| build.speaks(Level::V2))
+                && let Err(error) =
+                    peer.call(Kind::Admin as u16, codec::encode(report), Bytes::new(), REPORT_DEADLINE).await
+            {
+                tracing::debug!(%error, "report not delivered");
+            }
+        }
+    }
+
     /// Ends the connections.
     pub async fn close(&self) {
         for (_, peer) in self.known() {

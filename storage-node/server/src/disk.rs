@@ -411,6 +411,8 @@ impl Writer {
 
     fn count_damage(&mut self) {
         let now = self.store.reader().damage_totals();
+        self.vitals.damaged.store(self.store.reader().blocks_damaged() as u64, Ordering::Relaxed);
+        self.vitals.repaired.store(now.repaired, Ordering::Relaxed);
         let before = std::mem::replace(&mut self.damage, now);
         if now != before {
             let (found, repaired) = (now.found - before.found, now.repaired - before.repaired);

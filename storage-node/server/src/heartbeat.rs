@@ -5,12 +5,13 @@ use crate::control::Control;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use crate::shell::{fetch_map, take_map};
-use crate::status::{SharedStatus, Vitals};
+use crate::status::{Missing, SharedStatus, Vitals};
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::{Input, StorageCore};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Incarnation, MapVersion, NodeId};
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -90,7 +91,7 @@ impl Beat {
             }
         };
         let missing: Vec<_> =
-            self.shared_status.missing.iter().map(|id| (*id, Incarnation(0), Arc::new(Vitals::failed()))).collect();
+            self.shared_status.missing.keys().map(|id| (*id, Incarnation(0), Arc::new(Vitals::failed()))).collect();
         Heartbeat {
             node: self.node,
             address: self.address.clone(),
@@ -100,6 +101,19 @@ impl Beat {
             acknowledged: MapVersion(self.shared_status.acknowledged.load(Ordering::Relaxed)),
             leaving: self.shared_status.leaving.load(Ordering::Relaxed),
             round_trip_us: self.round_trip().reading(now(), Duration::ZERO).map(micros),
+        }
+    }
+
+    fn disk_reports(&self) -> DiskReports {
+        let empty = self.shared_status.missing.iter().filter(|(_, why)| **why == Missing::Empty);
+        let damage = self.shared_status.disks.iter().map(|(disk, _, vitals)| DiskDamage {
+            disk: *disk,
+            unrepaired: vitals.damaged.load(Ordering::Relaxed),
+            repaired: vitals.repaired.load(Ordering::Relaxed),
+        });
+        DiskReports {
+            empty: empty.map(|(disk, _)| *disk).collect(),
+            damage: damage.filter(|damage| damage.unrepaired > 0 || damage.repaired > 0).collect(),
         }
     }
 
@@ -126,8 +140,8 @@ impl Beat {
     async fn once(&self) {
         let sent_at = now();
         let Some(evidence) = self.owner.upgrade().map(|owner| owner.look(StorageCore::evidence)) else { return };
-        let request =
-            Request::HeartbeatV2 { heartbeat: self.message(), extensions: Extensions::default().with(&evidence) };
+        let extensions = Extensions::default().with(&evidence).with(&self.disk_reports());
+        let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions };
         match self.control.ask(request, NODE_TTL, PATIENCE).await {
             Ok(Response::HeardV2 { version, .. }) => {
                 self.metrics.leader_heard();

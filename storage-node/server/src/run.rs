@@ -25,7 +25,7 @@ use crate::scrub_file::ScrubFile;
 use crate::servers_file::ServersFile;
 use crate::service::Service;
 use crate::shell::Shell;
-use crate::status::SharedStatus;
+use crate::status::{Missing, SharedStatus};
 use crate::timings::RequestTimings;
 use crate::verdict::{self, Verdict};
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
@@ -169,8 +169,9 @@ async fn run_once(
 ) -> Result<Ended, Error> {
     let identity = identity(config)?;
     let Some(mut refused) = blank::refused(config, &identity, shutdown.clone()).await? else { return Ok(Ended::Asked) };
+    let empty = refused.keys().map(|id| (*id, Missing::Empty));
+    let missing = empty.chain(broken.keys().map(|id| (*id, Missing::Broken))).collect();
     refused.extend(broken.clone());
-    let missing = refused.keys().copied().collect();
     let stores = {
         let (config, metrics, needed) = (config.clone(), Arc::clone(metrics), needed.clone());
         // Opening replays journals and may take a while: not on the runtime's threads.
@@ -235,7 +236,7 @@ struct Node {
 }
 
 impl Node {
-    /// Assembles the core, disks and connections. `missing` lists the disks whose directories were refused as empty.
+    /// Assembles the core, disks and connections. `missing` lists the disks that stay closed.
     /// Must be called within a tokio runtime.
     ///
     /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
@@ -243,7 +244,7 @@ impl Node {
     fn assemble(
         config: &Config,
         identity: &Identity,
-        (stores, missing): (Vec<(DiskId, Store)>, Vec<DiskId>),
+        (stores, missing): (Vec<(DiskId, Store)>, BTreeMap<DiskId, Missing>),
         metrics: Arc<Metrics>,
     ) -> Result<Self, Error> {
         let incarnations = stores.iter().map(|(id, store)| (*id, store.incarnation())).collect();

@@ -18,14 +18,23 @@ pub(crate) struct SharedStatus {
     pub acknowledged: AtomicU64,
     /// Each open disk's incarnation and status.
     pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
-    /// Disks whose directories are empty. Heartbeats report them as failed, so that the cluster keeps them on record.
-    pub missing: Vec<DiskId>,
+    /// Disks that are not open. Heartbeats report them as failed, so that the cluster keeps them on record.
+    pub missing: BTreeMap<DiskId, Missing>,
     /// A planned stop is in progress.
     pub leaving: AtomicBool,
     /// Something changed that the leader should hear at once.
     pub news: Notify,
     /// The number of views that this node can leave: those with one of its disks and another node in sync.
     pub shared_views: watch::Sender<usize>,
+}
+
+/// Why a configured disk is not open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Missing {
+    /// Its directory holds no data.
+    Empty,
+    /// It has failed earlier in this process.
+    Broken,
 }
 
 /// A disk's status, readable from any thread.
@@ -38,6 +47,9 @@ pub(crate) struct Vitals {
     /// The low-space threshold in bytes.
     pub reserve: AtomicU64,
     pub stored: AtomicU64,
+    /// Blocks that are damaged now, and blocks repaired since the disk was opened.
+    pub damaged: AtomicU64,
+    pub repaired: AtomicU64,
     pub failed: AtomicBool,
     pub failure: Failure,
     /// Recent latency of uncached reads. `writes` has that of batches.

@@ -68,10 +68,9 @@ async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<Ser
     let ((probes, own), survey) = tokio::join!(probe_all(cluster, &known), Survey::brief(cluster, &status));
     let mut health = match status.extensions.get::<Health>()? {
         Some(health) => health,
+        // Release 0.1.0 makes no assessment.
         None => {
-            let faults = status.extensions.get()?.unwrap_or_default();
-            let seen = Observation { faults, ..Observation::of_status(status.status.clone()) };
-            Health { findings: health::assess(&seen), ..Health::default() }
+            Health { findings: health::assess(&Observation::of_status(status.status.clone())), ..Health::default() }
         }
     };
     // The leader has answered, so a server without one is cut off, which the probes report.

@@ -262,9 +262,9 @@ async fn paged_list_returns_each_volume_once() {
 #[tokio::test]
 async fn blocked_writes_are_an_abnormal_condition() {
     let (cluster, volumes) = world().await;
-    assert!(!volumes.condition().await.expect("asked").abnormal);
+    assert!(!volumes.conditions().await.expect("asked").of("any").abnormal);
     cluster.set_waiting(2);
-    let condition = volumes.condition().await.expect("asked");
+    let condition = volumes.conditions().await.expect("asked").of("any");
     assert!(condition.abnormal && condition.message.contains("2 of 8"), "{condition:?}");
 }
 

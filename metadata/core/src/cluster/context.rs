@@ -4,11 +4,13 @@ use super::Cluster;
 use crate::api::{Config, Counters, Effect};
 use crate::builds::Builds;
 use crate::clock::Clock;
+use crate::health::Observation;
 use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
 use crate::tables::session::SessionRow;
 use crate::tables::volume::DroppedRow;
 use holdfast_types::{LogIndex, SessionId, VolumeId};
+use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Response};
 use std::collections::BTreeMap;
 
@@ -21,6 +23,8 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) sessions: &'a BTreeMap<SessionId, SessionRow>,
     /// The deleted volumes in that replica.
     pub(crate) dropped: &'a BTreeMap<VolumeId, DroppedRow>,
+    /// Completes the leader's observation with what the rest of the server knows, and assesses it.
+    pub(crate) assess: &'a dyn Fn(&Replica<Cluster>, Observation) -> Health,
     pub(crate) clock: Clock,
     pub(crate) tokens: &'a mut Token,
     pub(crate) replies: &'a mut Replies,

@@ -8,16 +8,19 @@ use super::fences::Fences;
 use super::heard::Heard;
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
 use super::nodes::Nodes;
+use super::status::with_sessions;
 use super::steps::blocked_groups;
 use super::subscribers::Subscribers;
 use crate::api::Caller;
 use crate::command::{ClusterCommand, Command, ViewChange, ViewStep};
-use crate::replica::{Event, Outcome, Token};
+use crate::health::Observation;
+use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
 use crate::tables::volume::DroppedRow;
 use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{Epoch, GroupId, MapVersion, NodeId, ServerId};
 use holdfast_wire::admin::RebuildStatus;
+use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::evidence::{NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Level;
@@ -45,6 +48,7 @@ enum Work {
     Nodes,
     VolumeGone,
     Servers,
+    Events,
 }
 
 /// What a read is for.
@@ -390,13 +394,7 @@ impl ClusterLead {
             ReadFor::Ahead(_, said) => {
                 return self.heartbeat(cx, asker, said.0, Some(Extensions::default().with(&said.1)));
             }
-            ReadFor::StatusV2(_) => Response::StatusV2(Box::new(ClusterStatusV2 {
-                status: self.nodes.status(cx),
-                level: cx.replica.machine.level(),
-                metadata_builds: cx.builds.metadata().clone(),
-                storage_builds: cx.builds.storage().clone(),
-                extensions: Extensions::default().with(&self.nodes.faults(cx)),
-            })),
+            ReadFor::StatusV2(_) => Response::StatusV2(Box::new(self.status(cx))),
             ReadFor::View(_, group) => return answer_view(cx, asker, group),
             ReadFor::Volumes(_) => {
                 let used = machine.volumes.values().filter(|row| !row.deleting);
@@ -410,6 +408,32 @@ impl ClusterLead {
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
         cx.answer(asker, None, Ok(response));
+    }
+
+    fn status(&self, cx: &ClusterContext<'_>) -> ClusterStatusV2 {
+        let seen = self.observe(cx);
+        ClusterStatusV2 {
+            status: with_sessions(seen.status.clone(), &cx.replica.machine, cx.sessions),
+            level: seen.level,
+            metadata_builds: cx.builds.metadata().clone(),
+            storage_builds: cx.builds.storage().clone(),
+            extensions: Extensions::default().with(&seen.faults).with(&(cx.assess)(cx.replica, seen)),
+        }
+    }
+
+    /// What the health model needs to know from this leader.
+    pub(crate) fn observe(&self, cx: &ClusterContext<'_>) -> Observation {
+        self.nodes.observe(cx)
+    }
+
+    /// Whether this server leads, and has no events in flight.
+    pub(crate) fn can_record(&self, replica: &Replica<Cluster>) -> bool {
+        self.nodes.is_leading() && replica.is_ready_to_lead() && !self.in_flight.contains(&Work::Events)
+    }
+
+    /// Proposes events for the list. The caller has checked `can_record` and the feature level.
+    pub(crate) fn record(&mut self, cx: &mut ClusterContext<'_>, events: Vec<ClusterEvent>) {
+        self.propose_work(cx, Work::Events, ClusterCommand::Record { events });
     }
 
     fn deposed(&mut self, cx: &mut ClusterContext<'_>) {

@@ -10,6 +10,7 @@
 mod admission;
 pub(crate) mod context;
 mod deltas;
+pub(crate) mod events;
 mod fences;
 mod formation;
 mod gone;
@@ -48,6 +49,7 @@ use crate::tables::number_at;
 use crate::tables::session::superseding;
 use crate::txn::{Txn, decode};
 use deltas::{Change, Deltas};
+use events::EventList;
 use groups::Groups;
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
@@ -68,13 +70,14 @@ pub(crate) struct Cluster {
     pub(crate) live: BTreeMap<SessionId, LiveRow>,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeEntryRow>,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
+    pub(crate) events: EventList,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     deltas: Deltas,
 }
 
 impl Machine for Cluster {
     fn load(view: &dyn TableView) -> Applied<Self> {
-        let mut machine = Self::default();
+        let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -124,6 +127,10 @@ impl Machine for Cluster {
                 self.form(txn, context, (*replicas, *feature_level), views, volume)?
             }
             ClusterCommand::RaiseLevel { to, checked } => self.raise_level(txn, context, *to, *checked as usize)?,
+            ClusterCommand::Record { events } => {
+                self.events.record(txn, events);
+                Response::Done
+            }
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done

@@ -7,12 +7,13 @@ use super::heard::{DiskHealth, Heard};
 use super::liveness::{Beat, Heartbeats, Liveness};
 use super::rebuild::Rebuild;
 use super::slow::Slow;
-use super::status::cluster_status;
+use super::status::{observe, with_sessions};
 use super::steps::{ViewPlanner, blocked_groups};
 use super::watch::{LOOK_TICKS, Watch};
 use super::{Cluster, members, source};
 use crate::api::{Caller, ticks};
 use crate::command::{ClusterCommand, NodeChange, ViewChange, ViewStep, home};
+use crate::health::Observation;
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{GroupId, MemberId, NodeId};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, StoragePlace};
@@ -191,11 +192,17 @@ impl Nodes {
 
     /// The status of the pool and of all sessions.
     pub(super) fn status(&self, cx: &ClusterContext<'_>) -> ClusterStatus {
-        cluster_status(self.liveness(cx), &self.slow, &self.rebuild, cx.sessions)
+        with_sessions(observe(self.liveness(cx), &self.slow, &self.rebuild).status, &cx.replica.machine, cx.sessions)
+    }
+
+    /// What the health model needs to know from shard 0's leader.
+    pub(super) fn observe(&self, cx: &ClusterContext<'_>) -> Observation {
+        let builds = cx.replica.machine.present_members().filter_map(|member| cx.builds.of(member)).collect();
+        Observation { faults: self.faults(cx), builds, ..observe(self.liveness(cx), &self.slow, &self.rebuild) }
     }
 
     /// The groups that wait for an operator, and the running nodes that the leader refuses or keeps out of their views.
-    pub(super) fn faults(&self, cx: &ClusterContext<'_>) -> DiskFaults {
+    fn faults(&self, cx: &ClusterContext<'_>) -> DiskFaults {
         let live = self.liveness(cx);
         let impaired = self.slow.path_faults().filter(|(node, _)| !live.is_silent(*node));
         DiskFaults {

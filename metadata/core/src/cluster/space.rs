@@ -81,7 +81,8 @@ impl PoolGauge<'_> {
     }
 }
 
-fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> Option<PoolSpace> {
+/// The pool's space, or `None` unless every live node is among those heard.
+pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> Option<PoolSpace> {
     let kept = machine.groups.kept();
     let groups = machine.groups.len() as u64;
     let (mut free, mut available) = (0_u64, u64::MAX);

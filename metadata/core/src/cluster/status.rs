@@ -1,65 +1,103 @@
 //! The cluster status, as shard 0's leader reports it.
 
-use super::heard::DiskHealth;
+use super::Cluster;
+use super::heard::{DISK_HANGS_MS, DiskHealth};
 use super::liveness::Liveness;
 use super::rebuild::Rebuild;
 use super::slow::Slow;
+use super::space::space;
+use crate::health::{Absence, DiskFacts, Observation};
 use crate::tables::cluster::{GroupRow, NodeRow};
 use crate::tables::session::{Phase, SessionRow};
-use holdfast_types::{GroupId, MemberId, SessionId};
+use holdfast_types::{GroupId, MemberId, NodeId, SessionId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
+use holdfast_wire::health::GroupState;
+use holdfast_wire::metadata::DiskState;
 use std::collections::BTreeMap;
 
 /// Maximum degraded groups listed in a status.
 const DEGRADED_SHOWN: usize = 32;
 
-/// The status of the pool and of all sessions. `sessions` is this server's replica of shard 1.
-pub(super) fn cluster_status(
-    live: Liveness<'_>,
-    slow: &Slow,
-    rebuild: &Rebuild,
-    sessions: &BTreeMap<SessionId, SessionRow>,
-) -> ClusterStatus {
+/// The state of the pool, without sessions and builds.
+pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Observation {
     let machine = live.machine;
-    let has_ended = |member: &MemberId| matches!(live.health(*member), DiskHealth::Gone | DiskHealth::OtherIncarnation);
-    let has_restarted = |member: &MemberId| live.health(*member) == DiskHealth::OtherIncarnation;
-    let is_down = |in_sync: &[MemberId]| in_sync.iter().all(has_ended) || in_sync.iter().any(has_restarted);
-    let short = |row: &GroupRow, needed: u32| (row.view.in_sync.len() as u32) < needed || is_down(&row.view.in_sync);
-    let groups = || machine.groups.iter().enumerate();
-    let degraded = || groups().filter(|(_, row)| short(row, machine.settings.replicas));
-    ClusterStatus {
+    let groups: Vec<GroupState> = machine.groups.iter().map(|row| group_state(live, row)).collect();
+    let is_degraded = |(_, state): &(u32, &GroupState)| !matches!(state, GroupState::Healthy | GroupState::Moving);
+    let degraded = || (0..).zip(&groups).filter(is_degraded);
+    let gone = machine.nodes.iter().filter(|(_, row)| row.place == StoragePlace::Gone);
+    let status = ClusterStatus {
         cluster: live.config.cluster,
         version: machine.version(),
         replicas: machine.settings.replicas,
         groups_total: machine.settings.groups,
         groups_degraded: degraded().count() as u32,
-        groups_waiting: groups().filter(|(_, row)| short(row, machine.settings.min_in_sync)).count() as u32,
-        degraded: degraded().take(DEGRADED_SHOWN).map(|(number, _)| GroupId(number as u32)).collect(),
+        groups_waiting: groups.iter().filter(|state| **state == GroupState::Blocked).count() as u32,
+        degraded: degraded().take(DEGRADED_SHOWN).map(|(number, _)| GroupId(number)).collect(),
         metadata: machine.server_records(),
         storage: machine.present().map(|(_, row)| storage_status(live, slow, rebuild, row)).collect(),
-        storage_gone: machine
-            .nodes
-            .iter()
-            .filter(|(_, row)| row.place == StoragePlace::Gone)
-            .map(|(id, _)| *id)
-            .collect(),
+        storage_gone: gone.map(|(id, _)| *id).collect(),
         rebuild: rebuild.status().clone(),
-        sessions: machine
-            .live
-            .iter()
-            .map(|(id, row)| SessionStatus {
-                id: *id,
-                volume: row.grant.volume,
-                host: row.client.host.clone(),
-                pid: row.client.pid,
-                mount_point: row.client.mount_point.clone(),
-                instance: row.client.instance.clone(),
-                instance_generation: row.client.instance_generation,
-                state: session_standing(sessions, *id),
-                since: row.since,
-            })
-            .collect(),
+        sessions: Vec::new(),
+    };
+    let down = status.storage.iter().filter(|node| !node.alive);
+    let disks = live.heard().iter().flat_map(|(node, heard)| heard.disks.iter().map(move |disk| (*node, disk)));
+    let facts = |disk: &DiskState| DiskFacts {
+        reserve: disk.reserve,
+        stored: disk.stored,
+        hangs: disk.oldest_operation_ms > DISK_HANGS_MS,
+    };
+    Observation {
+        groups,
+        pool: space(machine, live.heard()).filter(|_| !machine.groups.is_empty()),
+        disks: disks.map(|(node, disk)| ((node, disk.id), facts(disk))).collect(),
+        absences: down.map(|node| (node.id, absence(live, node.id))).collect(),
+        level: machine.level(),
+        ..Observation::of_status(status)
     }
+}
+
+fn group_state(live: Liveness<'_>, row: &GroupRow) -> GroupState {
+    let (view, settings) = (&row.view, &live.machine.settings);
+    let health = || view.in_sync.iter().map(|member| live.health(*member));
+    let is_down = health().all(|health| health == DiskHealth::Gone)
+        || health().any(|health| health == DiskHealth::OtherIncarnation);
+    match view.in_sync.len() as u32 {
+        in_sync if is_down || in_sync < settings.min_in_sync => GroupState::Blocked,
+        in_sync if in_sync < settings.replicas && view.syncing.is_empty() => GroupState::Degraded,
+        in_sync if in_sync < settings.replicas => GroupState::Rebuilding,
+        _ if view.syncing.is_empty() && row.leaving.is_empty() => GroupState::Healthy,
+        _ => GroupState::Moving,
+    }
+}
+
+fn absence(live: Liveness<'_>, node: NodeId) -> Absence {
+    if live.heard().get(&node).is_some_and(|heard| heard.leaving) {
+        Absence::Stopped
+    } else if live.is_reported_gone(node) {
+        Absence::Exited
+    } else {
+        Absence::Silent
+    }
+}
+
+/// Adds the live sessions to a status. `sessions` is this server's replica of shard 1.
+pub(super) fn with_sessions(
+    status: ClusterStatus,
+    machine: &Cluster,
+    sessions: &BTreeMap<SessionId, SessionRow>,
+) -> ClusterStatus {
+    let listed = machine.live.iter().map(|(id, row)| SessionStatus {
+        id: *id,
+        volume: row.grant.volume,
+        host: row.client.host.clone(),
+        pid: row.client.pid,
+        mount_point: row.client.mount_point.clone(),
+        instance: row.client.instance.clone(),
+        instance_generation: row.client.instance_generation,
+        state: session_standing(sessions, *id),
+        since: row.since,
+    });
+    ClusterStatus { sessions: listed.collect(), ..status }
 }
 
 /// A session's state according to this server's replica of shard 1.

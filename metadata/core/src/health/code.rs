@@ -56,7 +56,7 @@ codes! {
     PoolNearlyFull "pool_nearly_full" Warning "Writes will fail with ENOSPC once any one disk is full.";
     PoolFull "pool_full" Unavailable "Writes that need space fail with ENOSPC. Reading and removing work.";
     VolumeNearlyFull "volume_nearly_full" Warning "The volume will stop growing at its limit.";
-    VolumeFull "volume_full" Warning "Calls that would grow this volume fail. Other volumes are not affected.";
+    VolumeFull "volume_full" Warning "Calls that would grow this volume fail with EDQUOT. Other volumes are not affected.";
     MixedBuilds "mixed_builds" Notice "None.";
     UpgradeNotFinalized "upgrade_not_finalized" Notice "Features of the new release are off, and a rollback is possible.";
     SettingIgnored "setting_ignored" Notice "The cluster keeps the value that it was formed with.";
@@ -74,6 +74,11 @@ impl Code {
             action: action.into(),
             since: None,
         }
+    }
+
+    /// The code with this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.name() == name)
     }
 
     /// Whether a finding is of this kind.

@@ -13,6 +13,7 @@ mod storage;
 
 pub use code::Code;
 pub use observation::{Absence, DiskFacts, Observation};
+pub(crate) use observation::{node_subject, server_subject};
 pub use servers::{Probe, of_probes};
 pub use storage::{of_blocked, rebuild_summary};
 
@@ -21,6 +22,15 @@ use std::collections::BTreeMap;
 
 /// The most findings of one code. It bounds a status to a few megabytes and the metrics to a few thousand series.
 pub const FINDINGS_PER_CODE_MAX: usize = 1000;
+
+/// The leader's last regular assessment, for metrics.
+#[derive(Debug)]
+pub struct Overview {
+    /// What the leader knew.
+    pub seen: Observation,
+    /// Its findings, with their start times.
+    pub findings: Vec<Finding>,
+}
 
 /// The findings for an observation, worst first and without start times.
 pub fn assess(seen: &Observation) -> Vec<Finding> {

@@ -101,7 +101,7 @@ pub(crate) fn node_subject(id: NodeId) -> String {
     format!("storage node {}", id.0)
 }
 
-pub(crate) fn disk_subject(node: NodeId, disk: DiskId) -> String {
+pub(super) fn disk_subject(node: NodeId, disk: DiskId) -> String {
     format!("disk {} of storage node {}", disk.0, node.0)
 }
 

@@ -2,7 +2,7 @@
 
 use super::code::Code;
 use super::observation::{Observation, disk_subject, some_of};
-use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::readable;
 use holdfast_types::size::MIB;
 use holdfast_wire::health::{CLUSTER, Finding, VolumeUse, volume_subject};
@@ -25,7 +25,7 @@ fn pool(seen: &Observation) -> Option<Finding> {
         for disk in node.disks.iter().filter(|disk| !disk.failed && disk.capacity > 0) {
             let Some(facts) = seen.disks.get(&(node.id, disk.id)) else { continue };
             let (room, size) = (disk.free.saturating_sub(facts.reserve), disk.capacity.saturating_sub(facts.reserve));
-            if disk.free < facts.reserve {
+            if room < CHUNK_BYTES {
                 full.push(disk_subject(node.id, disk.id));
             } else if room < size / 100 * DISK_FREE_PERCENT {
                 nearly.push(format!("{} has {} left", disk_subject(node.id, disk.id), readable::bytes(room)));
@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn the_fuller_limit_decides() {
-        let (nearly, full) = (Some("volume_nearly_full".to_owned()), Some("volume_full".to_owned()));
+        let (nearly, full) =
+            (Some("volume_nearly_full".to_owned()), Some(holdfast_wire::health::VOLUME_FULL.to_owned()));
         let limit = Some(1000 * MIB);
         assert_eq!(code((u64::MAX, None), (u64::MAX, None)), None);
         assert_eq!(code((899 * MIB, limit), (8, Some(10))), None);

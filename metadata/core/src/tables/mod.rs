@@ -39,11 +39,14 @@
 //! | 0x24 | 0 | volume | [`cluster::VolumeEntryRow`] |
 //! | 0x25 | 0 | server | [`cluster::ServerRow`] |
 //! | 0x26 | 0 | group | `cluster::LastWritableRow` |
+//! | 0x27 | 0 | position | [`event::EventRow`] |
+//! | 0x28 | 0 | code, NUL, subject | [`event::EventRow`]: the start of an open finding |
 
 pub(crate) mod answer;
 pub(crate) mod applied;
 pub(crate) mod cluster;
 pub(crate) mod entry;
+pub(crate) mod event;
 pub(crate) mod hot;
 pub(crate) mod inode;
 pub(crate) mod lease;

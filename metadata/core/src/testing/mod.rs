@@ -12,6 +12,7 @@ pub(crate) mod figures;
 mod generations;
 mod gone;
 mod guards;
+mod health;
 mod late_commands;
 mod leases;
 mod levels;

@@ -7,13 +7,15 @@ use crate::command::{
     ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Trimmed, ViewChange, ViewStep, VolumesCommand,
 };
 use crate::tables::session::{self, Phase, Told};
-use crate::tables::{Row, answer, applied, cluster, entry, inode, level, lock, mark, members, purge, volume};
+use crate::tables::{Row, answer, applied, cluster, entry, event, inode, level, lock, mark, members, purge, volume};
 use holdfast_types::{
     DiskId, Epoch, FileName, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion,
     MemberId, NodeId, Sequence, ServerId, SessionId, ShardId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::codec;
+use holdfast_wire::events::{self, Actor, ClusterEvent};
+use holdfast_wire::health::Severity;
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::LockSpace;
 use holdfast_wire::map::{DiskRecord, NodeRecord, SessionGrant, View};
@@ -292,5 +294,20 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
         cluster::last_writable(group),
         cluster::LastWritableRow { epoch, members: vec![member(1)] },
     );
+    let sample = ClusterEvent {
+        id: 2,
+        at: time(3),
+        code: "code".into(),
+        subject: "subject".into(),
+        phase: events::Phase::Started,
+        severity: Severity::Degraded,
+        message: "what".into(),
+        cause: "why".into(),
+        actor: Actor { role: "role".into(), name: Some("name".into()) },
+        extensions: Default::default(),
+    };
+    lines.command(Command::Cluster(ClusterCommand::Record { events: vec![sample.clone()] }));
+    lines.row("event", event::key(11), event::EventRow(sample.clone()));
+    lines.row("finding", event::finding("code", "subject"), event::EventRow(sample));
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
 }

@@ -1,0 +1,200 @@
+# Prometheus alert rules for Holdfast. See docs/monitoring.md.
+#
+# Scrape all servers of a cluster as one job. The servers filter out short glitches, so most rules have no `for`.
+# `keep_firing_for` (Prometheus 2.42 or newer) bridges the election of another leader.
+groups:
+  - name: holdfast
+    interval: 2s
+    rules:
+      - alert: HoldfastNoQuorum
+        expr: min by (namespace, job, code) (holdfast_cluster_findings{code="no_quorum"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "No metadata server has a leader"
+          description: "Mounts wait. Start the metadata servers that are down."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-majority-of-the-metadata-servers-is-down
+      - alert: HoldfastMetadataUnreachable
+        expr: >-
+          group by (namespace, job) (last_over_time(holdfast_metadata_halted[1d]))
+          unless group by (namespace, job) (holdfast_metadata_halted)
+        labels: { severity: critical }
+        annotations:
+          summary: "Prometheus reaches no metadata server"
+          description: "The cluster's state is unknown. Run: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-majority-of-the-metadata-servers-is-down
+      - alert: HoldfastMetadataServerHalted
+        expr: holdfast_metadata_halted > 0
+        labels: { severity: warning, code: metadata_server_halted }
+        annotations:
+          summary: "The metadata server at {{ $labels.instance }} has halted"
+          description: "Its log gives the reason."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-damaged-or-lost
+      - alert: HoldfastMetadataServerWaiting
+        expr: >-
+          holdfast_cluster_findings{code="no_quorum"} > 0
+          and on (namespace, job) holdfast_cluster_findings{code="no_quorum"} == 0
+        for: 30s
+        labels: { severity: warning, code: metadata_server_waiting }
+        annotations:
+          summary: "The metadata server at {{ $labels.instance }} has no leader, but others have one"
+          description: "It is cut off, or waits for its peers. Run: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-waits-for-its-peers
+      - alert: HoldfastMetadataServerDown
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_server_down"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is down"
+          description: "Start it, or replace it if its data is lost."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
+      - alert: HoldfastNoSpareMetadataServer
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="no_spare_metadata_server"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The metadata quorum cannot lose another server"
+          description: "Start, replace or add a metadata server."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
+      - alert: HoldfastMetadataMembershipChange
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_membership_change"})
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has been joining or leaving for 30 minutes"
+          description: "Start the new server, or cancel the change."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
+      - alert: HoldfastMetadataDiskLow
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_disk_low"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is low on disk space"
+          description: "Free or add space on its data directory."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-disk-is-full
+      - alert: HoldfastMetadataFull
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_full"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "Too few metadata servers have disk space"
+          description: "New files fail with ENOSPC. Free or add space."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-disk-is-full
+      - alert: HoldfastPoolNotFormed
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="pool_not_formed"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "The pool is not formed"
+          description: "Start every storage node."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-node-is-down
+      - alert: HoldfastNodeDown
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="node_down"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is down"
+          description: "Start it, or replace it if it is lost."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-node-is-down
+      - alert: HoldfastNodeRefused
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="node_refused"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is refused or cut off"
+          description: "holdfast admin status gives the reason."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-node-is-refused
+      - alert: HoldfastDiskFailed
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_failed"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has failed"
+          description: "Repair or replace the disk, and restart the node."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-disk-has-failed
+      - alert: HoldfastDiskEmpty
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_empty"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is empty"
+          description: "Mount the disk, and restart the node."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-disks-directory-is-empty
+      - alert: HoldfastDiskSlow
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_slow"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is slow or hangs"
+          description: "Check the disk and its host."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-disk-or-node-is-slow
+      - alert: HoldfastBlocksDamaged
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="blocks_damaged"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has damaged blocks that are not repaired"
+          description: "Run: holdfast admin scrub --now"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#damaged-blocks
+      - alert: HoldfastGroupsDegraded
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="groups_degraded"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "Groups have too few replicas"
+          description: "Bring back the nodes and disks that are down."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-node-is-down
+      - alert: HoldfastGroupsBlocked
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="groups_blocked"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "Writes to some groups wait"
+          description: "Start the storage nodes that are down."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#most-replicas-of-a-group-are-down
+      - alert: HoldfastGroupsNeedRecovery
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="groups_need_recovery"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "Groups are unavailable after a crash"
+          description: "holdfast admin status names the disks that they wait for."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#groups-are-unavailable-after-a-crash
+      - alert: HoldfastPoolNearlyFull
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="pool_nearly_full"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The pool is nearly full"
+          description: "Remove files, or add a storage node."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-disk-is-full
+      - alert: HoldfastPoolFull
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="pool_full"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "The pool is full"
+          description: "Writes fail with ENOSPC. Remove files, or add a storage node."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-disk-is-full
+      - alert: HoldfastVolumeNearlyFull
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_nearly_full"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is nearly full"
+          description: "Remove files, or raise its limit."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-is-full
+      - alert: HoldfastVolumeFull
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_full"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is full"
+          description: "It cannot grow. Remove files, or raise its limit."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-is-full
+      - alert: HoldfastBlocksRepaired
+        expr: increase(holdfast_storage_blocks_repaired_total[1h]) > 0
+        labels: { severity: info }
+        annotations:
+          summary: "The storage node at {{ $labels.instance }} has repaired damaged blocks"
+          description: "No data is lost. Check the disk if this recurs."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#damaged-blocks

@@ -1,0 +1,134 @@
+//! Turns administrative requests into events.
+//!
+//! A request becomes an event when shard 0's state shows its effect and did not before. So a refusal and a retry leave
+//! no event, and a change whose caller has timed out still does.
+
+use super::draft::Draft;
+use crate::api::{Caller, ticks};
+use crate::cluster::Cluster;
+use crate::health::{node_subject, server_subject};
+use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::health::{CLUSTER, volume_subject};
+use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::Limits;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// How long a request may take to show its effect. Longer than an election.
+const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(15));
+/// The most requests that wait: enough to fence every session of a large cluster at once.
+const WAITING_MAX: usize = 4096;
+
+#[derive(Debug)]
+struct Waiting {
+    request: Request,
+    draft: Draft,
+    until: u64,
+}
+
+/// The requests whose effect has not shown yet.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    waiting: VecDeque<Waiting>,
+}
+
+impl Changes {
+    /// Watches for the effect of a request that this leader has accepted, if it is an administrative change.
+    pub(super) fn expect(&mut self, from: Caller, request: &Request, cluster: &Cluster, tick: u64) {
+        if !matches!(from, Caller::Admin | Caller::Client) || is_in_effect(request, cluster) {
+            return;
+        }
+        let Some(draft) = describe(request, cluster) else { return };
+        self.waiting.retain(|other| other.draft.message != draft.message);
+        if self.waiting.len() == WAITING_MAX {
+            self.waiting.pop_front();
+        }
+        self.waiting.push_back(Waiting {
+            request: request.clone(),
+            draft: draft.by(from),
+            until: tick + PATIENCE_TICKS,
+        });
+    }
+
+    /// Returns the events of the requests that have taken effect.
+    pub(super) fn take_done(&mut self, cluster: &Cluster, tick: u64) -> Vec<Draft> {
+        let mut done = Vec::new();
+        self.waiting.retain(|Waiting { request, draft, until }| {
+            let is_done = tick <= *until && is_in_effect(request, cluster);
+            done.extend(is_done.then(|| draft.clone()));
+            tick <= *until && !is_done
+        });
+        done
+    }
+}
+
+/// Whether the state is as the request wants it. True for requests that are no administrative change.
+fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
+    match request {
+        Request::CreateVolume { name, .. } => cluster.volume_named(name).is_some(),
+        Request::DeleteVolume { name, .. } => cluster.volume_named(name).is_none(),
+        Request::LimitVolume { name, limits } => cluster.volume_named(name).is_some_and(|now| now.limits() == *limits),
+        Request::SetOpenPolicy { name, open } => cluster.volume_named(name).is_some_and(|now| now.open == *open),
+        Request::FenceSession { session } => !cluster.live.contains_key(session),
+        Request::PlaceStorage { node, place } => {
+            cluster.nodes.get(node).is_some_and(|row| row.place == *place || row.place == StoragePlace::Gone)
+        }
+        Request::AddServer { server, .. } => cluster.servers.contains_key(server),
+        Request::RemoveServer { server } => {
+            cluster.servers.get(server).is_some_and(|row| matches!(row.place, ServerPlace::Leaving | ServerPlace::Gone))
+        }
+        Request::RaiseLevel { to } => cluster.level() >= *to,
+        _ => true,
+    }
+}
+
+/// The event of a request, or `None` if it is about something that does not exist.
+fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
+    let volume = |name: &str| cluster.volume_named(name).map(|_| volume_subject(name));
+    let (code, subject, what) = match request {
+        Request::CreateVolume { name, limits, .. } => {
+            ("volume_created", volume_subject(name), format!("was created with {}", shown(*limits)))
+        }
+        Request::DeleteVolume { name, .. } => ("volume_deleted", volume(name)?, "was deleted".into()),
+        Request::LimitVolume { name, limits } => {
+            ("volume_limited", volume(name)?, format!("now has {}", shown(*limits)))
+        }
+        Request::SetOpenPolicy { name, open } => {
+            ("volume_policy_set", volume(name)?, format!("now has open={} open_wait={}", open.rule, open.wait))
+        }
+        Request::FenceSession { session } => {
+            let row = cluster.live.get(session)?;
+            let name = cluster.volumes.get(&row.grant.volume).map_or("(deleted)", |volume| &volume.record.name);
+            let what = format!("of volume {name} on {} ({}) was fenced", row.client.host, row.client.mount_point);
+            ("session_fenced", format!("session {}", session.0), what)
+        }
+        Request::PlaceStorage { node, place } => {
+            let (code, what) = match place {
+                StoragePlace::In => ("node_drain_cancelled", "is back in use".into()),
+                StoragePlace::Draining => ("node_drain_started", "is to be drained".into()),
+                StoragePlace::Leaving { successor: Some(new) } => {
+                    ("node_removal_started", format!("is to be replaced by node {}", new.0))
+                }
+                StoragePlace::Leaving { successor: None } => ("node_removal_started", "is to be removed".into()),
+                StoragePlace::Gone => return None,
+            };
+            (code, cluster.nodes.get(node).map(|_| node_subject(*node))?, what)
+        }
+        Request::AddServer { server, address, replaces } => {
+            let instead = replaces.map(|old| format!(" in place of server {}", old.0)).unwrap_or_default();
+            ("server_added", server_subject(*server), format!("({address}) was added{instead}"))
+        }
+        Request::RemoveServer { server } => {
+            let subject = cluster.servers.get(server).map(|_| server_subject(*server))?;
+            ("server_removal_started", subject, "is to be removed".into())
+        }
+        Request::RaiseLevel { to } => ("upgrade_finalized", CLUSTER.into(), format!("is at feature level {to}")),
+        _ => return None,
+    };
+    Some(Draft::new(code, &subject, format!("{subject} {what}"), "requested"))
+}
+
+fn shown(limits: Limits) -> String {
+    let limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
+    format!("bytes={} inodes={}", limit(limits.bytes), limit(limits.inodes))
+}
