@@ -14,11 +14,13 @@ use holdfast_client::LostFile;
 use holdfast_client::memory::Kind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The state needed to clean up after the cluster ends the session.
 pub(crate) struct Aftermath {
     pub volume: String,
-    pub session: u64,
+    /// The mount's latest session.
+    pub session: AtomicU64,
     pub point: PathBuf,
     /// The mount's device number.
     pub device: Option<String>,
@@ -66,7 +68,23 @@ impl Aftermath {
 
     /// Quarantines writes that cannot be flushed, and returns a message that says where. Blocks on disk I/O.
     pub fn keep(&self, reason: &str, files: &[LostFile]) -> String {
-        let ended = Ended { volume: &self.volume, session: self.session, mount_point: &self.point, reason };
+        self.keep_of(self.session.load(Ordering::SeqCst), reason, files)
+    }
+
+    /// Quarantines and reports what a mount dropped when it resumed. Blocks on disk I/O.
+    pub fn dropped(&self, session: u64, reason: &str, files: &[LostFile], changes: usize) {
+        let kept = if files.is_empty() { String::new() } else { self.keep_of(session, reason, files) };
+        let lost_bytes: u64 = files.iter().map(LostFile::bytes).sum();
+        let what = what_became(kept, changes);
+        tracing::error!(
+            session,
+            lost_bytes,
+            "buffered changes were dropped with the session, and the next sync fails; {what}"
+        );
+    }
+
+    fn keep_of(&self, session: u64, reason: &str, files: &[LostFile]) -> String {
+        let ended = Ended { volume: &self.volume, session, mount_point: &self.point, reason };
         keep(self.quarantine.as_deref(), &ended, files, self.store.as_deref())
     }
 }

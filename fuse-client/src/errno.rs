@@ -18,6 +18,8 @@ pub fn of_client(error: &ClientError) -> Errno {
         | ClientError::Damaged
         | ClientError::Refused { .. }
         | ClientError::Protocol { .. }
+        | ClientError::Dropped
+        | ClientError::OutcomeUnknown
         | ClientError::Internal => Errno::IO,
     }
 }

@@ -146,6 +146,11 @@ impl Known {
         self.last_of(inode)
     }
 
+    /// Forgets which inodes were deleted, because the deletions may have been dropped.
+    pub fn forget_deletions(&self) {
+        lock(&self.gone).clear();
+    }
+
     /// The last attributes of a deleted inode.
     pub fn last_of(&self, inode: InodeId) -> Option<Attributes> {
         lock(&self.gone).get(&inode).map(|last| (**last).clone())

@@ -31,6 +31,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -263,7 +264,7 @@ async fn serve(
 ) -> Result<Served, Error> {
     let aftermath = Arc::new(Aftermath {
         volume: config.volume.clone(),
-        session: fs.volume().session().map_or(0, |session| session.0),
+        session: fs.volume().session().map_or(0, |session| session.0).into(),
         point: mounted.mount.point().to_path_buf(),
         device: mounted.mount.device().map(str::to_owned),
         on_lost: config.options.on_lost,
@@ -384,6 +385,25 @@ async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier
             Notice::StartCaching => {
                 tracing::info!("volume lease granted: caching starts");
                 fs.start_caching();
+            }
+            Notice::Dropped { session, reason, lost, changes } => {
+                if changes > 0 {
+                    fs.forget_deletions();
+                }
+                let aftermath = aftermath.clone();
+                if let Err(error) = apart(move || aftermath.dropped(session.0, &reason, &lost, changes)).await {
+                    tracing::error!(%error, "cannot quarantine the writes that were dropped with the session");
+                }
+            }
+            Notice::Resumed { session, previous, reason } => {
+                aftermath.session.store(session.0, Ordering::SeqCst);
+                // The old session's timeouts have passed, and its pages are marked stale. This drops what is left.
+                let ((inodes, names), invalidator) = (fs.stop_caching(), invalidator.clone());
+                if let Err(error) = apart(move || invalidator.run(inodes, names)).await {
+                    tracing::error!(%error, "invalidation failed");
+                }
+                fs.start_caching();
+                tracing::warn!(session = session.0, previous = previous.0, reason, "mount resumed under a new session");
             }
             Notice::SessionOver { reason, unmounted: true, .. } => return tracing::info!(reason, "session is over"),
             Notice::SessionOver { reason, lost_bytes, lost, lost_changes, .. } => {

@@ -31,6 +31,7 @@ mod power_loss;
 mod process_loss;
 mod rebuild;
 mod released_data;
+mod resume;
 mod rolling_upgrade;
 mod scrub;
 mod self_healing;

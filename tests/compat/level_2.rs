@@ -2,8 +2,8 @@
 
 use crate::{Fixtures, samples};
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, InodeId, LogIndex, MapVersion, NodeId, OpCount, OpNumber, ServerId, SessionId,
-    Term, Timestamp,
+    DiskId, Epoch, GroupId, Incarnation, InodeId, LogIndex, MapVersion, NodeId, OpCount, OpNumber, Sequence, ServerId,
+    SessionId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
@@ -18,6 +18,7 @@ use holdfast_wire::namespace::{Mutation, Outcome, Query, RenameMode};
 use holdfast_wire::open::Access;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use holdfast_wire::reach::{Locate, Located, PathReport};
+use holdfast_wire::resume::{Claim, Resumable, Resume, Resumed, Use, UseReport};
 use holdfast_wire::traffic::{Tally, Traffic};
 use holdfast_wire::upgrade::{ClusterStatusV2, IgnoredSettings, MountBuild, ServerUpgrade, TakeoverFailure};
 
@@ -57,7 +58,14 @@ fn requests() -> Vec<(&'static str, Request)> {
         Request::Heartbeat(heartbeat) => Some(heartbeat),
         _ => None,
     });
+    let (open, locks) = (vec![(InodeId(2), Access::Write)], vec![(InodeId(3), samples::lock())]);
+    let claim = Claim { previous: SessionId(1), open, locks, buffered: vec![InodeId(4)] };
+    let resume = Resume { volume: samples::volume(), client: samples::client(), read_only: true, claim };
+    let uses = [Use::Write].into_iter().chain(Use::of_lock(&samples::lock())).map(|used| (InodeId(5), used));
     vec![
+        ("resume", Request::Resume(Box::new(resume))),
+        ("report-uses", Request::ReportUses(UseReport { event: 6, uses: Some(uses.collect()) })),
+        ("list-resumable", Request::ListResumable),
         ("heartbeat-v2", Request::HeartbeatV2 { heartbeat: heartbeat.expect("a sample"), extensions: extensions() }),
         ("status-v2", Request::StatusV2),
         ("raise-level", Request::RaiseLevel { to: Level(6) }),
@@ -78,7 +86,11 @@ fn responses() -> Vec<(&'static str, Response)> {
         extensions: extensions(),
     };
     let now = Timestamp { seconds: 8, nanos: 9 };
+    let (root, unapplied_from, gone) = (samples::attributes(), Sequence(2), vec![InodeId(3)]);
+    let resumable = Resumable { session: SessionId(4), volume: VolumeId(5), client: samples::client() };
     vec![
+        ("resumed", Response::Resumed(Box::new(Resumed { root, caching: true, now, event: 1, unapplied_from, gone }))),
+        ("resumable", Response::Resumable(vec![resumable])),
         ("heard-v2", Response::HeardV2 { version: MapVersion(7), now, level: Level(6), extensions: extensions() }),
         ("status-v2", Response::StatusV2(Box::new(status))),
     ]

@@ -61,7 +61,7 @@ fn view() -> View {
     View { epoch: Epoch(9), primary: member(1), in_sync: vec![member(1), member(2)], syncing: vec![member(3)] }
 }
 
-fn client() -> ClientRecord {
+pub fn client() -> ClientRecord {
     ClientRecord {
         exclusive: true,
         host: "host".into(),
@@ -72,7 +72,7 @@ fn client() -> ClientRecord {
     }
 }
 
-fn volume() -> VolumeRecord {
+pub fn volume() -> VolumeRecord {
     VolumeRecord {
         id: VolumeId(4),
         name: "main".into(),
@@ -88,7 +88,7 @@ fn volume() -> VolumeRecord {
     }
 }
 
-fn attributes() -> Attributes {
+pub fn attributes() -> Attributes {
     Attributes {
         inode: InodeId(500),
         kind: FileKind::File,
@@ -139,7 +139,7 @@ fn map() -> ClusterMap {
     }
 }
 
-fn lock() -> Lock {
+pub fn lock() -> Lock {
     let kind = Some(LockKind::Exclusive);
     Lock { space: LockSpace::Range, owner: 77, pid: 88, start: 0, end: i64::MAX as u64, kind }
 }

@@ -1,7 +1,10 @@
 //! Tests of the simulator itself, and directed scenarios. The `sim` binary (`cargo xtask sim`) runs the random seeds
 //! and the injected bugs.
 
-use holdfast_simulation::{SlowIn, Totals, run, run_crossing, run_exchange, run_upgrade, run_with_one_slow};
+use holdfast_simulation::{
+    OUTAGES, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_upgrade, run_with_one_slow,
+};
+use holdfast_types::InjectedBug;
 
 /// A seed that fails must fail again when it is replayed.
 #[test]
@@ -63,6 +66,24 @@ fn simultaneous_worker_restarts_do_not_deadlock() {
             }
         }
     }
+}
+
+/// A fenced host resumes only if the other host merely read what it held, also if its worker restarts meanwhile.
+#[test]
+fn a_fenced_host_resumes_only_after_readers() {
+    let failed = |seed| Some(format!("seed {seed}: {}", run_outage(seed, None).err()?.reason));
+    // Each run of `OUTAGES` seeds has one timing. The short run has every timing of the seeds that resume.
+    let is_long = std::env::var_os("HOLDFAST_TEST_LONG").is_some();
+    let seeds = (0..6 * OUTAGES).filter(|seed| is_long || *seed < 2 * OUTAGES || seed % OUTAGES < 2);
+    assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+/// The checks notice if a resumed mount serves a page of its ended session.
+#[test]
+fn pages_that_outlive_a_session_are_caught() {
+    let failure = (0..2).find_map(|seed| run_outage(seed, Some(InjectedBug::PagesOutliveSession)).err());
+    let reason = failure.expect("a seed catches the bug").reason;
+    assert!(reason.contains("bytes:"), "{reason}");
 }
 
 /// One slow member does not set the pace: it is demoted while it is slow and returns afterwards.

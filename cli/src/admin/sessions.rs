@@ -1,7 +1,7 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use super::clock::now;
-use super::common::{ask_status, print_table, unexpected_response, volumes};
+use super::common::{ask_map, ask_status, print_table, unexpected_response, volumes};
 use super::output::Output;
 use super::upgrade::mount_builds;
 use crate::args::SessionFilter;
@@ -10,7 +10,9 @@ use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, SessionState, SessionStatus};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::resume::Resumable;
 use holdfast_wire::upgrade::{MountBuild, TakeoverFailure};
 use serde::Serialize;
 use serde_json::json;
@@ -117,15 +119,26 @@ async fn find(cluster: &Cluster, which: &SessionFilter) -> Result<(ClusterStatus
     {
         bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`");
     }
-    let is = |wanted: &Option<String>, found: &str| wanted.as_ref().is_none_or(|wanted| wanted == found);
-    let selected = |status: &SessionStatus| {
-        is(&which.volume, names.get(&status.volume).map_or("", String::as_str))
-            && is(&which.host, &status.host)
-            && is(&which.instance, &status.instance)
-    };
+    let selected = |status: &SessionStatus| selects(which, names.get(&status.volume), &status.host, &status.instance);
     let mut status = ask_status(cluster).await?;
     status.sessions.retain(selected);
     Ok((status, names))
+}
+
+fn selects(which: &SessionFilter, volume: Option<&String>, host: &str, instance: &str) -> bool {
+    let is = |wanted: &Option<String>, found: &str| wanted.as_ref().is_none_or(|wanted| wanted == found);
+    is(&which.volume, volume.map_or("", String::as_str)) && is(&which.host, host) && is(&which.instance, instance)
+}
+
+/// The sessions that were ended for silence, and whose mounts may still resume.
+async fn resumable(cluster: &Cluster) -> Result<Vec<Resumable>> {
+    if ask_map(cluster).await?.level() < Level::V2 {
+        return Ok(Vec::new());
+    }
+    match cluster.request(ShardId::VOLUMES, Request::ListResumable, FENCE_TIMEOUT).await? {
+        Response::Resumable(ended) => Ok(ended),
+        other => unexpected_response(&other),
+    }
 }
 
 /// Shows sessions.
@@ -160,16 +173,24 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter, output
     if ids.is_empty() && !has_filter {
         bail!("no sessions selected; give session ids (see `holdfast admin sessions`), --volume, --host or --instance");
     }
+    // Listed first, so that a mount that resumes meanwhile is on one of the two lists.
+    let resumable = if has_filter { resumable(cluster).await? } else { Vec::new() };
     let (ClusterStatus { sessions: found, .. }, names) = find(cluster, which).await?;
+    let resumable = resumable.iter().filter(|Resumable { session, volume, client }| {
+        let is_named = ids.is_empty() || ids.contains(&session.0);
+        let is_listed = found.iter().any(|status| status.id == *session);
+        is_named && !is_listed && selects(which, names.get(volume), &client.host, &client.instance)
+    });
     // An ended session leaves the list before every storage node enforces its fence, so keep unlisted ids too.
     let of = |id: u64| found.iter().find(|status| status.id.0 == id).cloned();
-    let selected: Vec<(SessionId, Option<SessionStatus>)> = if ids.is_empty() {
+    let mut selected: Vec<(SessionId, Option<SessionStatus>)> = if ids.is_empty() {
         found.iter().map(|status| (status.id, Some(status.clone()))).collect()
     } else {
         ids.iter().map(|id| (SessionId(*id), of(*id))).filter(|(_, known)| !has_filter || known.is_some()).collect()
     };
+    selected.extend(resumable.map(|ended| (ended.session, None)));
     if selected.is_empty() {
-        eprintln!("nothing to fence: no open session matches (an ended session cannot resume)");
+        eprintln!("nothing to fence: no open session matches, and no ended one that could resume");
         output.print(&json!([]), "")?;
         return Ok(ExitCode::from(1));
     }

@@ -43,6 +43,8 @@ pub(crate) enum Purpose {
     /// A renewal before what an earlier life had sent is settled.
     Unlease,
     Detach,
+    /// What was opened and locked under the volume lease.
+    ReportUses,
     StoppedCaching {
         event: u64,
     },
@@ -454,6 +456,12 @@ impl ClientCore {
         if self.control_anew(number, &mut answer) {
             return;
         }
+        // An earlier attempt may have been applied, so the request counts as in flight when the session ends.
+        if let Err(MetadataError::SessionEnded { reason }) = &answer.result
+            && !matches!(self.control.operations[&number].purpose, Purpose::Detach)
+        {
+            return self.session_over(reason.clone());
+        }
         let operation = self.control.operations.remove(&number).expect("answered once");
         // Who goes on after us may have to ask for the answers of an earlier life again: see `control_settled`.
         if let Some(sequence) = operation.sequence.filter(|_| !matches!(operation.purpose, Purpose::Past(_))) {
@@ -462,12 +470,6 @@ impl ClientCore {
         self.take_back(&operation.aside);
         self.touched_no_more(&operation.changed);
         self.control_follow();
-        if let Err(MetadataError::SessionEnded { reason }) = &answer.result
-            && !matches!(operation.purpose, Purpose::Detach)
-        {
-            let reason = reason.clone();
-            return self.session_over(reason);
-        }
         self.note_answered(&operation, &answer);
         if let Purpose::Past(origin) = operation.purpose {
             return self.past_answered((operation.sequence, origin), &operation.request, &answer);
@@ -480,6 +482,7 @@ impl ClientCore {
             Purpose::Unlease => self.unleased(term, result),
             Purpose::Wanted => self.wanted_heard(result),
             Purpose::Detach => self.detached(),
+            Purpose::ReportUses => self.reconnect.uses.report_answered(),
             Purpose::StoppedCaching { event } => self.stopped_caching(event, result),
             Purpose::Map { subscription } => self.map_answered(subscription, result),
             Purpose::PastLeases => self.past_leases_listed(result),
@@ -595,6 +598,7 @@ impl ClientCore {
             | Purpose::Unlease
             | Purpose::Wanted
             | Purpose::Detach
+            | Purpose::ReportUses
             | Purpose::StoppedCaching { .. }
             | Purpose::Past(_)
             | Purpose::PastLeases

@@ -21,6 +21,7 @@ use crate::open::OpenWait;
 use crate::pages::Pages;
 use crate::read::Reads;
 use crate::reclaim::Reclaim;
+use crate::reconnect::{self, Reconnect};
 use crate::resume::Past;
 use crate::retry::{Retries, Service};
 use crate::room::Room;
@@ -122,6 +123,7 @@ pub struct ClientCore {
     pub(crate) notes: Notes,
     /// Whom this core goes on for.
     pub(crate) past: Option<Box<Past>>,
+    pub(crate) reconnect: Reconnect,
 }
 
 impl ClientCore {
@@ -178,8 +180,18 @@ impl ClientCore {
             open_waits: BTreeMap::new(),
             notes: Notes::new(config.remember),
             past: None,
+            reconnect: Reconnect::default(),
             config,
         }
+    }
+
+    /// Starts afresh for a new session, keeping only what the shell and the callers refer to. Returns the old core.
+    pub(crate) fn replace_with_fresh(&mut self, nonce: u128) -> Self {
+        let mut fresh = Self::new(Config { nonce, ..self.config.clone() }, self.now, self.prng.next_u64());
+        (fresh.out, fresh.calls) = (std::mem::take(&mut self.out), std::mem::take(&mut self.calls));
+        (fresh.ticket_next, fresh.handle_next, fresh.timer_set) = (self.ticket_next, self.handle_next, self.timer_set);
+        fresh.timers.extend(self.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Call(_))));
+        std::mem::replace(self, fresh)
     }
 
     /// Takes one input and appends the effects it calls for, in the order they must start. `now` never goes back.
@@ -189,10 +201,10 @@ impl ClientCore {
             self.open_session();
         }
         match input {
-            Input::Call { id, call } => self.accept(id, call),
+            Input::Call { id, call } => self.accept(id, 0, call),
             Input::Request { request, id, call } => {
                 self.note_origin(id, request, &call);
-                self.accept(id, call);
+                self.accept(id, request, call);
             }
             Input::AllCalled => self.all_called(),
             Input::Cancel { id } => self.give_up(id, ClientError::Interrupted),
@@ -201,6 +213,7 @@ impl ClientCore {
             Input::Invalidated { event } => self.invalidated(event),
             Input::Tick => {}
         }
+        reconnect::after_input(self);
         self.run_timers();
         self.settle();
         let notes = self.take_notes();
@@ -245,7 +258,7 @@ impl ClientCore {
 
     /// What would be lost if the session ended now.
     pub fn unflushed(&mut self) -> Vec<LostFile> {
-        self.lost_files(false)
+        self.reconnect.lost().unwrap_or_else(|| self.lost_files(false))
     }
 
     /// Bytes that were written and are not known to be durable yet, with what keeping them costs.
@@ -257,6 +270,7 @@ impl ClientCore {
     fn settle(&mut self) {
         loop {
             self.take_up();
+            reconnect::advance(self);
             while let Some(inode) = self.touched.pop_first() {
                 self.pump(inode);
             }
@@ -381,6 +395,7 @@ impl ClientCore {
     pub(crate) fn complete(&mut self, id: CallId, result: Result<Reply, ClientError>) {
         if self.calls.remove(&id) {
             self.notes.origins.remove(&id);
+            self.reconnect.calls.end(id);
             self.forget_open_wait(id);
             self.out.push(Effect::Complete { id, result });
         }
@@ -390,14 +405,16 @@ impl ClientCore {
         self.open_waits.clear();
         self.notes.origins.clear();
         for id in std::mem::take(&mut self.calls) {
+            self.reconnect.calls.end(id);
             self.out.push(Effect::Complete { id, result: Err(error.clone()) });
         }
     }
 
     /// Takes a new call.
-    fn accept(&mut self, id: CallId, call: Call) {
+    fn accept(&mut self, id: CallId, request: u64, call: Call) {
         let fresh = self.calls.insert(id);
         assert!(fresh, "{id:?} is in use");
+        self.reconnect.calls.begin(id, request, &call);
         // Another owner may hold a lock for as long as it likes, whatever the cluster does.
         // So may what an unmount flushes take, and whoever unmounts has a limit of his own.
         let may_take_long = matches!(call, Call::SetLock { wait: true, .. } | Call::Unmount);
@@ -434,7 +451,7 @@ impl ClientCore {
                 return self.session.waiting.push((id, call));
             }
         }
-        if self.answered_before(id, &call) {
+        if reconnect::fails(self, id, &call) || self.answered_before(id, &call) {
             return;
         }
         match call {

@@ -111,6 +111,11 @@ impl Early {
         self.queue.back().is_some_and(|change| change.early.inode == inode)
     }
 
+    /// The changes that are not sent yet, and the inodes that any unmade change is known to change.
+    pub fn uncommitted(&self) -> (impl Iterator<Item = &EarlyChange>, impl Iterator<Item = InodeId>) {
+        (self.queue.iter().map(|change| &change.early), self.inodes.keys().copied())
+    }
+
     /// How many are not.
     fn left(&self) -> usize {
         self.queue.len() + self.sent.len()

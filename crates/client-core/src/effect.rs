@@ -5,7 +5,7 @@ use crate::error::ClientError;
 use crate::lost::LostFile;
 use crate::memory::Change;
 use crate::payload::{ChunkCall, ChunkReply};
-use holdfast_types::{Instant, ServerId};
+use holdfast_types::{Instant, ServerId, SessionId};
 use holdfast_wire::metadata::{Answer, Envelope};
 
 /// Names one message that was sent; its answer, or its failure, comes back with it. Never reused.
@@ -160,6 +160,26 @@ pub enum Notice {
         lost: Vec<LostFile>,
         /// Changes of names and attributes that callers were told are made, and that the service has not made. 0 after a clean unmount.
         lost_changes: usize,
+    },
+    /// The mount goes on under a new session. Nothing that was cached above may be used any more.
+    Resumed {
+        /// The new session.
+        session: SessionId,
+        /// The ended one.
+        previous: SessionId,
+        /// Why that ended, for the log.
+        reason: String,
+    },
+    /// The mount has resumed without some acknowledged changes. The writes are to be quarantined.
+    Dropped {
+        /// The session that lost them.
+        session: SessionId,
+        /// Why it ended.
+        reason: String,
+        /// The writes, by file.
+        lost: Vec<LostFile>,
+        /// The number of asynchronous directory operations that may not have been committed.
+        changes: usize,
     },
     /// The cluster does not answer, or does again: for the log.
     Reachable {

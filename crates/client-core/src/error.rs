@@ -47,6 +47,12 @@ pub enum ClientError {
     /// A fault of this client: a panic, which its log tells of (EIO). What was sent may take effect.
     #[error("internal error in this client; see its log")]
     Internal,
+    /// Acknowledged changes were dropped with the previous session (EIO).
+    #[error("buffered changes were dropped when the previous session ended")]
+    Dropped,
+    /// The call was in flight when the previous session ended, and may have taken effect (EIO).
+    #[error("the previous session ended during this call, which may have taken effect")]
+    OutcomeUnknown,
 }
 
 impl ClientError {
@@ -66,6 +72,8 @@ impl ClientError {
             | Self::BadHandle
             | Self::Refused { .. }
             | Self::Protocol { .. }
+            | Self::Dropped
+            | Self::OutcomeUnknown
             | Self::Internal => false,
         }
     }

@@ -58,6 +58,7 @@ mod open;
 mod pages;
 mod read;
 mod reclaim;
+mod reconnect;
 mod remove;
 mod resume;
 mod retry;

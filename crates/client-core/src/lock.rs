@@ -18,7 +18,7 @@ use crate::call::{Call, CallId};
 use crate::control::Purpose;
 use crate::core::ClientCore;
 use crate::error::ClientError;
-use holdfast_types::{InodeId, ShardId};
+use holdfast_types::{InodeId, SessionId, ShardId};
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome, Query};
@@ -84,6 +84,25 @@ impl Locks {
     /// Whether a request for a lock on a file is in flight.
     fn is_busy(&self, inode: InodeId) -> bool {
         self.busy.range(owners_of(inode)).next().is_some()
+    }
+
+    /// All granted locks, less what is being unlocked. `asked` are the requests in flight that are not queued here.
+    pub fn into_claim(
+        mut self,
+        session: SessionId,
+        asked: impl Iterator<Item = (InodeId, Lock)>,
+    ) -> Vec<(InodeId, Lock)> {
+        let queued = self.busy.values().flatten().map(|asked| (asked.inode, asked.lock));
+        for (inode, lock) in asked.chain(queued).chain(self.local.parked()).filter(|(_, lock)| lock.kind.is_none()) {
+            self.table.set(session, inode, &lock);
+        }
+        self.table.all().collect()
+    }
+
+    /// Takes back a claimed lock, which the service has on record.
+    pub fn regain(&mut self, session: SessionId, inode: InodeId, lock: &Lock) {
+        self.table.set(session, inode, lock);
+        self.recorded.insert((inode, lock.space, lock.owner));
     }
 
     /// What an owner held before. The service may have that on record, or anything else.

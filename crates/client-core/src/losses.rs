@@ -126,6 +126,26 @@ impl MountLosses {
         }
     }
 
+    /// These files and directories have lost changes with their session. `unsynced`: a sync of the mount was about to
+    /// report an earlier loss. Call [`Self::record`] afterwards.
+    pub fn add_dropped(&mut self, inodes: impl Iterator<Item = InodeId>, mut unsynced: bool) {
+        for inode in inodes {
+            self.untold.entry(inode).or_insert(ClientError::Dropped);
+            unsynced = true;
+        }
+        if unsynced {
+            self.unsynced.get_or_insert(ClientError::Dropped);
+        }
+    }
+
+    /// Writes all records anew.
+    pub fn record(&self, notes: &mut Notes) {
+        self.unsynced.iter().for_each(|error| notes.put(UNSYNCED, &Lost::of(error), Vec::new()));
+        for (inode, error) in &self.untold {
+            notes.put(Key(Kind::Session, UNTOLD, inode.0), &Lost::of(error), Vec::new());
+        }
+    }
+
     /// A write, an `fsync` or a writer's `close` reports a loss of a file.
     pub fn told(&mut self, (inode, file): (InodeId, &mut FileLosses), notes: &mut Notes) {
         file.reported = file.acknowledged;

@@ -72,9 +72,18 @@ impl LostFile {
 impl Memory {
     /// What is lost if nobody goes on from here: what had not reached the cluster when the session ended, or has not now.
     pub fn lost(&self) -> Vec<LostFile> {
-        let ended = self.of(Kind::Lost).filter_map(|(key, value)| LostFile::of_note(InodeId(key.1), value));
         let left = self.of(Kind::File).filter_map(|(key, value)| LostFile::of_file(InodeId(key.1), value, self));
-        ended.chain(left).collect()
+        self.unquarantined().into_iter().chain(left).collect()
+    }
+
+    /// What ended sessions have lost, as far as it is not quarantined yet.
+    pub(crate) fn unquarantined(&self) -> Vec<LostFile> {
+        self.of(Kind::Lost).filter_map(|(key, value)| LostFile::of_note(InodeId(key.1), value)).collect()
+    }
+
+    /// Whether the session is over.
+    pub(crate) fn is_over(&self) -> bool {
+        self.get(Key(Kind::Over, 0, 0)).is_some()
     }
 
     /// Changes of names and attributes that callers were told are made, and that the service may not have made.

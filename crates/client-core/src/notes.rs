@@ -105,11 +105,16 @@ pub(crate) struct FileState {
 pub(crate) enum Lost {
     NoSpace,
     Other,
+    Dropped,
 }
 
 impl Lost {
     pub fn of(error: &ClientError) -> Self {
-        if *error == ClientError::NoSpace { Self::NoSpace } else { Self::Other }
+        match error {
+            ClientError::NoSpace => Self::NoSpace,
+            ClientError::Dropped => Self::Dropped,
+            _ => Self::Other,
+        }
     }
 }
 
@@ -117,6 +122,7 @@ impl From<Lost> for ClientError {
     fn from(lost: Lost) -> Self {
         match lost {
             Lost::NoSpace => Self::NoSpace,
+            Lost::Dropped => Self::Dropped,
             Lost::Other => Self::Protocol { detail: "bytes were lost before this client took over" },
         }
     }

@@ -19,6 +19,7 @@ use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
 use holdfast_wire::open::Access;
+use holdfast_wire::resume::Use;
 use std::time::Duration;
 
 /// A file that was opened under a lease is put on record when it has been open for so long. Whoever loses his leases without a word, for he
@@ -112,6 +113,9 @@ impl ClientCore {
         }
         if caching && new {
             self.names.open(attributes.inode);
+        }
+        if mode.write && !new && !self.shares() {
+            self.reconnect.uses.add(attributes.inode, Use::Write);
         }
         let mut shown = attributes;
         let handle = self.add_handle(&mut shown, at, mode);
@@ -288,6 +292,9 @@ impl ClientCore {
             _ => return self.complete(id, Err(NamespaceError::Invalid.into())),
         }
         let (inode, handle) = (attributes.inode, self.add_handle(&mut attributes, at, mode));
+        if mode.write && !self.shares() {
+            self.reconnect.uses.add(inode, Use::Write);
+        }
         let keep_cache = match self.rights(inode).has(Rights::OPEN) {
             // Pages from before caching started may be older than what others wrote then.
             true => self.names.open(inode),

@@ -26,10 +26,11 @@ impl ClientCore {
         }
         if let Call::Rename { from_parent, from_name, .. } = &call
             && matches!(self.named_now(*from_parent, from_name), Found::Unknown)
-            && self
-                .files
-                .values()
-                .any(|file| !self.shares_file(file.inode) && (!file.is_clean() || file.needs_publish(true)))
+            && (self.reconnect.dropped.has_files()
+                || self
+                    .files
+                    .values()
+                    .any(|file| !self.shares_file(file.inode) && (!file.is_clean() || file.needs_publish(true))))
         {
             // It may be one of those: after an earlier life of this client, or beside others, not all names are known.
             let query = Query::Lookup { parent: *from_parent, name: from_name.clone() };
@@ -59,8 +60,12 @@ impl ClientCore {
         if !self.waits(id) {
             return;
         }
-        if let Call::Rename { to_parent, to_name, .. } = &call
-            && !matches!(self.named_now(*to_parent, to_name), Found::Absent)
+        let replaces = matches!(&call, Call::Rename { to_parent, to_name, .. }
+            if !matches!(self.named_now(*to_parent, to_name), Found::Absent));
+        if replaces && from.is_some_and(|inode| self.reconnect.dropped.take_file(inode, &mut self.notes)) {
+            return crate::reconnect::fail(self, id);
+        }
+        if replaces
             && let Some(inode) = from.filter(|inode| !self.shares_file(*inode))
             && let Some(file) = self.files.get_mut(&inode)
             && (!file.is_clean() || file.needs_publish(true))

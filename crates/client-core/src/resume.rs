@@ -134,6 +134,9 @@ impl ClientCore {
             core.early.next = numbers.early;
             core.notes.numbers = numbers;
         }
+        if crate::reconnect::recover(&mut core, &memory, &handles)? {
+            return Ok(core);
+        }
         if let Some(over) = memory.get(Key(Kind::Over, 0, 0)) {
             let OverNote { session, reason, unmounted } = over.read()?;
             core.session.id = session;
@@ -186,12 +189,19 @@ impl ClientCore {
 
     /// Whether an earlier life is not settled yet: nothing new begins.
     pub(crate) fn is_taking_up(&self) -> bool {
-        self.past.as_ref().is_some_and(|past| past.stage != Stage::Done)
+        self.past.as_ref().is_some_and(|past| past.stage != Stage::Done) || self.reconnect.is_pending()
+    }
+
+    /// Whether an earlier life had asked to end the session.
+    pub(crate) fn past_was_leaving(&self) -> bool {
+        self.past.as_ref().is_some_and(|past| past.memory.get(Key(Kind::Leaving, 0, 0)).is_some())
     }
 
     /// Whether an earlier life is not settled yet, and has left nothing that a sync would wait for.
     pub(crate) fn takes_up_nothing_dirty(&self) -> bool {
-        let Some(Past { memory, .. }) = self.past.as_deref().filter(|_| self.is_taking_up()) else { return false };
+        let Some(Past { memory, .. }) = self.past.as_deref().filter(|_| self.is_taking_up()) else {
+            return self.reconnect.has_nothing_dirty();
+        };
         let is_published = |(key, value): (&Key, &Value)| {
             let written = memory.get(Key(Kind::Written, key.1, 0)).is_some();
             value.read::<FileNote>().is_ok_and(|note| !note.state.needs_publish(written))
@@ -218,6 +228,7 @@ impl ClientCore {
 
     /// All calls that were under way are here again.
     pub(crate) fn all_called(&mut self) {
+        self.reconnect.calls.all_replayed(&mut self.notes);
         if let Some(past) = &mut self.past {
             past.called = true;
         }
@@ -408,7 +419,7 @@ impl ClientCore {
 
     /// The session has ended: what the earlier life had not flushed is lost with it. If that one had said so itself, nothing was left.
     pub(crate) fn end_past(&mut self) {
-        let left = self.past.as_ref().is_some_and(|past| past.memory.get(Key(Kind::Leaving, 0, 0)).is_some());
+        let left = self.past_was_leaving();
         self.restore();
         if left {
             self.session.detaching = true;

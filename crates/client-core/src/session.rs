@@ -19,6 +19,7 @@ use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::lock::Locks;
 use crate::notes::OverNote;
+use crate::reconnect;
 use holdfast_types::limits::{LEASE_RENEWAL, SESSION_RENEWAL, SESSION_TTL};
 use holdfast_types::{Instant, LogIndex, MapVersion, SessionId, ShardId, Term};
 use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
@@ -147,8 +148,7 @@ impl ClientCore {
                 self.session.volume = Some(volume.clone());
                 self.note_session();
                 self.session.state = State::Attaching;
-                let client = self.config.client.clone();
-                let request = Request::Attach { volume, client, read_only: self.config.read_only };
+                let request = reconnect::attach_request(self, volume);
                 self.control_start(ShardId::VOLUMES, request, Purpose::Attach, Some(ATTACH_HOLD));
                 self.subscribe_map();
             }
@@ -159,6 +159,9 @@ impl ClientCore {
 
     /// The cluster does not want us.
     fn refused(&mut self, reason: String) {
+        if self.reconnect.is_pending() {
+            return self.session_over(format!("cannot resume: {reason}"));
+        }
         let error = ClientError::Refused { reason: reason.clone() };
         self.complete_all(&error);
         self.session_over(reason);
@@ -170,7 +173,7 @@ impl ClientCore {
         (term, at): (Term, LogIndex),
         result: Result<Response, MetadataError>,
     ) {
-        match result {
+        match reconnect::admitted(&mut self.reconnect, result) {
             Ok(Response::Attached { root, caching, now, event }) => {
                 self.leases.heard(term);
                 if caching {
@@ -383,6 +386,9 @@ impl ClientCore {
         if !self.accesses.is_empty() {
             return self.tell_accesses();
         }
+        if !reconnect::report_uses(self, self.session.event_seen) {
+            return;
+        }
         if leaving {
             self.session.detaching = true;
             self.control_start(ShardId::VOLUMES, Request::Detach, Purpose::Detach, None);
@@ -447,7 +453,7 @@ impl ClientCore {
 
     /// The session is over: whatever waits fails, whatever is dirty is lost.
     pub(crate) fn session_over(&mut self, reason: String) {
-        if matches!(self.session.state, State::Over { .. }) {
+        if matches!(self.session.state, State::Over { .. }) || reconnect::intercepts(self, &reason) {
             return;
         }
         let lost_changes = self.past_changes();

@@ -12,6 +12,7 @@ mod locks;
 mod losses;
 mod opens;
 mod races;
+mod reconnect;
 mod retries;
 mod room;
 mod seek;

@@ -62,6 +62,11 @@ impl Buffer {
         *self = Self::new();
     }
 
+    /// Whether a sync of the mount is in flight that will fail.
+    pub fn has_failed_sync(&self) -> bool {
+        self.all.values().any(|(_, error)| error.is_some())
+    }
+
     /// A file is not in use any more.
     pub fn forget(&mut self, inode: InodeId) {
         self.waiting.remove(&inode);

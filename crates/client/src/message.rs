@@ -48,7 +48,7 @@ impl Message {
             ) => (query.into(), Purpose::Await, Some(*inode)),
             Request::Query(query) => (query.into(), Purpose::Namespace, inode_of_query(query)),
             Request::Mutate(mutation) => (mutation.into(), Purpose::Namespace, inode_of_mutation(mutation)),
-            Request::Attach { .. } => (request.into(), Purpose::Attach, None),
+            Request::Attach { .. } | Request::Resume(_) => (request.into(), Purpose::Attach, None),
             _ => (request.into(), Purpose::Upkeep(envelope.shard), None),
         };
         let is_held = matches!(purpose, Purpose::Attach | Purpose::Await)

@@ -12,6 +12,8 @@ pub enum InjectedBug {
     DeposedLeaderTrusted,
     /// The client keeps cached file data when its lease is recalled.
     BytesOutliveRecall,
+    /// A mount that resumes under a new session keeps the pages of the old one.
+    PagesOutliveSession,
     /// The client does not invalidate the kernel's cache on a recall.
     KernelCacheOutlivesRecall,
     /// The client sends a mutation before its sequence number is in the recovery journal.

@@ -22,6 +22,8 @@ use holdfast_types::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use crate::client::ClientRecord;
+
 /// A request, with the fields needed to execute it exactly once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
@@ -317,23 +319,14 @@ pub enum Request {
         /// What the operator accepts.
         risk: crate::evidence::Risk,
     },
-}
 
-/// A client's identity, as administrators see it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientRecord {
-    /// Its host's name.
-    pub host: String,
-    /// Process id of the mount.
-    pub pid: u32,
-    /// The mount point.
-    pub mount_point: String,
-    /// The orchestrator's name for the mount's user, such as a container. Empty if there is none.
-    pub instance: String,
-    /// Generation of that instance.
-    pub instance_generation: InstanceGeneration,
-    /// The session keeps the volume lease until it ends. It never shares the volume with another session.
-    pub exclusive: bool,
+    // ---- protocol level 2, shard 1 ----
+    /// `Attach` for a mount that resumes: also restores its open files and locks. Answer: `Resumed`.
+    Resume(Box<crate::resume::Resume>),
+    /// Reports the local opens and locks under a volume lease that is about to be released. Answer: `Done`.
+    ReportUses(crate::resume::UseReport),
+    /// Lists the ended sessions whose mounts may resume; needs no session. Answer: `Resumable`.
+    ListResumable,
 }
 
 /// A storage node's heartbeat.
@@ -488,6 +481,10 @@ pub enum Response {
     },
     /// The cluster's state.
     StatusV2(Box<crate::upgrade::ClusterStatusV2>),
+    /// The mount has resumed.
+    Resumed(Box<crate::resume::Resumed>),
+    /// The ended sessions whose mounts may resume.
+    Resumable(Vec<crate::resume::Resumable>),
 }
 
 /// Why a request failed.

@@ -182,6 +182,11 @@ impl<V: Volume> FileSystem<V> {
         write(&self.gate).open = true;
     }
 
+    /// Forgets which inodes were deleted, after directory operations were dropped with a session.
+    pub fn forget_deletions(&self) {
+        self.known.forget_deletions();
+    }
+
     /// Cancels waiting calls that are overdue: the caller is being killed, was asked to terminate or was interrupted
     /// long ago, or the call has a short deadline. Call this a few times a second.
     pub fn sweep_interrupted(&self) {

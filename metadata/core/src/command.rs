@@ -14,6 +14,7 @@ use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy};
+use holdfast_wire::resume::{Resume, UseReport};
 use serde::{Deserialize, Serialize};
 
 /// An entry of the log.
@@ -73,6 +74,10 @@ pub(crate) enum VolumesCommand {
     // ---- feature level 2 ----
     /// Shard 0 has reached this feature level: later commands of this shard are applied at it.
     RaiseLevel { to: Level },
+    /// Attaches a session like `Attach` and restores its claim, or refuses both.
+    Resume { session: SessionId, resume: Box<Resume> },
+    /// Records the local opens and locks of the holder of a volume lease.
+    ReportUses { session: SessionId, report: UseReport },
 }
 
 /// A byte range that was trimmed from a file.

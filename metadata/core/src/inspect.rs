@@ -6,11 +6,13 @@
 use crate::api::LogPosition;
 use crate::command::{ClusterCommand, Command, NodeChange, Proposal, VolumesCommand};
 use crate::tables::Row;
+use crate::tables::absence::{self, AbsenceRow};
 use crate::tables::applied::{self, AppliedRow};
-use holdfast_store::View;
-use holdfast_types::{Generation, InodeId, InstanceGeneration, NodeId, Sequence, SessionId};
+use holdfast_store::{KeyRange, View};
+use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::Access;
+use holdfast_wire::resume::Resume;
 
 /// The last entry applied to a table.
 ///
@@ -21,6 +23,12 @@ pub fn applied(view: &dyn View) -> Result<LogPosition, String> {
         Some(bytes) => AppliedRow::decode(&bytes).map(|row| row.at()).map_err(|error| error.to_string()),
         None => Ok(LogPosition::default()),
     }
+}
+
+/// The indexes of the `Resume` entries that were admitted, as far as shard 1's table still records them.
+pub fn resumes(view: &dyn View) -> Vec<LogIndex> {
+    let rows = view.range(KeyRange::prefix(absence::all())).filter_map(Result::ok);
+    rows.filter_map(|(_, value)| Some(AbsenceRow::decode(&value).ok()?.resumed?.1)).collect()
 }
 
 /// A command of shard 1, reduced to the parts that affect what clients see.
@@ -47,6 +55,13 @@ pub enum VolumesEntry {
         exclusive: bool,
         /// The orchestrator's instance name (empty for none) and generation.
         instance: (String, InstanceGeneration),
+    },
+    /// Attaches a session in place of an ended one, if [`resumes`] lists this entry.
+    Resume {
+        /// The new session.
+        session: SessionId,
+        /// The request.
+        resume: Box<Resume>,
     },
     /// Refuses lower generations of an instance, and ends those that are attached.
     RaiseGeneration {
@@ -157,7 +172,9 @@ pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
             trimmed: trimmed.into_iter().map(|t| (t.inode, t.generation, t.from, t.to)).collect(),
             measured: measured.into_iter().map(|m| (m.inode, m.generation, m.length)).collect(),
         },
+        VolumesCommand::Resume { session, resume } => VolumesEntry::Resume { session, resume },
         VolumesCommand::Park { .. }
+        | VolumesCommand::ReportUses { .. }
         | VolumesCommand::Limit { .. }
         | VolumesCommand::Room { .. }
         | VolumesCommand::DropVolume { .. }

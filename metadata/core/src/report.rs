@@ -10,6 +10,15 @@ use std::time::Duration;
 pub enum Report {
     /// A session was taken over, and everything that it held is released.
     TakenOver(Box<Takeover>),
+    /// A mount has resumed under a new session.
+    Resumed {
+        /// Its ended session.
+        previous: SessionId,
+        /// Its new session.
+        session: SessionId,
+        /// Its client.
+        client: ClientRecord,
+    },
     /// A recall finished: the holders released their leases, or the leases expired.
     Recalled {
         /// The kind of lease.

@@ -44,6 +44,9 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::RecoverGroups { .. }
         | Request::RaiseLevel { .. } => ShardId::CLUSTER,
         Request::Attach { .. }
+        | Request::Resume(_)
+        | Request::ReportUses(_)
+        | Request::ListResumable
         | Request::EndSession { .. }
         | Request::RaiseGeneration { .. }
         | Request::Detach
@@ -84,11 +87,14 @@ pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
         | Request::DescribeVolume { .. }
         | Request::DescribeVolumes { .. }
         | Request::RaiseLevel { .. }
+        | Request::ListResumable
         | Request::LimitVolume { .. } => from == Caller::Admin,
         Request::LeadVolumes { .. } | Request::ServerArrived { .. } => matches!(from, Caller::Server(_)),
         Request::CreateVolume { .. } | Request::DeleteVolume { .. } => matches!(from, Caller::Client | Caller::Admin),
         Request::OpenSession { .. }
         | Request::Attach { .. }
+        | Request::Resume(_)
+        | Request::ReportUses(_)
         | Request::Detach
         | Request::Renew { .. }
         | Request::StoppedCaching { .. }

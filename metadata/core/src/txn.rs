@@ -76,6 +76,11 @@ impl<'a> Txn<'a> {
         self.own = Batch::new();
     }
 
+    /// The keys of a table that this transaction has set or removed.
+    pub(crate) fn written(&self, table: u8) -> impl Iterator<Item = &Bytes> {
+        self.settled.iter().chain(self.own.iter()).map(|(key, _)| key).filter(move |key| key[0] == table)
+    }
+
     /// A row's bytes.
     pub(crate) fn get_raw(&self, key: &[u8]) -> Applied<Option<Bytes>> {
         let changed = self.own.get(key).or_else(|| self.settled.get(key));

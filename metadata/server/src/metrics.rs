@@ -235,6 +235,10 @@ impl Metrics {
     pub fn reported(&self, report: &Report) {
         match report {
             Report::Recalled { what, took } => self.recalls.observe(what.name(), *took, false),
+            Report::Resumed { previous, session, client } => {
+                let (host, mount) = (&client.host, &client.mount_point);
+                tracing::info!(session = session.0, previous = previous.0, ?host, ?mount, "mount resumed");
+            }
             Report::Admission(text) => tracing::warn!("{text}"),
             Report::AdmissionDelayed(text) => tracing::info!("{text}"),
             Report::Event(event) => say_event(event),

@@ -143,7 +143,7 @@ impl Handler for Service {
         let arrival = match Kind::from_u16(request.kind) {
             Some(Kind::Metadata) => match codec::decode::<Envelope>(&request.message) {
                 Ok(envelope) => {
-                    if matches!(envelope.request, Request::Attach { .. } | Request::Renew { .. }) {
+                    if matches!(envelope.request, Request::Attach { .. } | Request::Resume(_) | Request::Renew { .. }) {
                         self.mounts.renewed(envelope.session, request.link.id(), request.link.build());
                     }
                     let (envelope, arrived) = (Box::new(envelope), std::time::Instant::now());

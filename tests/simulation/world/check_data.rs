@@ -131,7 +131,7 @@ impl Sim {
 
     /// When each successful flush was invoked, by mount and file (`None`: all files).
     pub(super) fn flushes(&self) -> Flushes {
-        let mut flushes = Flushes::new();
+        let (mut flushes, reported) = (Flushes::new(), self.reported_losses());
         for record in &self.record.calls {
             let file = match &record.call {
                 Call::Fsync { inode, .. } => Some(*inode),
@@ -140,6 +140,12 @@ impl Sim {
             };
             if record.returned.as_ref().is_some_and(|returned| returned.result.is_ok()) {
                 flushes.entry((record.mount, file)).or_default().push(record.invoked);
+                // It also vouches for the mount's earlier sessions, unless a sync has reported their loss.
+                let last = self.last_life(record.mount);
+                let earlier = self.record.mounts.iter().enumerate().filter(|(_, mount)| mount.resumed == Some(last));
+                for (mount, _) in earlier.filter(|_| !reported.contains(&(last, file))) {
+                    flushes.entry((mount, file)).or_default().push(record.invoked);
+                }
             }
         }
         flushes

@@ -57,7 +57,7 @@ impl Sim {
         let mut owners: BTreeMap<_, Vec<(&CallRecord, InodeId, Lock)>> = BTreeMap::new();
         for record in &self.record.calls {
             if let Call::SetLock { inode, lock, .. } = record.call {
-                let owner = (inode, lock.space, record.mount, lock.owner);
+                let owner = (inode, lock.space, self.last_life(record.mount), lock.owner);
                 owners.entry(owner).or_default().push((record, inode, lock));
             }
         }

@@ -159,6 +159,7 @@ impl Sim {
         self.stats.open_waits += awaited.filter(|query| matches!(query.returned, Some((.., Ok(_))))).count() as u64;
         let mut queries = queries.into_iter().peekable();
         let mut timeline = Timeline::default();
+        timeline.names.admitted = self.admitted();
         let mut last = 0;
         for (index, committed) in &self.truth[1].entries {
             if *index != last + 1 {

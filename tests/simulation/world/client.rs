@@ -6,8 +6,8 @@ use super::script::{Script, State};
 use super::{Local, Phase, Sim, VOLUME};
 use holdfast_client_core::memory::{Change, Kind, Memory};
 use holdfast_client_core::{
-    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, HandleId, Input, Notice, OpenMode,
-    Reopened, Reply, Ticket,
+    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, HandleId, Input, LostFile, Notice,
+    OpenMode, Reopened, Reply, Ticket,
 };
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -209,14 +209,12 @@ impl Sim {
         let served = mount.core.served_under_leases();
         (self.stats.served, self.stats.read) =
             (self.stats.served + served.0 - before.0, self.stats.read + served.1 - before.1);
-        if let Some(session) = mount.core.session() {
-            self.record.mounts[mount.number].session = Some(session);
-        }
         mount.steps += 1;
-        let may_die = self.phase == Phase::Hostile && mount.config.remember;
+        let may_die = self.phase == Phase::Hostile && mount.config.remember && self.setup.kills_workers;
         let one_in = if mount.steps < YOUNG { KILLED_YOUNG_ONE_IN } else { KILLED_ONE_IN };
         let killed_at = (may_die && self.prng.chance(1, one_in)).then(|| self.prng.below(effects.len() as u64 + 1));
         let done = killed_at.map_or(usize::MAX, |at| at as usize);
+        self.follow_session(at);
         for effect in effects.drain(..).take(done) {
             self.note_effect(actor, &effect);
             self.client_effect(at, effect);
@@ -410,7 +408,11 @@ impl Sim {
                     mount.kernel = Kernel::default();
                 }
             }
-            Notice::Reachable { .. } => {}
+            Notice::Dropped { lost, changes, .. } => {
+                self.stats.lost_bytes += lost.iter().map(LostFile::bytes).sum::<u64>();
+                self.stats.early_lost += changes as u64;
+            }
+            Notice::Reachable { .. } | Notice::Resumed { .. } => {}
         }
     }
 

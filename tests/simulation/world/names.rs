@@ -14,6 +14,7 @@ use holdfast_wire::namespace::{
     XattrMode,
 };
 use holdfast_wire::open::{Access, OPEN_XATTR, OpenRule};
+use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session's size reservation on a file that it has just created.
@@ -249,6 +250,8 @@ pub(super) struct Names {
     answers_gone: BTreeMap<SessionId, usize>,
     /// Never pruned, because a mutation must take effect only once.
     pub(super) first: BTreeMap<(SessionId, Sequence), First>,
+    /// The indexes of the resumes that were admitted. `check_resumes` judges those decisions.
+    pub(super) admitted: BTreeSet<u64>,
     /// Inodes that the last entry may have changed.
     pub(super) touched: BTreeSet<InodeId>,
     /// The inode number that an asynchronous directory operation has chosen.
@@ -333,7 +336,8 @@ impl Names {
                 }
             }
             VolumesEntry::RaiseLevel => self.level_2 = true,
-            VolumesEntry::Other => {}
+            VolumesEntry::Resume { session, resume } if self.admitted.contains(&index) => self.resume(*session, resume),
+            VolumesEntry::Resume { .. } | VolumesEntry::Other => {}
         }
     }
 
@@ -364,6 +368,17 @@ impl Names {
         }
         let caching = self.sessions.is_empty();
         self.sessions.insert(session, Session { caching, read_only, instance: instance.clone(), ..Session::default() });
+    }
+
+    /// Attaches a session with the open files and locks that its mount held.
+    fn resume(&mut self, session: SessionId, resume: &Resume) {
+        self.attach(session, resume.read_only, &(resume.client.instance.clone(), resume.client.instance_generation));
+        for (inode, access) in &resume.claim.open {
+            self.inodes.entry(*inode).and_modify(|file| file.opened(session, *access));
+        }
+        for (inode, lock) in &resume.claim.locks {
+            self.inodes.entry(*inode).and_modify(|file| _ = file.set_lock((session, lock.owner), lock));
+        }
     }
 
     fn raise(&mut self, (name, generation): &Instance) {

@@ -43,6 +43,8 @@ pub(super) struct MountRecord {
     /// Everything was flushed before it ended.
     pub(super) clean: bool,
     pub(super) over: bool,
+    /// If the mount went on under another session, the index of its last record.
+    pub(super) resumed: Option<usize>,
 }
 
 /// A mutation, by session and sequence.

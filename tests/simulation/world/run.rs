@@ -7,6 +7,8 @@ pub(super) mod exchange;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod outage;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod rollback;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
@@ -298,6 +300,7 @@ impl Sim {
         self.check_replicas()?;
         let timeline = self.check_names()?;
         self.check_calls(&timeline)?;
+        self.check_resumes(&timeline)?;
         self.check_locks()?;
         self.check_appends()?;
         self.check_data()

@@ -74,6 +74,8 @@ pub(super) struct Setup {
     pub(super) directed: bool,
     /// Each client works in its own directories, and visits another's in one of this many calls. `None`: all share.
     pub(super) visit_one_in: Option<u64>,
+    /// Workers are killed at random steps.
+    pub(super) kills_workers: bool,
     /// Concurrent calls per client.
     pub(super) slots: usize,
     /// The client unmounts or crashes after one in this many calls.
@@ -134,6 +136,7 @@ impl Setup {
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },
             directed: false,
             visit_one_in: seed.is_multiple_of(3).then(|| prng.fork(15).between(8, 40)),
+            kills_workers: true,
             slots: slots as usize,
             leave_one_in: prng.between(60, 300),
             away_ms_max: prng.between(100, 8_000),

@@ -42,6 +42,8 @@ pub struct Stats {
     pub cores_killed: u64,
     /// Workers killed during recovery.
     pub cores_killed_young: u64,
+    /// Mounts that resumed under a new session.
+    pub resumes: u64,
     /// Unflushed bytes of fenced sessions.
     pub lost_bytes: u64,
     /// Calls answered.
@@ -184,6 +186,7 @@ impl Totals {
             (&mut mine.clients_died, theirs.clients_died),
             (&mut mine.cores_killed, theirs.cores_killed),
             (&mut mine.cores_killed_young, theirs.cores_killed_young),
+            (&mut mine.resumes, theirs.resumes),
             (&mut mine.lost_bytes, theirs.lost_bytes),
             (&mut mine.calls, theirs.calls),
             (&mut mine.entries, theirs.entries),
@@ -236,7 +239,7 @@ impl Totals {
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 58] {
+    pub fn coverage(&self) -> [(&'static str, u64); 59] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -249,6 +252,7 @@ impl Totals {
             ("reads by ReadIndex", self.reads),
             ("log prefixes compacted", self.logs_cut),
             ("sessions fenced", self.fences),
+            ("mounts resumed", self.stats.resumes),
             ("volume leases recalled", self.stats.recalls),
             ("read leases granted", self.leased),
             ("read leases that covered file data", self.leased_bytes),

@@ -66,6 +66,9 @@ impl Truth {
                 Some(VolumesEntry::Attach { session, instance, .. }) if !instance.0.is_empty() => {
                     self.instances.insert(session, instance);
                 }
+                Some(VolumesEntry::Resume { session, resume }) if !resume.client.instance.is_empty() => {
+                    self.instances.insert(session, (resume.client.instance, resume.client.instance_generation));
+                }
                 Some(VolumesEntry::RaiseGeneration { instance, generation }) => {
                     let lesser = self.instances.iter().filter(|(_, of)| of.0 == instance && of.1 < generation);
                     for session in lesser.map(|(session, _)| *session) {

@@ -20,6 +20,11 @@ impl Control {
         self.unanswered.len() < most && ahead < WINDOW
     }
 
+    /// The requests that have no final answer.
+    pub fn operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.values()
+    }
+
     /// Whether a request is under way, and not waiting to be sent. `None`: it is over.
     pub fn is_under_way(&self, number: u64) -> Option<bool> {
         self.operations.get(&number).map(|operation| operation.sent.is_some())
@@ -42,6 +47,7 @@ impl ClientCore {
                 | Purpose::Unlease
                 | Purpose::Wanted
                 | Purpose::StoppedCaching { .. }
+                | Purpose::ReportUses
                 | Purpose::RecordOpen(_)
                 | Purpose::Early
                 | Purpose::Release

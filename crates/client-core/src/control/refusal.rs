@@ -22,7 +22,14 @@ pub(super) fn settle(
         Failure::Unreachable | Failure::TimedOut => false,
         Failure::Incompatible(_) => matches!(request, Request::OpenSession { .. }),
         Failure::Unsupported | Failure::Malformed => {
-            matches!(request, Request::OpenSession { .. } | Request::Attach { .. } | Request::Query(_))
+            matches!(
+                request,
+                Request::OpenSession { .. }
+                    | Request::Attach { .. }
+                    | Request::Resume(_)
+                    | Request::ReportUses(_)
+                    | Request::Query(_)
+            )
         }
     };
     if !is_final || (attempts as usize) < ROUNDS * servers {

@@ -23,6 +23,7 @@ use holdfast_types::{InjectedBug, InodeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, closes_circle};
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
+use holdfast_wire::resume::Use;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 
@@ -76,6 +77,14 @@ pub(super) struct Local {
 impl Local {
     pub fn park(&mut self, id: CallId, call: Call) {
         self.parked.push((id, call));
+    }
+
+    /// The requests that wait until either side can decide.
+    pub fn parked(&self) -> impl Iterator<Item = (InodeId, Lock)> {
+        self.parked.iter().filter_map(|(_, call)| match call {
+            Call::SetLock { inode, lock, .. } => Some((*inode, *lock)),
+            _ => None,
+        })
     }
 
     /// What the service has on record of an owner is not known.
@@ -271,6 +280,9 @@ impl ClientCore {
         }
         let became = self.locks.table.ask(self.session.id, inode, &lock);
         self.locks.changed_here(asked.owner());
+        if let Some(used) = Use::of_lock(&lock).filter(|_| became == Asking::Granted && !self.shares()) {
+            self.reconnect.uses.add(inode, used);
+        }
         self.write_leases.used(inode, self.now);
         match became {
             Asking::Granted => self.complete(id, Ok(Reply::Locked { granted: true })),

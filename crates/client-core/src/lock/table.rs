@@ -35,6 +35,15 @@ impl Table {
         self.held.get(&(inode, space)).and_then(|owners| owners.get(&owner)).map_or(&[], Vec::as_slice)
     }
 
+    /// Every lock, as the request that sets it.
+    pub fn all(&self) -> impl Iterator<Item = (InodeId, Lock)> {
+        self.held.iter().flat_map(|(&(inode, space), owners)| {
+            owners.values().flatten().map(move |&HeldLock { owner, pid, start, end, kind, .. }| {
+                (inode, Lock { space, owner, pid, start, end, kind: Some(kind) })
+            })
+        })
+    }
+
     /// Other owners' locks that exclude one, the first of each.
     pub fn in_the_way(&self, inode: InodeId, lock: &Lock) -> impl Iterator<Item = &HeldLock> {
         let owners = self.held.get(&(inode, lock.space)).into_iter().flatten();

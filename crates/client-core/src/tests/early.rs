@@ -8,11 +8,11 @@ use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttributes, SetTime};
 use std::time::Duration;
 
-const ROOT: InodeId = InodeId::ROOT;
-const WRITE: OpenMode =
+pub(super) const ROOT: InodeId = InodeId::ROOT;
+pub(super) const WRITE: OpenMode =
     OpenMode { write: true, append: false, durable: crate::Durability::Buffered, keep_atime: false };
 
-fn early(seed: u64, remember: bool) -> World {
+pub(super) fn early(seed: u64, remember: bool) -> World {
     let mut service = Service::new();
     service.xattrs_unknown = false;
     service.inodes.get_mut(&ROOT).expect("the root").attributes.xattrs = false;
@@ -25,22 +25,27 @@ fn early(seed: u64, remember: bool) -> World {
     world
 }
 
-fn create(parent: InodeId, text: &str, node: NewNode, open: Option<OpenMode>) -> Call {
+pub(super) fn create(parent: InodeId, text: &str, node: NewNode, open: Option<OpenMode>) -> Call {
     Call::Create { parent, name: name(text), node, mode: 0o755, umask: 0, uid: 0, gid: 0, exclusive: true, open }
 }
 
-fn made(reply: Result<Reply, crate::ClientError>) -> (InodeId, Option<HandleId>) {
+pub(super) fn made(reply: Result<Reply, crate::ClientError>) -> (InodeId, Option<HandleId>) {
     match reply {
         Ok(Reply::Created { attributes, handle, new: true }) => (attributes.inode, handle),
         other => panic!("{other:?}"),
     }
 }
 
-fn make(world: &mut World, text: &str, node: NewNode, open: Option<OpenMode>) -> (InodeId, Option<HandleId>) {
+pub(super) fn make(
+    world: &mut World,
+    text: &str,
+    node: NewNode,
+    open: Option<OpenMode>,
+) -> (InodeId, Option<HandleId>) {
     made(world.ask(create(ROOT, text, node, open)))
 }
 
-fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Call {
+pub(super) fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Call {
     let (from_name, to_name) = (name(from.1), name(to.1));
     Call::Rename { from_parent: from.0, from_name, to_parent: to.0, to_name, mode: RenameMode::Replace }
 }

@@ -19,6 +19,7 @@ use holdfast_wire::namespace::{
     VolumeRecord, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
+use holdfast_wire::resume::{Claim, Resumed};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const GROUPS: u32 = 8;
@@ -65,6 +66,10 @@ pub struct Service {
     /// Mutations wait until so much is.
     pub change_waits: u64,
     pub detached: bool,
+    /// A resume is admitted, and told that no mutation from this sequence on was applied.
+    pub resumes: Option<Sequence>,
+    /// The nonce of the last `OpenSession`.
+    nonce: u128,
     pub chunks: BTreeMap<ChunkKey, Vec<u8>>,
     /// Where the file ended by what was said with the bytes.
     ends: BTreeMap<ChunkKey, u64>,
@@ -142,6 +147,8 @@ impl Service {
             unused: Vec::new(),
             change_waits: 0,
             detached: false,
+            resumes: None,
+            nonce: 0,
             chunks: BTreeMap::new(),
             ends: BTreeMap::new(),
             map: ClusterMap::default(),
@@ -294,6 +301,12 @@ impl Service {
         }
         if envelope.shard == ShardId::VOLUMES {
             assert_eq!(envelope.session, SESSION, "requests to the volumes are a session's");
+        }
+        if let Request::OpenSession { nonce, .. } = envelope.request
+            && std::mem::replace(&mut self.nonce, nonce) != nonce
+        {
+            // A new session numbers its requests from the start.
+            (self.answers, self.floor, self.data_seen, self.floors) = Default::default();
         }
         let Request::Mutate(mutation) = &envelope.request else {
             assert_eq!(envelope.sequence, Sequence(0), "only mutations have a sequence");
@@ -470,6 +483,8 @@ impl Service {
                 }
                 Response::Done
             }
+            Request::ReportUses(_) => Response::Done,
+            Request::Resume(resume) => return Some(self.resume(&resume.claim)),
             Request::Detach => {
                 self.detached = true;
                 Response::Done
@@ -494,6 +509,14 @@ impl Service {
             }
             other => panic!("a client does not ask {other:?}"),
         }))
+    }
+
+    fn resume(&self, claim: &Claim) -> Result<Response, MetadataError> {
+        let unapplied_from = self.resumes.ok_or(MetadataError::SessionEnded { reason: "cannot resume".into() })?;
+        let gone: BTreeSet<InodeId> = claim.inodes().filter(|inode| !self.inodes.contains_key(inode)).collect();
+        let (root, gone) = (self.attributes(InodeId::ROOT)?, gone.into_iter().collect());
+        let resumed = Resumed { root, caching: self.caching, now: self.now, event: 0, unapplied_from, gone };
+        Ok(Response::Resumed(Box::new(resumed)))
     }
 
     fn query(&self, query: &Query) -> Result<Outcome, NamespaceError> {

@@ -8,6 +8,7 @@ use holdfast_types::{ChunkIndex, GroupId, InodeId};
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::SetAttributes;
 use holdfast_wire::open::Access;
+use holdfast_wire::resume::FENCED;
 use std::time::Duration;
 
 pub(super) fn uncached(seed: u64) -> World {
@@ -120,11 +121,9 @@ fn an_ended_session_fails_what_waits_and_says_what_is_lost() {
     world.mount();
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
-    world.service.events.push((1, Event::Ended { reason: "fenced".into() }));
+    world.service.events.push((1, Event::Ended { reason: FENCED.into() }));
     world.run_until("the end", |w| {
-        w.notices
-            .iter()
-            .any(|n| matches!(n, Notice::SessionOver { lost_bytes: 5000, reason, .. } if reason == "fenced"))
+        w.notices.iter().any(|n| matches!(n, Notice::SessionOver { lost_bytes: 5000, reason, .. } if reason == FENCED))
     });
     let Some(Notice::SessionOver { lost, .. }) = world.notices.last() else { panic!("{:?}", world.notices) };
     let [file] = lost.as_slice() else { panic!("{lost:?}") };
@@ -142,7 +141,7 @@ fn calls_of_an_ended_session_wait_for_their_cancellation_where_that_is_asked_for
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
     let early = world.start(Call::Fsync { inode, handle: None, data_only: false });
-    world.core.session_over("fenced".into());
+    world.core.session_over(FENCED.into());
     world.step(Input::Tick);
     let late = world.start(Call::GetAttributes { inode });
     world.run_for(Duration::from_secs(5));
@@ -166,7 +165,7 @@ fn a_session_that_ends_before_sizes_are_published_has_not_unmounted_well() {
     let leaving = world.start(Call::Unmount);
     world.run_until("the bytes are stored", |w| w.core.buffered_bytes() == 0);
     assert!(!world.completed.contains_key(&leaving));
-    world.core.session_over("fenced".into());
+    world.core.session_over(FENCED.into());
     world.step(Input::Tick);
     assert!(world.wait(leaving).is_err(), "nobody will ever see these bytes");
     assert!(matches!(world.notices.last(), Some(Notice::SessionOver { lost_bytes: 5000, .. })), "{:?}", world.notices);

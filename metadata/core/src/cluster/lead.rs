@@ -209,6 +209,9 @@ impl ClusterLead {
             Request::Status => self.read(cx, ReadFor::Status(asker)),
             Request::StatusV2 => self.read(cx, ReadFor::StatusV2(asker)),
             Request::Attach { .. }
+            | Request::Resume(_)
+            | Request::ReportUses(_)
+            | Request::ListResumable
             | Request::EndSession { .. }
             | Request::RaiseGeneration { .. }
             | Request::Detach

@@ -23,6 +23,7 @@ use crate::api::LogPosition;
 use crate::cluster::Cluster;
 use crate::machine::Machine;
 use crate::replica::describe;
+use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::cluster::{self as rows, NodeRow, ServerRow, VolumeEntryRow};
 use crate::tables::members::{self, MembersRow};
@@ -327,6 +328,8 @@ impl Restoration {
             None => return Err(RestoreError::Rows("a row without a key".into())),
             // Written at the end.
             Some(&(applied::APPLIED | members::MEMBERS | session::ENDED_FLOOR)) => {}
+            // The uses since the backup are unknown, so no mount may resume.
+            Some(&(absence::ABSENCE | absence::USES)) => {}
             Some(&session::SESSION) => {
                 let mut row: SessionRow = decode(key, value)?;
                 if row.phase == Phase::Attached {

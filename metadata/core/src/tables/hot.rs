@@ -1,6 +1,6 @@
 //! The tables whose rows are all held in memory.
 
-use super::{answer, level, mark, session, volume};
+use super::{absence, answer, level, mark, session, volume};
 
 /// Tables whose rows are held in memory.
 pub(crate) const HOT: &[u8] = &[
@@ -12,6 +12,7 @@ pub(crate) const HOT: &[u8] = &[
     answer::ANSWERS,
     mark::SHORT_OF_ROOM,
     level::LEVEL,
+    absence::ABSENCE,
 ];
 
 /// Whether a key is of a hot table.

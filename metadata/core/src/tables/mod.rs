@@ -32,6 +32,8 @@
 //! | 0x19 | 1 | session, volume, inode | [`lock::LocksRow`] |
 //! | 0x1a | 1 | volume, inode | [`lease::LeaseRow`] |
 //! | 0x1b | 1 | session, volume, inode | write lease by session: empty |
+//! | 0x1c | 1 | 0 and volume, 1 and session, 2 and position, or 3 | the rows of [`absence`] (hot) |
+//! | 0x1d | 1 | volume, slot | [`absence::UsesRow`] |
 //! | 0x20 | 0 | – | [`cluster::SettingsRow`] |
 //! | 0x21 | 0 | node | [`cluster::NodeRow`] |
 //! | 0x22 | 0 | group | [`cluster::GroupRow`] |
@@ -42,6 +44,7 @@
 //! | 0x27 | 0 | position | [`event::EventRow`] |
 //! | 0x28 | 0 | code, NUL, subject | [`event::EventRow`]: the start of an open finding |
 
+pub(crate) mod absence;
 pub(crate) mod answer;
 pub(crate) mod applied;
 pub(crate) mod cluster;

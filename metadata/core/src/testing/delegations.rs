@@ -20,7 +20,11 @@ impl World {
     pub(super) fn takeovers(&self) -> Vec<Takeover> {
         let told = self.reports.iter().filter_map(|report| match report {
             Report::TakenOver(takeover) => Some((**takeover).clone()),
-            Report::Recalled { .. } | Report::Admission(_) | Report::AdmissionDelayed(_) | Report::Event(_) => None,
+            Report::Resumed { .. }
+            | Report::Recalled { .. }
+            | Report::Admission(_)
+            | Report::AdmissionDelayed(_)
+            | Report::Event(_) => None,
         });
         told.collect()
     }

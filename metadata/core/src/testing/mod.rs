@@ -26,6 +26,7 @@ mod raft;
 mod rebuild;
 mod released;
 mod restore;
+mod resumes;
 mod rollback;
 mod room;
 mod sessions;

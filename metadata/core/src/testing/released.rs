@@ -7,7 +7,9 @@ use crate::command::{
     ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Trimmed, ViewChange, ViewStep, VolumesCommand,
 };
 use crate::tables::session::{self, Phase, Told};
-use crate::tables::{Row, answer, applied, cluster, entry, event, inode, level, lock, mark, members, purge, volume};
+use crate::tables::{
+    Row, absence, answer, applied, cluster, entry, event, inode, level, lock, mark, members, purge, volume,
+};
 use holdfast_types::{
     DiskId, Epoch, FileName, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion,
     MemberId, NodeId, Sequence, ServerId, SessionId, ShardId, SnapshotNumber, Term, Timestamp, VolumeId,
@@ -17,11 +19,12 @@ use holdfast_wire::codec;
 use holdfast_wire::events::{self, Actor, ClusterEvent};
 use holdfast_wire::health::Severity;
 use holdfast_wire::level::Level;
-use holdfast_wire::lock::LockSpace;
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::map::{DiskRecord, NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{FileKind, Labels, Limits, Mutation, NamespaceError, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
+use holdfast_wire::resume::{Claim, Resume, Use, UseReport};
 use std::fmt::Debug;
 
 const VOLUME: VolumeId = VolumeId(4);
@@ -309,5 +312,29 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     lines.command(Command::Cluster(ClusterCommand::Record { events: vec![sample.clone()] }));
     lines.row("event", event::key(11), event::EventRow(sample.clone()));
     lines.row("finding", event::finding("code", "subject"), event::EventRow(sample));
+    resumes(&mut lines);
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
+}
+
+fn resumes(lines: &mut Lines) {
+    let lock = Lock { space: LockSpace::Whole, owner: 1, pid: 2, start: 3, end: 4, kind: Some(LockKind::Shared) };
+    let (open, locks) = (vec![(INODE, Access::Write)], vec![(InodeId(501), lock)]);
+    let claim = Claim { previous: SessionId(9), open, locks, buffered: vec![InodeId(502)] };
+    let client = ClientRecord { host: "h".into(), ..ClientRecord::default() };
+    let resume = Box::new(Resume { volume: volume::example_record(), client: client.clone(), read_only: true, claim });
+    lines.command(Command::Volumes(VolumesCommand::Resume { session: SESSION, resume }));
+    let locked = Use::of_lock(&lock).unwrap();
+    let report = UseReport { event: 5, uses: Some(vec![(INODE, Use::Write), (INODE, locked)]) };
+    lines.command(Command::Volumes(VolumesCommand::ReportUses { session: SESSION, report }));
+    let [a, b, c, d] = [21, 22, 23, 24].map(LogIndex);
+    let (unapplied_from, resumed) = (Sequence(6), Some((SessionId(11), b)));
+    let row = absence::AbsenceRow { volume: VOLUME, client, since: a, had_volume: true, unapplied_from, resumed };
+    lines.row("absence", absence::key(SESSION), row);
+    let (inode_next, until, reported) = (INODE, time(2), Some(SESSION));
+    let row = absence::WatchRow { from: a, absent: 7, newest: b, inode_next, until, written: c, unknown: d, reported };
+    lines.row("watch", absence::watch(VOLUME), row);
+    lines.row("absence-ring", absence::ring(5000), absence::NumberRow(10));
+    lines.row("absence-count", absence::count(), absence::NumberRow(5001));
+    let row = absence::UsesRow { uses: vec![(INODE, locked, a)], evicted_write: b, evicted_lock: c };
+    lines.row("uses", absence::uses(VOLUME, InodeId(20_000)), row);
 }

@@ -8,13 +8,14 @@ use super::rows;
 use crate::error::{Applied, Fail};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, entry, inode, lock, mark, purge};
+use crate::tables::{Key, absence, entry, inode, lock, mark, purge};
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::Response;
 
 /// Tables whose keys begin with the volume.
-const TABLES: [u8; 11] = [
+const TABLES: [u8; 12] = [
+    absence::USES,
     inode::INODE,
     entry::ENTRY,
     entry::COOKIE,
@@ -54,6 +55,7 @@ pub(super) fn drop_step(txn: &mut Txn<'_>, volume: VolumeId, limit: usize) -> Ap
     }
     if left > 0 {
         txn.remove(volume::key(volume));
+        txn.remove(absence::watch(volume));
         txn.put(volume::dropped(volume), &DroppedRow::Chunks);
     }
     Ok(Response::Done)

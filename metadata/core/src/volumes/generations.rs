@@ -6,7 +6,7 @@
 //! ```
 
 use super::takeovers::superseded;
-use super::{rows, sessions};
+use super::{absences, rows, sessions};
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::session::{self, GenerationRow, Phase};
@@ -72,7 +72,9 @@ pub(super) fn raise_and_end(
     raise(txn, context, volume, instance, generation)?;
     for (id, mut row) in sessions::others(txn, volume, SessionId::NONE)? {
         if is_lesser(&row.client, instance, generation) && row.phase == Phase::Attached {
-            row.phase = Phase::Ending { reason: superseded(generation) };
+            let reason = superseded(generation);
+            absences::ended(txn, context, (id, &row), &reason)?;
+            row.phase = Phase::Ending { reason };
             txn.put(session::key(id), &row);
         }
     }

@@ -2,19 +2,19 @@
 //!
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
+use super::absences::{self, DETACHED};
 use super::context::VolumesContext;
 use super::leases::{Change, LeaseManager, MutationRequest, Visibility};
 use super::locks::LockWaits;
 use super::opens::OpenWait;
 use super::purge::Cleaner;
 use super::reply_cache::live;
-use super::takeovers::{FENCED, Takeovers};
+use super::takeovers::Takeovers;
 use super::waiting::{Leaving, Superseded, Waiting};
 use crate::command::{Command, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::replica::{Event, Outcome, Token, describe};
 use crate::replies::{Asker, Waiter};
-use crate::tables::session::EndedFloorRow;
 use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
@@ -25,6 +25,7 @@ use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome as Output, Query};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
+use holdfast_wire::resume::FENCED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -123,7 +124,8 @@ impl VolumesLead {
 impl VolumesContext<'_> {
     pub(crate) fn volumes_request(&mut self, waiter: Waiter, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, aside, .. } = envelope;
-        if matches!(request, Request::InspectInodes { .. } | Request::ListHolders { .. } | Request::ListLocks { .. }) {
+        let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
+        if lists || matches!(request, Request::InspectInodes { .. }) {
             return self.volumes_read(ReadFor::Inspection(waiter, request));
         }
         if let Request::EndSession { session } = request {
@@ -168,12 +170,17 @@ impl VolumesContext<'_> {
             Request::Attach { volume, client, read_only } => {
                 self.attach_request(waiter, session, VolumesCommand::Attach { session, volume, client, read_only });
             }
+            Request::Resume(resume) => self.resume_request(waiter, session, resume),
+            Request::ReportUses(report) if self.is_watched(session) => {
+                self.propose_volumes(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
+            }
+            Request::ReportUses(_) => self.answer(waiter.asker, None, Ok(Response::Done)),
             Request::StoppedCaching { event, open } => {
                 let command = VolumesCommand::StoppedCaching { session, event, open };
                 self.propose_volumes(Purpose::Answer(waiter.asker), command);
             }
             Request::Detach => {
-                let command = VolumesCommand::End { sessions: vec![(session, "detached".into())] };
+                let command = VolumesCommand::End { sessions: vec![(session, DETACHED.into())] };
                 self.propose_volumes(Purpose::End(Leaving { waiter, session, forced: false }), command);
             }
             _ => unreachable!("already answered, or never routed to shard 1"),
@@ -188,6 +195,7 @@ impl VolumesContext<'_> {
             let reason = format!("session {session} is not known here yet; try again");
             return self.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
+        let session = self.look(|txn| absences::latest(txn, session)).unwrap_or(session);
         self.request_end(session, None, self.now);
         let command = VolumesCommand::End { sessions: vec![(session, FENCED.into())] };
         self.propose_volumes(Purpose::End(Leaving { waiter, session, forced: true }), command);
@@ -450,6 +458,7 @@ impl VolumesContext<'_> {
                     Request::ListLocks { volume, after, limit } => {
                         self.locks(volume, after, limit).map(Response::Holders)
                     }
+                    Request::ListResumable => self.look(absences::resumable).map(Response::Resumable),
                     _ => unreachable!("no other request is an inspection"),
                 };
                 self.answer(waiter.asker, None, result);
@@ -496,16 +505,6 @@ impl VolumesContext<'_> {
             Err(Fail::Refused(error) | Fail::Unkept(error)) => Err(error),
             Err(fail) => Err(MetadataError::Unavailable { reason: describe(&fail) }),
         }
-    }
-
-    /// Whether a session is known to have ended.
-    pub(super) fn is_ended(&self, session: SessionId) -> bool {
-        let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        let floor: Option<EndedFloorRow> = txn.get(&crate::tables::session::ended_floor()).unwrap_or_default();
-        let below =
-            floor.is_some_and(|row| session <= row.floor) && !self.volumes.machine.sessions().contains_key(&session);
-        below || txn.get_raw(&crate::tables::session::ended(session)).is_ok_and(|row| row.is_some())
     }
 
     fn volumes_deposed(&mut self) {

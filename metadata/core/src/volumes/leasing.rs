@@ -6,10 +6,14 @@ use super::context::VolumesContext;
 use super::lead::{ReadFor, VolumesLead};
 use super::leases::{Change, Decision, Decisions, LeaseManager, Place, View, Visibility, WaitingQuery};
 use super::locks::LockWaits;
+use super::{Volumes, absences};
 use crate::api::Effect;
 use crate::machine::Output;
+use crate::replica::Replica;
 use crate::replies::Waiter;
-use holdfast_types::{InodeId, LogIndex, SessionId, Term};
+use crate::txn::Txn;
+use holdfast_store::Batch;
+use holdfast_types::{InodeId, LogIndex, SessionId, Term, Timestamp};
 use holdfast_wire::lease::Leased;
 use holdfast_wire::metadata::Response;
 use holdfast_wire::namespace::{Outcome, Query};
@@ -22,7 +26,8 @@ impl VolumesContext<'_> {
     ) -> T {
         let VolumesLead { leases, lock_waits, since, .. } = &mut *self.volumes_lead;
         let (config, replica, now, ticks) = (self.config, &*self.volumes, self.now, self.ticks);
-        let is_withheld = &|session, place| is_withheld(lock_waits, session, place);
+        let wall = self.wall;
+        let is_withheld = &|session, place| is_withheld(lock_waits, session, place) || is_spared(replica, place, wall);
         let view = View { config, replica, now, ticks, is_leading: since.is_some(), is_withheld };
         let mut decisions = Decisions { list: Vec::new(), counters: self.counters };
         let result = call(leases, &view, &mut decisions);
@@ -34,7 +39,8 @@ impl VolumesContext<'_> {
     pub(super) fn read_leases<T>(&self, read: impl FnOnce(&LeaseManager, &View<'_>) -> T) -> T {
         let VolumesLead { leases, lock_waits, since, .. } = &*self.volumes_lead;
         let (config, replica, now, ticks) = (self.config, &*self.volumes, self.now, self.ticks);
-        let is_withheld = &|session, place| is_withheld(lock_waits, session, place);
+        let wall = self.wall;
+        let is_withheld = &|session, place| is_withheld(lock_waits, session, place) || is_spared(replica, place, wall);
         read(leases, &View { config, replica, now, ticks, is_leading: since.is_some(), is_withheld })
     }
 
@@ -148,4 +154,10 @@ impl VolumesContext<'_> {
 /// Whether a session must not get an inode's write lease, because another session waits for a lock on the inode.
 fn is_withheld(lock_waits: &LockWaits, session: SessionId, (volume, inode): Place) -> bool {
     lock_waits.of(volume, inode).any(|(waiting, _)| waiting != session)
+}
+
+/// Whether an inode's write lease could keep an absent mount out.
+fn is_spared(replica: &Replica<Volumes>, place: Place, now: Timestamp) -> bool {
+    let nothing = Batch::new();
+    absences::is_spared(&Txn::new(&**replica.table(), replica.hot(), &nothing), place, now).unwrap_or(false)
 }

@@ -7,6 +7,7 @@
 //! * A session is never admitted with a lower generation than one admitted earlier for its instance, attached or not.
 //! * A mutation takes effect once per `(session, sequence)`. Its first reply is kept until the session acknowledges it.
 
+mod absences;
 pub(crate) mod context;
 pub(crate) mod deletion;
 mod generations;
@@ -248,13 +249,18 @@ impl Machine for Volumes {
             VolumesCommand::Attach { session, volume, client, read_only } => {
                 sessions::attach(txn, context, *session, volume, client, *read_only)?
             }
+            VolumesCommand::Resume { session, resume } => sessions::resume(txn, context, *session, resume)?,
+            VolumesCommand::ReportUses { session, report } => {
+                let row = reply_cache::live(txn, *session)?;
+                absences::reported(txn, context, (*session, &row), report)?
+            }
             VolumesCommand::Recall { session } => sessions::recall(txn, *session)?,
             VolumesCommand::StoppedCaching { session, event, open } => {
                 sessions::stopped_caching(txn, context, (*session, *event), open)?
             }
             VolumesCommand::StartCaching { session } => sessions::start_caching(txn, *session)?,
             VolumesCommand::End { sessions } => {
-                let done = sessions::end(txn, sessions)?;
+                let done = sessions::end(txn, context, sessions)?;
                 if context.bugs.has(InjectedBug::ReleasedBeforeFence) {
                     sessions::give_too_early(txn, context, sessions)?;
                 }

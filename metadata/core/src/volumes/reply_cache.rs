@@ -5,6 +5,7 @@
 //! * A session that acknowledges nothing gets backpressure, so that its cache stays bounded.
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
+use super::absences;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
 use crate::ops::Op;
@@ -121,6 +122,7 @@ fn apply(
             if !row.caching {
                 op.delegate(mutation, &outcome, context.index)?;
             }
+            absences::mutated(txn, context, volume, (mutation, &outcome))?;
             Ok(Ok(outcome))
         }
         Err(Fail::Refused(MetadataError::Namespace(error))) => {

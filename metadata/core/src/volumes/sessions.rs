@@ -1,7 +1,7 @@
 //! Applies session commands: attaching, the volume lease, parking and ending.
 
 use super::reply_cache::live;
-use super::{generations, lengths, rows};
+use super::{absences, generations, lengths, rows};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
 use crate::ops::{self, Op, settle_bounds};
@@ -19,6 +19,7 @@ use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, VolumeRecord};
 use holdfast_wire::open::Access;
+use holdfast_wire::resume::{FENCED, Resume};
 
 /// The number of ended sessions recorded individually. The floor covers older ones.
 const ENDED_KEPT: usize = 1024;
@@ -81,6 +82,26 @@ pub(super) fn attach(
         generations::raise(txn, context, record.id, &client.instance, client.instance_generation)?;
     }
     attached(txn, context, session, &row)
+}
+
+/// Attaches a session in place of one that was ended for silence, with the open files and locks of its claim.
+pub(super) fn resume(
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    session: SessionId,
+    resume: &Resume,
+) -> Applied<Response> {
+    let Resume { volume: record, client, read_only, claim } = resume;
+    let (volume, is_retry) = (record.id, txn.get_raw(&session::key(session))?.is_some());
+    if !is_retry && txn.get_raw(&session::ended(session))?.is_none() {
+        absences::check(txn, volume, client, claim)?;
+    }
+    let attached = attach(txn, context, session, record, client, *read_only)?;
+    if !is_retry {
+        let mut op = Op { txn, volume, session, caching: false, stamp: context.stamp, given: None };
+        absences::restore(&mut op, context.index, claim)?;
+    }
+    absences::answer(txn, volume, claim, attached)
 }
 
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {
@@ -154,6 +175,7 @@ pub(super) fn stopped_caching(
     if !row.caching || row.told != Told::Stop || event != row.event {
         return Ok(Response::Done);
     }
+    absences::volume_lease_ended(txn, context, row.volume, Some(session))?;
     row.caching = false;
     txn.put(session::key(session), &row);
     for (inode, access) in open {
@@ -179,11 +201,17 @@ pub(super) fn start_caching(txn: &mut Txn<'_>, session: SessionId) -> Applied<Re
     Ok(Response::Done)
 }
 
-pub(super) fn end(txn: &mut Txn<'_>, sessions: &[(SessionId, String)]) -> Applied<Response> {
+pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(SessionId, String)]) -> Applied<Response> {
     for (session, reason) in sessions {
+        // An administrator fences the mount, whichever session it has by now.
+        let session = &if reason == FENCED { absences::latest(txn, *session)? } else { *session };
+        if reason == FENCED {
+            absences::forget(txn, *session)?;
+        }
         match txn.get::<SessionRow>(&session::key(*session))? {
             Some(mut row) => {
                 if row.phase == Phase::Attached {
+                    absences::ended(txn, context, (*session, &row), reason)?;
                     row.phase = Phase::Ending { reason: reason.clone() };
                     txn.put(session::key(*session), &row);
                 }

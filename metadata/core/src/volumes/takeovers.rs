@@ -10,14 +10,12 @@ use crate::report::{Cause, Report, Takeover};
 use crate::tables::session::Phase;
 use holdfast_types::{InstanceGeneration, Instant, SessionId, VolumeId};
 use holdfast_wire::metadata::ClientRecord;
+use holdfast_wire::resume::{FENCED, SUPERSEDED};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Marks the end reason of a silent session whose resources were wanted.
 pub(super) const WANTED: &str = "while another session wanted";
-/// The end reason for an administrator's fence.
-pub(super) const FENCED: &str = "fenced by an administrator";
-const SUPERSEDED: &str = "superseded by generation";
 
 /// How long a takeover request is remembered without being repeated, which allows for a waiter's retries. Not tuned.
 const WISH_TICKS: u64 = ticks(Duration::from_secs(5));

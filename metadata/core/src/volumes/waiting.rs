@@ -17,15 +17,16 @@ use super::context::VolumesContext;
 use super::generations;
 use super::lead::Work;
 use super::leases::LeaseManager;
-use super::takeovers::{FENCED, WANTED};
+use super::takeovers::WANTED;
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
 use crate::replies::Waiter;
-use crate::tables::session::{Phase, SessionRow, Told};
+use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow, Told};
 use attaching::Attaching;
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::{InjectedBug, InstanceGeneration, SessionId, VolumeId};
 use holdfast_wire::metadata::{Event, MetadataError, Response};
+use holdfast_wire::resume::{FENCED, NEVER_ATTACHED, SILENT};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -283,7 +284,7 @@ impl VolumesContext<'_> {
             .map(|(session, _)| (*session, true))
             .collect();
         let ended: Vec<_> =
-            live().filter(|(_, row)| over(row)).map(|(session, _)| (*session, "silent for a day".to_owned())).collect();
+            live().filter(|(_, row)| over(row)).map(|(session, _)| (*session, format!("{SILENT} for a day"))).collect();
         self.volumes_lead.waiting.to_park = parked;
         self.volumes_lead.waiting.to_end_silent.extend(ended);
         self.look_who_is_wanted();
@@ -305,7 +306,7 @@ impl VolumesContext<'_> {
             self.request_end(holder, Some(by), since);
             let row = self.volumes.machine.sessions().get(&holder).filter(|row| row.phase == Phase::Attached);
             if row.is_some_and(|row| self.is_session_silent(holder, row)) {
-                self.volumes_lead.waiting.to_end_silent.insert(holder, format!("silent {WANTED} {what}"));
+                self.volumes_lead.waiting.to_end_silent.insert(holder, format!("{SILENT} {WANTED} {what}"));
             }
         }
         self.expire_end_requests();
@@ -316,6 +317,13 @@ impl VolumesContext<'_> {
         if self.volumes.is_ready_to_lead() {
             self.look_at_shard_0();
         }
+    }
+
+    /// Whether a session is known to have ended.
+    fn is_ended(&self, id: SessionId) -> bool {
+        let floor = self.look(|txn| txn.get::<EndedFloorRow>(&session::ended_floor())).unwrap_or_default();
+        let below = floor.is_some_and(|row| id <= row.floor) && !self.volumes.machine.sessions().contains_key(&id);
+        below || self.look(|txn| txn.get_raw(&session::ended(id))).is_ok_and(|row| row.is_some())
     }
 
     /// Reconciles the sessions that only one of the two shards knows. This server's shard 0 may be stale, but an ended
@@ -340,7 +348,7 @@ impl VolumesContext<'_> {
             if self.is_ended(session) {
                 self.forward_fence(session);
             } else if now > seen + UNATTACHED_TICKS_MAX && !self.volumes_lead.waiting.attaching.contains_key(&session) {
-                self.volumes_lead.waiting.to_end.insert(session, "opened but never attached".into());
+                self.volumes_lead.waiting.to_end.insert(session, NEVER_ATTACHED.into());
             }
         }
         self.volumes_lead.waiting.look |= !fenced.is_empty();
@@ -403,7 +411,7 @@ impl VolumesContext<'_> {
                 continue;
             }
             self.request_end(*session, by, begun);
-            let reason = format!("silent for minutes {WANTED} to cache the volume");
+            let reason = format!("{SILENT} for minutes {WANTED} to cache the volume");
             self.volumes_lead.waiting.to_end_silent.insert(*session, reason);
         }
     }

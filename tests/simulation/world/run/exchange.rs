@@ -23,7 +23,7 @@ const WRITES: OpenMode =
 
 impl Sim {
     /// Mounts a host with a recovery journal, so that its worker can restart.
-    fn come_to_stay(&mut self, host: usize) -> Result<(), String> {
+    pub(super) fn come_to_stay(&mut self, host: usize) -> Result<(), String> {
         loop {
             self.come(host);
             self.until_state(host, State::Live)?;

@@ -8,13 +8,15 @@
 //!
 //! `apply` checks again, so mutual exclusion does not depend on this module.
 
-use crate::api::ticks;
+use crate::api::{Effect, ticks};
 use crate::command::VolumesCommand;
 use crate::error::Fail;
 use crate::replica::Outcome;
-use crate::replies::Waiter;
+use crate::replies::{Asker, Waiter};
+use crate::report::Report;
 use crate::tables::session::{Phase, SessionRow, Told, superseding};
 use crate::txn::Txn;
+use crate::volumes::absences;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::generations;
 use crate::volumes::lead::Work;
@@ -22,7 +24,9 @@ use crate::volumes::lengths::PATIENCE_TICKS;
 use crate::volumes::takeovers::{WANTED, superseded};
 use holdfast_store::Batch;
 use holdfast_types::{Instant, SessionId, VolumeId};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
+use holdfast_wire::resume::{Resume, SILENT};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -42,15 +46,24 @@ pub(super) struct Attaching {
     asked: Instant,
     /// The leader refuses this session if it hears from a session that excludes it at or after this tick.
     refused_from: u64,
+    /// Its claim already had a conflict when it arrived.
+    is_refused: bool,
     pub(super) proposed: bool,
 }
 
 impl VolumesContext<'_> {
     pub(in crate::volumes) fn attach_request(&mut self, waiter: Waiter, session: SessionId, command: VolumesCommand) {
-        let VolumesCommand::Attach { volume, client, .. } = &command else { return };
-        let (volume, client) = (volume.id, client.clone());
+        let (volume, client) = match &command {
+            VolumesCommand::Attach { volume, client, .. } => (volume.id, client.clone()),
+            VolumesCommand::Resume { resume, .. } => (resume.volume.id, resume.client.clone()),
+            _ => return,
+        };
+        // A mount that cannot resume must not disturb other sessions. `apply` makes the decision.
+        let is_refused = matches!(&command, VolumesCommand::Resume { resume, .. }
+            if self.look(|txn| absences::check(txn, volume, &client, &resume.claim)).is_err());
         let (since, asked, refused_from) = (self.ticks, self.now, self.ticks + LEAVING_TICKS);
-        let attaching = Attaching { waiter, volume, client, since, asked, refused_from, proposed: false, command };
+        let attaching =
+            Attaching { waiter, volume, client, since, asked, refused_from, is_refused, proposed: false, command };
         self.volumes_lead.waiting.look = true;
         if let Some(before) = self.volumes_lead.waiting.attaching.insert(session, attaching) {
             let reason = "a newer attach request of the session replaced this one".into();
@@ -61,15 +74,24 @@ impl VolumesContext<'_> {
     pub(in crate::volumes) fn attach_proposed(&mut self, session: SessionId, outcome: Outcome) {
         let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
         let asker = attaching.waiter.asker;
+        let resumes = matches!(attaching.command, VolumesCommand::Resume { .. });
         match outcome {
             Outcome::Applied(output) => {
+                if resumes && let Err(error) = output.result {
+                    self.volumes_lead.waiting.attaching.remove(&session);
+                    return self.refuse_resume(asker, session, error);
+                }
+                if let (VolumesCommand::Resume { resume, .. }, Ok(_)) = (&attaching.command, &output.result) {
+                    let (previous, client) = (resume.claim.previous, attaching.client.clone());
+                    self.out.push(Effect::Report(Report::Resumed { previous, session, client }));
+                }
                 self.volumes_lead.waiting.attaching.remove(&session);
                 // The session sent nothing while it waited. Mark it as heard, or a newcomer would find it silent.
                 self.volumes_lead.waiting.heard.insert(session, self.ticks);
                 self.answer(asker, Some(output.at), output.result);
             }
             Outcome::Wait => {
-                attaching.proposed = false;
+                (attaching.proposed, attaching.is_refused) = (false, false);
                 self.volumes_lead.waiting.look = true;
             }
             Outcome::Lost => {
@@ -78,6 +100,26 @@ impl VolumesContext<'_> {
                 self.refuse(asker, MetadataError::Unavailable { reason });
             }
         }
+    }
+
+    pub(in crate::volumes) fn resume_request(&mut self, waiter: Waiter, session: SessionId, resume: Box<Resume>) {
+        match self.volumes.machine.level().require(Level::V2, "resuming a mount") {
+            Ok(()) => self.attach_request(waiter, session, VolumesCommand::Resume { session, resume }),
+            Err(error) => self.refuse_resume(waiter.asker, session, error.into()),
+        }
+    }
+
+    /// Whether a session's volume has absences. A stale answer loses a report of uses, which only keeps a mount out.
+    pub(in crate::volumes) fn is_watched(&self, session: SessionId) -> bool {
+        let volume = self.volumes.machine.sessions().get(&session).map(|row| row.volume);
+        volume.is_some_and(|volume| self.look(|txn| absences::is_watched(txn, volume)) == Ok(true))
+    }
+
+    /// Refuses a resume, and ends the session that was opened for it.
+    fn refuse_resume(&mut self, asker: Asker, session: SessionId, error: MetadataError) {
+        self.volumes_lead.waiting.to_end.insert(session, "its mount could not resume".into());
+        self.volumes_lead.waiting.look = true;
+        self.refuse(asker, error);
     }
 
     /// Refuses unproposed requests that reached their deadline or lost their connection. Their clients may retry.
@@ -119,7 +161,7 @@ impl VolumesContext<'_> {
         let mut clear = true;
         // A superseded newcomer must not disturb other sessions: `apply` refuses it.
         let is_superseded = self.is_superseded(attaching.volume, &client);
-        let others = if is_attached || is_superseded { &none } else { others };
+        let others = if is_attached || is_superseded || attaching.is_refused { &none } else { others };
         if let Some(error) = others.iter().find_map(|(other, row)| self.excluded_by(*other, row, attaching)) {
             let asker = attaching.waiter.asker;
             self.volumes_lead.waiting.attaching.remove(&session);
@@ -188,7 +230,7 @@ impl VolumesContext<'_> {
         if let Some(generation) = greater {
             self.volumes_lead.waiting.to_end.insert(session, superseded(generation));
         } else if self.is_session_silent(session, row) {
-            let reason = format!("silent {WANTED} the volume");
+            let reason = format!("{SILENT} {WANTED} the volume");
             self.volumes_lead.waiting.to_end_silent.insert(session, reason);
         } else if row.told != Told::Stop {
             self.propose_own(Work::Recall(session), VolumesCommand::Recall { session });

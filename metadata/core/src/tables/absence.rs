@@ -1,0 +1,157 @@
+//! Absences: sessions that were ended for silence and may resume, and what other sessions have used since.
+
+use super::{Key, Row};
+use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::metadata::ClientRecord;
+use holdfast_wire::resume::Use;
+use serde::{Deserialize, Serialize};
+
+/// Absences, the ring that bounds them, and the volumes that are watched for them.
+pub(crate) const ABSENCE: u8 = 0x1c;
+/// The uses of a watched volume's inodes.
+pub(crate) const USES: u8 = 0x1d;
+
+/// Absences kept in the whole cluster: four times the sessions that a leader is tested with.
+const ABSENCES_MAX: u64 = 4096;
+/// Rows of uses per volume. They are overwritten and never deleted, so scans meet no dead rows.
+const SLOTS: u64 = 16_384;
+/// Uses per row. With [`SLOTS`], other hosts can change about 100,000 older inodes before a resume is in doubt.
+const USES_PER_SLOT: usize = 8;
+
+/// A session that was ended for silence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AbsenceRow {
+    pub(crate) volume: VolumeId,
+    pub(crate) client: ClientRecord,
+    /// The index of its end.
+    pub(crate) since: LogIndex,
+    /// Whether it held the volume lease.
+    pub(crate) had_volume: bool,
+    /// None of its mutations from this sequence on was applied.
+    pub(crate) unapplied_from: Sequence,
+    /// The session under which its mount has resumed, and the index of that.
+    pub(crate) resumed: Option<(SessionId, LogIndex)>,
+}
+
+impl Row for AbsenceRow {}
+
+/// A volume whose uses are recorded, because it has absences.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WatchRow {
+    /// Every use after this index is recorded.
+    pub(crate) from: LogIndex,
+    /// The absences since `from` that may still resume.
+    pub(crate) absent: u32,
+    /// The index of the newest absence. A use that is recorded after it need not be recorded again.
+    pub(crate) newest: LogIndex,
+    /// No absent mount knows this inode or a higher one.
+    pub(crate) inode_next: InodeId,
+    /// The watch ends with the first mutation after this time.
+    pub(crate) until: Timestamp,
+    /// The index of a write to any inode, after `newest` if there was one.
+    pub(crate) written: LogIndex,
+    /// The last index at which a volume lease ended whose uses are unknown.
+    pub(crate) unknown: LogIndex,
+    /// The holder of the volume lease, once it has reported its uses.
+    pub(crate) reported: Option<SessionId>,
+}
+
+impl Row for WatchRow {}
+
+/// The number of absences ever recorded, or a position of the ring: the session recorded there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NumberRow(pub(crate) u64);
+
+impl Row for NumberRow {}
+
+/// The latest uses of the inodes that share a slot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UsesRow {
+    /// Oldest first.
+    pub(crate) uses: Vec<(InodeId, Use, LogIndex)>,
+    /// The newest write and the newest lock that no longer fit. They count for every inode of the slot.
+    pub(crate) evicted_write: LogIndex,
+    pub(crate) evicted_lock: LogIndex,
+}
+
+impl Row for UsesRow {}
+
+impl UsesRow {
+    /// Records a use. Returns false if an equal one after `newest` makes that unnecessary.
+    pub(crate) fn add(&mut self, (inode, used): (InodeId, Use), at: LogIndex, newest: LogIndex) -> bool {
+        if self.uses.iter().any(|known| (known.0, known.1) == (inode, used) && known.2 > newest) {
+            return false;
+        }
+        self.uses.retain(|known| (known.0, known.1) != (inode, used));
+        self.uses.push((inode, used, at));
+        if self.uses.len() > USES_PER_SLOT {
+            // One file can have many lock ranges, and an evicted lock casts doubt only on claimed locks.
+            let old = self.uses.iter().position(|known| known.2 <= newest);
+            let lock = || self.uses.iter().position(|known| known.1 != Use::Write);
+            let (_, used, at) = self.uses.remove(old.or_else(lock).unwrap_or(0));
+            let evicted = if used == Use::Write { &mut self.evicted_write } else { &mut self.evicted_lock };
+            *evicted = at.max(*evicted);
+        }
+        true
+    }
+
+    /// The recorded uses of an inode after an index.
+    pub(crate) fn after(&self, inode: InodeId, since: LogIndex) -> impl Iterator<Item = Use> + '_ {
+        self.uses.iter().filter(move |known| known.0 == inode && known.2 > since).map(|known| known.1)
+    }
+}
+
+/// Key of a volume's watch.
+pub(crate) fn watch(volume: VolumeId) -> Vec<u8> {
+    Key::of(ABSENCE).number(0).number(volume.0).done()
+}
+
+/// Key prefix of all absences.
+pub(crate) fn all() -> Vec<u8> {
+    Key::of(ABSENCE).number(1).done()
+}
+
+/// Key of an absence.
+pub(crate) fn key(session: SessionId) -> Vec<u8> {
+    Key::of(ABSENCE).number(1).number(session.0).done()
+}
+
+/// The session in an absence's key.
+pub(crate) fn session_in(key: &[u8]) -> SessionId {
+    SessionId(super::number_at(key, 1))
+}
+
+/// Key of the ring position for the absence with this number.
+pub(crate) fn ring(number: u64) -> Vec<u8> {
+    Key::of(ABSENCE).number(2).number(number % ABSENCES_MAX).done()
+}
+
+/// Key of the number of absences ever recorded.
+pub(crate) fn count() -> Vec<u8> {
+    Key::of(ABSENCE).number(3).done()
+}
+
+/// Key of the slot that holds an inode's uses.
+pub(crate) fn uses(volume: VolumeId, inode: InodeId) -> Vec<u8> {
+    Key::of(USES).number(volume.0).number(inode.0 % SLOTS).done()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_wire::lock::LockSpace;
+
+    #[test]
+    fn a_full_slot_keeps_the_index_of_what_it_evicts() {
+        let lock = |at| Use::Lock { space: LockSpace::Range, exclusive: true, start: at, end: at };
+        let (mut row, newest) = (UsesRow::default(), LogIndex(10));
+        assert!(row.add((InodeId(1), Use::Write), LogIndex(11), newest));
+        assert!(!row.add((InodeId(1), Use::Write), LogIndex(12), newest), "recorded once for each absence");
+        (20..30).for_each(|at| assert!(row.add((InodeId(2), lock(at)), LogIndex(at), newest)));
+        assert_eq!((row.uses.len(), row.evicted_write, row.evicted_lock), (8, LogIndex(0), LogIndex(22)));
+        assert_eq!(row.after(InodeId(1), newest).collect::<Vec<_>>(), [Use::Write]);
+        (30..38).for_each(|at| assert!(row.add((InodeId(at), Use::Write), LogIndex(at), newest)));
+        assert_eq!((row.evicted_write, row.evicted_lock), (LogIndex(11), LogIndex(29)));
+        super::super::assert_round_trip(row);
+    }
+}

@@ -1,0 +1,217 @@
+//! Tests of the decision whether a mount may resume after its session was ended for silence.
+
+use super::sessions::{begin_attach_as, renew, two_sessions};
+use super::{World, envelope, name};
+use crate::api::Caller;
+use crate::command::VolumesCommand;
+use holdfast_types::{InodeId, InstanceGeneration, Sequence, SessionId, ShardId};
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
+use holdfast_wire::open::{Access, OPEN_XATTR};
+use holdfast_wire::resume::{Claim, Resume, Resumed, Use, UseReport};
+use std::time::Duration;
+
+const ROOT: InodeId = InodeId::ROOT;
+const VOLUMES: ShardId = ShardId::VOLUMES;
+
+fn lock(byte: u64, kind: Option<LockKind>) -> Lock {
+    Lock { space: LockSpace::Range, owner: 1, pid: 1, start: byte, end: byte, kind }
+}
+
+/// A session that was ended with `f` open for writing and its first byte locked, and the one that is left.
+struct Outage {
+    world: World,
+    other: SessionId,
+    f: InodeId,
+    claim: Claim,
+    client: ClientRecord,
+}
+
+impl Outage {
+    /// The other session has the volume lease, granted by event 1.
+    fn new() -> Self {
+        let mut world = World::formed(1, 3);
+        let (previous, other) = two_sessions(&mut world);
+        let f = world.create(previous, ROOT, "f", NewNode::File).inode;
+        let held = lock(0, Some(LockKind::Exclusive));
+        world.mutate(previous, Mutation::SetLock { inode: f, lock: held }).unwrap();
+        let claim = Claim { previous, open: vec![(f, Access::Write)], locks: vec![(f, held)], buffered: Vec::new() };
+        let mut outage = Self { world, other, f, claim, client: ClientRecord::default() };
+        outage.silence(previous);
+        assert!(renew(&mut outage.world, other, 0).unwrap().1);
+        outage
+    }
+
+    fn silence(&mut self, session: SessionId) {
+        self.world.command(1, VolumesCommand::End { sessions: vec![(session, "silent for a test".into())] });
+        self.world.until("it is released", |world| !world.core(1).volumes.machine.sessions().contains_key(&session));
+        self.world.run(4);
+    }
+
+    fn does(mut self, mutation: impl FnOnce(InodeId) -> Mutation) -> Self {
+        self.world.mutate(self.other, mutation(self.f)).unwrap();
+        self
+    }
+
+    fn locks(self, byte: u64) -> Self {
+        let set = |kind| move |inode| Mutation::SetLock { inode, lock: lock(byte, kind) };
+        self.does(set(Some(LockKind::Shared))).does(set(None))
+    }
+
+    fn report(&mut self, event: u64, uses: Option<Vec<(InodeId, Use)>>) {
+        self.world.call(VOLUMES, self.other, Request::ReportUses(UseReport { event, uses })).unwrap();
+    }
+
+    /// Asks to resume. When the other session's lease is recalled, it calls `report` and releases the lease.
+    fn resume_with(&mut self, report: impl FnOnce(&mut Self)) -> Result<(SessionId, Resumed), String> {
+        let (session, volume) = self.world.open(self.client.clone());
+        let resume = Resume { volume, client: self.client.clone(), read_only: false, claim: self.claim.clone() };
+        let request = envelope(VOLUMES, session, Request::Resume(Box::new(resume)));
+        let asked = self.world.ask_until(1, Caller::Client, request.clone(), Duration::from_secs(60));
+        self.world.run(4);
+        if self.world.answer(asked).is_none() {
+            report(self);
+            self.world.call(VOLUMES, self.other, Request::StoppedCaching { event: 2, open: vec![] }).unwrap();
+        }
+        self.world.until("it is answered", |world| world.answer(asked).is_some());
+        let result = self.world.take(asked).unwrap().result;
+        self.world.check();
+        match result {
+            Ok(Response::Resumed(resumed)) => {
+                let again = self.world.call_as(Caller::Client, request).result;
+                assert!(matches!(again, Ok(Response::Resumed(again)) if again.gone == resumed.gone), "a retry");
+                Ok((session, *resumed))
+            }
+            Ok(other) => panic!("{other:?}"),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    fn resume(&mut self) -> Result<(SessionId, Resumed), String> {
+        self.resume_with(|outage| outage.report(2, Some(Vec::new())))
+    }
+
+    #[track_caller]
+    fn stays_out(mut self, why: &str) {
+        let error = self.resume().unwrap_err();
+        assert!(error.contains(why), "{error}");
+    }
+}
+
+#[test]
+fn a_mount_resumes_once_with_its_files_and_locks_after_readers() {
+    let mut outage = Outage::new().does(|inode| Mutation::Open { inode, access: Access::Read }).locks(1);
+    outage.world.create(outage.other, ROOT, "unrelated", NewNode::File);
+    outage.claim.buffered.push(InodeId(999));
+    outage.world.crash(1, 1);
+    outage.world.start(1);
+    outage.world.until("it leads", |world| world.leader(VOLUMES).is_some());
+    let (session, resumed) = outage.resume().unwrap();
+    assert_eq!((resumed.unapplied_from, resumed.gone), (Sequence(3), vec![InodeId(999)]));
+    let asked = Mutation::SetLock { inode: outage.f, lock: lock(0, Some(LockKind::Shared)) };
+    let locked = outage.world.mutate(outage.other, asked).unwrap();
+    assert_eq!(locked, Outcome::Locked { in_the_way: Some(session), replaced: false });
+    outage.stays_out("has already resumed");
+}
+
+#[test]
+fn a_use_of_what_it_held_keeps_a_mount_out_even_if_it_was_undone() {
+    let written = "changed ino2, or opened it for writing";
+    let close = |inode| Mutation::Close { inode, keep_reading: false };
+    Outage::new().does(|inode| Mutation::Open { inode, access: Access::Write }).does(close).stays_out(written);
+    let unlink = |text| move |_| Mutation::Unlink { parent: ROOT, name: name(text), open: None };
+    Outage::new()
+        .does(|inode| Mutation::Link { inode, parent: ROOT, name: name("g") })
+        .does(unlink("g"))
+        .stays_out(written);
+    Outage::new().does(unlink("f")).stays_out(written);
+    Outage::new().locks(0).stays_out("has locked ino2");
+    (1..20).fold(Outage::new().locks(0), Outage::locks).stays_out("has locked ino2");
+    let mut outage = Outage::new();
+    outage.claim.buffered.push(ROOT);
+    outage.world.create(outage.other, ROOT, "g", NewNode::File);
+    outage.stays_out("changed ino1");
+}
+
+#[test]
+fn a_volume_lease_counts_against_a_mount_unless_its_uses_are_reported() {
+    let fails = |why: &str, report: &dyn Fn(&mut Outage)| {
+        let error = Outage::new().resume_with(report).unwrap_err();
+        assert!(error.contains(why), "{error}");
+    };
+    fails("did not report", &|_| {});
+    fails("did not report", &|outage| outage.report(2, None));
+    fails("did not report", &|outage| outage.report(0, Some(Vec::new())));
+    let taken = Use::of_lock(&lock(0, Some(LockKind::Shared))).unwrap();
+    fails("has locked", &|outage| outage.report(2, Some(vec![(outage.f, taken)])));
+    let mut outage = Outage::new();
+    outage.report(1, Some(Vec::new()));
+    outage.silence(outage.other);
+    outage.stays_out("did not report");
+}
+
+#[test]
+fn the_holder_of_the_volume_lease_stays_out_after_any_change() {
+    let mut outage = Outage::new();
+    outage.claim = Claim { previous: outage.other, ..Claim::default() };
+    outage.silence(outage.other);
+    outage.other = outage.world.attach().0;
+    outage.world.create(outage.other, ROOT, "g", NewNode::File);
+    outage.stays_out("has changed the volume");
+}
+
+#[test]
+fn a_fence_a_generation_or_an_exclusive_mount_keeps_a_mount_out() {
+    let admin = |outage: &mut Outage, request| {
+        outage.world.call_as(Caller::Admin, envelope(VOLUMES, SessionId::NONE, request)).result.unwrap()
+    };
+    let mut outage = Outage::new();
+    let session = outage.claim.previous;
+    let listed = admin(&mut outage, Request::ListResumable);
+    assert!(matches!(listed, Response::Resumable(all) if all.len() == 1 && all[0].session == session));
+    admin(&mut outage, Request::EndSession { session });
+    assert_eq!(admin(&mut outage, Request::ListResumable), Response::Resumable(Vec::new()));
+    outage.stays_out("was fenced");
+
+    let mut outage = Outage::new();
+    let (resumed, _) = outage.resume().unwrap();
+    admin(&mut outage, Request::EndSession { session });
+    let renewed = renew(&mut outage.world, resumed, 0);
+    assert!(matches!(renewed, Err(MetadataError::SessionEnded { .. })), "a fence of the old id follows the mount");
+
+    let mut outage = Outage::new();
+    outage.client.instance = "db".into();
+    let volume = outage.world.core(1).volumes.machine.sessions()[&outage.other].volume;
+    admin(&mut outage, Request::RaiseGeneration { volume, instance: "db".into(), generation: InstanceGeneration(2) });
+    outage.stays_out("superseded");
+
+    let mut outage = Outage::new();
+    outage.report(1, Some(Vec::new()));
+    outage.world.call(VOLUMES, outage.other, Request::Detach).unwrap();
+    let client = ClientRecord { exclusive: true, ..ClientRecord::default() };
+    let (_, asked) = begin_attach_as(&mut outage.world, client, Duration::from_secs(60));
+    outage.world.until("it is attached", |world| world.answer(asked).is_some());
+    outage.stays_out("exclusive");
+}
+
+#[test]
+fn an_open_policy_keeps_a_mount_out_while_a_reader_excludes_it() {
+    let mut world = World::formed(1, 3);
+    let (previous, other) = two_sessions(&mut world);
+    let f = world.create(previous, ROOT, "f", NewNode::File).inode;
+    let (name, value, mode) = (OPEN_XATTR.into(), "exclusive".into(), holdfast_wire::namespace::XattrMode::Set);
+    world.mutate(previous, Mutation::SetXattr { inode: f, name, value, mode }).unwrap();
+    let claim = Claim { previous, open: vec![(f, Access::Read)], ..Claim::default() };
+    let mut outage = Outage { world, other, f, claim, client: ClientRecord::default() };
+    outage.silence(previous);
+    let mut outage = outage.does(|inode| Mutation::Open { inode, access: Access::Read });
+    assert!(outage.resume().unwrap_err().contains("which excludes this mount"));
+    let mut outage = outage.does(|inode| Mutation::Close { inode, keep_reading: false });
+    outage
+        .resume_with(|outage| {
+            outage.report(4, Some(Vec::new()));
+            outage.world.call(VOLUMES, outage.other, Request::StoppedCaching { event: 4, open: vec![] }).unwrap();
+        })
+        .unwrap();
+}

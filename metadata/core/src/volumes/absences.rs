@@ -1,0 +1,367 @@
+//! Decides whether a mount whose session was ended for silence may resume under a new one.
+//!
+//! ```text
+//! ended for silence ──▶ absent ──its claim conflicts with no use since──▶ resumed
+//!                          └──fenced by an administrator, or a day without a newer absence──▶ forgotten
+//! ```
+//! Invariants:
+//! * While a volume has an absence, every write to an inode that the absent mount can know, every open for writing and
+//!   every granted lock is recorded in the command that applies it.
+//! * The holder of the volume lease opens and locks locally, and reports that before it gives up the lease. A lease
+//!   that ends without a report counts as a use of everything.
+//! * Whatever no longer fits in the bounded tables counts as a conflict.
+//! * An absence resumes at most once.
+
+use crate::error::{Applied, Fail};
+use crate::machine::Context;
+use crate::ops::{Op, find_inode};
+use crate::tables::absence::{self, AbsenceRow, NumberRow, UsesRow, WatchRow};
+use crate::tables::answer::{self, AnswersRow};
+use crate::tables::session::{self, EndedRow, Phase, SessionRow, Told};
+use crate::tables::volume::{self, VolumeRow};
+use crate::tables::{inode, number_at};
+use crate::txn::{Txn, decode};
+use holdfast_store::KeyRange;
+use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
+use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
+use holdfast_wire::open::Access;
+use holdfast_wire::resume::{Claim, Resumable, Resumed, SILENT, USES_MAX, Use, UseReport};
+use std::collections::BTreeSet;
+
+/// How long a volume is watched after its newest absence: as long as a silent session is parked.
+const WATCH_SECONDS: i64 = 24 * 60 * 60;
+/// How long after an absence no write lease is granted that could keep the mount out. As long as a volume's last mount
+/// waits for parked ones.
+const SPARE_SECONDS: i64 = 5 * 60;
+/// The end reason of a session whose mount left by itself.
+pub(super) const DETACHED: &str = "detached";
+
+// ---- absences ----
+
+/// Handles the end of an attached session.
+pub(super) fn ended(
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    (session, row): (SessionId, &SessionRow),
+    reason: &str,
+) -> Applied<()> {
+    if row.caching {
+        // A mount that did not leave by itself may have used the lease again after a report.
+        volume_lease_ended(txn, context, row.volume, (reason == DETACHED).then_some(session))?;
+    }
+    if !reason.starts_with(SILENT) || txn.level()? < Level::V2 {
+        return Ok(());
+    }
+    let NumberRow(number) = txn.get(&absence::count())?.unwrap_or_default();
+    if let Some(NumberRow(oldest)) = txn.get(&absence::ring(number))? {
+        forget(txn, SessionId(oldest))?;
+    }
+    txn.put(absence::count(), &NumberRow(number + 1));
+    txn.put(absence::ring(number), &NumberRow(session.0));
+    let (volume, since) = (row.volume, context.index);
+    let absent = AbsenceRow {
+        volume,
+        client: row.client.clone(),
+        since,
+        had_volume: row.caching,
+        unapplied_from: unapplied_from(txn, session)?,
+        resumed: None,
+    };
+    txn.put(absence::key(session), &absent);
+    let totals: Option<VolumeRow> = txn.get(&volume::key(volume))?;
+    let before: Option<WatchRow> = txn.get(&absence::watch(volume))?;
+    let watch = WatchRow {
+        from: before.map_or(since, |watch| watch.from),
+        absent: before.map_or(0, |watch| watch.absent) + 1,
+        newest: since,
+        inode_next: totals.map_or(InodeId(u64::MAX), |totals| totals.inode_next),
+        until: Timestamp { seconds: context.stamp.seconds.saturating_add(WATCH_SECONDS), nanos: 0 },
+        written: before.map_or(LogIndex(0), |watch| watch.written),
+        unknown: before.map_or(LogIndex(0), |watch| watch.unknown),
+        reported: None,
+    };
+    txn.put(absence::watch(volume), &watch);
+    Ok(())
+}
+
+/// The sequence above all that a session has had applied.
+fn unapplied_from(txn: &Txn<'_>, session: SessionId) -> Applied<Sequence> {
+    let kept: AnswersRow = txn.get(&answer::answers(session))?.unwrap_or_default();
+    let range = KeyRange::between(answer::key(session, kept.floor), answer::key(session, Sequence(u64::MAX)));
+    let answers = txn.range(range, usize::MAX)?;
+    Ok(answers.last().map_or(kept.floor, |(key, _)| Sequence(number_at(key, 1)).next()))
+}
+
+/// The watch that covers an absence, if that may still resume.
+fn watch_of(txn: &Txn<'_>, absent: &AbsenceRow) -> Applied<Option<WatchRow>> {
+    let watch: Option<WatchRow> = txn.get(&absence::watch(absent.volume))?;
+    Ok(watch.filter(|watch| absent.resumed.is_none() && watch.from <= absent.since))
+}
+
+/// Stops watching the volume for an absence.
+fn unwatch(txn: &mut Txn<'_>, absent: &AbsenceRow) -> Applied<()> {
+    match watch_of(txn, absent)? {
+        Some(watch) if watch.absent > 1 => {
+            txn.put(absence::watch(absent.volume), &WatchRow { absent: watch.absent - 1, ..watch });
+        }
+        Some(_) => txn.remove(absence::watch(absent.volume)),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Makes sure that a session's mount does not resume from it.
+pub(super) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
+    if let Some(absent) = txn.get::<AbsenceRow>(&absence::key(session))? {
+        unwatch(txn, &absent)?;
+        txn.remove(absence::key(session));
+    }
+    Ok(())
+}
+
+/// The latest session of the mount that once had this one.
+pub(super) fn latest(txn: &Txn<'_>, mut session: SessionId) -> Applied<SessionId> {
+    while let Some(AbsenceRow { resumed: Some((next, _)), .. }) = txn.get(&absence::key(session))? {
+        session = next;
+    }
+    Ok(session)
+}
+
+/// The ended sessions whose mounts may still resume.
+pub(super) fn resumable(txn: &Txn<'_>) -> Applied<Vec<Resumable>> {
+    let mut found = Vec::new();
+    for (key, value) in txn.prefix(absence::all(), usize::MAX)? {
+        let absent: AbsenceRow = decode(&key, &value)?;
+        if watch_of(txn, &absent)?.is_some() {
+            found.push(Resumable { session: absence::session_in(&key), volume: absent.volume, client: absent.client });
+        }
+    }
+    Ok(found)
+}
+
+// ---- uses ----
+
+/// Whether a volume's uses are being recorded.
+pub(super) fn is_watched(txn: &Txn<'_>, volume: VolumeId) -> Applied<bool> {
+    Ok(txn.get_raw(&absence::watch(volume))?.is_some())
+}
+
+/// Whether a file's write lease should be withheld for now. Mounts also ask for it when they only take shared locks,
+/// or remove the file's siblings, and a grant counts as a write.
+pub(super) fn is_spared(txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId), now: Timestamp) -> Applied<bool> {
+    let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
+    let is_recent = |watch: &WatchRow| now.seconds < watch.until.seconds - WATCH_SECONDS + SPARE_SECONDS;
+    let Some(watch) = watch.filter(|watch| is_recent(watch) && inode < watch.inode_next) else { return Ok(false) };
+    let row: UsesRow = txn.get(&absence::uses(volume, inode))?.unwrap_or_default();
+    let is_written = row.after(inode, watch.newest).any(|used| used == Use::Write);
+    Ok(!is_written && find_inode(txn, volume, inode)?.kind == FileKind::File)
+}
+
+/// Records the uses of a mutation that `txn` has just applied. Every inode row that it wrote counts, so that no
+/// operation can be overlooked.
+pub(super) fn mutated(
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    volume: VolumeId,
+    (mutation, outcome): (&Mutation, &Outcome),
+) -> Applied<()> {
+    // Readers send these too.
+    let reads = matches!(mutation, Mutation::SetAccessTimes { .. } | Mutation::Close { .. });
+    if reads || !is_watched(txn, volume)? {
+        return Ok(());
+    }
+    let written = txn.written(inode::INODE).map(|key| (InodeId(number_at(key, 1)), Use::Write));
+    let mut uses: Vec<(InodeId, Use)> = written.collect();
+    match (mutation, outcome) {
+        (Mutation::Open { access: Access::Write, .. } | Mutation::Create { open: Some(Access::Write), .. }, _) => {
+            uses.extend(outcome.attributes().map(|attributes| (attributes.inode, Use::Write)));
+        }
+        (Mutation::SetLock { inode, lock }, Outcome::Locked { in_the_way: None, .. }) => {
+            uses.extend(Use::of_lock(lock).map(|used| (*inode, used)));
+        }
+        (Mutation::Acquire { .. }, Outcome::Leases(granted)) => {
+            // The holder opens and locks these files locally.
+            for inode in granted {
+                if find_inode(txn, volume, *inode)?.kind == FileKind::File {
+                    uses.push((*inode, Use::Write));
+                }
+            }
+        }
+        _ => {}
+    }
+    record(txn, context, volume, &uses)
+}
+
+fn record(txn: &mut Txn<'_>, context: &Context<'_>, volume: VolumeId, uses: &[(InodeId, Use)]) -> Applied<()> {
+    let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
+    if context.stamp > watch.until {
+        txn.remove(absence::watch(volume));
+        return Ok(());
+    }
+    if watch.written <= watch.newest && uses.iter().any(|(_, used)| *used == Use::Write) {
+        txn.put(absence::watch(volume), &WatchRow { written: context.index, ..watch });
+    }
+    for (inode, used) in uses.iter().filter(|(inode, _)| *inode < watch.inode_next) {
+        let key = absence::uses(volume, *inode);
+        let mut row: UsesRow = txn.get(&key)?.unwrap_or_default();
+        if row.add((*inode, *used), context.index, watch.newest) {
+            txn.put(key, &row);
+        }
+    }
+    Ok(())
+}
+
+/// Records what a session did locally under the volume lease that it is about to give up.
+pub(super) fn reported(
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    (session, row): (SessionId, &SessionRow),
+    report: &UseReport,
+) -> Applied<Response> {
+    // A late copy of the report on an earlier lease says nothing about this one.
+    let granted = if row.told == Told::Stop { row.event - 1 } else { row.event };
+    if !row.caching || report.event < granted {
+        return Ok(Response::Done);
+    }
+    let uses = report.uses.as_deref().filter(|uses| uses.len() <= USES_MAX);
+    record(txn, context, row.volume, uses.unwrap_or_default())?;
+    if let Some(watch) = txn.get::<WatchRow>(&absence::watch(row.volume))? {
+        let unknown = if uses.is_some() { watch.unknown } else { context.index };
+        txn.put(absence::watch(row.volume), &WatchRow { unknown, reported: Some(session), ..watch });
+    }
+    Ok(Response::Done)
+}
+
+/// Handles the end of a volume lease. `released_by` is its holder, if that gave it up.
+pub(super) fn volume_lease_ended(
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    volume: VolumeId,
+    released_by: Option<SessionId>,
+) -> Applied<()> {
+    if let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? {
+        let is_known = released_by.is_some() && watch.reported == released_by;
+        let unknown = if is_known { watch.unknown } else { context.index };
+        txn.put(absence::watch(volume), &WatchRow { unknown, reported: None, ..watch });
+    }
+    Ok(())
+}
+
+// ---- resuming ----
+
+fn refusal(why: impl std::fmt::Display) -> Fail {
+    Fail::Unkept(MetadataError::SessionEnded { reason: format!("cannot resume: {why}") })
+}
+
+/// Checks a claim against the uses recorded so far, and against the attached sessions.
+///
+/// # Errors
+/// `SessionEnded`, with the conflict.
+pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, claim: &Claim) -> Applied<()> {
+    let previous = claim.previous;
+    let absent = txn.get::<AbsenceRow>(&absence::key(previous))?.filter(|absent| absent.volume == volume);
+    let Some(absent) = absent else {
+        return Err(match end_reason(txn, previous)?.filter(|reason| !reason.starts_with(SILENT)) {
+            Some(reason) => refusal(reason),
+            None => refusal(format_args!("session {} was fenced, or is no longer on record", previous.0)),
+        });
+    };
+    let Some(watch) = watch_of(txn, &absent)? else {
+        return Err(refusal(format_args!("session {} ended over a day ago, or has already resumed", previous.0)));
+    };
+    let rows = txn.prefix(vec![session::SESSION], usize::MAX)?;
+    let others: Vec<SessionRow> = rows.iter().map(|(key, value)| decode(key, value)).collect::<Applied<_>>()?;
+    let mut attached = others.iter().filter(|row| row.volume == volume);
+    if let Some(row) = attached.find(|row| row.phase == Phase::Attached && (row.client.exclusive || client.exclusive)) {
+        let ClientRecord { host, mount_point, .. } = &row.client;
+        return Err(refusal(format_args!("the volume is mounted at {host}:{mount_point}, and one mount is exclusive")));
+    }
+    if claim.is_too_large() {
+        return Err(refusal("the mount held too many files and locks"));
+    }
+    let since = absent.since;
+    if absent.had_volume && watch.written > since {
+        return Err(refusal("another host has changed the volume, which this mount had to itself"));
+    }
+    if watch.unknown > since && (absent.had_volume || claim.inodes().next().is_some()) {
+        return Err(refusal("another host had the volume to itself, and did not report what it opened and locked"));
+    }
+    let uses_of = |inode| Ok::<UsesRow, Fail>(txn.get(&absence::uses(volume, inode))?.unwrap_or_default());
+    for inode in claim.inodes().collect::<BTreeSet<_>>() {
+        let row = uses_of(inode)?;
+        if row.after(inode, since).any(|used| used == Use::Write) {
+            return Err(refusal(format_args!("another host has changed {inode}, or opened it for writing")));
+        }
+        if row.evicted_write > since {
+            return Err(refusal(format_args!("other hosts have changed too many files to rule out {inode}")));
+        }
+    }
+    for (inode, lock) in &claim.locks {
+        let row = uses_of(*inode)?;
+        if row.evicted_lock > since || row.after(*inode, since).any(|used| used.takes(lock)) {
+            return Err(refusal(format_args!("another host has locked {inode}")));
+        }
+    }
+    Ok(())
+}
+
+fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<String>> {
+    Ok(match txn.get::<SessionRow>(&session::key(session))? {
+        Some(SessionRow { phase: Phase::Ending { reason }, .. }) => Some(reason),
+        Some(_) => None,
+        None => txn.get::<EndedRow>(&session::ended(session))?.map(|row| row.reason),
+    })
+}
+
+/// Gives a session that `txn` has just attached the claimed open files and locks.
+///
+/// # Errors
+/// `SessionEnded`, if another session holds something that excludes one of them.
+pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim) -> Applied<()> {
+    let gone = gone(op.txn, op.volume, claim)?;
+    let exists = |inode: &InodeId| gone.binary_search(inode).is_err();
+    let opens = claim.open.iter().map(|(inode, access)| (*inode, Mutation::Open { inode: *inode, access: *access }));
+    let locks = claim.locks.iter().map(|(inode, lock)| (*inode, Mutation::SetLock { inode: *inode, lock: *lock }));
+    for (inode, mutation) in opens.chain(locks).filter(|(inode, _)| exists(inode)) {
+        match op.mutate(&mutation, at) {
+            Ok(Outcome::Attributes { .. } | Outcome::Locked { in_the_way: None, .. }) => {}
+            Ok(Outcome::Locked { .. }) => return Err(refusal(format_args!("another host has locked {inode}"))),
+            Ok(_) => return Err(refusal(format_args!("another host has {inode} open, which excludes this mount"))),
+            Err(Fail::Refused(error)) => return Err(refusal(format_args!("{inode}: {error}"))),
+            Err(other) => return Err(other),
+        }
+    }
+    let key = absence::key(claim.previous);
+    let absent: AbsenceRow = op.txn.get(&key)?.ok_or_else(|| Fail::Broken("a checked absence is missing".into()))?;
+    unwatch(op.txn, &absent)?;
+    op.txn.put(key, &AbsenceRow { resumed: Some((op.session, at)), ..absent });
+    Ok(())
+}
+
+/// The claimed inodes that do not exist, in order: their creation was not committed, or they had no name.
+fn gone(txn: &Txn<'_>, volume: VolumeId, claim: &Claim) -> Applied<Vec<InodeId>> {
+    let mut gone = Vec::new();
+    for inode in claim.inodes().collect::<BTreeSet<_>>() {
+        if txn.get_raw(&inode::key(volume, inode))?.is_none() {
+            gone.push(inode);
+        }
+    }
+    Ok(gone)
+}
+
+/// Extends the answer to an attach into the answer to a resume.
+pub(super) fn answer(txn: &Txn<'_>, volume: VolumeId, claim: &Claim, attached: Response) -> Applied<Response> {
+    let Response::Attached { root, caching, now, event } = attached else { return Ok(attached) };
+    let absent: Option<AbsenceRow> = txn.get(&absence::key(claim.previous))?;
+    let unapplied_from = absent.map_or(Sequence(u64::MAX), |absent| absent.unapplied_from);
+    Ok(Response::Resumed(Box::new(Resumed {
+        root,
+        caching,
+        now,
+        event,
+        unapplied_from,
+        gone: gone(txn, volume, claim)?,
+    })))
+}

@@ -1,0 +1,113 @@
+//! Follows mounts that resume under a new session, and checks that the metadata service was right to admit them.
+//!
+//! The calls that a mount completed under its ended session move to a record of their own, which counts as an unclean
+//! end. `check_locks` holds a resumed mount's locks through the gap. `check_data` holds it to its successful syncs.
+
+use super::Sim;
+use super::check_names::Timeline;
+use super::record::{CallRecord, MountRecord};
+use holdfast_client_core::{Call, ClientError};
+use holdfast_metadata_core::inspect::{self, VolumesEntry, volumes_entry};
+use holdfast_types::{InodeId, SessionId};
+use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::open::Access;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Sim {
+    /// Records the session of a client's mount after a step.
+    pub(super) fn follow_session(&mut self, at: usize) {
+        let Some(mount) = &self.clients[at].mount else { return };
+        let (number, Some(session)) = (mount.number, mount.core.session()) else { return };
+        let previous = *self.record.mounts[number].session.get_or_insert(session);
+        if previous == session || !mount.core.is_attached() {
+            return;
+        }
+        self.stats.resumes += 1;
+        if mount.has_instance() {
+            self.record.forced.insert(session);
+        }
+        let ended = self.record.mounts.len();
+        self.record.mounts[number].session = Some(session);
+        self.record.mounts.push(MountRecord {
+            session: Some(previous),
+            clean: false,
+            over: true,
+            resumed: Some(number),
+        });
+        for record in self.record.calls.iter_mut().filter(|record| record.mount == number) {
+            match record.returned {
+                Some(_) => record.mount = ended,
+                None => record.early = 0,
+            }
+        }
+        let handles = self.record.handles.iter().filter(|((mount, _), _)| *mount == number);
+        let handles: Vec<_> = handles.map(|((_, handle), inode)| ((ended, *handle), *inode)).collect();
+        self.record.handles.extend(handles);
+    }
+
+    /// The record of a mount's last session.
+    pub(super) fn last_life(&self, mount: usize) -> usize {
+        self.record.mounts[mount].resumed.unwrap_or(mount)
+    }
+
+    /// The files whose loss each mount has reported to a sync (`None`: to a sync of all files).
+    pub(super) fn reported_losses(&self) -> BTreeSet<(usize, Option<InodeId>)> {
+        let reported = |record: &CallRecord| {
+            let result = &record.returned.as_ref()?.result;
+            let failed = matches!(result, Err(ClientError::Dropped | ClientError::OutcomeUnknown));
+            let file = match record.call {
+                Call::Fsync { inode, .. } => Some(inode),
+                Call::SyncAll => None,
+                _ => return None,
+            };
+            failed.then_some((self.last_life(record.mount), file))
+        };
+        self.record.calls.iter().filter_map(reported).collect()
+    }
+
+    /// The indexes of the admitted resumes.
+    pub(super) fn admitted(&self) -> BTreeSet<u64> {
+        inspect::resumes(&self.servers[0].tables[1]).into_iter().map(|index| index.0).collect()
+    }
+
+    /// No session wrote to a claimed inode, or opened it for writing, between the end and the resume.
+    pub(super) fn check_resumes(&self, timeline: &Timeline) -> Result<(), String> {
+        let admitted = self.admitted();
+        let mut ended: BTreeMap<SessionId, u64> = BTreeMap::new();
+        let mut written: BTreeMap<InodeId, u64> = BTreeMap::new();
+        for (index, committed) in self.truth[1].entries.iter().filter(|_| !admitted.is_empty()) {
+            match volumes_entry(&committed.entry.data) {
+                Some(VolumesEntry::End { sessions }) => {
+                    sessions.into_iter().for_each(|session| _ = ended.entry(session).or_insert(*index));
+                }
+                Some(VolumesEntry::Mutate { session, sequence, mutation, .. }) => {
+                    let first = timeline.names.first.get(&(session, sequence));
+                    if let Some((at, Ok(outcome))) = first.filter(|(at, _)| at == index) {
+                        written.extend(writes(&mutation, outcome).into_iter().map(|inode| (inode, *at)));
+                    }
+                }
+                Some(VolumesEntry::Resume { session, resume }) if admitted.contains(index) => {
+                    let since = ended.get(&resume.claim.previous).ok_or("a session resumed before it had ended")?;
+                    let is_written = |inode: &InodeId| written.get(inode).is_some_and(|at| at > since);
+                    if let Some(inode) = resume.claim.inodes().find(is_written) {
+                        return Err(format!("{session} resumed at {index} with {inode}, written since {since}"));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The inodes that a mutation has certainly changed or opened for writing.
+fn writes(mutation: &Mutation, outcome: &Outcome) -> Vec<InodeId> {
+    match mutation {
+        Mutation::Open { access: Access::Write, .. }
+        | Mutation::Publish { .. }
+        | Mutation::SetAttributes { .. }
+        | Mutation::Link { .. }
+        | Mutation::Unlink { .. } => outcome.attributes().map(|attributes| attributes.inode).collect(),
+        _ => Vec::new(),
+    }
+}
