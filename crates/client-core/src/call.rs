@@ -1,8 +1,7 @@
-//! What a file system asks of the cluster, and what it gets: the whole file-system object as values.
+//! The calls of a file system, and their replies.
 //!
-//! The kernel (or whoever calls) has checked permissions; the core does not. Every call but [`Call::Mount`] waits until the session
-//! is attached. Answers of namespace mutations are durable on a majority of metadata servers when they are
-//! given; but while the session has its volume alone, they are after the next [`Call::Fsync`] ([`holdfast_wire::early`]).
+//! The caller has checked permissions. Every call waits until the session is attached. A namespace change is durable
+//! when it is answered, or under a write lease after the next [`Call::Fsync`] ([`holdfast_wire::early`]).
 
 use bytes::{Bytes, BytesMut};
 use holdfast_types::{FileName, InodeId, SessionId, Timestamp};
@@ -24,7 +23,7 @@ pub struct HandleId(pub u64);
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenMode {
-    /// `O_WRONLY` or `O_RDWR`: it counts for who else may have the file open (see [`holdfast_wire::open`]).
+    /// `O_WRONLY` or `O_RDWR`. It counts for the open policy ([`holdfast_wire::open`]).
     pub write: bool,
     /// `O_APPEND`: every write goes to the end as it is when the write is made.
     pub append: bool,
@@ -40,6 +39,17 @@ impl OpenMode {
     pub fn access(&self) -> Access {
         if self.write { Access::Write } else { Access::Read }
     }
+}
+
+/// A handle that stays open across workers or sessions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reopened {
+    /// The handle.
+    pub handle: HandleId,
+    /// Its file.
+    pub inode: InodeId,
+    /// How it was opened.
+    pub mode: OpenMode,
 }
 
 /// What must be durable before a write is answered.
@@ -78,7 +88,8 @@ pub enum Seek {
 pub enum Call {
     /// Waits until the session is attached. Reply: `Mounted`.
     Mount,
-    /// An entry. Reply: `Attributes`; `.` and `..` are the caller's business. Error: `NotFound`, which may be cached likewise.
+    /// An entry. Reply: `Attributes`; `.` and `..` are the caller's business. Error: `NotFound`, which may be cached
+    /// likewise.
     Lookup {
         /// Directory.
         parent: InodeId,
@@ -174,8 +185,9 @@ pub enum Call {
         /// The symlink.
         inode: InodeId,
     },
-    /// Opens a file. Truncation (`O_TRUNC`) is a `SetAttributes` of its own. Waits for whoever has it open elsewhere and may not at the
-    /// same time, if they do not live, or as long as the file's policy says; else the error is `Busy`. Reply: `Opened`.
+    /// Opens a file. `O_TRUNC` is a separate `SetAttributes`. If the open policy conflicts with another host's open,
+    /// the call waits until a silent host is fenced, or as long as the policy says, and then fails with `Busy`. Reply:
+    /// `Opened`.
     Open {
         /// Which file.
         inode: InodeId,
@@ -201,14 +213,14 @@ pub enum Call {
         /// Bytes wanted.
         length: u32,
     },
-    /// Sets the access time as `Read` does, for a read that a cache above answers. Reply: `Done`, on the spot.
+    /// Sets the access time for a read that the kernel cache has answered. Reply: `Done`, at once.
     MarkRead {
         /// The handle.
         handle: HandleId,
     },
-    /// Writes all the bytes, at `offset` or (`OpenMode::append`) at the end. The bytes are kept, not copied, when they are large.
-    /// Reply: `Written`. While caching it is answered from memory unless the buffer is full or the handle is durable; else it is
-    /// durable and its size published.
+    /// Writes all the bytes, at `offset` or (`OpenMode::append`) at the end. Large buffers are kept, not copied. Under
+    /// a lease it is answered from the buffer, unless that is full or the handle is durable. Otherwise the bytes are
+    /// durable and the size is committed first. Reply: `Written`.
     Write {
         /// The handle.
         handle: HandleId,
@@ -219,16 +231,16 @@ pub enum Call {
         /// The writer lacks the privilege to keep set-id bits.
         clear_set_ids: bool,
     },
-    /// Says when an open file was written to last ([`crate::Config::times_above`]). It is published as the time of a write is. Reply: `Done`, on the
-    /// spot.
+    /// Sets the time of an open file's last write ([`crate::Config::times_above`]), to be committed with its size.
+    /// Reply: `Done`, at once.
     SetWriteTime {
         /// The file.
         inode: InodeId,
         /// When.
         mtime: Timestamp,
     },
-    /// Makes every byte that was written to the file before durable, and publishes its size (and, unless `data_only`, its times).
-    /// Names and attributes that were changed before, of whatever inode, are durable then, too. Reply: `Done`.
+    /// Makes all earlier writes to the file durable, with its size and, unless `data_only`, its times. All earlier
+    /// namespace changes of the mount become durable too. Reply: `Done`.
     Fsync {
         /// The inode.
         inode: InodeId,
@@ -250,8 +262,8 @@ pub enum Call {
         /// What becomes of the size.
         mode: ZeroMode,
     },
-    /// The first byte of data, or the first hole, at or after a position. A hole is one of whole blocks that were never written, or were
-    /// made to read as zeros. Reply: `Position`.
+    /// Finds the first byte of data, or the first hole, at or after a position. A hole consists of whole blocks that
+    /// were never written or were zeroed. Reply: `Position`.
     Seek {
         /// The handle.
         handle: HandleId,
@@ -264,7 +276,7 @@ pub enum Call {
     ReadDirectory {
         /// Directory.
         inode: InodeId,
-        /// 0, or the `cookie` of an entry seen before. `.` and `..` (cookies 1 and 2) are the caller's business: pass 0 for them.
+        /// 0, or the `cookie` of an entry seen before. The caller supplies `.` and `..` (cookies 1 and 2).
         after: u64,
         /// Entries wanted at the most.
         limit: u32,
@@ -312,7 +324,7 @@ pub enum Call {
         /// The caller may not keep the set-group-id bit.
         clear_set_group_id: bool,
     },
-    /// Sets, changes or gives back an advisory lock. Reply: `Locked`.
+    /// Sets, changes or releases an advisory lock. Reply: `Locked`.
     SetLock {
         /// On which file.
         inode: InodeId,
@@ -321,7 +333,7 @@ pub enum Call {
         /// Do not answer before it is granted. (Error: `Deadlock`, if that could never be.)
         wait: bool,
     },
-    /// Who is in the way of a lock. Reply: `Conflict`.
+    /// Finds a conflicting lock. Reply: `Conflict`.
     TestLock {
         /// On which file.
         inode: InodeId,
@@ -350,8 +362,8 @@ pub enum Reply {
     },
     /// Attributes.
     Attributes(Attributes),
-    /// A name was removed or moved. What lost its last name by that and is not kept, as it was last: nobody can ask for it again, but a
-    /// kernel may still hold it (a directory somebody is in, a pipe that is open).
+    /// A name was removed or moved. If that purged an inode, these are its last attributes: the kernel may still use it
+    /// as a working directory or an open pipe.
     Removed(Option<Box<Attributes>>),
     /// Created, or found by a call that is not exclusive.
     Created {
@@ -368,7 +380,7 @@ pub enum Reply {
         handle: HandleId,
         /// Attributes at that time.
         attributes: Attributes,
-        /// Pages that a kernel has kept under [`crate::PageLease`] are of use: beside other sessions, if nobody has the file open for writing.
+        /// The kernel's pages under a [`crate::PageLease`] are still valid.
         keep_cache: bool,
     },
     /// Bytes of a file.

@@ -1,4 +1,4 @@
-//! What a client is told at its start.
+//! The settings of a mount.
 
 use holdfast_types::limits::WRITEBACK_DELAY;
 use holdfast_types::size::{KIB, MIB};
@@ -12,7 +12,7 @@ use std::time::Duration;
 pub struct Config {
     /// Name of the volume.
     pub volume: String,
-    /// Who mounts.
+    /// The identity of the host.
     pub client: ClientRecord,
     /// Nothing will be changed.
     pub read_only: bool,
@@ -20,22 +20,22 @@ pub struct Config {
     pub nonce: u128,
     /// Metadata servers; at least one.
     pub servers: Vec<ServerId>,
-    /// `None`: calls wait for the cluster for ever (`hard`). Else they fail with `TimedOut` after so long (`soft`).
+    /// `None`: calls wait for the cluster for ever (`hard`). Otherwise they time out after this long (`soft`).
     pub soft: Option<Duration>,
-    /// Bytes of un-flushed writes at the most; beyond, writers wait.
+    /// The size of the write buffer. Writers wait while it is full.
     pub write_buffer_bytes: u64,
-    /// Bytes of file data kept for reading, at the most.
+    /// The size of the read cache.
     pub read_cache_bytes: u64,
-    /// Inodes, names and attributes kept, at the most.
+    /// The most inodes, names and attributes in the cache.
     pub metadata_cache_entries: usize,
-    /// Bytes of data changes under way at the most.
+    /// The most bytes of flushes in flight.
     pub flush_bytes_in_flight: u64,
-    /// Data changes under way at the most.
+    /// The most flushes in flight.
     pub flush_requests_in_flight: usize,
-    /// Metadata mutations under way at the most.
+    /// The most metadata mutations in flight.
     pub mutations_in_flight: usize,
-    /// Changes of names and attributes that are answered before the service has made them, at the most
-    /// ([`holdfast_wire::early::EARLY_LEFT_MAX`]); beyond, callers wait for the service. 0: none are (`dirsync`).
+    /// The most uncommitted asynchronous directory operations; further calls wait for the service. 0: all are
+    /// synchronous (`dirsync`).
     pub early_changes: usize,
     /// How far a stream is read ahead, at the most.
     pub read_ahead_bytes: u64,
@@ -45,13 +45,14 @@ pub struct Config {
     pub writeback_delay: Duration,
     /// Closing a handle that may write waits as `fsync` does.
     pub flush_on_close: bool,
-    /// When the session is over calls wait until they are cancelled, and do not fail: for programs that take an error worse than a halt.
+    /// After the session's end, calls block until they are cancelled, for programs that take an error worse than a
+    /// halt.
     pub block_when_over: bool,
-    /// What another core needs to go on after this one is said in effects ([`crate::Effect::Remember`]).
+    /// Keep a recovery journal ([`crate::Effect::Remember`]).
     pub remember: bool,
-    /// Beside other sessions, too, answers are believed above for a while: [`crate::Effect::Expire`] is carried out.
+    /// The kernel caches answers on a shared volume too, and the shell carries out [`crate::Effect::Expire`].
     pub told_above: bool,
-    /// Writes come from a cache above, a while after they were made: they set no time, [`crate::Call::SetWriteTime`] does.
+    /// Writes come late from the kernel's write-back cache, so only [`crate::Call::SetWriteTime`] sets the mtime.
     pub times_above: bool,
     /// Reading a file sets its `atime` as mount(8) says for `relatime`. Else it never does (`noatime`).
     pub relatime: bool,

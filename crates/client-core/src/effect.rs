@@ -1,11 +1,11 @@
-//! What goes into the core and what comes out.
+//! The inputs and effects of the core.
 
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::lost::LostFile;
+use crate::journal::LostFile;
 use crate::memory::Change;
 use crate::payload::{ChunkCall, ChunkReply};
-use holdfast_types::{Instant, ServerId, SessionId};
+use holdfast_types::{FileName, InodeId, Instant, ServerId, SessionId};
 use holdfast_wire::metadata::{Answer, Envelope};
 
 /// Names one message that was sent; its answer, or its failure, comes back with it. Never reused.
@@ -19,15 +19,15 @@ pub struct Ticket(pub u64);
 )]
 #[derive(Debug)]
 pub enum Input {
-    /// Somebody calls. Until `Complete` the id must not be used again.
+    /// A call. Its id must not be reused until `Complete`.
     Call {
         /// Its name.
         id: CallId,
         /// What is asked.
         call: Call,
     },
-    /// The same for a request that may outlive this core: with [`crate::Config::remember`], whoever goes on in its place is given the call again
-    /// under the same number.
+    /// A call for a kernel request. With [`crate::Config::remember`], a new worker is given it again under the same
+    /// number.
     Request {
         /// Number of the request, above 0. Calls of one request follow one another.
         request: u64,
@@ -36,9 +36,9 @@ pub enum Input {
         /// What is asked.
         call: Call,
     },
-    /// After [`crate::ClientCore::successor`]: every call that was under way was made again.
+    /// After [`crate::ClientCore::successor`]: every call that was in flight has been repeated.
     AllCalled,
-    /// The caller gives up. If the call is not completed yet it is, with `Interrupted`; what has a number goes on by itself.
+    /// The caller gives up. The call fails with `Interrupted` unless it is completed. Its numbered requests go on.
     Cancel {
         /// Which call.
         id: CallId,
@@ -59,7 +59,7 @@ pub enum Input {
     },
     /// Time has passed: at least once when the time of `SetTimer` is reached.
     Tick,
-    /// The kernel (or whoever caches above) holds nothing any more, as `Notice::StopCaching` with this event asked.
+    /// The kernel cache is empty, as `Notice::StopCaching` with this event asked.
     Invalidated {
         /// Of which notice.
         event: u64,
@@ -89,8 +89,7 @@ pub enum Failure {
 /// What is to be done, in this order.
 #[derive(Debug)]
 pub enum Effect {
-    /// What another core needs to go on from here. All of it is written, where it outlives this process, before any other effect of the same
-    /// step is carried out.
+    /// Changes to the recovery journal. The shell writes them all before it carries out any other effect of the step.
     Remember(Vec<Change>),
     /// Send a request to a metadata server. Exactly one `MetadataAnswer` is expected, at the deadline at the latest.
     SendMetadata {
@@ -117,9 +116,9 @@ pub enum Effect {
         /// Which message.
         ticket: Ticket,
     },
-    /// The kernel, or whoever else believes above the attributes that it was told ([`crate::ClientCore::leased_for`]), does so no longer. To be done before
-    /// anything is sent that this step or a later one asks for. Given only with [`crate::Config::told_above`].
-    Expire(crate::Expired),
+    /// Invalidate the kernel cache before sending any request of this step or a later one. Only with
+    /// [`crate::Config::told_above`].
+    Expire(Expired),
     /// A call is answered.
     Complete {
         /// Which.
@@ -139,14 +138,14 @@ pub enum Effect {
 /// Something that concerns the mount as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Another host wants the volume. From now on nothing may be cached above ([`crate::ClientCore::cache_ttl`] is zero): invalidate
-    /// names, attributes and pages, write back dirty mapped pages, then say `Invalidated` with this event.
-    /// The same event may be announced once only; calls go on meanwhile.
+    /// The volume lease is recalled, and [`crate::ClientCore::cache_ttl`] is zero from now on. Invalidate the kernel's
+    /// names, attributes and pages, write back its mapped pages, and then pass `Invalidated`. Each event is announced
+    /// once, and calls go on meanwhile.
     StopCaching {
         /// To be repeated in `Invalidated`.
         event: u64,
     },
-    /// The session is alone again: answers may be cached.
+    /// The mount has the volume lease again.
     StartCaching,
     /// The session is over, for ever. All calls fail from now on.
     SessionOver {
@@ -156,12 +155,12 @@ pub enum Notice {
         unmounted: bool,
         /// Bytes that were written, not yet durable, and are lost. 0 after a clean unmount.
         lost_bytes: u64,
-        /// What of that is at hand, by file.
+        /// Those that the mount still has, by file.
         lost: Vec<LostFile>,
-        /// Changes of names and attributes that callers were told are made, and that the service has not made. 0 after a clean unmount.
+        /// Asynchronous directory operations that were acknowledged and not committed. 0 after a clean unmount.
         lost_changes: usize,
     },
-    /// The mount goes on under a new session. Nothing that was cached above may be used any more.
+    /// The mount goes on under a new session. Nothing in the kernel cache may be used any more.
     Resumed {
         /// The new session.
         session: SessionId,
@@ -191,15 +190,26 @@ pub enum Notice {
     /// Buffered bytes of a file could not be stored and are lost; the file's next write, fsync or close reports it.
     WriteLost {
         /// The file.
-        inode: holdfast_types::InodeId,
+        inode: InodeId,
         /// Why.
         error: ClientError,
     },
-    /// A change of names or attributes that a caller was told is made was refused: a fault, in this client or in the service.
+    /// The service has refused an acknowledged asynchronous directory operation: a fault in either.
     ChangeLost {
         /// What kind of change.
         change: &'static str,
         /// Why.
         error: ClientError,
     },
+}
+
+/// What the kernel must stop using.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Expired {
+    /// The attributes of these inodes.
+    Inodes(Vec<InodeId>),
+    /// Names, present or absent, and the listings of their directories. `None`: all names, if the inode is a directory.
+    Entries(Vec<(InodeId, Option<FileName>)>),
+    /// Everything.
+    All,
 }

@@ -55,6 +55,14 @@ pub enum ClientError {
     OutcomeUnknown,
 }
 
+/// Why a session ends. The step that finds out returns it to the core.
+#[derive(Debug)]
+pub(crate) enum End {
+    /// The service did not open or attach the session.
+    Refused(String),
+    Ended(String),
+}
+
 impl ClientError {
     /// Whether the volume or the pool is full.
     pub fn is_out_of_space(&self) -> bool {

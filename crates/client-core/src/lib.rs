@@ -1,76 +1,46 @@
 //! The client's decisions, without sockets or clocks: session, routing, retries, caches, the write buffer.
 //!
-//! [`ClientCore`] is driven by a shell: it hands in [`Input`]s with the time and carries out the [`Effect`]s. The same core runs in
-//! `holdfast-client` (real sockets) and in the simulator.
-//!
+//! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
+//! `holdfast-client` and in the simulator. Imports run in one direction:
+//! ```text
+//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock ─▶ lease, rpc ─▶ sink ─▶ journal
+//! ```
 //! Invariants:
-//! * A call that was accepted is completed exactly once.
-//! * A numbered operation (metadata mutation or data change) keeps its number until it is answered, however often it is sent.
-//! * Two data changes of one file that overlap are never in flight at the same time.
-//! * Nothing cached is served unless the session may cache it and its lease, counted from when the renewal was sent, has not run out.
-//! * A size is never published beyond bytes that storage acknowledged as durable.
-//! * What was answered, and what was sent with a number, is remembered before, if anybody remembers: another core can go on with it.
+//! * Every accepted call is completed exactly once.
+//! * A mutation or chunk change keeps its sequence number until it is answered, however often it is sent.
+//! * Two overlapping changes of a file's data are never in flight together.
+//! * The caches answer only under a lease that has not expired, counted from when its renewal was sent.
+//! * A committed size never covers bytes that storage has not acknowledged as durable.
+//! * The recovery journal, if enabled, has every reply and numbered request before it leaves the core.
 //! * The same seed and the same inputs at the same times give the same effects.
 
-mod above;
 pub mod call;
 pub mod config;
-mod early;
 pub mod effect;
 pub mod error;
 pub mod memory;
 pub mod payload;
 
-pub use above::{CAPABILITY_XATTR, Expired, PageLease, Privileges};
-pub use call::{Call, CallId, Data, Durability, HandleId, OpenMode, Reply, Seek, ZeroMode};
-pub use config::Config;
-pub use effect::{Effect, Failure, Input, Notice, Ticket};
-pub use error::ClientError;
-pub use lost::LostFile;
-pub use memory::Memory;
-pub use payload::{ChunkCall, ChunkReply};
-pub use resume::Reopened;
-
-mod access;
-mod append;
-mod assembly;
-mod beliefs;
-mod clock;
-mod cluster;
-mod confirmed;
-mod control;
 mod core;
-mod data;
-mod extents;
 mod file;
-mod kept;
-mod lane;
+mod journal;
 mod lease;
-mod leases;
-mod length;
 mod lock;
-mod losses;
-mod lost;
-mod names;
 mod namespace;
-mod notes;
-mod open;
-mod pages;
-mod read;
-mod reclaim;
-mod reconnect;
-mod remove;
-mod resume;
-mod retry;
-mod room;
-mod seek;
-mod session;
-mod survey;
-mod write;
-mod write_lease;
-mod zero;
+mod ops;
+mod recovery;
+mod rpc;
+mod sink;
 
 #[cfg(test)]
 mod tests;
 
 pub use crate::core::ClientCore;
+pub use call::{Call, CallId, Data, Durability, HandleId, OpenMode, Reopened, Reply, Seek, ZeroMode};
+pub use config::Config;
+pub use effect::{Effect, Expired, Failure, Input, Notice, Ticket};
+pub use error::ClientError;
+pub use journal::LostFile;
+pub use memory::Memory;
+pub use ops::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
+pub use payload::{ChunkCall, ChunkReply};

@@ -1,12 +1,12 @@
-//! What a client core has remembered outside of its process, so that another one can go on where it ended.
+//! The recovery journal as the shell stores it, outside the worker process.
 //!
-//! The core says what to remember ([`crate::Effect::Remember`]); its shell writes it where it outlives the process and hands it to
-//! [`crate::ClientCore::successor`]. Records are small and named, to put one again replaces it; bytes of files are not copied into them but
-//! referred to. Whoever serves a kernel above the core keeps its own records beside ([`Key::is_above`]).
+//! The shell applies each [`crate::Effect::Remember`] and passes the result to [`crate::ClientCore::successor`].
+//! Records are small and keyed, and refer to file data without copying it. The FUSE layer keeps its own records here
+//! too ([`Key::is_above`]).
 //!
 //! Invariants:
-//! * The changes of one [`crate::Effect::Remember`] are made together or not at all, before any other effect of the same step.
-//! * What was answered to a caller, or sent with a number, is on record before.
+//! * The changes of one effect are applied atomically, before any other effect of the same step.
+//! * A reply or a numbered request is journaled before it leaves.
 
 use bytes::Bytes;
 use holdfast_wire::codec::{self, CodecError};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What a record is about; the two numbers of its [`Key`] say which one. The order is part of the format: new kinds come last.
+/// The type of a record. The order is part of the format: new kinds come last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
     /// The session.
@@ -28,33 +28,33 @@ pub enum Kind {
     Numbers,
     /// A mutation without an answer, by its sequence.
     Mutation,
-    /// The word that caching has stopped, without an answer, by its event.
+    /// An unanswered release of the volume lease, by its event.
     Stopped,
-    /// A change of a chunk that was sent, by its sequence; with 1 as second number, that it was made.
+    /// A chunk change that was sent, by its sequence. With 1 as the second number: storage has applied it.
     Change,
     /// A file in use, by its inode.
     File,
-    /// When a file was last written, by its inode, until that is published.
+    /// The uncommitted time of a file's last write, by its inode.
     Written,
-    /// Bytes that are not known to be durable and published, by inode and offset.
+    /// Bytes that are not known to be durable and committed, by inode and offset.
     Bytes,
     /// Byte-range locks of an owner, by inode and owner.
     RangeLocks,
     /// The same of whole files.
     WholeLocks,
-    /// What has come of a caller's request, by the request's number, from 1; 0 is the request itself, for whoever is above.
+    /// The cached replies of a kernel request, by its number and from 1. 0 is the FUSE layer's record of the request.
     Request,
-    /// For whoever is above: the mount.
+    /// Of the FUSE layer: the mount.
     Mount,
-    /// For whoever is above: an open file, by the kernel's number for it.
+    /// Of the FUSE layer: an open file, by the kernel's number for it.
     Handle,
-    /// For whoever is above: who has locked through an open file, by inode and that number.
+    /// Of the FUSE layer: the lock owners of an open file, by inode and that number.
     Locker,
-    /// What a file had lost when the session ended, by its inode: for whoever is above to keep elsewhere, and then to remove.
+    /// A file's lost writes, by its inode, until the shell has quarantined them.
     Lost,
-    /// For whoever is above: requests that were under way when a process failed, and how often.
+    /// Of the FUSE layer: the requests that were in flight when a worker crashed, and how often.
     Suspects,
-    /// A change that was answered and not sent yet, by its number.
+    /// An asynchronous directory operation that is not sent yet, by its number.
     Early,
 }
 
@@ -107,20 +107,20 @@ impl Value {
     }
 }
 
-/// A change of what is remembered.
+/// A change to the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// This is so from now on.
+    /// Adds or replaces a record.
     Put(Key, Value),
-    /// It does not matter any more.
+    /// Removes a record.
     Remove(Key),
-    /// The same of all records of a kind and a first number.
+    /// Removes all records of a kind and first number.
     Forget(Kind, u64),
-    /// The same of everything that is the core's.
+    /// Removes all of the core's records.
     Clear,
 }
 
-/// Everything that is remembered.
+/// All records.
 #[derive(Clone, Debug, Default)]
 pub struct Memory(BTreeMap<Key, Value>);
 
@@ -158,7 +158,7 @@ impl Memory {
         self.0.iter()
     }
 
-    /// Whether nothing is.
+    /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,7 +1,7 @@
-//! Bytes on their way to and from storage, and their sums.
+//! Payloads to and from storage, and their checksums.
 //!
-//! Sums cost time, so they are computed by the shell, outside of whatever lock guards the core; the types here make sure that it
-//! is done: a write leaves only through [`ChunkCall::seal`], bytes come in only through [`ChunkReply::check`].
+//! The shell computes checksums outside the core's lock. A write can leave only through [`ChunkCall::seal`], and data
+//! can enter only through [`ChunkReply::check`].
 
 use bytes::Bytes;
 use holdfast_types::NodeId;
@@ -47,7 +47,7 @@ fn sums_of_pieces(offset: u32, pieces: &[Bytes]) -> Vec<u32> {
     }
     let block = BLOCK_BYTES as usize;
     let mut sums = Vec::new();
-    let mut hasher = crc32fast_hasher();
+    let mut hasher = crc32fast::Hasher::new();
     let mut within = offset as usize % block;
     let mut open = false;
     for piece in pieces {
@@ -61,7 +61,7 @@ fn sums_of_pieces(offset: u32, pieces: &[Bytes]) -> Vec<u32> {
                 open = true;
                 within += take;
                 if within == block {
-                    sums.push(std::mem::replace(&mut hasher, crc32fast_hasher()).finalize());
+                    sums.push(std::mem::replace(&mut hasher, crc32fast::Hasher::new()).finalize());
                     (within, open) = (0, false);
                 }
             }
@@ -72,10 +72,6 @@ fn sums_of_pieces(offset: u32, pieces: &[Bytes]) -> Vec<u32> {
         sums.push(hasher.finalize());
     }
     sums
-}
-
-fn crc32fast_hasher() -> crc32fast::Hasher {
-    crc32fast::Hasher::new()
 }
 
 /// An answer of a storage node whose bytes were compared with their sums.

@@ -1,4 +1,4 @@
-//! The write leases and delegations that this mount holds on single inodes.
+//! The leases that the Raft log records for this mount: the volume lease, and write leases and delegations on inodes.
 //!
 //! ```text
 //! granted, or inherited ──▶ Held ──recalled, or idle──▶ Draining ──all is committed──▶ Releasing ──answer──▶ gone
@@ -6,11 +6,18 @@
 //! Invariants:
 //! * The leader's record covers every right in this table. It may list more: the leader recalls those like any other,
 //!   and they pass through here without rights.
-//! * A grant counts only if the log has it after the inode's last release, and no release is pending.
+//! * A grant on an inode counts only if the log has it after the inode's last release, and no release is pending.
 
 use holdfast_types::{InodeId, Instant, LogIndex};
 use holdfast_wire::lease::Rights;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// What a lease covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Volume,
+    Inode(InodeId),
+}
 
 /// See the diagram above.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,26 +25,38 @@ pub(crate) enum State {
     Held,
     /// The mount buffers nothing new, and commits what it has buffered.
     Draining,
-    /// The release is in flight, so other hosts may already use the inode.
+    /// The release is in flight, so other hosts may already use the scope.
     Releasing,
 }
 
-/// One lease.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lease {
+    pub scope: Scope,
     /// As granted.
     pub rights: Rights,
-    /// Differs between two grants of the same inode.
-    pub seq: LogIndex,
+    /// Differs between two grants of the same scope. A release names it.
+    pub seq: u64,
     pub state: State,
     /// When the mount last used a right that a read lease lacks.
     pub used: Instant,
 }
 
-/// The leases, by inode.
+impl Lease {
+    /// The rights that the mount may use now. While an inode's lease drains, its reads and writes are parked. While the
+    /// volume lease drains, they go to the servers.
+    fn usable(&self) -> Rights {
+        match (self.state, self.scope) {
+            (State::Held, _) => self.rights,
+            (State::Draining, Scope::Inode(_)) => self.rights.within(Rights::DELEGATION),
+            (State::Draining, Scope::Volume) | (State::Releasing, _) => Rights::NONE,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
-    leases: BTreeMap<InodeId, Lease>,
+    volume: Option<Lease>,
+    inodes: BTreeMap<InodeId, Lease>,
     draining: BTreeSet<InodeId>,
     /// The log index of each release since the last `age`, and of those in the period before.
     released: [BTreeMap<InodeId, LogIndex>; 2],
@@ -46,82 +65,85 @@ pub(crate) struct LeaseTable {
 }
 
 impl LeaseTable {
-    pub fn get(&self, inode: InodeId) -> Option<Lease> {
-        self.leases.get(&inode).copied()
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = (InodeId, Lease)> + '_ {
-        self.leases.iter().map(|(inode, lease)| (*inode, *lease))
-    }
-
-    pub fn len(&self) -> usize {
-        self.leases.len()
-    }
-
-    /// Whether `age` has nothing to do, and no lease can become idle.
-    pub fn is_at_rest(&self) -> bool {
-        self.leases.is_empty() && self.released.iter().all(BTreeMap::is_empty)
-    }
-
-    /// The rights that the mount may use now.
-    pub fn rights(&self, inode: InodeId) -> Rights {
-        match self.leases.get(&inode) {
-            Some(Lease { rights, state: State::Held, .. }) => *rights,
-            Some(Lease { rights, state: State::Draining, .. }) => rights.within(Rights::DELEGATION),
-            Some(Lease { state: State::Releasing, .. }) | None => Rights::NONE,
+    pub fn get(&self, scope: Scope) -> Option<Lease> {
+        match scope {
+            Scope::Volume => self.volume,
+            Scope::Inode(inode) => self.inodes.get(&inode).copied(),
         }
     }
 
-    /// The lease, if it has `rights` and still keeps other hosts out.
-    pub fn excluding(&self, inode: InodeId, rights: Rights) -> Option<Lease> {
-        self.get(inode).filter(|lease| lease.rights.has(rights) && lease.state != State::Releasing)
+    fn put(&mut self, lease: Lease) {
+        let Scope::Inode(inode) = lease.scope else { return self.volume = Some(lease) };
+        self.inodes.insert(inode, lease);
+        if lease.state == State::Draining {
+            self.draining.insert(inode);
+        } else {
+            self.draining.remove(&inode);
+        }
     }
 
-    /// Whether a lease with rights is in this state.
-    pub fn is(&self, inode: InodeId, state: State) -> bool {
-        self.leases.get(&inode).is_some_and(|lease| lease.state == state && lease.rights != Rights::NONE)
+    pub fn inodes(&self) -> impl Iterator<Item = (InodeId, Lease)> + '_ {
+        self.inodes.iter().map(|(inode, lease)| (*inode, *lease))
     }
 
-    /// The leases in [`State::Draining`].
+    pub fn inode_count(&self) -> usize {
+        self.inodes.len()
+    }
+
+    /// The inodes whose leases are in [`State::Draining`].
     pub fn draining(&self) -> impl Iterator<Item = InodeId> + '_ {
         self.draining.iter().copied()
+    }
+
+    /// The rights that the lease on exactly this scope gives now.
+    pub fn rights(&self, scope: Scope) -> Rights {
+        self.get(scope).map_or(Rights::NONE, |lease| lease.usable())
+    }
+
+    /// An inode's lease, if it has `rights` and still keeps other hosts out.
+    pub fn excluding(&self, inode: InodeId, rights: Rights) -> Option<Lease> {
+        self.get(Scope::Inode(inode)).filter(|lease| lease.rights.has(rights) && lease.state != State::Releasing)
+    }
+
+    /// Whether an inode has a lease with rights in this state.
+    pub fn is(&self, inode: InodeId, state: State) -> bool {
+        self.inodes.get(&inode).is_some_and(|lease| lease.state == state && lease.rights != Rights::NONE)
     }
 
     /// Whether a grant that holds at `at` may be used.
     pub fn admits(&self, inode: InodeId, at: LogIndex) -> bool {
         let released = self.released.iter().filter_map(|period| period.get(&inode).copied());
-        self.leases.get(&inode).is_none_or(|lease| lease.state == State::Held)
+        self.inodes.get(&inode).is_none_or(|lease| lease.state == State::Held)
             && at > released.fold(self.released_floor, LogIndex::max)
     }
 
-    /// Adds a lease, or gives a held one these rights.
-    pub fn grant(&mut self, inode: InodeId, rights: Rights, seq: LogIndex, now: Instant) {
-        let lease = self.leases.entry(inode).or_insert(Lease { rights, seq, state: State::Held, used: now });
-        (lease.rights, lease.used) = (rights, now);
+    /// Adds a lease, or gives an existing one these rights.
+    pub fn grant(&mut self, scope: Scope, rights: Rights, seq: u64, now: Instant) {
+        let new = Lease { scope, rights, seq, state: State::Held, used: now };
+        self.put(self.get(scope).map_or(new, |old| Lease { rights, used: now, ..old }));
     }
 
     /// Keeps a lease from becoming idle.
     pub fn used(&mut self, inode: InodeId, now: Instant) {
-        if let Some(lease) = self.leases.get_mut(&inode) {
-            lease.used = now;
-        }
+        self.inodes.entry(inode).and_modify(|lease| lease.used = now);
     }
 
     /// Starts to drain a lease, which this table need not know. Returns whether it had rights in use until now.
-    pub fn recall(&mut self, inode: InodeId, seq: LogIndex) -> bool {
-        let unknown = Lease { rights: Rights::NONE, seq, state: State::Held, used: Instant(0) };
-        let lease = self.leases.entry(inode).or_insert(unknown);
-        if lease.state != State::Held {
-            return false;
+    pub fn recall(&mut self, scope: Scope, seq: u64) -> bool {
+        let unknown = Lease { scope, rights: Rights::NONE, seq, state: State::Held, used: Instant(0) };
+        let lease = self.get(scope).unwrap_or(unknown);
+        match (scope, lease.state) {
+            // The leader accepts only the release that names its newest recall of the volume.
+            (Scope::Volume, _) => self.put(Lease { state: State::Draining, seq, ..lease }),
+            (Scope::Inode(_), State::Held) => self.put(Lease { state: State::Draining, ..lease }),
+            (Scope::Inode(_), State::Draining | State::Releasing) => {}
         }
-        lease.state = State::Draining;
-        self.draining.insert(inode);
-        lease.rights != Rights::NONE
+        lease.state == State::Held && lease.rights != Rights::NONE
     }
 
-    /// The volume lease covers everything from now on: no lease keeps its rights, and all are to be released.
-    pub fn supersede(&mut self) {
-        for (inode, lease) in &mut self.leases {
+    /// The volume lease covers everything from now on: no inode's lease keeps its rights, and all are to be released.
+    pub(super) fn supersede(&mut self) {
+        for (inode, lease) in &mut self.inodes {
             lease.rights = Rights::NONE;
             if lease.state == State::Held {
                 lease.state = State::Draining;
@@ -131,28 +153,38 @@ impl LeaseTable {
     }
 
     /// The release of a drained lease is sent.
-    pub fn release(&mut self, inode: InodeId) {
-        self.draining.remove(&inode);
-        self.leases.entry(inode).and_modify(|lease| lease.state = State::Releasing);
+    pub fn release(&mut self, scope: Scope) {
+        self.get(scope).into_iter().for_each(|lease| self.put(Lease { state: State::Releasing, ..lease }));
     }
 
     /// The release was committed at `at`. Returns the rights that the lease had.
-    pub fn released(&mut self, inode: InodeId, at: LogIndex) -> Rights {
-        self.released[0].insert(inode, at);
-        self.leases.remove(&inode).map_or(Rights::NONE, |lease| lease.rights)
+    pub fn released(&mut self, scope: Scope, at: LogIndex) -> Rights {
+        let lease = match scope {
+            Scope::Volume => self.volume.take(),
+            Scope::Inode(inode) => {
+                self.released[0].insert(inode, at);
+                self.inodes.remove(&inode)
+            }
+        };
+        lease.map_or(Rights::NONE, |lease| lease.rights)
     }
 
     /// The last writer closes a file. Returns whether that ends a delegation.
     pub fn closed(&mut self, inode: InodeId) -> bool {
-        let ends = self.rights(inode) == Rights::DELEGATION && self.is(inode, State::Held);
-        ends && self.leases.remove(&inode).is_some()
+        let ends = self.rights(Scope::Inode(inode)) == Rights::DELEGATION && self.is(inode, State::Held);
+        ends && self.inodes.remove(&inode).is_some()
     }
 
     /// Forgets the older releases. A grant that was in flight for so long is ignored, and recalled when it conflicts.
-    pub fn age(&mut self) {
+    pub(super) fn age(&mut self) {
         self.released.swap(0, 1);
         let oldest = std::mem::take(&mut self.released[0]);
         self.released_floor = oldest.into_values().fold(self.released_floor, LogIndex::max);
+    }
+
+    /// Whether `age` has nothing to do, and no lease can become idle.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.inodes.is_empty() && self.released.iter().all(BTreeMap::is_empty)
     }
 }
 
@@ -161,27 +193,38 @@ mod tests {
     use super::*;
 
     const F: InodeId = InodeId(7);
+    const FILE: Scope = Scope::Inode(F);
+
+    #[test]
+    fn the_volume_lease_loses_its_rights_at_once_and_answers_the_newest_recall() {
+        let mut table = LeaseTable::default();
+        table.grant(Scope::Volume, Rights::WRITE, 0, Instant(0));
+        assert!(table.recall(Scope::Volume, 4) && table.rights(Scope::Volume) == Rights::NONE);
+        table.release(Scope::Volume);
+        assert!(!table.recall(Scope::Volume, 5));
+        assert_eq!(table.get(Scope::Volume).map(|lease| (lease.state, lease.seq)), Some((State::Draining, 5)));
+    }
 
     #[test]
     fn a_lease_loses_its_rights_in_two_steps() {
         let mut table = LeaseTable::default();
-        table.grant(F, Rights::WRITE, LogIndex(3), Instant(0));
-        assert!(!table.closed(F) && table.rights(F) == Rights::WRITE);
-        assert!(table.recall(F, LogIndex(3)) && !table.recall(F, LogIndex(3)));
-        assert_eq!(table.rights(F), Rights::DELEGATION);
+        table.grant(FILE, Rights::WRITE, 3, Instant(0));
+        assert!(!table.closed(F) && table.rights(FILE) == Rights::WRITE);
+        assert!(table.recall(FILE, 3) && !table.recall(FILE, 3));
+        assert_eq!(table.rights(FILE), Rights::DELEGATION);
         assert!(table.excluding(F, Rights::LOCK).is_some());
-        table.release(F);
-        assert!(table.rights(F) == Rights::NONE && table.excluding(F, Rights::LOCK).is_none());
-        assert_eq!(table.released(F, LogIndex(9)), Rights::WRITE);
+        table.release(FILE);
+        assert!(table.rights(FILE) == Rights::NONE && table.excluding(F, Rights::LOCK).is_none());
+        assert_eq!(table.released(FILE, LogIndex(9)), Rights::WRITE);
     }
 
     #[test]
     fn a_grant_that_a_release_has_overtaken_is_never_admitted() {
         let mut table = LeaseTable::default();
-        table.recall(F, LogIndex(3));
+        table.recall(FILE, 3);
         assert!(!table.admits(F, LogIndex(99)), "the pending release may come later in the log");
-        table.release(F);
-        table.released(F, LogIndex(9));
+        table.release(FILE);
+        table.released(FILE, LogIndex(9));
         assert!(table.admits(InodeId(8), LogIndex(8)));
         for _ in 0..3 {
             assert!(!table.admits(F, LogIndex(8)) && table.admits(F, LogIndex(10)));

@@ -1,11 +1,11 @@
-//! The locks of this mount, by file and owner: what the service has granted, or what is granted here.
+//! The locks that this mount holds, by file and owner.
 
 use holdfast_types::limits::LOCKS_PER_FILE_MAX;
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace, replaced};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whose a lock is, and on what.
+/// A lock owner on one file.
 pub(crate) type Owner = (InodeId, LockSpace, u64);
 
 /// All possible owners of locks on a file.
@@ -13,7 +13,12 @@ pub(crate) fn owners_of(inode: InodeId) -> std::ops::RangeInclusive<Owner> {
     (inode, LockSpace::Range, 0)..=(inode, LockSpace::Whole, u64::MAX)
 }
 
-/// What became of a request.
+/// The request that releases all locks of an owner.
+pub(crate) fn unlock_all((_, space, owner): Owner) -> Lock {
+    Lock { space, owner, pid: 0, start: 0, end: i64::MAX as u64, kind: None }
+}
+
+/// The verdict on a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asking {
     Granted,
@@ -21,12 +26,12 @@ pub(crate) enum Asking {
     TooMany,
 }
 
-/// Invariants: an owner's locks do not overlap, are in order, and not none; two owners hold no locks that exclude each other.
+/// Invariants: an owner's locks are sorted, disjoint and not empty, and no two owners' locks conflict.
 #[derive(Default)]
 pub(crate) struct Table {
     held: BTreeMap<(InodeId, LockSpace), BTreeMap<u64, Vec<HeldLock>>>,
-    /// Owners whose locks are not what they were when this was last emptied.
-    pub touched: BTreeSet<Owner>,
+    /// Owners whose locks have changed since they were last journaled.
+    touched: BTreeSet<Owner>,
 }
 
 impl Table {
@@ -51,7 +56,7 @@ impl Table {
         others.filter_map(move |(_, all)| all[near(all, lock)].iter().find(move |held| held.excludes(lock)))
     }
 
-    /// As the service does it: grants a lock if nothing is in the way. A whole-file lock that is refused is gone, as on Linux.
+    /// Grants a lock as the service would. A refused whole-file lock releases the old one, as on Linux.
     pub fn ask(&mut self, session: SessionId, inode: InodeId, lock: &Lock) -> Asking {
         if self.in_the_way(inode, lock).next().is_some() {
             if lock.space == LockSpace::Whole {
@@ -75,7 +80,7 @@ impl Table {
         spaces.flat_map(BTreeMap::values).map(Vec::len).sum()
     }
 
-    /// An owner holds this now, or nothing there.
+    /// Applies a granted lock or an unlock.
     pub fn set(&mut self, session: SessionId, inode: InodeId, lock: &Lock) {
         self.touched.insert((inode, lock.space, lock.owner));
         let owners = self.held.entry((inode, lock.space)).or_default();
@@ -91,11 +96,21 @@ impl Table {
         }
     }
 
-    /// What an owner held before.
+    /// Restores an owner's locks from the journal. If there are none, an unlock is due, which is journaled too.
     pub fn restore(&mut self, (inode, space, owner): Owner, held: Vec<HeldLock>) {
-        if !held.is_empty() {
+        if held.is_empty() {
+            self.touch((inode, space, owner));
+        } else {
             self.held.entry((inode, space)).or_default().insert(owner, held);
         }
+    }
+
+    pub fn touch(&mut self, owner: Owner) {
+        self.touched.insert(owner);
+    }
+
+    pub fn take_touched(&mut self) -> BTreeSet<Owner> {
+        std::mem::take(&mut self.touched)
     }
 
     /// A file is gone, and all locks on it.

@@ -54,7 +54,9 @@ fn a_file_that_others_want_is_returned_when_all_of_it_is_published_and_calls_wai
         assert_eq!(returned, [vec![1; 100], vec![3; kept]].concat(), "seed {seed}: what was kept was sent before");
         world.wait(late.expect("it was written to")).expect("written through");
         assert_eq!(world.service.content(inode), [vec![1; 100], vec![3; 100]].concat(), "seed {seed}");
-        assert_eq!(world.service.inodes[&inode].bound, 0, "seed {seed}: no room is held");
+        // If lost messages have taken a second, the write has asked for the file again.
+        let is_delegated = world.service.delegated.contains_key(&inode);
+        assert!(is_delegated || world.service.inodes[&inode].bound == 0, "seed {seed}: no reservation is held");
     }
 }
 

@@ -153,7 +153,10 @@ fn what_is_written_is_flushed_within_the_delay_without_being_asked() {
     assert_eq!(world.service.content(inode), [&[0; 100][..], b"hello"].concat());
     world.run_for(Duration::from_secs(2));
     assert_eq!(world.service.inodes[&inode].bound, 0, "the bound is given back after the last close");
-    assert!(world.core.files.is_empty(), "nothing is remembered of a file that is closed and clean");
+    assert!(
+        world.core.mount().files.iter().next().is_none(),
+        "nothing is remembered of a file that is closed and clean"
+    );
 }
 
 #[test]
@@ -298,7 +301,7 @@ fn a_stream_is_read_ahead_and_the_rest_comes_from_memory() {
     let data = random_bytes(&mut Prng::new(5), 16 * MIB);
     world.write(handle, 0, data.clone()).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.pages.clear();
+    world.core.mount().pages.clear();
     let mut waited = 0;
     for i in 0..128 {
         let id = world.start(Call::Read { handle, offset: i * 128 * KIB, length: 128 * 1024 });
@@ -321,10 +324,10 @@ fn damaged_bytes_are_never_returned() {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![7; 5000]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.pages.clear();
+    world.core.mount().pages.clear();
     world.service.damaged = 2;
     assert_eq!(world.read(handle, 0, 5000).expect("another copy is good"), [7; 5000]);
-    world.core.pages.clear();
+    world.core.mount().pages.clear();
     world.service.damaged = 100;
     assert_eq!(world.read(handle, 0, 5000), Err(ClientError::Damaged));
 }

@@ -288,6 +288,8 @@ fn a_read_asks_storage_alone_while_nobody_has_changed_the_file() {
     world.ask(Call::GetAttributes { inode }).expect("there");
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else { panic!() };
     assert!(is_known(&mut world, Call::GetAttributes { inode }), "opening changes nothing of it");
+    // Once the open is recorded, a recall causes no request whose answer would bring a new lease.
+    world.run_for(Duration::from_secs(2));
     let before = world.service.queries;
     for _ in 0..3 {
         // Also beyond the end, where the size alone decides.

@@ -16,7 +16,7 @@ fn end(world: &mut World, unapplied_from: Sequence) {
     assert!(world.cut);
     world.run_for(Duration::from_secs(15));
     world.service.resumes = Some(unapplied_from);
-    world.core.session_over("silent while another session wanted the volume".into());
+    world.end_session("silent while another session wanted the volume");
     world.step(Input::Tick);
     // The fake does not tell sessions apart, so let the old requests get lost.
     world.run_for(Duration::from_millis(10));

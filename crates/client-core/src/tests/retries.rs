@@ -127,7 +127,8 @@ fn those_who_wait_for_locks_keep_no_others_waiting() {
 fn a_change_that_cannot_be_made_holds_others_back_before_the_service_has_to() {
     let mut world = World::new(5);
     world.mount();
-    world.service.refused = Some(world.core.control.sequence_next);
+    world.service.refused =
+        Some(holdfast_types::Sequence(world.core.mount().sink.journal.peek(crate::journal::Counter::Mutation)));
     let calls = change(&mut world, 5000);
     world.run_for(Duration::from_secs(10));
     let made = world.service.mutations;

@@ -80,7 +80,7 @@ fn close_waits_for_the_data_only_while_the_pool_is_low() {
         let (inode, handle) = world.create("f");
         world.write(handle, 0, vec![1; 5000]).expect("buffered");
         world.ask(Call::Flush { handle }).expect("closed");
-        assert_eq!(world.core.files[&inode].is_clean(), waits);
+        assert_eq!(world.core.mount().files.get(inode).expect("in use").data.is_clean(), waits);
     }
 }
 
@@ -102,7 +102,7 @@ fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
 fn below_level_2_close_waits_for_the_reservation_only_on_a_limited_volume() {
     for limit in [64 * MIB, u64::MAX] {
         let mut world = mounted(5, false, (limit, u64::MAX));
-        world.core.cluster.map.feature_level = 1;
+        world.core.mount().metadata.cluster.map_mut().feature_level = 1;
         let (_, handle) = world.create("f");
         if limit != u64::MAX {
             world.service.bytes_max = 4096;
@@ -170,7 +170,7 @@ fn no_file_is_refused_for_room_that_others_have_reserved_and_not_used() {
 fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let mut world = mounted(3, false, (MIB, u64::MAX));
     // Until the service has answered, writes are buffered unchecked.
-    world.core.room = crate::room::Room::default();
+    world.core.mount().space = crate::file::Space::default();
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
     for handle in handles {

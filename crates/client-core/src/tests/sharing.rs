@@ -141,7 +141,7 @@ fn calls_of_an_ended_session_wait_for_their_cancellation_where_that_is_asked_for
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
     let early = world.start(Call::Fsync { inode, handle: None, data_only: false });
-    world.core.session_over(FENCED.into());
+    world.end_session(FENCED);
     world.step(Input::Tick);
     let late = world.start(Call::GetAttributes { inode });
     world.run_for(Duration::from_secs(5));
@@ -165,7 +165,7 @@ fn a_session_that_ends_before_sizes_are_published_has_not_unmounted_well() {
     let leaving = world.start(Call::Unmount);
     world.run_until("the bytes are stored", |w| w.core.buffered_bytes() == 0);
     assert!(!world.completed.contains_key(&leaving));
-    world.core.session_over(FENCED.into());
+    world.end_session(FENCED);
     world.step(Input::Tick);
     assert!(world.wait(leaving).is_err(), "nobody will ever see these bytes");
     assert!(matches!(world.notices.last(), Some(Notice::SessionOver { lost_bytes: 5000, .. })), "{:?}", world.notices);
@@ -182,7 +182,7 @@ fn what_stands_beyond_a_cut_by_others_goes_with_a_cut_of_our_own() {
     let row = world.service.inodes.get_mut(&inode).expect("there");
     (row.attributes.size, row.attributes.cuts, row.bound) = (10, 1, 0);
     world.ask(Call::GetAttributes { inode }).expect("asked");
-    world.core.files.get_mut(&inode).expect("open").standing = 100_000;
+    world.core.mount().files.get_mut(inode).expect("open").data.set_surviving_end(100_000);
     world.ask(cut(50_000)).expect("longer than 10");
     let held: usize = world.service.chunks.values().map(Vec::len).max().unwrap_or(0);
     assert!(held <= 50_000, "{held} bytes are left");
@@ -229,7 +229,7 @@ fn nobody_is_told_of_an_end_beyond_an_append_that_is_not_finished() {
         let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
         let Ok(Reply::Opened { handle: log, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
         // The record lies in two chunks, of which the first one's group does not answer.
-        let volume = world.core.session.volume().id;
+        let volume = world.core.mount().session.volume().id;
         world.service.stuck = Some(GroupId::of(volume, inode, ChunkIndex(1), GROUPS));
         let append = Call::Write { handle: log, offset: 0, data: vec![7; 20].into(), clear_set_ids: false };
         let append = world.start(append);

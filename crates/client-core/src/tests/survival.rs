@@ -187,7 +187,7 @@ fn what_was_lost_with_a_session_is_told_until_somebody_has_kept_it() {
     assert_eq!((at_hand.len(), at_hand[0].inode, at_hand[0].size), (1, inode, 5003), "whoever gives the mount up");
     let session = world.memory.session();
     assert!(session.is_some());
-    world.core.session_over(FENCED.into());
+    world.end_session(FENCED);
     world.step(Input::Tick);
     let told = world.notices.last().cloned().expect("told");
     let Notice::SessionOver { lost, lost_bytes: 5000, .. } = &told else { panic!("{told:?}") };

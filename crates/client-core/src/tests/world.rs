@@ -410,6 +410,10 @@ impl World {
         }
     }
 
+    pub fn end_session(&mut self, reason: &str) {
+        crate::ops::end::session(self.core.mount(), crate::error::End::Ended(reason.into()));
+    }
+
     pub fn mount(&mut self) {
         assert!(matches!(self.ask(Call::Mount), Ok(Reply::Mounted { .. })));
     }

@@ -1,0 +1,149 @@
+//! The limits of the mount's write buffer, and the files and calls that wait for them.
+
+use super::state::File;
+use super::table::Files;
+use crate::call::{Call, CallId, Reply};
+use crate::config::Config;
+use crate::error::ClientError;
+use crate::sink::Sink;
+use holdfast_types::InodeId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+
+#[derive(Default)]
+pub(crate) struct Buffer {
+    /// The memory that dirty bytes and flushes in flight take, and its limit.
+    bytes: u64,
+    bytes_max: u64,
+    /// The bytes and the number of the flushes in flight, and their limits.
+    in_flight: (u64, usize),
+    in_flight_max: (u64, usize),
+    /// Files that wait for those limits, and the one that had the last turn.
+    throttled: BTreeSet<InodeId>,
+    cursor: Option<InodeId>,
+    /// Calls that wait for memory, or for space in the cluster.
+    queue: VecDeque<(CallId, Call)>,
+    dirty: BTreeSet<InodeId>,
+    /// The dirty files know of the pressure.
+    is_pressure_known: bool,
+    /// For each sync of the mount: the files left, and the first error.
+    syncs: BTreeMap<CallId, (usize, Option<ClientError>)>,
+}
+
+impl Buffer {
+    pub fn new(config: &Config) -> Self {
+        let in_flight_max = (config.flush_bytes_in_flight, config.flush_requests_in_flight);
+        Self { bytes_max: config.write_buffer_bytes, in_flight_max, ..Self::default() }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub fn has_memory_for(&self, call: &Call) -> bool {
+        !matches!(call, Call::Write { data, .. } if self.bytes + data.len() as u64 > self.bytes_max)
+    }
+
+    /// To be called after a file's buffered bytes have changed.
+    pub fn recount(&mut self, file: &mut File) {
+        let (before, now) = file.data.recount();
+        self.bytes = self.bytes - before + now;
+        if file.data.dirty().is_empty() {
+            self.dirty.remove(&file.inode());
+        } else {
+            self.dirty.insert(file.inode());
+        }
+    }
+
+    pub fn forget(&mut self, inode: InodeId) {
+        self.throttled.remove(&inode);
+        self.dirty.remove(&inode);
+    }
+
+    /// Whether files are to flush without delay.
+    pub fn is_under_pressure(&self) -> bool {
+        self.bytes > self.bytes_max / 2 || !self.queue.is_empty()
+    }
+
+    /// Wakes the dirty files when pressure begins.
+    pub fn signal_pressure(&mut self, files: &mut Files) {
+        let is_under_pressure = self.is_under_pressure();
+        if !std::mem::replace(&mut self.is_pressure_known, is_under_pressure) && is_under_pressure {
+            self.dirty.iter().for_each(|inode| _ = files.touch(*inode));
+        }
+    }
+
+    // ---- waiting calls ----
+
+    pub fn next_waiting(&self) -> Option<&Call> {
+        self.queue.front().map(|(_, call)| call)
+    }
+
+    pub fn enqueue(&mut self, files: &mut Files, id: CallId, call: Call) {
+        self.queue.push_back((id, call));
+        self.signal_pressure(files);
+    }
+
+    /// Takes the queue out, so that its first call does not line up behind the others.
+    pub fn take_queue(&mut self) -> VecDeque<(CallId, Call)> {
+        std::mem::take(&mut self.queue)
+    }
+
+    pub fn put_back(&mut self, mut rest: VecDeque<(CallId, Call)>) {
+        self.queue.drain(..).rev().for_each(|waiting| rest.push_front(waiting));
+        self.queue = rest;
+    }
+
+    pub fn note_relief(&mut self) {
+        self.is_pressure_known &= self.is_under_pressure();
+    }
+
+    // ---- flushes in flight ----
+
+    fn may_flush(&self) -> bool {
+        self.in_flight.0 < self.in_flight_max.0 && self.in_flight.1 < self.in_flight_max.1
+    }
+
+    /// Returns false if the file must wait for its turn.
+    pub fn begin_flush(&mut self, inode: InodeId, bytes: u64) -> bool {
+        if !self.may_flush() {
+            self.throttled.insert(inode);
+            return false;
+        }
+        self.in_flight = (self.in_flight.0 + bytes, self.in_flight.1 + 1);
+        true
+    }
+
+    pub fn end_flush(&mut self, bytes: u64) {
+        self.in_flight = (self.in_flight.0 - bytes, self.in_flight.1 - 1);
+    }
+
+    /// The next throttled file that may flush, round robin.
+    pub fn next_turn(&mut self) -> Option<InodeId> {
+        let first = self.throttled.first().filter(|_| self.may_flush())?;
+        let after = (self.cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let inode = *self.throttled.range(after).next().unwrap_or(first);
+        self.cursor = self.throttled.take(&inode);
+        self.cursor
+    }
+
+    // ---- syncs of the mount ----
+
+    pub fn begin_sync(&mut self, sink: &mut Sink, id: CallId, files: usize, error: Option<ClientError>) {
+        self.syncs.insert(id, (files + 1, None));
+        self.on_file_synced(sink, id, error);
+    }
+
+    pub fn on_file_synced(&mut self, sink: &mut Sink, id: CallId, error: Option<ClientError>) {
+        error.iter().for_each(|error| sink.cache_loss(id, error));
+        match self.syncs.remove(&id).map(|(left, first)| (left - 1, first.or(error))) {
+            Some((0, error)) => sink.complete(id, error.map_or(Ok(Reply::Done), Err)),
+            rest => self.syncs.extend(rest.map(|rest| (id, rest))),
+        }
+    }
+
+    /// Whether a sync of the mount is in flight that will fail.
+    pub fn has_failed_sync(&self) -> bool {
+        self.syncs.values().any(|(_, error)| error.is_some())
+    }
+}

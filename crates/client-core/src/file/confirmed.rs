@@ -1,0 +1,59 @@
+//! The views in which a file can be read from the primary alone.
+//!
+//! A deposed primary may not know it, and lacks the changes of newer epochs: other sessions' writes, and the service's
+//! trims. So the first read of a file has the other members confirm the view. While a lease then keeps other writers
+//! out, that primary has everything that was acknowledged, and a read is one round trip. A confirmation ends with:
+//! * the lease or cache epoch, because other hosts may write between two;
+//! * any newer attributes, because a trim may have happened after the confirmation.
+
+use holdfast_types::{Epoch, Generation, GroupId};
+use holdfast_wire::namespace::Attributes;
+use std::collections::BTreeMap;
+
+/// With more groups than this, a file starts over. By eye: a file of 16 GiB.
+const GROUPS_MAX: usize = 4096;
+
+/// What a confirmation rests on: the version of the file's attributes, the cache epoch, and the lease on its data.
+pub(crate) type Basis = (u64, u64, Option<u64>);
+
+#[derive(Debug, Default)]
+pub(crate) struct Confirmed {
+    basis: Basis,
+    views: BTreeMap<GroupId, Epoch>,
+}
+
+impl Confirmed {
+    pub fn covers(&self, basis: Basis, group: GroupId, epoch: Epoch) -> bool {
+        self.basis == basis && self.views.get(&group) == Some(&epoch)
+    }
+
+    pub fn add(&mut self, basis: Basis, group: GroupId, epoch: Epoch) {
+        if basis < self.basis {
+            return;
+        }
+        if self.basis != basis || (self.views.len() >= GROUPS_MAX && !self.views.contains_key(&group)) {
+            *self = Self { basis, views: BTreeMap::new() };
+        }
+        self.views.insert(group, epoch);
+    }
+}
+
+/// The content that a read or a search without a lease began with.
+#[derive(Clone, Copy)]
+pub(super) struct Seen {
+    generation: Generation,
+    cuts: u64,
+    /// A short read ended at this size, which must not have changed.
+    end: Option<u64>,
+}
+
+impl Seen {
+    pub fn new(base: &Attributes, end: Option<u64>) -> Self {
+        Self { generation: base.generation, cuts: base.cuts, end }
+    }
+
+    /// Whether no truncate has happened since.
+    pub fn holds(&self, now: &Attributes) -> bool {
+        (self.generation, self.cuts) == (now.generation, now.cuts) && self.end.is_none_or(|end| end == now.size)
+    }
+}

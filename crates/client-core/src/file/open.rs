@@ -1,0 +1,173 @@
+//! The handles of one file, and what the service has recorded of them.
+//!
+//! The service keeps an unlinked file while it has an open on record. Under a write lease, the release reports the
+//! open. Under a read lease, the mount reports it before it answers a recall, or after a while: most files are closed
+//! by then.
+
+use holdfast_types::Instant;
+use holdfast_wire::open::Access;
+use std::time::Duration;
+
+/// An open under a read lease is recorded after this long. A host that loses its leases while it is unreachable may
+/// lose the files that it opened within this time.
+pub(crate) const RECORD_AFTER: Duration = Duration::from_secs(1);
+/// The bounds of the pause between two tries to get a lease on a contended file. It doubles each time.
+const POLL_PAUSE_MIN: Duration = Duration::from_secs(1);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Whether the service has this session on record as having the file open.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Record {
+    No,
+    /// The last close must be sent; one too many does no harm.
+    Maybe,
+    /// An unlink on another host keeps the file.
+    Yes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Message {
+    Open,
+    Close,
+}
+
+pub(crate) struct OpenState {
+    handles: u32,
+    writers: u32,
+    record: Record,
+    /// The record may be that of a writer.
+    is_recorded_writer: bool,
+    in_flight: Option<Message>,
+    opened_at: Instant,
+    closed_at: Instant,
+}
+
+impl OpenState {
+    pub fn new(now: Instant) -> Self {
+        let (record, in_flight) = (Record::No, None);
+        Self { handles: 0, writers: 0, record, is_recorded_writer: false, in_flight, opened_at: now, closed_at: now }
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.handles > 0
+    }
+
+    pub fn has_writers(&self) -> bool {
+        self.writers > 0
+    }
+
+    pub fn has_only_readers(&self) -> bool {
+        self.is_open() && !self.has_writers()
+    }
+
+    pub fn access(&self) -> Option<Access> {
+        self.is_open().then_some(if self.has_writers() { Access::Write } else { Access::Read })
+    }
+
+    pub fn record(&self) -> Record {
+        self.record
+    }
+
+    pub fn is_recorded_writer(&self) -> bool {
+        self.is_recorded_writer
+    }
+
+    /// Whether the record covers one more handle.
+    pub fn covers(&self, write: bool) -> bool {
+        self.record == Record::Yes && (!write || (self.is_recorded_writer && self.has_writers()))
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.in_flight == Some(Message::Close)
+    }
+
+    pub fn opened_at(&self) -> Instant {
+        self.opened_at
+    }
+
+    pub fn closed_at(&self) -> Instant {
+        self.closed_at
+    }
+
+    pub(super) fn add(&mut self, write: bool, now: Instant) {
+        if !self.is_open() {
+            self.opened_at = now;
+        }
+        (self.handles, self.writers) = (self.handles + 1, self.writers + u32::from(write));
+    }
+
+    pub(super) fn remove(&mut self, write: bool, now: Instant) {
+        (self.handles, self.writers, self.closed_at) = (self.handles - 1, self.writers - u32::from(write), now);
+    }
+
+    /// The service has at least this on record.
+    pub fn note(&mut self, record: Record, as_writer: bool) {
+        self.record = self.record.max(record);
+        self.is_recorded_writer |= as_writer;
+    }
+
+    /// A release of a lease reports the open. The last close must be sent even if it comes before the answer.
+    pub fn report(&mut self) -> Option<Access> {
+        self.access().inspect(|access| self.note(Record::Maybe, *access == Access::Write))
+    }
+
+    /// Under the volume lease, a removal names the open file instead. A recorded writer must still be closed.
+    pub(super) fn stop_relying_on_record(&mut self) {
+        self.record = self.record.min(Record::Maybe);
+    }
+
+    /// Returns whether to send an open that only records it.
+    pub fn begin_record(&mut self) -> bool {
+        self.in_flight.is_none() && self.in_flight.replace(Message::Open).is_none()
+    }
+
+    pub fn end_record(&mut self) {
+        self.in_flight.take_if(|message| *message == Message::Open);
+    }
+
+    pub fn postpone_record(&mut self, now: Instant) {
+        self.opened_at = now;
+    }
+
+    pub(super) fn begin_close(&mut self, keep_reading: bool) {
+        (self.in_flight, self.is_recorded_writer) = (Some(Message::Close), false);
+        if !keep_reading {
+            self.record = Record::No;
+        }
+    }
+
+    pub fn end_close(&mut self) {
+        self.in_flight.take_if(|message| *message == Message::Close);
+    }
+}
+
+/// Paces the requests that ask whether other hosts still use a file.
+pub(crate) struct Poll {
+    last: Instant,
+    pause: Duration,
+}
+
+impl Poll {
+    pub fn new(now: Instant) -> Self {
+        Self { last: now, pause: POLL_PAUSE_MIN }
+    }
+
+    pub fn take_turn(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.last + self.pause;
+        if is_due {
+            (self.last, self.pause) = (now, (self.pause * 2).min(POLL_PAUSE_MAX));
+        }
+        is_due
+    }
+
+    pub fn reset(&mut self) {
+        self.pause = POLL_PAUSE_MIN;
+    }
+
+    /// A write lease was lost. The pause stays long if it was obtained only lately.
+    pub(super) fn restart(&mut self, now: Instant) {
+        if now.since(std::mem::replace(&mut self.last, now)) > POLL_PAUSE_MAX {
+            self.reset();
+        }
+    }
+}

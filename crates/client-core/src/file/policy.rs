@@ -1,0 +1,221 @@
+//! Decides what one file does next: which bytes to flush, and when to commit its size or reserve more.
+
+use super::open::Record;
+use super::queue::Change;
+use super::size::Commit;
+use super::space::blocks;
+use super::state::File;
+use holdfast_types::Instant;
+use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
+use holdfast_types::size::MIB;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Mutation, SetAttributes};
+use std::time::Duration;
+
+/// The most that a growing file reserves beyond its end.
+const RESERVE_BYTES: u64 = 64 * MIB;
+/// A stream commits its size at this interval, so that its reservation stays near the size.
+const COMMIT_BYTES: u64 = 512 * MIB;
+/// The most dirty segments that one search looks at.
+const SEARCH_MAX: usize = 256;
+
+/// The next metadata operation.
+pub(crate) enum Step {
+    Refresh,
+    Change(Change),
+    /// A commit that releases the reservation before the file is extended, so that nothing has to be trimmed.
+    Release,
+    FailAppends,
+    Reserve {
+        bound: u64,
+        least: u64,
+    },
+    CheckRaced,
+    Commit,
+    Append,
+}
+
+/// The circumstances of one file at one moment.
+pub(crate) struct Policy {
+    pub now: Instant,
+    pub writeback_delay: Duration,
+    pub rights: Rights,
+    /// Its own lease is a delegation, which ends with the last writer's close.
+    pub is_delegation: bool,
+    /// A close may be sent now.
+    pub may_close: bool,
+    /// Files are to release their unused reservations.
+    pub is_reclaiming: bool,
+    /// This file waits for that.
+    pub is_refused: bool,
+    pub is_limited: bool,
+    /// The most that it may reserve beyond its need.
+    pub spare_bytes: u64,
+}
+
+impl Policy {
+    fn buffers(&self) -> bool {
+        self.rights.has(Rights::BUFFER_DATA)
+    }
+
+    /// Picks the next operation of a file that has none in flight.
+    pub fn next_step(&self, file: &mut File) -> Option<Step> {
+        let is_stale = !file.is_gone() && !file.fresh.covers_all();
+        if file.fresh.needs_refresh() || (is_stale && file.queue.next_change().is_some()) {
+            return Some(Step::Refresh);
+        }
+        // The service must know of writes beyond the size before a truncate, or it would not remove them.
+        let awaits_race = |change: &Change| change.touches_data() && !file.is_gone() && file.data.has_race();
+        if file.queue.next_change().is_some_and(|change| !awaits_race(change)) {
+            return self.next_change(file);
+        }
+        if file.is_gone() {
+            return Some(Step::FailAppends);
+        }
+        if file.data.surviving_end() > file.limit() {
+            return Some(self.reserve(file, file.data.surviving_end()));
+        }
+        file.size.extend(file.data.take_surviving_end());
+        let end = file.data.dirty().end();
+        if !file.data.raced().is_empty() {
+            Some(Step::CheckRaced)
+        } else if file.queue.next_change().is_some() {
+            self.next_change(file)
+        } else if self.is_commit_due(file) {
+            Some(Step::Commit)
+        } else if (end > file.limit() && !self.is_refused) || self.nears_limit(file) {
+            Some(self.reserve(file, end))
+        } else if is_stale {
+            Some(Step::Refresh)
+        } else {
+            (file.queue.has_appends() && (self.buffers() || !file.size.is_reserved())).then_some(Step::Append)
+        }
+    }
+
+    fn next_change(&self, file: &mut File) -> Option<Step> {
+        let change = file.queue.next_change()?;
+        if change.touches_data() && file.data.is_flushing() {
+            return None;
+        }
+        let grows =
+            matches!(change, Change::Set { set: SetAttributes { size: Some(size), .. }, .. } if *size >= file.length());
+        if grows && self.may_release(file) { Some(Step::Release) } else { file.queue.pop().map(Step::Change) }
+    }
+
+    // ---- size commits ----
+
+    fn is_commit_due(&self, file: &File) -> bool {
+        let (durable, defers_size) = (file.data.durable_below(), self.rights.has(Rights::DEFER_SIZE));
+        let (size, delay) = (file.base().size, self.writeback_delay);
+        if file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, defers_size))
+            || (file.size_due(delay).is_some_and(|at| at <= self.now) && self.committable(file) > size)
+        {
+            return true;
+        }
+        if !file.data.is_clean() {
+            return file.size.uncommitted_end() > size + COMMIT_BYTES
+                && self.committable(file) > size + COMMIT_BYTES / 2;
+        }
+        // A close releases the reservation by itself.
+        let is_closed = !file.open.is_open();
+        let closes = self.may_close && is_closed && file.open.record() != Record::No && file.is_committed();
+        let must_release = file.size.is_reserved() && (!closes || file.is_recalled());
+        if !self.buffers() || file.is_recalled() || self.is_reclaiming {
+            return file.needs_commit(false) || must_release;
+        }
+        let is_idle = is_closed && file.open.closed_at() + delay <= self.now;
+        (must_release && (self.ends_delegation(file) || is_idle))
+            || (file.needs_commit(false) && file.size.written_at() + delay <= self.now)
+    }
+
+    fn ends_delegation(&self, file: &File) -> bool {
+        self.is_delegation && file.open.has_only_readers()
+    }
+
+    fn committable(&self, file: &File) -> u64 {
+        let is_overdue = file.size_due(2 * self.writeback_delay).is_some_and(|at| at <= self.now);
+        file.size.committable(file.data.first_gap(file.base().size), is_overdue)
+    }
+
+    /// Whether a commit leaves none of this mount's bytes beyond the size.
+    fn may_release(&self, file: &File) -> bool {
+        let size = if self.buffers() { file.stored_end() } else { file.size.uncommitted_end() };
+        file.size.is_reserved() && file.data.is_clean() && !file.data.reaches_beyond(size)
+    }
+
+    /// `runs_ahead` is an injected bug.
+    pub fn begin_commit(&self, file: &mut File, must_release: bool, runs_ahead: bool) -> (Mutation, Commit) {
+        let is_done = !file.open.is_open() || self.ends_delegation(file) || self.is_reclaiming || file.is_recalled();
+        let release = must_release || ((!self.buffers() || is_done) && self.may_release(file));
+        // The size covers the writes that a sync waits for, but no part of an append that is still in flight.
+        let durable = file.data.durable_below();
+        let synced = file.syncs().iter().filter(|sync| sync.target < durable).map(|sync| sync.end);
+        let within = synced.fold(self.committable(file), u64::max);
+        // Without a lease, another host may have truncated the file since `base`.
+        let least = if self.buffers() { file.base().size } else { 0 };
+        file.begin_commit(release, within, if runs_ahead { file.length() } else { least })
+    }
+
+    // ---- size reservations ----
+
+    fn nears_limit(&self, file: &File) -> bool {
+        let (end, known) = (file.data.dirty().end(), file.limit().max(file.size.requested().0));
+        self.buffers()
+            && !self.is_reclaiming
+            && file.size.is_reserved()
+            && end > file.base().size
+            && end + (RESERVE_BYTES / 4).min(known / 2).min(self.headroom(file, end) / 2) > known
+            && file.limit() < FILE_BYTES_MAX
+    }
+
+    /// A file reserves twice its size, because most stay small and a removal must sweep the whole reservation. It takes
+    /// at least a chunk more, except under a size limit, which many small files would exhaust.
+    fn headroom(&self, file: &File, end: u64) -> u64 {
+        if !self.buffers() || self.is_reclaiming || !file.open.has_writers() {
+            return 0;
+        }
+        let least = if self.is_limited { blocks(end) - end } else { CHUNK_BYTES };
+        end.clamp(least, RESERVE_BYTES).min(self.spare_bytes)
+    }
+
+    fn reserve(&self, file: &File, end: u64) -> Step {
+        Step::Reserve { bound: (end + self.headroom(file, end)).min(FILE_BYTES_MAX), least: end }
+    }
+
+    // ---- flushes ----
+
+    /// The next range to flush, and whether any range waits for a trim. `is_urgent`: the write-back delay does not
+    /// apply.
+    pub fn next_flush(&self, file: &File, request_bytes: u64, is_urgent: bool) -> (Option<(u64, u64)>, bool) {
+        if file.holds_back_flushes() {
+            return (None, false);
+        }
+        let (dirty, limit) = (file.data.dirty(), file.limit());
+        let is_urgent = is_urgent || !self.buffers() || file.is_recalled() || self.is_reclaiming;
+        let target = file.syncs().iter().map(|sync| sync.target).max().unwrap_or(0);
+        // A full block waits for its reservation. Only a range that is due is cut at the limit.
+        let full = dirty.full_blocks().take(SEARCH_MAX).map(|start| (start, start + request_bytes));
+        let full = full.filter(|(_, end)| file.fresh.covers_all() && *end <= limit);
+        let due = dirty.by_age().take(SEARCH_MAX).take_while(|(number, since, _)| {
+            let is_due = is_urgent || *number <= target || *since + self.writeback_delay <= self.now;
+            is_due && file.fresh.covers(*number, *number)
+        });
+        let due = due.filter_map(|(.., at)| dirty.run_around(at, |oldest, newest| file.fresh.covers(oldest, newest)));
+        let mut awaits_trim = false;
+        let found = full.chain(due).map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
+            awaits_trim |= *end > file.trim_from();
+            *end <= file.trim_from() && start < end && !file.data.overlaps_in_flight(*start, *end)
+        });
+        (found, awaits_trim)
+    }
+
+    /// The next deadline of a file that buffers. What is overdue waits for an event, which triggers another look.
+    pub fn next_deadline(&self, file: &File) -> Option<Instant> {
+        let delay = self.writeback_delay;
+        let flush = file.data.dirty().oldest().map(|(_, since, _)| since + delay);
+        let commit = (file.data.is_clean() && file.needs_commit(false)).then(|| file.size.written_at() + delay);
+        let release = (!file.open.is_open() && file.size.is_reserved()).then(|| file.open.closed_at() + delay);
+        let deadlines = [flush, commit, release, file.size_due(delay), file.size_due(2 * delay)];
+        deadlines.into_iter().flatten().filter(|at| *at > self.now && self.buffers()).min()
+    }
+}

@@ -1,0 +1,350 @@
+//! Reads that wait for storage, the fetches that serve them, and read-ahead.
+//!
+//! * A read returns the bytes of the moment it was made, or later ones. It takes what is in memory at once.
+//! * A waiting read shows a local write as a whole. Half of it was never the file's content.
+//! * Fetched bytes are never cached over those of a later write.
+
+use super::assembly::{Assembly, Content, complement, slices};
+use super::confirmed::{Basis, Seen};
+use super::pages::Pages;
+use super::state::File;
+use crate::call::{Call, CallId, HandleId, Reply};
+use crate::config::Config;
+use bytes::Bytes;
+use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::size::KIB;
+use holdfast_types::{Generation, InodeId};
+use holdfast_wire::namespace::Attributes;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Files up to this size are fetched whole.
+const WHOLE_BYTES: u64 = 256 * KIB;
+/// The first read-ahead window. It doubles with each sequential read.
+const WINDOW_BYTES_MIN: u64 = 256 * KIB;
+/// The kernel's parallel reads of one stream arrive this far out of order.
+const DISORDER_BYTES: u64 = 1024 * KIB;
+
+/// The read-ahead state of a handle.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stream {
+    /// Where a sequential read would begin.
+    next: u64,
+    window: u64,
+    fetched_to: u64,
+}
+
+/// The leases under which a file is read.
+#[derive(Clone, Copy)]
+pub(crate) struct View {
+    pub cache_epoch: u64,
+    /// Names the inode's lease on the data, if that is what allows caching.
+    pub lease: Option<u64>,
+    pub is_cached: bool,
+    /// Other hosts may write. A local write that is unanswered may be ordered before or after theirs, so it is not
+    /// shown.
+    pub is_contended: bool,
+    /// Without a lease: the size was known before the read began.
+    pub is_size_old: bool,
+}
+
+impl View {
+    pub fn size(&self, file: &File) -> u64 {
+        if self.is_contended { file.base().size } else { file.length() }
+    }
+
+    /// Beyond this, storage has only zeros.
+    fn stored_end(&self, file: &File) -> u64 {
+        if self.is_contended { file.base().size } else { file.stored_end() }.min(file.trim_from())
+    }
+}
+
+/// A read call.
+pub(crate) struct Read {
+    pub id: CallId,
+    pub inode: InodeId,
+    /// It must still hold when the last byte arrives.
+    pub lease: Option<u64>,
+    /// It shows local writes up to this number, and is answered after them. Another host might else read older bytes
+    /// later.
+    pub shows_write: Option<u64>,
+    request: (HandleId, u64, u32),
+    parts: Assembly,
+    seen: Option<Seen>,
+}
+
+impl Read {
+    pub fn call(&self) -> Call {
+        let (handle, offset, length) = self.request;
+        Call::Read { handle, offset, length }
+    }
+
+    /// Whether the service must confirm that no truncate has raced with it.
+    pub fn needs_check(&self) -> bool {
+        self.seen.is_some()
+    }
+
+    pub fn is_confirmed_by(&self, now: &Attributes) -> bool {
+        self.seen.is_some_and(|seen| seen.holds(now))
+    }
+
+    pub fn reply(self) -> Reply {
+        self.parts.reply()
+    }
+}
+
+/// A request to storage.
+pub(crate) struct Fetch {
+    pub inode: InodeId,
+    pub view: View,
+    pub generation: Generation,
+    /// Its answer confirms the primary's view on this basis.
+    pub confirms: Option<Basis>,
+    range: Assembly,
+    /// The end of the bytes that storage returned.
+    stored_end: u64,
+    /// Ranges that were dirty when it left, or were written since.
+    stale: Vec<(u64, u64)>,
+    /// Reads, each with the range that it may take.
+    waiting: Vec<(u64, u64, u64)>,
+    is_read_ahead: bool,
+}
+
+impl Fetch {
+    pub fn cache(self, pages: &mut Pages) {
+        for (start, end) in complement(self.range.start, self.range.end, self.stale) {
+            for (at, bytes) in slices(&self.range.parts, start, end) {
+                // Zeros share one static buffer.
+                let held = if at >= self.stored_end { 0 } else { self.stored_end - self.range.start };
+                pages.insert(self.inode, at, bytes, held);
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Reads {
+    reads: BTreeMap<u64, Read>,
+    fetches: BTreeMap<u64, Fetch>,
+    by_inode: BTreeMap<InodeId, BTreeSet<u64>>,
+    /// New fetches with their ranges.
+    unsent: Vec<(u64, u64, u64)>,
+    last_number: u64,
+    /// The bytes of read-ahead in flight, and their limit.
+    ahead_bytes: u64,
+    ahead_bytes_max: u64,
+    window_max: u64,
+    request_bytes: u64,
+}
+
+impl Reads {
+    pub fn new(config: &Config) -> Self {
+        Self {
+            ahead_bytes_max: config.read_cache_bytes / 4,
+            window_max: config.read_ahead_bytes.max(WINDOW_BYTES_MIN),
+            request_bytes: config.request_bytes,
+            ..Self::default()
+        }
+    }
+
+    pub fn get(&self, number: u64) -> Option<&Read> {
+        self.reads.get(&number)
+    }
+
+    pub fn take(&mut self, number: u64) -> Option<Read> {
+        self.reads.remove(&number)
+    }
+
+    pub fn numbers_of(&self, matches: impl Fn(InodeId) -> bool) -> Vec<u64> {
+        self.reads.iter().filter(|(_, read)| matches(read.inode)).map(|(number, _)| *number).collect()
+    }
+
+    pub fn fetch_mut(&mut self, number: u64) -> Option<&mut Fetch> {
+        self.fetches.get_mut(&number)
+    }
+
+    pub fn take_unsent(&mut self) -> Vec<(u64, u64, u64)> {
+        std::mem::take(&mut self.unsent)
+    }
+
+    /// Marks a range as stale in the fetches in flight.
+    pub fn overwritten(&mut self, inode: InodeId, start: u64, end: u64) {
+        for number in self.by_inode.get(&inode).into_iter().flatten() {
+            let Fetch { range, stale, .. } = self.fetches.get_mut(number).expect("indexed");
+            if range.start < end && start < range.end {
+                stale.push((start.max(range.start), end.min(range.end)));
+            }
+        }
+    }
+
+    /// Shows a local change in the waiting reads. `number`: they are answered only after it.
+    pub fn replace(&mut self, inode: InodeId, start: u64, end: u64, content: &Content, number: Option<u64>) {
+        for read in self.reads.values_mut().filter(|read| read.inode == inode) {
+            if read.parts.start < end && start < read.parts.end {
+                read.parts.replace(start, end, content);
+                read.shows_write = number.or(read.shows_write);
+            }
+        }
+    }
+
+    /// Begins a read that ends at `end`. Returns it if all its bytes are in memory.
+    pub fn begin(
+        &mut self,
+        (id, request): (CallId, (HandleId, u64, u32)),
+        end: u64,
+        (file, view): (&mut File, View),
+        pages: &mut Pages,
+    ) -> Option<Read> {
+        let (inode, (_, offset, length)) = (file.inode(), request);
+        let mut parts = Assembly { start: offset, end, parts: BTreeMap::new() };
+        if !view.is_contended {
+            file.data.overlay_dirty(offset, end, |at, bytes| parts.put(at, bytes));
+            for (start, end) in if file.data.is_flushing() { parts.gaps() } else { Vec::new() } {
+                parts.parts.extend(file.data.in_flight_within(start, end));
+            }
+        }
+        for (start, end) in if view.is_cached { parts.gaps() } else { Vec::new() } {
+            pages.overlay(inode, start, end, |at, bytes| parts.put(at, bytes));
+        }
+        let mut missing = parts.gaps();
+        let stored_end = view.stored_end(file);
+        missing.iter().for_each(|(start, end)| parts.put_zeros(stored_end.max(*start), *end));
+        missing.retain(|(start, _)| *start < stored_end);
+        let shows_write = !view.is_cached && !view.is_contended && file.data.is_pending(offset, end);
+        let shows_write = shows_write.then_some(file.data.last_number());
+        let is_short = view.is_size_old && end - offset < u64::from(length);
+        let seen = (!view.is_cached).then(|| Seen::new(file.base(), is_short.then_some(end)));
+        let read = Read { id, inode, lease: view.lease, shows_write, request, parts, seen };
+        if missing.is_empty() {
+            return Some(read);
+        }
+        self.last_number += 1;
+        let number = self.last_number;
+        self.reads.insert(number, read);
+        missing.into_iter().for_each(|(start, end)| self.fetch_gap(file, view, start, end.min(stored_end), number));
+        None
+    }
+
+    /// Without a lease a read joins no fetch in flight, whose bytes may be older than the read.
+    fn fetch_gap(&mut self, file: &mut File, view: View, mut at: u64, end: u64, read: u64) {
+        while at < end {
+            let (fetch, until) = match self.joinable(file, view, at).filter(|_| view.is_cached) {
+                Some((fetch, until)) => (fetch, until.min(end)),
+                None => {
+                    let limit = end.min(at - at % self.request_bytes + self.request_bytes);
+                    let mut until = if view.is_cached { self.next_edge(file.inode(), at).min(limit) } else { limit };
+                    while until < limit && self.joinable(file, view, until).is_none() {
+                        until = self.next_edge(file.inode(), until).min(limit);
+                    }
+                    let (from, to) = if view.is_cached { self.widen(file, view, at, until) } else { (at, until) };
+                    (self.fetch(file, view, from, to, false), until)
+                }
+            };
+            self.fetches.get_mut(&fetch).expect("indexed").waiting.push((read, at, until));
+            at = until;
+        }
+    }
+
+    fn fetches_of(&self, inode: InodeId) -> impl Iterator<Item = (u64, &Fetch)> {
+        self.by_inode.get(&inode).into_iter().flatten().map(|number| (*number, &self.fetches[number]))
+    }
+
+    /// A fetch that brings the current byte at `at`, and where its current bytes end.
+    fn joinable(&self, file: &File, view: View, at: u64) -> Option<(u64, u64)> {
+        let basis = (file.base().generation, view.cache_epoch, view.lease);
+        let (number, fetch) = self.fetches_of(file.inode()).find(|(_, fetch)| {
+            (fetch.generation, fetch.view.cache_epoch, fetch.view.lease) == basis
+                && (fetch.range.start..fetch.range.end).contains(&at)
+                && fetch.stale.iter().all(|(start, end)| !(*start..*end).contains(&at))
+        })?;
+        Some((number, fetch.stale.iter().map(|(start, _)| *start).filter(|s| *s > at).fold(fetch.range.end, u64::min)))
+    }
+
+    /// The next offset at which a fetch may become joinable.
+    fn next_edge(&self, inode: InodeId, at: u64) -> u64 {
+        let edges =
+            self.fetches_of(inode).flat_map(|(_, f)| f.stale.iter().map(|(_, end)| *end).chain([f.range.start]));
+        edges.filter(|edge| *edge > at).min().unwrap_or(u64::MAX)
+    }
+
+    /// Rounds a range to blocks, or to the whole of a small file, within one request.
+    fn widen(&self, file: &File, view: View, start: u64, end: u64) -> (u64, u64) {
+        let (request, stored) = (start - start % self.request_bytes, view.stored_end(file));
+        let (from, to) = match stored <= WHOLE_BYTES && !self.by_inode.contains_key(&file.inode()) {
+            true => (0, stored),
+            false => (start - start % BLOCK_BYTES, end.next_multiple_of(BLOCK_BYTES).min(stored)),
+        };
+        (from.max(request), to.min(request + self.request_bytes).max(end))
+    }
+
+    fn fetch(&mut self, file: &mut File, view: View, start: u64, end: u64, is_read_ahead: bool) -> u64 {
+        let mut stale = Vec::new();
+        file.data.overlay_dirty(start, end, |at, bytes| stale.push((at, at + bytes.len() as u64)));
+        stale.extend(file.data.in_flight_within(start, end).map(|(at, bytes)| (at, at + bytes.len() as u64)));
+        let (inode, generation, waiting) = (file.inode(), file.base().generation, Vec::new());
+        let range = Assembly { start, end, parts: BTreeMap::new() };
+        let fetch =
+            Fetch { inode, view, generation, confirms: None, range, stored_end: 0, stale, waiting, is_read_ahead };
+        self.last_number += 1;
+        self.fetches.insert(self.last_number, fetch);
+        self.by_inode.entry(inode).or_default().insert(self.last_number);
+        self.unsent.push((self.last_number, start, end));
+        self.last_number
+    }
+
+    /// Ends a fetch. Returns it with the reads that are now complete or, without `bytes`, have failed.
+    pub fn on_fetched(&mut self, number: u64, bytes: Option<Bytes>) -> Option<(Fetch, Vec<u64>)> {
+        let mut fetch = self.fetches.remove(&number)?;
+        if self.by_inode.get_mut(&fetch.inode).is_some_and(|fetches| fetches.remove(&number) && fetches.is_empty()) {
+            self.by_inode.remove(&fetch.inode);
+        }
+        if fetch.is_read_ahead {
+            self.ahead_bytes = self.ahead_bytes.saturating_sub(fetch.range.end - fetch.range.start);
+        }
+        let waiting = std::mem::take(&mut fetch.waiting).into_iter();
+        let Some(bytes) = bytes else { return Some((fetch, waiting.map(|(read, ..)| read).collect())) };
+        fetch.stored_end = fetch.range.start + bytes.len() as u64;
+        fetch.range.parts.extend((!bytes.is_empty()).then_some((fetch.range.start, bytes)));
+        fetch.range.put_zeros(fetch.stored_end, fetch.range.end);
+        let complete = waiting.filter_map(|(number, from, to)| {
+            let parts = &mut self.reads.get_mut(&number)?.parts;
+            for (start, end) in parts.gaps() {
+                parts.parts.extend(slices(&fetch.range.parts, start.max(from), end.min(to)));
+            }
+            parts.gaps().is_empty().then_some(number)
+        });
+        let complete = complete.collect();
+        Some((fetch, complete))
+    }
+
+    /// Fetches what a stream that has just read this range will want next.
+    pub fn read_ahead(
+        &mut self,
+        (file, view): (&mut File, View),
+        stream: &mut Stream,
+        pages: &Pages,
+        read: (u64, u64),
+    ) {
+        let ((offset, end), stored, request) = (read, view.stored_end(file), self.request_bytes);
+        if offset.abs_diff(stream.next) > DISORDER_BYTES || (stream.next == 0 && offset > 0) {
+            return *stream = Stream { next: end, window: 0, fetched_to: end };
+        }
+        if end > stream.next {
+            (stream.next, stream.window) = (end, (stream.window * 2).clamp(WINDOW_BYTES_MIN, self.window_max));
+        }
+        let (mut at, upto) = (stream.fetched_to.max(end), (stream.next + stream.window).min(stored));
+        // Waiting for a good part of a request keeps requests large.
+        if upto < at + (request / 2).min(stream.window) && upto < stored {
+            return;
+        }
+        while at < upto && self.ahead_bytes < self.ahead_bytes_max {
+            let until = (at - at % request + request).min(if stream.window < request { upto } else { stored });
+            let joined = self.joinable(file, view, at).map(|(_, until)| until);
+            if joined.is_none() && !pages.covers(file.inode(), at, until) {
+                self.fetch(file, view, at, until, true);
+                self.ahead_bytes += until - at;
+            }
+            at = joined.unwrap_or(until);
+        }
+        stream.fetched_to = at;
+    }
+}

@@ -1,0 +1,84 @@
+//! Before the volume's limit fails a write, the mount's other files release their unused reservations.
+//!
+//! ```text
+//! refused ──▶ all files flush and release ──none has any to spare, or it takes too long──▶ retried, for the last time
+//! ```
+//! From the refusal until the last answer, no file reserves more than it needs.
+
+use super::queue::Op;
+use super::state::File;
+use super::table::Files;
+use crate::sink::{Sink, Timer};
+use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::{InodeId, Instant};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A file that is written without a pause never releases. The mount waits this long for it, and then not for as long.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Reclaim {
+    refused: BTreeSet<InodeId>,
+    retrying: BTreeSet<InodeId>,
+    since: Instant,
+    impatient_until: Instant,
+}
+
+fn has_spare(file: &File) -> bool {
+    let exceeds = |more: u64, less: u64| more.div_ceil(BLOCK_BYTES) > less.div_ceil(BLOCK_BYTES);
+    let (bound, least) = file.size.requested();
+    // A closing file has forgotten its reservation before the service has.
+    file.open.is_closing()
+        || (file.queue.current() == Some(Op::Reserve) && exceeds(bound, least))
+        || (file.size.is_reserved() && exceeds(file.base().size_bound, file.length()))
+}
+
+impl Reclaim {
+    pub fn is_active(&self) -> bool {
+        !self.refused.is_empty() || !self.retrying.is_empty()
+    }
+
+    pub fn is_refused(&self, inode: InodeId) -> bool {
+        self.refused.contains(&inode)
+    }
+
+    /// The file retries even if no other has any to spare now: one may have had when the service decided.
+    pub fn on_refused(&mut self, sink: &mut Sink, files: &mut Files, inode: InodeId) {
+        if self.refused.is_empty() {
+            self.since = sink.now();
+            sink.timer_in(PATIENCE, Timer::File(inode));
+            files.touch_where(|_| true);
+        }
+        self.refused.insert(inode);
+    }
+
+    /// Makes the answer to the file's next reservation final.
+    pub fn retry(&mut self, inode: InodeId) {
+        self.retrying.insert(inode);
+    }
+
+    /// Returns whether the answer is final.
+    pub fn on_answer(&mut self, inode: InodeId) -> bool {
+        self.retrying.remove(&inode)
+    }
+
+    /// Lets the refused files retry when it is time.
+    pub fn advance(&mut self, files: &mut Files, now: Instant) {
+        self.retrying.retain(|inode| files.get(*inode).is_some_and(|file| file.data.dirty().end() > file.limit()));
+        let is_late = now >= self.since + PATIENCE;
+        let is_patient = !is_late && now >= self.impatient_until;
+        // Such a file only waits for the cluster, and will release.
+        let is_held_up = |file: &File| {
+            file.size.written_at() <= self.since && (file.queue.current().is_some() || !file.data.is_clean())
+        };
+        if self.refused.is_empty() || files.iter().any(|file| has_spare(file) && (is_patient || is_held_up(file))) {
+            return;
+        }
+        if is_late {
+            self.impatient_until = now + PATIENCE;
+        }
+        self.refused.iter().for_each(|inode| _ = files.touch(*inode));
+        self.retrying.append(&mut self.refused);
+    }
+}

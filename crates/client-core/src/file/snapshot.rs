@@ -1,0 +1,136 @@
+//! Writes files to the recovery journal, and restores them from it. A step that changes nothing writes nothing.
+
+use super::open::Record;
+use super::size::WriteAttributes;
+use super::state::File;
+use super::writeback::Flush;
+use crate::journal::{FileRecord, FileState, Journal, Loss};
+use crate::lease::Leases;
+use crate::memory::{Key, Kind};
+use bytes::Bytes;
+use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_wire::lease::Rights;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What the journal has of each file.
+#[derive(Default)]
+pub(crate) struct Snapshots {
+    marked: BTreeSet<InodeId>,
+    written: BTreeMap<InodeId, (FileState, Option<Timestamp>)>,
+    /// Contended writes that are stored and not yet confirmed.
+    stored: BTreeMap<InodeId, BTreeSet<Sequence>>,
+}
+
+impl Snapshots {
+    pub(super) fn mark(&mut self, inode: InodeId) {
+        self.marked.insert(inode);
+    }
+
+    pub(super) fn next_marked(&mut self) -> Option<InodeId> {
+        self.marked.pop_first()
+    }
+
+    /// Keeps a contended write in the journal, marked as stored, until it is confirmed.
+    pub fn on_stored(&mut self, journal: &mut Journal, inode: InodeId, sequence: Sequence) {
+        if journal.is_on() {
+            journal.put(Key(Kind::Change, sequence.0, 1), &());
+            self.stored.entry(inode).or_default().insert(sequence);
+        }
+    }
+
+    pub(super) fn write(&mut self, journal: &mut Journal, leases: &Leases, inode: InodeId, file: Option<&mut File>) {
+        if let Some(stored) = self.stored.remove(&inode) {
+            let undecided = file.iter().flat_map(|file| file.data.undecided()).filter_map(|flush| flush.sequence);
+            let kept: BTreeSet<Sequence> = undecided.filter(|sequence| stored.contains(sequence)).collect();
+            stored.difference(&kept).for_each(|sequence| journal.forget(Kind::Change, sequence.0));
+            self.stored.extend((!kept.is_empty()).then_some((inode, kept)));
+        }
+        let Some(file) = file else {
+            if self.written.remove(&inode).is_some() {
+                [Kind::File, Kind::Written, Kind::Bytes].into_iter().for_each(|kind| journal.forget(kind, inode.0));
+            }
+            return;
+        };
+        let (state, mtime) = (state_of(file, leases), file.size.attributes().mtime);
+        let (old_state, old_mtime) = self.written.insert(inode, (state, mtime)).unzip();
+        if old_state != Some(state) {
+            journal.put(Key(Kind::File, inode.0, 0), &FileRecord { base: file.base().clone(), state });
+        }
+        match mtime {
+            _ if old_mtime.flatten() == mtime => {}
+            Some(mtime) => journal.put(Key(Kind::Written, inode.0, 0), &mtime),
+            None => journal.remove(Key(Kind::Written, inode.0, 0)),
+        }
+        for (at, bytes) in file.data.take_journal_changes() {
+            match bytes {
+                Some(bytes) => journal.put_with_data(Key(Kind::Bytes, inode.0, at), &(), &[bytes]),
+                None => journal.remove(Key(Kind::Bytes, inode.0, at)),
+            }
+        }
+    }
+}
+
+fn state_of(file: &File, leases: &Leases) -> FileState {
+    let (inode, base, attributes) = (file.inode(), file.base(), file.size.attributes());
+    FileState {
+        generation: base.generation,
+        size: base.size,
+        size_bound: base.size_bound,
+        is_gone: file.is_gone(),
+        is_reserved: file.size.is_reserved(),
+        is_recorded_writer: file.open.is_recorded_writer(),
+        uncommitted_end: file.size.uncommitted_end(),
+        is_size_recoverable: file.is_size_recoverable() && leases.covered(inode, Rights::DEFER_SIZE),
+        clear_set_ids: attributes.clear_set_ids,
+        sparse: attributes.sparse,
+        is_unrecorded: file.is_unrecorded() && !leases.covered(inode, Rights::OPEN),
+        delegated: leases.table.excluding(inode, Rights::BUFFER_DATA).map(|lease| LogIndex(lease.seq)),
+        error: file.losses.pending().map(Loss::of),
+    }
+}
+
+/// Restores a file that was just added to the table.
+pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestamp>, is_shared: bool) {
+    if state.is_gone {
+        file.on_gone();
+    } else {
+        file.fresh.distrust();
+    }
+    file.open.note(Record::Maybe, state.is_recorded_writer);
+    file.size.set_reserved(state.is_reserved);
+    file.size.restore(WriteAttributes { mtime, clear_set_ids: state.clear_set_ids, sparse: state.sparse });
+    // The end of a contended file follows from its journaled writes.
+    if !is_shared || state.delegated.is_some() {
+        file.size.extend(state.uncommitted_end);
+    }
+    if let Some(error) = state.error {
+        file.losses.add(error.into(), false, []);
+    }
+}
+
+/// Restores acknowledged bytes as dirty.
+pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Instant, is_through: bool) {
+    let number = file.data.next_number();
+    file.data.enable_journal();
+    data.iter().for_each(|bytes| file.data.insert(at, bytes.clone(), number, since));
+    file.losses.acknowledge(number);
+    if is_through {
+        file.fresh.require(number);
+    }
+}
+
+/// Turns restored bytes into a contended write that storage has, unless they were overwritten since. Sending them again
+/// could undo another host's write.
+pub(crate) fn restore_stored(file: &mut File, start: u64, data: &Bytes, generation: Generation, sequence: Sequence) {
+    let end = start + data.len() as u64;
+    let (mut at, mut is_same) = (start, start < end);
+    file.data.overlay_dirty(start, end, |from, bytes| {
+        is_same &= from == at && data[(from - start) as usize..][..bytes.len()] == bytes;
+        at = from + bytes.len() as u64;
+    });
+    if is_same && at == end {
+        let flush = file.data.take(start, end, generation);
+        file.restore_stored(generation, end);
+        file.data.push_unconfirmed(Flush { sequence: Some(sequence), ..flush });
+    }
+}

@@ -1,0 +1,312 @@
+//! Space grants: a full volume or pool fails the `write`, or at the latest the `close`.
+//!
+//! ```text
+//! write ──a grant covers it──▶ charged, and answered from the buffer
+//!   └──none does──▶ waits for an empty buffer, so that it takes no other write's space──▶ answered when it is stored
+//! ```
+//! | | the volume's limit | the pool |
+//! | --- | --- | --- |
+//! | exclusive mount | `write` waits | `write` waits; `close` too while the pool is low |
+//! | sole mount | `write` waits | `close` waits until the bytes are stored |
+//! | shared mount | `close` waits until the bytes are reserved | as above |
+//!
+//! * Under the volume lease, only this mount uses up the free space. Acknowledged writes may exceed a limit that is
+//!   lowered meanwhile. Below feature level 2 they may not, so `close` waits as on a shared mount.
+//! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
+//!   is not reserved, so it is not trusted while the pool is low.
+//! * Doubtful bytes count twice. That costs speed near the limit and never an error, because only the cluster refuses.
+
+use super::reclaim::Reclaim;
+use super::state::File;
+use super::table::Files;
+use crate::call::{Call, CallId, HandleId, ZeroMode};
+use crate::lease::{Leases, Scope};
+use crate::sink::{Sink, Timer};
+use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
+use holdfast_types::size::MIB;
+use holdfast_types::{InodeId, Instant};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::VolumeUsage;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Stored bytes show in the pool's free space after this long: a heartbeat, its replication, and as much again.
+const POOL_LAG: Duration = Duration::from_secs(3);
+/// Other hosts may fill a pool with less than this before the session hears of it: a few seconds of a fast stream.
+const POOL_LOW_BYTES: u64 = 2048 * MIB;
+/// The same for the session's share, where the volume's limit hides the pool's free space.
+const SHARE_LOW_BYTES: u64 = 256 * MIB;
+/// A shared mount renews after each recall, and asks for the free space at most this often.
+const QUERY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before the next query while the service has no share to give yet.
+const NO_SHARE_PAUSE: Duration = Duration::from_millis(250);
+
+/// The space that a call takes.
+#[derive(Clone, Copy)]
+pub(crate) struct Need {
+    pub inode: InodeId,
+    /// The file counts as this long.
+    pub end: u64,
+    pub pool_bytes: u64,
+}
+
+impl Need {
+    pub fn of(call: &Call, files: &Files) -> Option<Self> {
+        match call {
+            Call::Write { handle, offset, data, .. } => {
+                let ((inode, mode), length) = (files.handle(*handle)?, data.len() as u64);
+                let start = if mode.append { files.get(inode)?.length() } else { *offset };
+                Some(Self {
+                    inode,
+                    end: start.saturating_add(length),
+                    pool_bytes: blocks(start % BLOCK_BYTES + length),
+                })
+            }
+            Call::Zero { handle, offset, length, mode: ZeroMode::Extend } => {
+                Some(Self { inode: files.handle(*handle)?.0, end: offset.saturating_add(*length), pool_bytes: 0 })
+            }
+            Call::SetAttributes { inode, set } => Some(Self { inode: *inode, end: set.size?, pool_bytes: 0 }),
+            _ => None,
+        }
+    }
+}
+
+/// Running totals of bytes.
+#[derive(Default)]
+struct Grant {
+    charged: u128,
+    granted: u128,
+    /// Beyond this, the mount asks again.
+    low: u128,
+}
+
+impl Grant {
+    fn left(&self) -> u64 {
+        u64::try_from(self.granted.saturating_sub(self.charged)).unwrap_or(u64::MAX)
+    }
+
+    fn set(&mut self, granted: u128) {
+        (self.granted, self.low) = (granted, self.charged.midpoint(granted));
+    }
+}
+
+/// A `close` that waits until the cluster can no longer refuse the writes before it.
+struct Closer {
+    id: CallId,
+    handle: HandleId,
+    /// The number of the last of those writes, and their end.
+    target: u64,
+    end: u64,
+}
+
+/// A query for the free space that is in flight.
+struct Query {
+    cache_epoch: u64,
+    /// What had been charged to the volume, and how much of that the answer may not show.
+    charged: u128,
+    unseen: u128,
+}
+
+#[derive(Default)]
+pub(crate) struct Space {
+    pub reclaim: Reclaim,
+    is_exclusive: bool,
+    volume: Grant,
+    /// The cache epoch for which `volume` holds.
+    volume_epoch: u64,
+    /// The last answer showed a limit.
+    is_limited: bool,
+    pool: Grant,
+    is_pool_low: bool,
+    /// The end of each file's writes that were acknowledged on the strength of `volume`.
+    promised: BTreeMap<InodeId, u64>,
+    /// The length that each file was charged for, where that may exceed its size.
+    charged: BTreeMap<InodeId, u64>,
+    closers: BTreeMap<InodeId, Vec<Closer>>,
+    is_query_due: bool,
+    query: Option<Query>,
+    queried_at: Instant,
+    timer: Instant,
+    /// How much of the pool's charges had reached storage: samples from the last [`POOL_LAG`], and one before.
+    stored: VecDeque<(Instant, u128)>,
+}
+
+pub(super) fn blocks(bytes: u64) -> u64 {
+    bytes.min(FILE_BYTES_MAX).next_multiple_of(BLOCK_BYTES)
+}
+
+impl Space {
+    pub fn new(is_exclusive: bool) -> Self {
+        Self { is_exclusive, ..Self::default() }
+    }
+
+    /// Whether the mount counts down the volume's limit.
+    fn counts_volume(&self, leases: &Leases) -> bool {
+        self.is_exclusive || (leases.has_volume() && self.volume_epoch == leases.cache_epoch())
+    }
+
+    /// The most that a file may reserve beyond its need. Most of the rest stays for other files.
+    pub fn spare_bytes(&self, leases: &Leases) -> u64 {
+        if self.counts_volume(leases) { self.volume.left() / (8 * BLOCK_BYTES) * BLOCK_BYTES } else { u64::MAX }
+    }
+
+    fn growth(&self, need: Need, file: Option<&File>) -> u64 {
+        let charged = self.charged.get(&need.inode).copied().unwrap_or(0);
+        blocks(need.end).saturating_sub(blocks(file.map_or(0, File::length).max(charged)))
+    }
+
+    /// Whether a write may be answered from the buffer. An earlier charge does not help if the grant is overdrawn.
+    pub fn covers(&self, need: Need, file: Option<&File>, leases: &Leases) -> bool {
+        let grows = file.is_none_or(|file| need.end > file.limit());
+        let fits = || self.volume.charged + u128::from(self.growth(need, file)) <= self.volume.granted;
+        (!grows || !self.counts_volume(leases) || fits()) && (!self.is_exclusive || need.pool_bytes <= self.pool.left())
+    }
+
+    /// Charges a need, covered or not. Returns whether it was.
+    pub fn charge(&mut self, need: Need, file: Option<&File>, leases: &Leases) -> bool {
+        let is_covered = self.covers(need, file, leases);
+        let growth = if leases.is_shared() { 0 } else { self.growth(need, file) };
+        self.volume.charged += u128::from(growth);
+        self.pool.charged += u128::from(need.pool_bytes);
+        self.charged.extend((growth > 0).then_some((need.inode, need.end)));
+        self.is_query_due |= (growth > 0 && self.volume.charged > self.volume.low) || self.pool.charged > self.pool.low;
+        is_covered
+    }
+
+    /// Lets `close` rely on the grant for a buffered write, instead of waiting for its reservation. Under a limit that
+    /// needs `may_overdraw`: a service that can exceed a lowered limit.
+    pub fn promise(&mut self, inode: InodeId, end: u64, leases: &Leases, is_limited: bool, may_overdraw: bool) {
+        let is_unlimited = !self.is_limited && !is_limited;
+        let may = match self.counts_volume(leases) {
+            true => is_unlimited || may_overdraw,
+            false => is_unlimited && leases.table.rights(Scope::Inode(inode)).has(Rights::CHANGE),
+        };
+        if may {
+            let promised = self.promised.entry(inode).or_default();
+            *promised = end.max(*promised);
+        }
+    }
+
+    /// Returns, once, whether promised writes lie beyond a refused reservation. If so the limit was lowered.
+    pub fn take_broken_promise(&mut self, file: &File) -> bool {
+        let is_broken = self.promised.remove(&file.inode()).is_some_and(|end| end > file.limit());
+        if is_broken {
+            self.volume.set(self.volume.charged.saturating_sub(1));
+            // Its answer may predate the change.
+            self.query.iter_mut().for_each(|query| query.cache_epoch = 0);
+            self.is_query_due = true;
+        }
+        is_broken
+    }
+
+    /// A truncated file is charged again if it grows.
+    pub fn on_truncate(&mut self, file: &File, size: u64) {
+        self.charged.entry(file.inode()).and_modify(|end| *end = size.min(*end));
+        self.promised.entry(file.inode()).and_modify(|end| *end = size.min(*end));
+        // The answer may show as free what the file keeps under its reservation.
+        self.query.iter_mut().for_each(|query| query.unseen += u128::from(blocks(file.base().size)));
+    }
+
+    pub fn on_refused(&mut self, inode: InodeId) {
+        self.is_query_due |= self.charged.remove(&inode).is_some();
+    }
+
+    // ---- closing ----
+
+    fn is_pool_ample(&self) -> bool {
+        !self.is_pool_low && self.pool.charged <= self.pool.granted
+    }
+
+    /// Whether a file flushes without delay: a `close` waits for it, or the pool may soon refuse it.
+    pub fn hurries(&self, file: &File) -> bool {
+        (self.is_pool_low && !file.open.has_writers()) || (!self.is_pool_ample() && self.has_closers(file.inode()))
+    }
+
+    pub fn has_closers(&self, inode: InodeId) -> bool {
+        self.closers.contains_key(&inode)
+    }
+
+    pub fn add_closer(&mut self, id: CallId, handle: HandleId, file: &File) {
+        let closer = Closer { id, handle, target: file.data.last_number(), end: file.data.dirty().end() };
+        self.closers.entry(file.inode()).or_default().push(closer);
+    }
+
+    /// Takes a close that need not wait any longer. Without `file`, none has to.
+    pub fn pop_closer(&mut self, sink: &Sink, inode: InodeId, file: Option<&File>) -> Option<(CallId, HandleId)> {
+        let mut closers = self.closers.remove(&inode)?;
+        closers.retain(|closer| sink.calls.is_pending(closer.id));
+        let is_done = |closer: &Closer, file: &File| {
+            let granted = file.limit().max(self.promised.get(&inode).copied().unwrap_or(0));
+            let is_granted = closer.end.min(file.data.dirty().end()) <= granted && self.is_pool_ample();
+            is_granted || closer.target < file.data.durable_below() || file.losses.concerns(closer.handle)
+        };
+        let done = closers.iter().position(|closer| file.is_none_or(|file| is_done(closer, file)));
+        let done = done.map(|index| closers.remove(index));
+        self.closers.extend((!closers.is_empty()).then_some((inode, closers)));
+        done.map(|closer| (closer.id, closer.handle))
+    }
+
+    // ---- queries ----
+
+    pub fn request_query(&mut self) {
+        self.is_query_due = true;
+    }
+
+    pub fn on_renewal(&mut self, leases: &Leases, now: Instant) {
+        self.is_query_due |= leases.has_volume() || now >= self.queried_at + QUERY_PAUSE;
+    }
+
+    /// Returns whether to send a query. To be called at the end of a step, when the files show all that was charged.
+    pub fn begin_query(&mut self, files: &Files, buffered: u64, cache_epoch: u64, now: Instant) -> bool {
+        if !self.is_query_due || self.query.is_some() {
+            return false;
+        }
+        (self.is_query_due, self.queried_at) = (false, now);
+        self.promised.retain(|inode, _| files.get(*inode).is_some_and(|file| !file.data.dirty().is_empty()));
+        let (before, mut unseen) = (std::mem::take(&mut self.charged), 0);
+        for file in files.iter().filter(|file| !file.is_gone()) {
+            let requested = before.get(&file.inode()).copied().filter(|_| !file.queue.is_idle());
+            let end = file.length().max(file.limit()).max(requested.unwrap_or(0));
+            let shown = if file.queue.is_changing_data() { 0 } else { file.base().size };
+            unseen += u128::from(blocks(end) - blocks(shown));
+            self.charged.extend((end > file.length()).then_some((file.inode(), end)));
+        }
+        self.query = Some(Query { cache_epoch, charged: self.volume.charged, unseen });
+        // What the previous worker left in the buffer was not charged here.
+        self.pool.charged = self.pool.charged.max(buffered.into());
+        if self.stored.back().is_none_or(|(at, _)| now.since(*at) > POOL_LAG / 8) {
+            self.stored.push_back((now, self.pool.charged.saturating_sub(buffered.into())));
+        }
+        true
+    }
+
+    /// Without `usage` the query has failed, and the next renewal repeats it.
+    pub fn on_answer(&mut self, sink: &mut Sink, files: &mut Files, usage: Option<VolumeUsage>, cache_epoch: u64) {
+        let (Some(query), Some(usage), now) = (self.query.take(), usage, sink.now()) else { return };
+        if query.cache_epoch == cache_epoch {
+            // Without a limit, reservations and holes take nothing.
+            let free = if usage.is_limited() { usage.bytes_free } else { u64::MAX };
+            self.volume.set((query.charged + u128::from(free)).saturating_sub(query.unseen));
+            (self.volume_epoch, self.is_limited) = (cache_epoch, usage.is_limited());
+        } else {
+            self.is_query_due = true;
+        }
+        while self.stored.get(1).is_some_and(|(at, _)| now.since(*at) >= POOL_LAG) {
+            self.stored.pop_front();
+        }
+        // An outage of all storage nodes does not fill the pool.
+        if !usage.has_no_storage() || self.is_exclusive {
+            self.pool.set(self.stored.front().map_or(0, |(_, stored)| *stored) + u128::from(usage.pool_share));
+            self.is_pool_low =
+                usage.bytes_available < POOL_LOW_BYTES && (usage.shows_pool() || usage.pool_share < SHARE_LOW_BYTES);
+        }
+        self.closers.keys().for_each(|inode| _ = files.touch(*inode));
+        if self.is_pool_low {
+            files.touch_where(|file| !file.data.dirty().is_empty());
+        }
+        if usage.pool_share == 0 && usage.bytes_available >= MIB && now >= self.timer {
+            self.timer = now + NO_SHARE_PAUSE;
+            sink.timer_at(self.timer, Timer::Space);
+        }
+    }
+}

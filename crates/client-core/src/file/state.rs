@@ -1,0 +1,550 @@
+//! One file that is open, dirty or being changed: the service's attributes, and the transitions that span its parts.
+
+use super::confirmed::Confirmed;
+use super::freshness::Freshness;
+use super::losses::FileLosses;
+use super::open::{OpenState, Poll, Record};
+use super::pages::Pages;
+use super::queue::{Change, Op, OpQueue, Sync, Then};
+use super::size::{Commit, SizeState, WriteAttributes};
+use super::writeback::{Flush, WriteBack};
+use crate::call::{CallId, HandleId};
+use crate::error::ClientError;
+use bytes::Bytes;
+use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_wire::namespace::{
+    AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, without_set_ids,
+};
+use holdfast_wire::open::Access;
+use std::time::Duration;
+
+pub(crate) struct File {
+    pub open: OpenState,
+    pub data: WriteBack,
+    pub size: SizeState,
+    pub queue: OpQueue,
+    pub fresh: Freshness,
+    pub losses: FileLosses,
+    pub confirmed: Confirmed,
+    pub poll: Poll,
+    /// The service's last word, and the index at which it held.
+    base: Attributes,
+    base_at: LogIndex,
+    /// A mount-wide number that rises whenever `base` is refreshed.
+    version: u64,
+    syncs: Vec<Sync>,
+    /// The inode no longer exists.
+    is_gone: bool,
+    /// Its lease is draining or being released.
+    is_recalled: bool,
+    timer: Option<Instant>,
+}
+
+impl File {
+    pub(super) fn new(base: Attributes, base_at: LogIndex, version: u64, request_bytes: u64, now: Instant) -> Self {
+        Self {
+            open: OpenState::new(now),
+            data: WriteBack::new(request_bytes),
+            size: SizeState::new(now),
+            queue: OpQueue::default(),
+            fresh: Freshness::default(),
+            losses: FileLosses::default(),
+            confirmed: Confirmed::default(),
+            poll: Poll::new(now),
+            base,
+            base_at,
+            version,
+            syncs: Vec::new(),
+            is_gone: false,
+            is_recalled: false,
+            timer: None,
+        }
+    }
+
+    pub fn inode(&self) -> InodeId {
+        self.base.inode
+    }
+
+    pub fn base(&self) -> &Attributes {
+        &self.base
+    }
+
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub fn is_gone(&self) -> bool {
+        self.is_gone
+    }
+
+    pub fn is_recalled(&self) -> bool {
+        self.is_recalled
+    }
+
+    /// Whether it is open and the service does not know.
+    pub fn is_unrecorded(&self) -> bool {
+        self.open.is_open() && self.open.record() != Record::Yes && !self.is_gone
+    }
+
+    /// Whether the service has everything.
+    pub fn is_committed(&self) -> bool {
+        let is_quiet = self.queue.is_idle() && !self.queue.has_appends() && !self.open.is_closing();
+        is_quiet && self.data.is_clean() && !self.needs_commit(false)
+    }
+
+    /// Whether the service has everything, and no reservation is held.
+    pub fn is_settled(&self) -> bool {
+        self.is_committed() && !self.size.is_reserved()
+    }
+
+    /// Whether reads and writes must wait.
+    pub fn is_blocked(&self) -> bool {
+        self.fresh.is_unverified() || self.is_recalled || self.queue.has_data_change()
+    }
+
+    /// Whether any data, or the size that covers it, is not safe yet.
+    pub fn has_unsafe_data(&self) -> bool {
+        !self.data.is_clean() || self.needs_commit(true)
+    }
+
+    /// Whether a sync of the mount waits for it. What `fsync` has covered is durable even if its size is uncommitted.
+    pub fn is_unsynced(&self) -> bool {
+        self.data.synced_below() <= self.data.last_number() && (!self.data.is_clean() || self.needs_commit(false))
+    }
+
+    // ---- sizes ----
+
+    /// The size that local callers see.
+    pub fn length(&self) -> u64 {
+        self.stored_end().max(self.data.end())
+    }
+
+    /// Storage has no acknowledged bytes beyond this.
+    pub fn stored_end(&self) -> u64 {
+        self.base.size.max(self.size.uncommitted_end())
+    }
+
+    /// Bytes from here on belong to a truncate that storage has yet to carry out.
+    pub fn trim_from(&self) -> u64 {
+        self.base.trim_from.unwrap_or(u64::MAX)
+    }
+
+    pub fn has_grown(&self) -> bool {
+        self.size.uncommitted_end() > self.base.size
+    }
+
+    /// How far bytes may be sent. An answer may show a reservation that was released since.
+    pub fn limit(&self) -> u64 {
+        let is_reserved = self.size.is_reserved() && self.queue.current() != Some(Op::Commit { release: true });
+        self.base.size.max(if is_reserved { self.base.size_bound } else { 0 })
+    }
+
+    /// Whether a stored write counts: not if another session has truncated the file since.
+    fn counts(&self, generation: Generation, end: u64) -> bool {
+        generation == self.base.generation && end <= self.base.size.max(self.base.size_bound)
+    }
+
+    /// Whether the service recovers the size from storage if the session ends.
+    pub(super) fn is_size_recoverable(&self) -> bool {
+        self.size.is_recoverable(&self.base) && !self.data.has_unconfirmed() && !self.data.has_race()
+    }
+
+    /// The size that other hosts see if the session ends now.
+    pub(super) fn surviving_size(&self) -> u64 {
+        if self.is_size_recoverable() { self.size.uncommitted_end() } else { self.base.size }
+    }
+
+    /// The most bytes that are lost if the session ends now, including durable ones beyond the surviving size.
+    pub fn unsafe_bytes(&self) -> u64 {
+        self.data.volatile_bytes() + self.size.uncommitted_end().saturating_sub(self.surviving_size())
+    }
+
+    pub fn needs_commit(&self, data_only: bool) -> bool {
+        let has_attributes = !data_only && self.size.attributes() != WriteAttributes::default();
+        !self.is_gone && (self.has_grown() || self.data.has_unconfirmed() || self.data.has_race() || has_attributes)
+    }
+
+    /// The deadline for a size commit. Without it, a file that is written without a pause would never get one.
+    pub(super) fn size_due(&self, delay: Duration) -> Option<Instant> {
+        self.size.grown_since(&self.base).filter(|_| !self.is_gone).map(|since| since + delay)
+    }
+
+    /// Adds the local writes to the service's attributes.
+    pub fn show(&self, shown: &mut Attributes) {
+        shown.size = shown.size.max(self.length());
+        self.size.show(shown);
+    }
+
+    /// Returns whether a timer for this time is needed.
+    pub fn set_timer(&mut self, at: Instant) -> bool {
+        let is_earlier = self.timer.is_none_or(|set| at < set);
+        self.timer = if is_earlier { Some(at) } else { self.timer };
+        is_earlier
+    }
+
+    pub fn on_timer(&mut self) {
+        self.timer = None;
+    }
+
+    // ---- the service's attributes ----
+
+    /// Takes newer attributes. Returns whether they are of another generation, or `None` if they are older.
+    pub(super) fn update(&mut self, attributes: &Attributes, at: LogIndex, versions: &mut u64) -> Option<bool> {
+        if at < self.base_at {
+            return None;
+        }
+        if at > self.base_at || *attributes != self.base {
+            *versions += 1;
+            self.version = *versions;
+        }
+        let generation = self.base.generation;
+        (self.base, self.base_at) = (attributes.clone(), at);
+        if !self.counts(generation, self.size.uncommitted_end()) {
+            // A truncate has taken the reservation, and the bytes with it.
+            self.size.drop_end();
+        }
+        Some(generation != attributes.generation)
+    }
+
+    /// Takes what an asynchronous `setattr` changes.
+    pub fn on_async_set(&mut self, set: &Attributes) {
+        let Attributes { mode, uid, gid, atime, mtime, ctime, .. } = *set;
+        self.base = Attributes { mode, uid, gid, atime, mtime, ctime, ..self.base.clone() };
+    }
+
+    pub fn on_xattr_set(&mut self) {
+        self.base.xattrs = true;
+    }
+
+    pub fn on_accessed(&mut self, time: &AccessTime) {
+        if self.base.ctime == time.ctime {
+            self.base.atime = self.base.atime.max(time.atime);
+        }
+    }
+
+    pub fn on_gone(&mut self) {
+        self.is_gone = true;
+        self.fresh.on_gone();
+        self.data.discard();
+        self.size.set_reserved(false);
+        self.size.drop_all();
+    }
+
+    // ---- leases ----
+
+    pub fn set_recalled(&mut self, is_recalled: bool) {
+        self.is_recalled = is_recalled;
+    }
+
+    /// The mount got a lease that excludes other writers. Until then, another host may have truncated the file.
+    pub fn on_granted(&mut self, is_new: bool, at: Option<LogIndex>) {
+        if is_new && !self.is_gone && at.is_none_or(|at| !self.is_committed() || self.base_at < at) {
+            self.fresh.distrust();
+        }
+        self.size.forget_mark();
+    }
+
+    pub fn on_volume_granted(&mut self) {
+        self.open.stop_relying_on_record();
+        self.is_recalled = false;
+        self.on_granted(true, None);
+    }
+
+    /// The release of its lease is sent. Returns the open that it reports.
+    pub fn on_release(&mut self, now: Instant) -> Option<Access> {
+        self.poll.restart(now);
+        self.size.forget_mark();
+        self.open.report()
+    }
+
+    /// A full close also releases the reservation.
+    pub fn begin_close(&mut self, keep_reading: bool) -> Mutation {
+        self.open.begin_close(keep_reading);
+        if !keep_reading {
+            self.size.set_reserved(false);
+            self.base.size_bound = 0;
+        }
+        Mutation::Close { inode: self.inode(), keep_reading }
+    }
+
+    // ---- writing ----
+
+    /// Buffers a write and returns its number. `is_through`: it is acknowledged only once it is durable.
+    pub fn write(&mut self, offset: u64, data: Bytes, by: WriteAttributes, is_through: bool, now: Instant) -> u64 {
+        let was_synced = is_through && !self.is_unsynced();
+        let number = self.data.next_number();
+        if was_synced {
+            self.data.on_synced(number);
+        }
+        let leaves_hole = !self.base.sparse && offset > self.length().next_multiple_of(BLOCK_BYTES);
+        let has_set_ids = self.base.kind == FileKind::File && without_set_ids(self.base.mode) != self.base.mode;
+        self.data.insert(offset, data, number, now);
+        self.size.on_write(by.mtime.unwrap_or(self.mtime()), by.clear_set_ids && has_set_ids, leaves_hole, now);
+        number
+    }
+
+    fn mtime(&self) -> Timestamp {
+        self.size.attributes().mtime.unwrap_or(self.base.mtime)
+    }
+
+    pub fn set_write_time(&mut self, mtime: Timestamp, now: Instant) {
+        if !self.is_gone && self.mtime() != mtime {
+            // It takes a number so that a sync waits for it.
+            self.data.next_number();
+            self.size.on_write(mtime, false, false, now);
+        }
+    }
+
+    /// Zeroes a range in the buffer, and returns the number of that change.
+    pub fn zero(&mut self, start: u64, end: u64, stamp: Timestamp, now: Instant) -> u64 {
+        let length = self.length();
+        let replaced = self.data.cut(start, end);
+        if self.length() < length {
+            // One byte keeps the file's end in place. A sync that waited for the replaced write waits for it instead.
+            let (number, since) = replaced.unwrap_or((self.data.next_number(), now));
+            self.data.insert(length - 1, Bytes::from_static(&[0]), number, since);
+        }
+        self.size.on_zero(&self.base, stamp, now);
+        self.data.next_number()
+    }
+
+    /// Takes a dirty range out to send it. With `marks_end`, storage learns the size if no byte below is missing.
+    pub fn take_flush(&mut self, start: u64, end: u64, cache_epoch: u64, marks_end: bool) -> Flush {
+        let (flush, size) = (self.data.take(start, end, self.base.generation), self.base.size);
+        let is_last = marks_end
+            && end > size
+            && self.data.dirty().start_above(size).is_none_or(|dirty| dirty >= end)
+            && self.data.in_flight().all(|other| other.start >= start || other.end <= size);
+        Flush { cache_epoch, is_last, ..flush }
+    }
+
+    /// A flush is durable. `is_cacheable`: a lease has covered it throughout.
+    pub fn on_flushed(&mut self, flush: Flush, is_cacheable: bool, pages: &mut Pages) {
+        if self.is_gone {
+            return;
+        }
+        let counts = self.counts(flush.generation, flush.end);
+        if counts {
+            self.size.on_stored(&self.base, flush.start, flush.end, flush.since);
+        }
+        if counts && flush.is_last && flush.sequence.is_none() {
+            self.size.on_marked(flush.end);
+        }
+        if counts && is_cacheable && flush.sequence.is_none() {
+            for (at, piece) in flush.slices(0, u64::MAX) {
+                let length = piece.len() as u64;
+                pages.insert(self.inode(), at, piece, length);
+            }
+        } else {
+            pages.remove(self.inode(), flush.start, flush.end);
+        }
+        if flush.sequence.is_some() {
+            self.data.push_unconfirmed(flush);
+        }
+    }
+
+    /// Storage has said whether a raced write survived. Returns the number of its oldest part.
+    pub fn on_checked(&mut self, sequence: Sequence, survived: bool) -> Option<u64> {
+        self.queue.finish_part();
+        self.data.resolve(sequence, survived, self.base.generation)
+    }
+
+    /// The previous worker has stored bytes up to `end`.
+    pub fn restore_stored(&mut self, generation: Generation, end: u64) {
+        if self.counts(generation, end) {
+            self.size.extend(end);
+        }
+    }
+
+    // ---- syncs ----
+
+    pub fn syncs(&self) -> &[Sync] {
+        &self.syncs
+    }
+
+    /// Makes a call wait for all writes so far.
+    pub fn await_writes(&mut self, id: CallId, data_only: bool, then: Then) {
+        self.await_sync(id, self.data.last_number(), data_only, None, then);
+    }
+
+    pub fn await_sync(&mut self, id: CallId, target: u64, data_only: bool, handle: Option<HandleId>, then: Then) {
+        self.syncs.push(Sync { id, target, data_only, end: self.length(), handle, then });
+    }
+
+    /// Whether a sync waits for a size commit. With `defers_size` it need not if the service can recover the size. The
+    /// service then takes the time of the recovery as the mtime.
+    pub(super) fn awaits_commit(&self, sync: &Sync, defers_size: bool) -> bool {
+        let WriteAttributes { mtime, clear_set_ids, sparse } = self.size.attributes();
+        // A sync of the mount precedes an unmount, or other hosts' access.
+        let may_defer = defers_size && !matches!(sync.then, Then::SyncAll);
+        let is_recoverable =
+            !clear_set_ids && !sparse && (sync.data_only || mtime.is_some()) && self.is_size_recoverable();
+        !(may_defer && is_recoverable)
+            && self.needs_commit(sync.data_only)
+            && (self.size.committed_to() < sync.target || sync.target == 0)
+    }
+
+    pub fn take_finished_syncs(&mut self, defers_size: bool) -> Vec<Sync> {
+        if self.syncs.is_empty() || self.queue.is_changing_data() {
+            return Vec::new();
+        }
+        let (durable, mut syncs) = (self.data.durable_below(), std::mem::take(&mut self.syncs));
+        let is_done = |sync: &mut Sync| sync.target < durable && !self.awaits_commit(sync, defers_size);
+        let done: Vec<Sync> = syncs.extract_if(.., is_done).collect();
+        self.syncs = syncs;
+        done.iter().filter(|sync| !sync.data_only).for_each(|sync| self.data.on_synced(sync.target));
+        done
+    }
+
+    /// The syncs that cover a write.
+    pub(super) fn take_syncs_from(&mut self, number: u64) -> Vec<Sync> {
+        self.syncs.extract_if(.., |sync| sync.target >= number).collect()
+    }
+
+    // ---- metadata operations ----
+
+    pub fn begin_refresh(&mut self) {
+        self.queue.begin(Op::Refresh);
+        self.fresh.begin_refresh();
+    }
+
+    pub fn on_refreshed(&mut self, is_contended: bool) {
+        self.fresh.on_refreshed();
+        if !is_contended && self.base.size_bound > 0 {
+            // The previous worker obtained it.
+            self.hold_reservation();
+        }
+        self.data.begin_confirm(u64::MAX);
+        self.data.confirm(&self.base);
+    }
+
+    /// Commits the durable bytes below `within`, and a size of at least `least`.
+    pub(super) fn begin_commit(&mut self, release: bool, within: u64, least: u64) -> (Mutation, Commit) {
+        let (end, WriteAttributes { clear_set_ids, sparse, .. }) =
+            (self.size.uncommitted_end(), self.size.attributes());
+        let (size, mtime, generation) = (end.min(within).max(least), self.mtime(), self.base.generation);
+        self.queue.begin(Op::Commit { release });
+        self.fresh.on_request();
+        self.data.begin_confirm(if within < end { within } else { u64::MAX });
+        let commit = Commit { covers: self.data.durable_below() - 1, size, mtime, clear_set_ids, sparse };
+        (Mutation::Publish { inode: self.inode(), generation, size, mtime, release, clear_set_ids, sparse }, commit)
+    }
+
+    /// Returns the error with which writes were lost. `is_leased`: no other host should have changed the file.
+    pub fn on_committed(
+        &mut self,
+        commit: &Commit,
+        result: Result<Outcome, ClientError>,
+        is_leased: bool,
+        now: Instant,
+    ) -> Option<ClientError> {
+        let is_stale = matches!(result, Err(ClientError::Namespace(NamespaceError::Stale)));
+        if self.queue.finish() == Some(Op::Commit { release: true }) && !is_stale {
+            self.size.set_reserved(false);
+        }
+        match result {
+            Ok(outcome) => {
+                self.fresh.on_answer();
+                let raced = outcome.attributes().next().and_then(|attributes| self.data.confirm(attributes));
+                self.size.on_committed(
+                    commit,
+                    raced.map_or(commit.covers, |number| commit.covers.min(number - 1)),
+                    now,
+                );
+                raced.into_iter().for_each(|_| self.size.drop_end());
+                None
+            }
+            // Another host has truncated the file. The refresh tells which writes went with that.
+            Err(_) if is_stale && self.data.has_unconfirmed() => {
+                self.size.drop_end();
+                self.fresh.invalidate();
+                None
+            }
+            Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
+                let is_loss = self.has_grown() && is_leased && self.open.is_open();
+                self.size.drop_all();
+                self.fresh.invalidate();
+                is_loss.then_some(ClientError::Stale)
+            }
+            Err(error) => {
+                self.size.drop_all();
+                Some(error)
+            }
+        }
+    }
+
+    pub fn begin_reserve(&mut self, bound: u64, least: u64) -> Mutation {
+        self.queue.begin(Op::Reserve);
+        self.fresh.on_request();
+        self.size.on_request(bound, least);
+        Mutation::Reserve { inode: self.inode(), generation: self.base.generation, bound, least }
+    }
+
+    /// The service has granted a reservation. A late answer does not count if the inode is gone.
+    pub fn hold_reservation(&mut self) {
+        self.size.set_reserved(!self.is_gone);
+    }
+
+    /// An asynchronous create has brought a reservation.
+    pub fn on_created_with(&mut self, bound: u64) {
+        self.base.size_bound = bound;
+        self.hold_reservation();
+    }
+
+    /// Another host has truncated the file, which ends the reservation.
+    pub fn lose_reservation(&mut self) {
+        self.size.set_reserved(false);
+        self.fresh.invalidate();
+    }
+
+    pub fn begin_set(&mut self, set: &SetAttributes) {
+        self.queue.begin(if set.size.is_some() {
+            Op::Change { left: 1 }
+        } else {
+            Op::Set { mode: set.mode.is_some() }
+        });
+        self.size.on_set(set.size, set.mtime.is_some());
+        if let Some(size) = set.size {
+            self.syncs.iter_mut().for_each(|sync| sync.end = sync.end.min(size));
+            self.data.truncate(size);
+        }
+    }
+
+    pub fn on_set(&mut self, is_ok: bool) {
+        match self.queue.finish().filter(|_| is_ok) {
+            Some(Op::Set { mode: true }) => self.size.on_mode_set(),
+            Some(Op::Change { .. }) => {
+                // The new size covers the stored bytes below it, and removes the others.
+                self.size.drop_end();
+                if self.base.size_bound > 0 {
+                    self.hold_reservation();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether an asynchronous directory operation may overtake its own operations. `is_set`: that operation is a
+    /// `setattr`, which may have taken the queue already.
+    pub fn is_at_rest(&self, is_set: bool, delay: Duration, now: Instant) -> bool {
+        // A program that keeps setting the times must not postpone the size commit for ever.
+        let written = self.needs_commit(false).then_some(self.size.written_at());
+        let since = [written, self.size_due(Duration::ZERO), self.data.dirty().oldest().map(|(_, since, _)| since)];
+        let is_overdue = since.into_iter().flatten().any(|since| since + 2 * delay <= now);
+        let is_fresh = self.fresh.covers_all() && !self.fresh.needs_refresh() && !self.fresh.is_unverified();
+        let is_unrecorded = self.open.record() == Record::No && !self.open.is_closing();
+        self.queue.current().is_none_or(|op| is_set && matches!(op, Op::Set { .. }))
+            && (is_set || is_unrecorded)
+            && is_fresh
+            && !(is_overdue || self.is_gone || self.queue.awaits_trim() || self.data.has_race())
+            && self.queue.next_change().is_none()
+            && self.syncs.is_empty()
+    }
+
+    /// Whether dirty bytes wait for a change or a refresh that comes first.
+    pub(super) fn holds_back_flushes(&self) -> bool {
+        let is_changing = self.queue.is_changing_data() || self.queue.next_change().is_some_and(Change::touches_data);
+        is_changing || self.is_gone || self.fresh.is_unverified() || self.fresh.needs_refresh()
+    }
+}

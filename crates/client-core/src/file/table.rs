@@ -1,0 +1,220 @@
+//! The files in use and their handles. A handle keeps its file in the table.
+
+use super::losses::MountLosses;
+use super::queue::{Sync, Then};
+use super::reads::Stream;
+use super::snapshot::Snapshots;
+use super::state::File;
+use crate::call::{HandleId, OpenMode, Reopened};
+use crate::error::ClientError;
+use crate::journal::{Journal, LostFile};
+use crate::lease::Leases;
+use crate::sink::Sink;
+use holdfast_types::{InodeId, Instant, LogIndex};
+use holdfast_wire::namespace::Attributes;
+use std::collections::{BTreeMap, BTreeSet};
+
+struct Handle {
+    inode: InodeId,
+    mode: OpenMode,
+    stream: Stream,
+}
+
+#[derive(Default)]
+pub(crate) struct Files {
+    pub snapshots: Snapshots,
+    files: BTreeMap<InodeId, File>,
+    handles: BTreeMap<HandleId, Handle>,
+    /// Files that may have work to do before the step ends.
+    touched: BTreeSet<InodeId>,
+    /// The number of opens in flight, by inode. A close waits for them.
+    opening: BTreeMap<InodeId, u32>,
+    /// Files that were closed while creates were in flight. A create's answer may show an open that the close has
+    /// ended.
+    closed_during_create: BTreeSet<InodeId>,
+    versions: u64,
+    request_bytes: u64,
+}
+
+impl Files {
+    pub fn new(request_bytes: u64) -> Self {
+        Self { request_bytes, ..Self::default() }
+    }
+
+    pub fn get(&self, inode: InodeId) -> Option<&File> {
+        self.files.get(&inode)
+    }
+
+    pub fn get_mut(&mut self, inode: InodeId) -> Option<&mut File> {
+        self.files.get_mut(&inode)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &File> + Clone {
+        self.files.values()
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut File> {
+        self.files.values_mut()
+    }
+
+    pub fn is_open(&self, inode: InodeId) -> bool {
+        self.get(inode).is_some_and(|file| file.open.is_open())
+    }
+
+    /// Returns a file, and has the step look at it before it ends.
+    pub fn touch(&mut self, inode: InodeId) -> Option<&mut File> {
+        self.touched.insert(inode);
+        self.files.get_mut(&inode)
+    }
+
+    pub fn touch_where(&mut self, matches: impl Fn(&File) -> bool) {
+        self.touched.extend(self.files.values().filter(|file| matches(file)).map(File::inode));
+    }
+
+    pub fn touch_all(&mut self) -> impl Iterator<Item = &mut File> {
+        self.touch_where(|_| true);
+        self.iter_mut()
+    }
+
+    pub fn has_touched(&self) -> bool {
+        !self.touched.is_empty()
+    }
+
+    pub fn next_touched(&mut self) -> Option<InodeId> {
+        self.touched.pop_first().inspect(|inode| self.snapshots.mark(*inode))
+    }
+
+    /// Touches a file, and adds it if it is not in use yet.
+    pub fn ensure(&mut self, base: &Attributes, at: LogIndex, is_recalled: bool, now: Instant) -> &mut File {
+        self.touched.insert(base.inode);
+        self.files.entry(base.inode).or_insert_with(|| {
+            self.versions += 1;
+            let mut file = File::new(base.clone(), at, self.versions, self.request_bytes, now);
+            file.set_recalled(is_recalled);
+            file
+        })
+    }
+
+    pub fn remove(&mut self, inode: InodeId) {
+        self.files.remove(&inode);
+    }
+
+    /// Takes the service's attributes. Returns whether the file has a new generation.
+    pub fn update(&mut self, attributes: &Attributes, at: LogIndex) -> bool {
+        let file = self.files.get_mut(&attributes.inode);
+        let is_replaced = file.and_then(|file| file.update(attributes, at, &mut self.versions));
+        self.touched.extend(is_replaced.map(|_| attributes.inode));
+        is_replaced == Some(true)
+    }
+
+    // ---- handles ----
+
+    pub fn handle(&self, handle: HandleId) -> Option<(InodeId, OpenMode)> {
+        self.handles.get(&handle).map(|open| (open.inode, open.mode))
+    }
+
+    pub fn by_handle(&mut self, handle: HandleId) -> Option<(&mut File, OpenMode, &mut Stream)> {
+        let open = self.handles.get_mut(&handle)?;
+        Some((self.files.get_mut(&open.inode).expect("a handle keeps its file"), open.mode, &mut open.stream))
+    }
+
+    pub fn handles(&self) -> impl Iterator<Item = Reopened> {
+        self.handles.iter().map(|(handle, open)| Reopened { handle: *handle, inode: open.inode, mode: open.mode })
+    }
+
+    /// Does nothing unless the file is in use.
+    pub fn add_handle(&mut self, Reopened { handle, inode, mode }: Reopened, now: Instant) -> Option<&mut File> {
+        let file = self.files.get_mut(&inode)?;
+        file.open.add(mode.write, now);
+        self.handles.insert(handle, Handle { inode, mode, stream: Stream::default() });
+        Some(file)
+    }
+
+    pub fn remove_handle(&mut self, handle: HandleId, now: Instant) -> Result<(), ClientError> {
+        let open = self.handles.remove(&handle).ok_or(ClientError::BadHandle)?;
+        let file = self.touch(open.inode).expect("a handle keeps its file");
+        file.open.remove(open.mode.write, now);
+        file.losses.forget(handle);
+        Ok(())
+    }
+
+    pub fn begin_open(&mut self, inode: InodeId) {
+        *self.opening.entry(inode).or_default() += 1;
+    }
+
+    pub fn end_open(&mut self, inode: InodeId) {
+        let left = self.opening.remove(&inode).map_or(0, |count| count - 1);
+        self.opening.extend((left > 0).then_some((inode, left)));
+        self.touch(inode);
+    }
+
+    pub fn is_opening(&self, inode: InodeId) -> bool {
+        self.opening.contains_key(&inode)
+    }
+
+    pub fn is_opening_any(&self) -> bool {
+        !self.opening.is_empty()
+    }
+
+    pub fn on_close_during_create(&mut self, inode: InodeId) {
+        self.closed_during_create.insert(inode);
+    }
+
+    pub fn take_close_during_create(&mut self, inode: InodeId) -> bool {
+        self.closed_during_create.remove(&inode)
+    }
+
+    pub fn on_creates_done(&mut self) {
+        self.closed_during_create.clear();
+    }
+
+    // ---- losses ----
+
+    /// The writes from `number` on cannot be stored. Notes who must be told, and returns the syncs that fail now.
+    pub fn lose(
+        &mut self,
+        (inode, number): (InodeId, u64),
+        error: &ClientError,
+        losses: &mut MountLosses,
+        sink: &mut Sink,
+    ) -> Option<Vec<Sync>> {
+        let file = self.files.get_mut(&inode)?;
+        let failed = file.take_syncs_from(number);
+        // An interrupted caller hears nothing, and the caller of a sync of the mount need not be a user of this file.
+        let pending = || failed.iter().filter(|sync| sink.calls.is_pending(sync.id));
+        let heard: Vec<&Sync> = pending().filter(|sync| matches!(sync.then, Then::Reply(_))).collect();
+        let is_synced = pending().any(|sync| matches!(sync.then, Then::SyncAll));
+        let is_acknowledged = file.losses.is_acknowledged(number.max(file.data.synced_below()));
+        let writers = self.handles.iter().filter(|(_, open)| is_acknowledged && open.inode == inode && open.mode.write);
+        file.losses.add(error.clone(), !heard.is_empty(), writers.map(|(handle, _)| *handle));
+        heard.iter().filter_map(|sync| sync.handle).for_each(|handle| file.losses.forget(handle));
+        if !heard.is_empty() {
+            losses.told((inode, &mut file.losses), &mut sink.journal);
+        }
+        // A stale file was removed or truncated on purpose.
+        if is_acknowledged && *error != ClientError::Stale {
+            losses.add((inode, &file.losses), error, is_synced, &mut sink.journal);
+        }
+        Some(failed)
+    }
+
+    /// What is lost if the session ends now, without paths. `all_written`: include every file that is open for writing.
+    pub fn lost(&mut self, all_written: bool) -> Vec<LostFile> {
+        let loses = |file: &&mut File| file.unsafe_bytes() > 0 || (all_written && file.open.has_writers());
+        let lost = self.files.values_mut().filter(|file| !file.is_gone()).filter(loses).map(|file| {
+            let mut pieces: Vec<_> = file.data.in_flight_within(0, u64::MAX).collect();
+            file.data.overlay_dirty(0, u64::MAX, |at, piece| pieces.push((at, piece)));
+            LostFile { inode: file.inode(), path: None, size: file.length(), published: file.surviving_size(), pieces }
+        });
+        lost.collect()
+    }
+
+    /// Journals what has changed in the files that this step has touched.
+    pub fn journal(&mut self, journal: &mut Journal, leases: &Leases) {
+        while let Some(inode) = self.snapshots.next_marked() {
+            if journal.is_on() {
+                self.snapshots.write(journal, leases, inode, self.files.get_mut(&inode));
+            }
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The lifetime of the read leases. They live in one leader's memory, and the name cache knows which inodes have one.
+//!
+//! * They hold while the session renews with the leader that granted them, counted from when the renewal was *sent*.
+//! * The mount drops them all before it accepts a renewal that is late or from another leader.
+//! * A renewal acknowledges recalls. It is held back until the service knows of the files that were opened under the
+//!   recalled leases.
+
+use crate::sink::{Sink, Timer};
+use holdfast_types::{InodeId, Instant, Term};
+use holdfast_wire::lease::Recall;
+use holdfast_wire::metadata::{Answer, Request, Response};
+use holdfast_wire::namespace::{Outcome, Query};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The interval between polls for recalls of write leases while a renewal is held back.
+const POLL_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct ReadLeases {
+    /// Of the granting leader; 0: none.
+    term: Term,
+    until: Instant,
+    /// When all were last dropped. A request sent by then may predate a recall.
+    dropped_at: Instant,
+    /// The number of the last recall that was carried out.
+    recalled: u64,
+    /// Open files that must be recorded before the next renewal.
+    unrecorded: BTreeSet<InodeId>,
+    is_renewal_held: bool,
+    is_polling: bool,
+    /// Evicted inodes whose recall the last renewal has asked for.
+    offered: BTreeSet<InodeId>,
+    /// The last of those to be recalled, and when. No change follows such a recall, so a log index cannot tell the
+    /// answers before it from those after it.
+    returned: (BTreeSet<InodeId>, Instant),
+}
+
+impl ReadLeases {
+    pub fn term(&self) -> Term {
+        self.term
+    }
+
+    pub fn recalled(&self) -> u64 {
+        self.recalled
+    }
+
+    pub fn left(&self, now: Instant) -> Duration {
+        self.until.since(now)
+    }
+
+    pub(super) fn extend(&mut self, until: Instant) {
+        self.until = self.until.max(until);
+    }
+
+    /// Follows the leader of a term. Returns whether it is another one, which numbers its recalls afresh.
+    pub fn follow(&mut self, term: Term) -> bool {
+        let is_new = std::mem::replace(&mut self.term, term) != term;
+        if is_new {
+            (self.until, self.recalled) = (Instant(0), 0);
+        }
+        is_new
+    }
+
+    /// Follows a leader but keeps its predecessor's leases: an injected bug.
+    pub(super) fn follow_blindly(&mut self, term: Term) {
+        self.term = term;
+    }
+
+    pub fn drop_all(&mut self, now: Instant) {
+        self.dropped_at = now;
+    }
+
+    /// Sets the evicted inodes that the next renewal offers to return.
+    pub fn offer(&mut self, unused: &[InodeId]) {
+        self.offered = unused.iter().copied().collect();
+    }
+
+    /// Returns whether a recall only takes back an inode that was offered.
+    pub fn take_offer(&mut self, inode: InodeId) -> bool {
+        self.offered.remove(&inode)
+    }
+
+    pub fn on_returned(&mut self, inodes: BTreeSet<InodeId>, now: Instant) {
+        if !inodes.is_empty() {
+            let (_, before) = std::mem::replace(&mut self.returned, (inodes, now));
+            self.dropped_at = self.dropped_at.max(before);
+        }
+    }
+
+    /// Keeps the recalls that are new, and counts them as carried out.
+    pub fn accept(&mut self, recalls: &mut Vec<Recall>) {
+        recalls.retain(|recall| recall.number > self.recalled);
+        self.recalled = recalls.iter().map(|recall| recall.number).fold(self.recalled, u64::max);
+    }
+
+    /// Whether the leases in an answer may have been dropped or returned while the request was in flight.
+    pub(super) fn is_outdated(&self, request: &Request, sent_at: Instant, answer: &Answer) -> bool {
+        let (inodes, returned_at) = &self.returned;
+        if sent_at <= self.dropped_at || sent_at > *returned_at || inodes.is_empty() {
+            return sent_at <= self.dropped_at;
+        }
+        let Request::Query(
+            Query::Lookup { parent: asked, .. }
+            | Query::GetAttributes { inode: asked }
+            | Query::ReadDirectory { inode: asked, .. },
+        ) = request
+        else {
+            return true;
+        };
+        let shows = |outcome: &Outcome| outcome.attributes().any(|shown| inodes.contains(&shown.inode));
+        inodes.contains(asked) || matches!(&answer.result, Ok(Response::Outcome(outcome)) if shows(outcome))
+    }
+
+    // ---- holding renewals back ----
+
+    pub fn await_record(&mut self, inode: InodeId) {
+        self.unrecorded.insert(inode);
+    }
+
+    pub fn awaits_records(&self) -> bool {
+        !self.unrecorded.is_empty()
+    }
+
+    /// Returns whether a renewal was held back and may go now.
+    pub fn on_recorded(&mut self, inode: InodeId) -> bool {
+        self.unrecorded.remove(&inode);
+        !self.awaits_records() && std::mem::take(&mut self.is_renewal_held)
+    }
+
+    /// Returns whether a renewal must wait. The mount then polls for recalls of its write leases: the open that it
+    /// waits for may wait for another host, which waits for one of those.
+    pub fn hold_renewal(&mut self, sink: &mut Sink) -> bool {
+        if self.awaits_records() {
+            self.is_renewal_held = true;
+            if !self.is_polling {
+                self.schedule_poll(sink);
+            }
+        }
+        self.awaits_records()
+    }
+
+    pub fn schedule_poll(&mut self, sink: &mut Sink) {
+        self.is_polling = true;
+        sink.timer_in(POLL_PAUSE, Timer::PollRecalls);
+    }
+
+    /// Returns whether to poll.
+    pub fn on_poll_timer(&mut self) -> bool {
+        self.is_polling = self.is_renewal_held;
+        self.is_polling
+    }
+}

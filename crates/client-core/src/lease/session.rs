@@ -1,0 +1,133 @@
+//! The session's identity and life cycle.
+//!
+//! ```text
+//! Fresh ─▶ Opening (shard 0) ─▶ Attaching (shard 1) ─▶ Live ─unmount─▶ Leaving ─flushed─▶ Detaching ─▶ Over
+//!             └──────────────────── refused, or ended by the service ───────────────────────────────────▲
+//! ```
+
+use super::clock::LeaderClock;
+use crate::call::{CallId, Reply};
+use crate::journal::SessionRecord;
+use holdfast_types::{ChunkIndex, ChunkKey, GroupId, InodeId, SessionId};
+use holdfast_wire::namespace::{Attributes, VolumeRecord};
+
+/// See the diagram above.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) enum Phase {
+    #[default]
+    Fresh,
+    Opening,
+    Attaching,
+    Live,
+    Leaving,
+    Detaching,
+    Over {
+        reason: String,
+    },
+}
+
+#[derive(Default)]
+pub(crate) struct Session {
+    pub clock: LeaderClock,
+    phase: Phase,
+    id: Option<SessionId>,
+    record: Option<SessionRecord>,
+    root: Option<Attributes>,
+    event_seen: u64,
+    unmounts: Vec<CallId>,
+}
+
+impl Session {
+    pub fn phase(&self) -> &Phase {
+        &self.phase
+    }
+
+    pub fn is_live(&self) -> bool {
+        self.phase == Phase::Live
+    }
+
+    pub fn is_leaving(&self) -> bool {
+        matches!(self.phase, Phase::Leaving | Phase::Detaching)
+    }
+
+    pub fn is_attached(&self) -> bool {
+        self.is_live() || self.is_leaving()
+    }
+
+    /// [`SessionId::NONE`] until the session is opened.
+    pub fn id(&self) -> SessionId {
+        self.id.unwrap_or(SessionId::NONE)
+    }
+
+    /// # Panics
+    /// Before the session is opened.
+    pub fn record(&self) -> &SessionRecord {
+        self.record.as_ref().expect("files exist only in an open session")
+    }
+
+    pub fn volume(&self) -> &VolumeRecord {
+        &self.record().volume
+    }
+
+    /// Whether the volume had a size limit when the session was opened.
+    pub fn was_limited(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.volume.bytes_max.is_some())
+    }
+
+    pub fn group(&self, inode: InodeId, index: ChunkIndex) -> GroupId {
+        GroupId::of(self.volume().id, inode, index, self.volume().groups)
+    }
+
+    pub fn chunk(&self, file: &Attributes, index: ChunkIndex) -> ChunkKey {
+        let volume = self.volume();
+        ChunkKey { volume: volume.id, inode: file.inode, generation: file.generation, index, born: volume.snapshot }
+    }
+
+    /// The reply to `Call::Mount`.
+    pub fn mounted(&self) -> Reply {
+        let root = self.root.clone().expect("known before the session is live");
+        Reply::Mounted { volume: self.volume().clone(), session: self.id(), root }
+    }
+
+    pub fn event_seen(&self) -> u64 {
+        self.event_seen
+    }
+
+    /// Returns whether an event is new.
+    pub fn see_event(&mut self, number: u64) -> bool {
+        let is_new = number > self.event_seen;
+        self.event_seen = self.event_seen.max(number);
+        is_new
+    }
+
+    pub fn open(&mut self) {
+        self.phase = Phase::Opening;
+    }
+
+    pub fn on_opened(&mut self, record: SessionRecord) {
+        (self.phase, self.id, self.record) = (Phase::Attaching, Some(record.id), Some(record));
+    }
+
+    pub fn on_attached(&mut self, root: Attributes, event: u64) {
+        (self.phase, self.root, self.event_seen) = (Phase::Live, Some(root), event);
+    }
+
+    pub fn unmount(&mut self, id: CallId) {
+        self.unmounts.push(id);
+        if self.is_live() {
+            self.phase = Phase::Leaving;
+        }
+    }
+
+    pub fn detach(&mut self) {
+        self.phase = Phase::Detaching;
+    }
+
+    pub fn take_unmounts(&mut self) -> Vec<CallId> {
+        std::mem::take(&mut self.unmounts)
+    }
+
+    pub fn end(&mut self, id: SessionId, reason: String) {
+        (self.phase, self.id) = (Phase::Over { reason }, Some(id));
+    }
+}

@@ -1,0 +1,360 @@
+//! The locks that the mount holds, the calls that wait for one, and which side decides.
+//!
+//! ```text
+//!            the lease is granted, and no request for the file's locks is in flight
+//!   Service ───────────────────────────────────────────────────▶ Local
+//!      ▲                                                          │ the lease drains
+//!      └──── the service has recorded the locks ── handing over ◀─┘
+//! ```
+//! * No other session has a lock on a file while its lease is held, and the lease is released only after the hand-over.
+//! * The mount grants nothing unless it has renewed lately, because it may have been fenced.
+//! * An owner has one request in flight. The service applies concurrent ones in any order, so a late grant or unlock
+//!   could undo what the owner was told since.
+
+use super::handover::HandOvers;
+use super::table::{Asking, Owner, Table, owners_of, unlock_all};
+use crate::call::{Call, CallId, Reply};
+use crate::error::{ClientError, End};
+use crate::journal::Journal;
+use crate::lease::{Leases, State};
+use crate::memory::{Key, Kind};
+use crate::sink::{Calls, Sink};
+use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, SessionId};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, closes_circle};
+use holdfast_wire::namespace::{NamespaceError, Outcome};
+use holdfast_wire::resume::Use;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::convert::Infallible;
+
+/// A `Call::SetLock`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LockCall {
+    pub id: CallId,
+    pub inode: InodeId,
+    pub lock: Lock,
+    pub wait: bool,
+}
+
+impl LockCall {
+    fn owner(&self) -> Owner {
+        (self.inode, self.lock.space, self.lock.owner)
+    }
+
+    pub fn call(&self) -> Call {
+        Call::SetLock { inode: self.inode, lock: self.lock, wait: self.wait }
+    }
+}
+
+/// The side that grants a file's locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Decider {
+    Service,
+    Local,
+}
+
+/// What follows the service's answer to a lock request.
+pub(crate) enum Next {
+    /// The caller has given up and held nothing there before, so the grant is undone with this request.
+    Undo(LockCall),
+    Wait,
+    Reply(Result<Reply, ClientError>),
+}
+
+#[derive(Default)]
+pub(crate) struct Locks {
+    pub hand_overs: HandOvers,
+    session: SessionId,
+    table: Table,
+    /// Owners for which the service may have locks on record.
+    recorded: BTreeSet<Owner>,
+    /// Owners whose locks may differ from that record.
+    changed: BTreeSet<Owner>,
+    /// Owners with a request in flight, and their next calls.
+    busy: BTreeMap<Owner, VecDeque<LockCall>>,
+    /// Calls that wait at the service, each with the number of its query.
+    remote_waits: BTreeMap<CallId, (u64, LockCall)>,
+    /// Calls that wait here, oldest first.
+    local_waits: Vec<LockCall>,
+    /// A lock was released since those were last checked.
+    was_released: bool,
+    bugs: InjectedBugs,
+}
+
+impl Locks {
+    pub fn new(bugs: InjectedBugs) -> Self {
+        Self { bugs, ..Self::default() }
+    }
+
+    pub fn set_session(&mut self, session: SessionId) {
+        self.session = session;
+    }
+
+    /// `None`: that is changing, or the lease may have expired.
+    pub fn decider(&self, inode: InodeId, leases: &Leases, now: Instant) -> Option<Decider> {
+        if self.hand_overs.contains(inode) || self.owes_hand_over(inode, leases) {
+            return None;
+        }
+        if !leases.rights(inode).has(Rights::LOCK) {
+            return Some(Decider::Service);
+        }
+        (leases.may(inode, Rights::LOCK, now) && !self.is_busy(inode)).then_some(Decider::Local)
+    }
+
+    fn is_busy(&self, inode: InodeId) -> bool {
+        self.busy.range(owners_of(inode)).next().is_some()
+    }
+
+    /// Ends a call's wait. Returns the query to cancel, so that the service's deadlock detection forgets it too.
+    pub fn cancel(&mut self, id: CallId) -> Option<u64> {
+        self.local_waits.retain(|call| call.id != id);
+        self.remote_waits.remove(&id).map(|(query, _)| query)
+    }
+
+    // ---- at the service ----
+
+    /// Returns the call if it may be sent now.
+    pub fn enqueue(&mut self, call: LockCall) -> Option<LockCall> {
+        let Some(queue) = self.busy.get_mut(&call.owner()) else { return Some(self.begin_request(call)) };
+        queue.push_back(call);
+        None
+    }
+
+    fn begin_request(&mut self, call: LockCall) -> LockCall {
+        self.busy.entry(call.owner()).or_default();
+        self.recorded.extend(call.lock.kind.map(|_| call.owner()));
+        call
+    }
+
+    pub fn on_answer(&mut self, calls: &Calls, call: LockCall, result: Result<Outcome, ClientError>) -> Next {
+        let unlock = Lock { kind: None, ..call.lock };
+        match &result {
+            Ok(Outcome::Locked { in_the_way: None, .. }) => self.table.set(self.session, call.inode, &call.lock),
+            Ok(Outcome::Locked { .. }) if unlock.space == LockSpace::Whole => {
+                self.table.set(self.session, call.inode, &unlock);
+            }
+            Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
+                self.table.forget(call.inode)
+            }
+            _ => {}
+        }
+        if self.table.of(call.owner()).is_empty() {
+            self.recorded.remove(&call.owner());
+        }
+        let is_pending = calls.is_pending(call.id);
+        match result {
+            Ok(Outcome::Locked { in_the_way: None, replaced: false }) if !is_pending && call.lock.kind.is_some() => {
+                Next::Undo(LockCall { lock: unlock, wait: false, ..call })
+            }
+            Ok(Outcome::Locked { in_the_way: Some(_), .. }) if is_pending && call.wait => Next::Wait,
+            Ok(Outcome::Locked { in_the_way, .. }) => Next::Reply(Ok(Reply::Locked { granted: in_the_way.is_none() })),
+            Ok(_) => Next::Reply(Err(ClientError::Protocol { detail: "unexpected reply to a lock request" })),
+            Err(error) => Next::Reply(Err(error)),
+        }
+    }
+
+    /// The owner's next call to send after this one. An unlock is sent even if its caller has given up.
+    pub fn next_request(&mut self, calls: &Calls, done: LockCall) -> Option<LockCall> {
+        while let Some(next) = self.busy.get_mut(&done.owner())?.pop_front() {
+            if next.lock.kind.is_none() || calls.is_pending(next.id) {
+                return Some(self.begin_request(next));
+            }
+        }
+        self.busy.remove(&done.owner());
+        None
+    }
+
+    pub fn wait_remotely(&mut self, call: LockCall, query: u64) {
+        self.remote_waits.insert(call.id, (query, call));
+    }
+
+    // ---- here ----
+
+    pub fn conflict(&self, inode: InodeId, lock: &Lock) -> Option<HeldLock> {
+        self.table.in_the_way(inode, lock).next().copied()
+    }
+
+    pub fn grant(&mut self, sink: &mut Sink, leases: &mut Leases, call: LockCall) {
+        let LockCall { id, inode, lock, wait } = call;
+        if lock.kind.is_some() && !sink.calls.is_pending(id) {
+            return;
+        }
+        let verdict = self.table.ask(self.session, inode, &lock);
+        if self.table.of(call.owner()).is_empty() && !self.recorded.contains(&call.owner()) {
+            self.changed.remove(&call.owner());
+        } else {
+            self.changed.insert(call.owner());
+        }
+        leases.table.used(inode, sink.now());
+        match verdict {
+            Asking::Granted => {
+                Use::of_lock(&lock).into_iter().for_each(|used| leases.note_use(inode, used));
+                sink.complete(id, Ok(Reply::Locked { granted: true }));
+            }
+            Asking::TooMany => sink.fail(id, NamespaceError::TooManyLocks),
+            Asking::InTheWay if !wait => sink.complete(id, Ok(Reply::Locked { granted: false })),
+            Asking::InTheWay if self.would_deadlock(&sink.calls, &call) => sink.fail(id, NamespaceError::Deadlock),
+            Asking::InTheWay => self.local_waits.push(call),
+        }
+        // A refused whole-file lock releases the owner's old one.
+        let is_lost = verdict == Asking::InTheWay && lock.space == LockSpace::Whole;
+        self.was_released |= is_lost || lock.kind != Some(LockKind::Exclusive);
+    }
+
+    /// As at the service: byte ranges only, and an owner is the same on all files.
+    fn would_deadlock(&self, calls: &Calls, call: &LockCall) -> bool {
+        let in_the_way = |next: &LockCall| {
+            Ok::<_, Infallible>(self.table.in_the_way(next.inode, &next.lock).map(|held| held.owner).collect())
+        };
+        let waits = |owner| {
+            let waits = self.local_waits.iter().filter(|next| next.lock.owner == owner && is_range(next));
+            waits.filter(|next| calls.is_pending(next.id)).copied().collect()
+        };
+        is_range(call) && closes_circle(*call, call.lock.owner, in_the_way, waits) == Ok(true)
+    }
+
+    /// Grants the locks that have become free, to the oldest waiter first.
+    pub fn wake_waiters(&mut self, sink: &mut Sink, leases: &mut Leases) {
+        let mut is_postponed = false;
+        while std::mem::take(&mut self.was_released) {
+            // The calls stay on the list meanwhile, because the deadlock detection reads it.
+            for call in self.local_waits.clone() {
+                if self.decider(call.inode, leases, sink.now()) != Some(Decider::Local) {
+                    is_postponed = true;
+                } else if self.conflict(call.inode, &call.lock).is_none() {
+                    self.cancel(call.id);
+                    self.grant(sink, leases, call);
+                } else if self.would_deadlock(&sink.calls, &call) {
+                    self.cancel(call.id);
+                    sink.fail(call.id, NamespaceError::Deadlock);
+                }
+            }
+        }
+        self.was_released = is_postponed;
+    }
+
+    // ---- following the leases ----
+
+    /// Moves waits here whose locks the mount now grants. Returns the queries to cancel.
+    pub fn move_waits_here(&mut self, leases: &Leases, now: Instant) -> Vec<u64> {
+        let is_local = |(_, call): &(u64, LockCall)| self.decider(call.inode, leases, now) == Some(Decider::Local);
+        let calls: Vec<LockCall> = self.remote_waits.values().copied().filter(is_local).map(|(_, call)| call).collect();
+        let queries = calls.iter().filter_map(|call| self.cancel(call.id)).collect();
+        self.was_released |= !calls.is_empty();
+        self.local_waits.extend(calls);
+        queries
+    }
+
+    /// Takes out the local waits whose locks the service now grants.
+    pub fn take_remote_waits(&mut self, leases: &Leases, now: Instant) -> Vec<LockCall> {
+        let is_remote = |call: &LockCall| self.decider(call.inode, leases, now) == Some(Decider::Service);
+        let calls: Vec<LockCall> = self.local_waits.iter().copied().filter(is_remote).collect();
+        calls.iter().for_each(|call| _ = self.cancel(call.id));
+        calls
+    }
+
+    /// Only a side that sees all waits can detect a deadlock. While a call waits at the service, these files with local
+    /// waits must therefore lose their leases.
+    pub fn hidden_waits(&self) -> Vec<InodeId> {
+        let is_split = self.remote_waits.values().any(|(_, call)| is_range(call));
+        self.local_waits.iter().filter(|call| is_split && is_range(call)).map(|call| call.inode).collect()
+    }
+
+    /// Whether the lease under which a file's locks were granted is draining.
+    fn owes_hand_over(&self, inode: InodeId, leases: &Leases) -> bool {
+        let of_volume = matches!(leases.volume(), Some(State::Held | State::Draining));
+        let of_inode = || leases.table.excluding(inode, Rights::LOCK).is_some();
+        self.has_unrecorded(inode)
+            && (of_volume || (of_inode() && !self.bugs.has(InjectedBug::LocksNotHandedOver)))
+            && !leases.rights(inode).has(Rights::LOCK)
+    }
+
+    /// Whether a file's locks were granted here. If a request for them is in flight, the service has decided so far.
+    pub fn has_unrecorded(&self, inode: InodeId) -> bool {
+        self.changed.range(owners_of(inode)).next().is_some() && !self.is_busy(inode)
+    }
+
+    /// `is_draining_all`: the volume lease is recalled, or the mount is unmounting.
+    pub fn begin_hand_overs(&mut self, leases: &Leases, is_draining_all: bool) {
+        let inodes: BTreeSet<InodeId> = match is_draining_all {
+            true => self.changed.iter().map(|owner| owner.0).collect(),
+            false => leases.table.draining().collect(),
+        };
+        let owed = inodes.into_iter().filter(|inode| self.owes_hand_over(*inode, leases));
+        for owner in owed.flat_map(|inode| self.changed.range(owners_of(inode))).copied().collect::<Vec<_>>() {
+            self.changed.remove(&owner);
+            let all = unlock_all(owner);
+            let held = self.table.of(owner).iter();
+            let held =
+                held.map(|&HeldLock { pid, start, end, kind, .. }| Lock { pid, start, end, kind: Some(kind), ..all });
+            for lock in self.recorded.contains(&owner).then_some(all).into_iter().chain(held) {
+                self.hand_overs.add(owner.0, lock);
+            }
+        }
+    }
+
+    pub fn on_handed_over(
+        &mut self,
+        inode: InodeId,
+        lock: Lock,
+        result: Result<Outcome, ClientError>,
+    ) -> Result<(), End> {
+        let owner = (inode, lock.space, lock.owner);
+        self.hand_overs.on_answer(inode);
+        self.table.touch(owner);
+        self.recorded.remove(&owner);
+        match result {
+            Ok(Outcome::Locked { in_the_way: None, .. }) => self.recorded.extend(lock.kind.map(|_| owner)),
+            Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale | NamespaceError::Invalid)) => {
+                self.table.forget(inode);
+            }
+            // No other session had a lock, so this is a fault. The owner relies on the lock and cannot be told.
+            _ => return Err(End::Ended("a locally granted lock was lost when its lease was recalled".into())),
+        }
+        Ok(())
+    }
+
+    // ---- across workers and sessions ----
+
+    /// Journals the owners that have changed. An empty record means that the service may still have locks.
+    pub fn journal(&mut self, journal: &mut Journal) {
+        for owner @ (inode, space, number) in self.table.take_touched() {
+            let key = Key(if space == LockSpace::Range { Kind::RangeLocks } else { Kind::WholeLocks }, inode.0, number);
+            match self.table.of(owner) {
+                [] if !self.recorded.contains(&owner) => journal.remove(key),
+                held => journal.put(key, held),
+            }
+        }
+    }
+
+    /// Whether an owner holds nothing and asks for nothing.
+    pub fn is_idle(&self, owner: Owner) -> bool {
+        self.table.of(owner).is_empty() && !self.busy.contains_key(&owner)
+    }
+
+    /// Restores an owner's locks from the journal. The service may have anything on record for it.
+    pub fn restore(&mut self, owner: Owner, held: Vec<HeldLock>) {
+        self.table.restore(owner, held);
+        self.recorded.insert(owner);
+        self.changed.insert(owner);
+    }
+
+    /// All granted locks, less what is being unlocked. `others` are the requests that are not queued here.
+    pub fn claim(&mut self, others: impl Iterator<Item = (InodeId, Lock)>) -> Vec<(InodeId, Lock)> {
+        let queued = self.busy.values().flatten().map(|call| (call.inode, call.lock));
+        for (inode, lock) in others.chain(queued).filter(|(_, lock)| lock.kind.is_none()) {
+            self.table.set(self.session, inode, &lock);
+        }
+        self.table.all().collect()
+    }
+
+    /// Takes back a claimed lock, which the service has on record.
+    pub fn regain(&mut self, inode: InodeId, lock: &Lock) {
+        self.table.set(self.session, inode, lock);
+        self.recorded.insert((inode, lock.space, lock.owner));
+    }
+}
+
+fn is_range(call: &LockCall) -> bool {
+    call.lock.space == LockSpace::Range
+}

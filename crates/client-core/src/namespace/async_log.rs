@@ -1,0 +1,244 @@
+//! Asynchronous directory operations that are answered and not yet committed. See [`holdfast_wire::early`].
+//!
+//! ```text
+//! predicted and answered ──▶ queued ──▶ sent, one batch at a time ──▶ committed
+//! ```
+//! * They commit in the order in which they were answered.
+//! * A request about something that they change waits for them. Every `fsync` waits for all of them.
+
+use super::attributes::{Commit, provisional};
+use super::cache::NameCache;
+use super::changes::{Counts, names_of};
+use crate::call::{Call, CallId};
+use crate::journal::Journal;
+use crate::memory::{Key, Kind};
+use holdfast_types::{InodeId, Instant, LogIndex};
+use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MAX};
+use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::{Mutation, Outcome, Query};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+/// The pause after a nearly full volume has refused inode numbers.
+const NUMBERS_PAUSE: Duration = Duration::from_secs(1);
+
+struct Entry {
+    number: u64,
+    change: EarlyChange,
+    /// What it changes.
+    inodes: Vec<InodeId>,
+}
+
+/// Inode numbers that are reserved for asynchronous creates. Each stands for quota for one inode.
+#[derive(Default)]
+pub(crate) struct InodeNumbers {
+    free: Range<u64>,
+    is_requested: bool,
+    refused_at: Option<Instant>,
+}
+
+impl InodeNumbers {
+    pub fn take(&mut self) -> Option<InodeId> {
+        self.free.next().map(InodeId)
+    }
+
+    pub fn clear(&mut self) {
+        self.free = 0..0;
+    }
+
+    /// The request for more numbers, if one is due.
+    pub fn request(&mut self, now: Instant) -> Option<Mutation> {
+        let is_low = self.free.end - self.free.start < u64::from(NUMBERS_MAX / 2);
+        let is_due = is_low && !self.is_requested && self.refused_at.is_none_or(|at| now >= at + NUMBERS_PAUSE);
+        self.is_requested |= is_due;
+        is_due.then_some(Mutation::TakeNumbers { count: NUMBERS_MAX })
+    }
+
+    pub fn on_answer(&mut self, outcome: Option<Outcome>, now: Instant) {
+        self.is_requested = false;
+        match outcome {
+            Some(Outcome::Numbers { first, count }) if count > 0 => self.free = first.0..first.0 + u64::from(count),
+            _ => self.refused_at = Some(now),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct AsyncLog {
+    pub numbers: InodeNumbers,
+    /// The number of the newest operation; 0 if there was none.
+    newest: u64,
+    queue: VecDeque<Entry>,
+    batch: Vec<Entry>,
+    inodes: Counts,
+    /// Requests and syncs that wait for the operations up to a number.
+    requests: VecDeque<(u64, u64)>,
+    syncs: VecDeque<(u64, CallId, Call)>,
+    /// The log index of the last batch, and of the newest answer to any namespace request.
+    committed_at: LogIndex,
+    seen_at: LogIndex,
+    /// The last batch found a size limit on the volume.
+    found_limit: bool,
+}
+
+impl AsyncLog {
+    pub fn newest(&self) -> u64 {
+        self.newest
+    }
+
+    /// The number of uncommitted operations.
+    pub fn len(&self) -> usize {
+        self.queue.len() + self.batch.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn changes(&self, inode: InodeId) -> bool {
+        self.inodes.contains(inode)
+    }
+
+    /// Whether the newest operation is the creation of this inode.
+    pub fn is_creating(&self, inode: InodeId) -> bool {
+        self.queue.back().is_some_and(|entry| entry.change.inode == inode)
+    }
+
+    pub fn found_limit(&self) -> bool {
+        self.found_limit
+    }
+
+    /// The operations that are not sent yet, and the inodes that any uncommitted one is known to change.
+    pub fn uncommitted(&self) -> (impl Iterator<Item = &EarlyChange>, impl Iterator<Item = InodeId>) {
+        (self.queue.iter().map(|entry| &entry.change), self.inodes.iter())
+    }
+
+    /// Forgets the operations of a session that is over.
+    pub fn clear(&mut self) {
+        *self = Self { newest: self.newest, ..Self::default() };
+    }
+
+    pub fn push(&mut self, number: u64, change: EarlyChange, inodes: Vec<InodeId>) {
+        self.newest = number;
+        inodes.iter().for_each(|inode| self.inodes.add(*inode));
+        self.queue.push_back(Entry { number, change, inodes });
+    }
+
+    // ---- ordering ----
+
+    /// Whether a request must wait for the uncommitted operations. `is_draining`: the cache cannot tell what they
+    /// change.
+    pub fn blocks(&self, request: &Request, names: &NameCache, is_draining: bool, is_limited: bool) -> bool {
+        match request {
+            _ if self.is_empty() => false,
+            Request::Mutate(
+                Mutation::Early { .. }
+                | Mutation::TakeNumbers { .. }
+                | Mutation::Acquire { .. }
+                | Mutation::Release { .. }
+                | Mutation::ReturnDelegation { .. },
+            ) => false,
+            Request::Mutate(_) | Request::Query(_) if is_draining => true,
+            Request::Query(Query::Lookup { parent, name }) if names.is_committed_name(*parent, name) => false,
+            Request::Query(query) => query.inode().is_none_or(|inode| self.changes(inode)),
+            Request::Mutate(Mutation::SetAccessTimes { times }) => times.iter().any(|time| self.changes(time.inode)),
+            // An uncommitted removal may free the space that is asked for.
+            Request::Mutate(Mutation::Reserve { inode, .. }) => self.changes(*inode) || is_limited,
+            Request::Mutate(
+                Mutation::Publish { inode, .. }
+                | Mutation::Open { inode, .. }
+                | Mutation::Close { inode, .. }
+                | Mutation::SetLock { inode, .. },
+            ) => self.changes(*inode),
+            // A crash must not keep a later change of names or attributes and lose an earlier one.
+            Request::Mutate(_) => true,
+            _ => false,
+        }
+    }
+
+    pub fn hold_request(&mut self, number: u64) {
+        self.requests.push_back((self.newest, number));
+    }
+
+    pub fn hold_sync(&mut self, id: CallId, call: Call) {
+        self.syncs.push_back((self.newest, id, call));
+    }
+
+    fn oldest(&self) -> u64 {
+        self.batch.first().or(self.queue.front()).map_or(u64::MAX, |entry| entry.number)
+    }
+
+    pub fn release_request(&mut self) -> Option<u64> {
+        self.requests.front().filter(|(after, _)| *after < self.oldest())?;
+        self.requests.pop_front().map(|(_, number)| number)
+    }
+
+    pub fn release_sync(&mut self) -> Option<(CallId, Call)> {
+        self.syncs.front().filter(|(after, ..)| *after < self.oldest())?;
+        self.syncs.pop_front().map(|(_, id, call)| (id, call))
+    }
+
+    pub fn saw_answer(&mut self, at: LogIndex) {
+        self.seen_at = self.seen_at.max(at);
+    }
+
+    /// Replaces attributes in an answer that predates operations with the cached ones. Returns false if some are
+    /// missing.
+    pub fn correct(&self, outcome: &mut Outcome, at: LogIndex, names: &mut NameCache) -> bool {
+        let mut is_complete = true;
+        for attributes in outcome.attributes_mut().filter(|_| self.newest > 0) {
+            match names.attributes_at(attributes.inode) {
+                Some((known, newest)) if newest > at => *attributes = known,
+                Some(_) => {}
+                // A recall may have dropped what was known of an operation that was committed since.
+                None => is_complete &= !self.changes(attributes.inode) && at >= self.committed_at,
+            }
+        }
+        is_complete
+    }
+
+    // ---- committing ----
+
+    /// The next batch, unless one is in flight. A create asks for a size reservation only if `needs_reservation`.
+    pub fn next_batch(
+        &mut self,
+        journal: &mut Journal,
+        needs_reservation: impl Fn(InodeId) -> bool,
+    ) -> Option<Mutation> {
+        let first = self.queue.front().filter(|_| self.batch.is_empty())?.number;
+        self.batch = self.queue.drain(..self.queue.len().min(EARLY_CHANGES_MAX)).collect();
+        for Entry { number, change, .. } in &mut self.batch {
+            journal.remove(Key(Kind::Early, *number, 0));
+            if let Mutation::Create { open, .. } = &mut change.mutation {
+                *open = open.filter(|_| needs_reservation(change.inode));
+            }
+        }
+        Some(Mutation::Early { first, changes: self.batch.iter().map(|entry| entry.change.clone()).collect() })
+    }
+
+    /// The batch was applied at `at`. Returns its operations, the inodes that now have none uncommitted, and the index
+    /// at which the cache's view of them holds.
+    pub fn on_commit(
+        &mut self,
+        at: LogIndex,
+        found_limit: Option<bool>,
+        names: &mut NameCache,
+    ) -> (Vec<EarlyChange>, Vec<InodeId>, LogIndex) {
+        (self.committed_at, self.found_limit) = (at, found_limit.unwrap_or(self.found_limit));
+        let (batch, mut settled) = (std::mem::take(&mut self.batch), Vec::new());
+        let last = provisional(batch.last().map_or(0, |entry| entry.number));
+        // The cache may have rejected newer answers meanwhile.
+        let commit = Commit { last, at: at.max(self.seen_at) };
+        for Entry { change, inodes, .. } in &batch {
+            for (parent, name) in names_of(&change.mutation) {
+                names.on_entry_commit(parent, name, commit);
+            }
+            for inode in inodes.iter().copied() {
+                names.on_commit(inode, commit);
+                settled.extend(self.inodes.remove(inode).then_some(inode));
+            }
+        }
+        (batch.into_iter().map(|entry| entry.change).collect(), settled, commit.at)
+    }
+}

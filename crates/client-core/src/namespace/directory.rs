@@ -1,0 +1,152 @@
+//! The cached entries of one directory, present and absent, each with the log index at which it was true.
+
+use super::attributes::{Commit, PROVISIONAL};
+use holdfast_types::{FileName, InodeId, LogIndex};
+use holdfast_wire::namespace::{DirectoryEntry, FileKind};
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// What the cache knows about a name.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Found {
+    Unknown,
+    Absent,
+    Present(InodeId),
+}
+
+impl Found {
+    pub fn inode(self) -> Option<InodeId> {
+        if let Self::Present(inode) = self { Some(inode) } else { None }
+    }
+}
+
+/// What a name refers to. `None`: it does not exist.
+pub(super) type Target = Option<(InodeId, FileKind)>;
+
+struct Entry {
+    target: Target,
+    /// Its position, if it was listed.
+    cookie: Option<u64>,
+    at: LogIndex,
+}
+
+#[derive(Default)]
+pub(super) struct Directory {
+    entries: BTreeMap<FileName, Entry>,
+    by_cookie: BTreeMap<u64, FileName>,
+    present: usize,
+    /// `prune` waits for this many entries, because those that it left may all be provisional.
+    prune_at: usize,
+    /// A name that is not in `entries` does not exist.
+    is_complete: bool,
+    /// A listing from the start has come this far without a gap.
+    listed_to: Option<u64>,
+}
+
+impl Directory {
+    pub fn weight(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub fn newest(&self) -> LogIndex {
+        self.entries.values().map(|entry| entry.at).max().unwrap_or_default()
+    }
+
+    pub fn is_known_empty(&self) -> bool {
+        self.is_complete && self.present == 0
+    }
+
+    /// The index of a name's own entry.
+    pub fn index_of(&self, name: &FileName) -> Option<LogIndex> {
+        self.entries.get(name).map(|entry| entry.at)
+    }
+
+    pub fn find(&self, name: &FileName) -> Found {
+        match self.entries.get(name) {
+            Some(Entry { target: Some((inode, _)), .. }) => Found::Present(*inode),
+            None if !self.is_complete => Found::Unknown,
+            Some(_) | None => Found::Absent,
+        }
+    }
+
+    /// The present entries in the order of their names, starting with `from` and wrapping around.
+    pub fn children(&self, from: Option<&FileName>) -> impl Iterator<Item = (&FileName, InodeId, FileKind)> {
+        let later =
+            self.entries.range::<FileName, _>((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded));
+        let earlier = from.into_iter().flat_map(|from| self.entries.range::<FileName, _>(..from));
+        later.chain(earlier).filter_map(|(name, entry)| entry.target.map(|(inode, kind)| (name, inode, kind)))
+    }
+
+    /// A page of the listing and whether it is the last, if all entries and their positions are known.
+    pub fn list(&self, after: u64, limit: usize) -> Option<(Vec<DirectoryEntry>, bool)> {
+        if !self.is_complete || self.by_cookie.len() != self.present {
+            return None;
+        }
+        let page = self.by_cookie.range(after.saturating_add(1)..).take(limit + 1).filter_map(|(cookie, name)| {
+            let (inode, kind) = self.entries.get(name)?.target?;
+            Some(DirectoryEntry { name: name.clone(), inode, kind, cookie: *cookie, attributes: None })
+        });
+        let mut entries: Vec<DirectoryEntry> = page.collect();
+        let end = entries.len() <= limit;
+        entries.truncate(limit);
+        Some((entries, end))
+    }
+
+    pub fn put(&mut self, name: &FileName, target: Target, mut cookie: Option<u64>, at: LogIndex) {
+        if let Some(old) = self.entries.get(name) {
+            if old.at > at {
+                return;
+            }
+            cookie = old.cookie.filter(|_| old.target == target).or(cookie);
+            self.remove(name);
+        }
+        self.present += usize::from(target.is_some());
+        let cookie = cookie.filter(|_| target.is_some());
+        self.by_cookie.extend(cookie.map(|cookie| (cookie, name.clone())));
+        self.entries.insert(name.clone(), Entry { target, cookie, at });
+    }
+
+    /// Adds the page that follows the cookie `after`.
+    pub fn put_page(&mut self, after: u64, entries: &[DirectoryEntry], end: bool, at: LogIndex) {
+        for entry in entries {
+            self.put(&entry.name, Some((entry.inode, entry.kind)), Some(entry.cookie), at);
+        }
+        if after == 0 || self.listed_to == Some(after) {
+            self.listed_to = (!end).then(|| entries.last().map_or(after, |entry| entry.cookie));
+            self.is_complete |= end;
+        }
+    }
+
+    /// The directory was just created.
+    pub fn set_complete(&mut self) {
+        self.is_complete = true;
+    }
+
+    pub fn forget(&mut self, name: &FileName) {
+        (self.is_complete, self.listed_to) = (false, None);
+        self.remove(name);
+    }
+
+    fn remove(&mut self, name: &FileName) {
+        let Some(old) = self.entries.remove(name) else { return };
+        self.present -= usize::from(old.target.is_some());
+        old.cookie.and_then(|cookie| self.by_cookie.remove(&cookie));
+    }
+
+    /// Drops the absent names of a complete directory, once they outnumber the present ones by `slack`. Returns the
+    /// index below which an answer could bring one back.
+    pub fn prune(&mut self, slack: usize) -> LogIndex {
+        if !self.is_complete || self.entries.len() <= (2 * self.present + slack).max(self.prune_at) {
+            return LogIndex(0);
+        }
+        let is_absent = |entry: &Entry| entry.target.is_none() && entry.at < PROVISIONAL;
+        let newest = self.entries.values().filter(|entry| is_absent(entry)).map(|entry| entry.at).max();
+        self.entries.retain(|_, entry| !is_absent(entry));
+        self.prune_at = 2 * self.entries.len();
+        newest.unwrap_or_default()
+    }
+
+    pub fn on_commit(&mut self, name: &FileName, commit: Commit) {
+        self.entries.get_mut(name).into_iter().for_each(|entry| commit.apply(&mut entry.at));
+    }
+}

@@ -1,0 +1,34 @@
+//! The steps that span several owners of state: one module for each kind of call, and for each background task.
+//!
+//! A step never calls back into a module above it. It returns a value, touches a file, or puts a call on the ready
+//! queue, and [`settle`] follows up before the input's effects leave the core.
+
+pub(crate) mod answer;
+mod append;
+mod async_ops;
+pub(crate) mod atime;
+mod cache;
+mod close;
+pub(crate) mod dispatch;
+pub(crate) mod end;
+pub(crate) mod kernel;
+pub(crate) mod lease;
+mod lock;
+mod lookup;
+pub(crate) mod mount;
+mod open;
+mod purpose;
+mod read;
+pub(crate) mod recover;
+mod remove;
+mod repeat;
+pub(crate) mod request;
+mod resume;
+mod seek;
+pub(crate) mod session;
+mod setattr;
+pub(crate) mod settle;
+mod size;
+pub(crate) mod sync;
+mod write;
+mod zero;

@@ -1,0 +1,60 @@
+//! Appends to a contended file. The service lets one session at a time hold a reservation beyond the end:
+//! ```text
+//! reserve ──the answer has the size, which no other host moves now──▶ write there ──▶ commit, and release
+//! ```
+
+use super::mount::Mount;
+use super::purpose::{FilePurpose, Purpose};
+use super::{cache, request, write};
+use crate::error::ClientError;
+use holdfast_types::{InjectedBug, InodeId};
+use holdfast_wire::namespace::NamespaceError;
+
+pub(super) const SHORT_RESERVATION: ClientError =
+    ClientError::Protocol { detail: "the size reservation is smaller than requested" };
+
+pub(super) fn begin(cx: &mut Mount, inode: InodeId) {
+    if !write::is_through(cx, inode) || cx.config.bugs.has(InjectedBug::AppendUnreserved) {
+        return write_within(cx, inode, u64::MAX);
+    }
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    let end = file.queue.append_ends(file.length()).fold(file.length(), u64::max);
+    let mutation = file.begin_reserve(end, end);
+    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::ReserveEnd));
+}
+
+pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
+    let Some(file) = cx.files.touch(inode) else { return };
+    file.queue.finish();
+    match result {
+        Ok(()) => file.hold_reservation(),
+        Err(ClientError::Namespace(NamespaceError::NotFound)) => return cache::on_gone(cx, inode),
+        Err(ClientError::Namespace(NamespaceError::Stale)) => return file.fresh.invalidate(),
+        Err(error) => return fail_all(cx, inode, &error),
+    }
+    let (limit, ends) = (file.base().size_bound, || file.queue.append_ends(file.length()));
+    if file.is_blocked() {
+        // A waiting truncate comes first. The reservation is released, and another one follows.
+    } else if ends().next().is_none_or(|end| end <= limit) {
+        write_within(cx, inode, limit);
+    } else if ends().any(|end| end > file.size.requested().0) {
+        // Another host has appended first. The end stays where it is while this one asks for more.
+        begin(cx, inode);
+    } else {
+        fail_all(cx, inode, &SHORT_RESERVATION);
+    }
+}
+
+fn write_within(cx: &mut Mount, inode: InodeId, limit: u64) {
+    while let Some((id, call)) = cx.files.get_mut(inode).and_then(|file| file.queue.pop_append(file.length(), limit)) {
+        if cx.sink.calls.is_pending(id) {
+            write::buffer(cx, id, call);
+        }
+    }
+}
+
+pub(super) fn fail_all(cx: &mut Mount, inode: InodeId, error: &ClientError) {
+    while let Some((id, _)) = cx.files.get_mut(inode).and_then(|file| file.queue.pop_append(0, u64::MAX)) {
+        cx.sink.fail(id, error.clone());
+    }
+}

@@ -1,0 +1,148 @@
+//! Answers a change of names or attributes locally, under write leases on all that it changes, and commits it later.
+//!
+//! A new inode inherits the write lease of its directory.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{cache, request, sync};
+use crate::call::CallId;
+use crate::effect::Notice;
+use crate::error::ClientError;
+use crate::file::File;
+use crate::journal::{CachedReply, Counter};
+use crate::lease::{Cover, Scope, WRITE_LEASES_MAX};
+use crate::memory::{Key, Kind};
+use crate::namespace::{Changed, Create, Predictor, learn, provisional};
+use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::early::{BOUND_FIRST, EarlyChange, created};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
+
+/// Returns the outcome if the mutation is now an asynchronous operation. Otherwise the caller sends it.
+pub(super) fn try_answer(cx: &mut Mount, id: CallId, mutation: &Mutation) -> Option<Outcome> {
+    if cx.config.read_only || cx.log.len() >= cx.config.early_changes || cx.is_recovering() {
+        return None;
+    }
+    let (now, changed) = (cx.now(), Changed::by(mutation, &mut cx.names));
+    let is_leased = match cx.leases.is_shared() {
+        true => {
+            (1..WRITE_LEASES_MAX).contains(&cx.leases.table.inode_count())
+                && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now))
+        }
+        false => cx.leases.cover(now) == Cover::Volume,
+    };
+    let mut change =
+        is_leased.then(|| EarlyChange { stamp: cx.stamp(), inode: InodeId(0), mutation: mutation.clone() })?;
+    let outcome = predict(cx, &mut change)?;
+    enter(cx, id, change, &changed, &outcome);
+    Some(outcome)
+}
+
+fn predict(cx: &mut Mount, change: &mut EarlyChange) -> Option<Outcome> {
+    let (now, delay) = (cx.now(), cx.config.writeback_delay);
+    let is_at_rest = |inode, is_set| cx.files.get(inode).is_none_or(|file| file.is_at_rest(is_set, delay, now));
+    let mut predictor = Predictor { names: &mut cx.names, changes: &cx.changes, stamp: change.stamp };
+    match &change.mutation {
+        Mutation::Create { parent, name, node, .. } => match predictor.create(*parent, name, node)? {
+            Create::Ask(query) => {
+                request::query(cx, query, Purpose::Prefetch);
+                None
+            }
+            Create::In(directory) => {
+                if let Some(mutation) = cx.log.numbers.request(now) {
+                    request::mutate(cx, mutation, Purpose::InodeNumbers);
+                }
+                change.inode = cx.log.numbers.take()?;
+                Some(Outcome::Created { attributes: created(&directory, change)?, new: true, inherited: false })
+            }
+        },
+        Mutation::SetAttributes { inode, set } if set.size.is_none() && is_at_rest(*inode, true) => {
+            predictor.set_attributes(*inode, set)
+        }
+        mutation => predictor.removal(mutation, |inode| !cx.files.is_opening(inode) && is_at_rest(inode, false)),
+    }
+}
+
+fn enter(cx: &mut Mount, id: CallId, change: EarlyChange, changed: &Changed, outcome: &Outcome) {
+    let (now, number) = (cx.now(), cx.sink.journal.issue(Counter::AsyncOperation));
+    let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
+    inodes.sort_unstable();
+    inodes.dedup();
+    inodes.iter().for_each(|inode| cx.leases.table.used(*inode, now));
+    if change.inode != InodeId(0) && cx.leases.is_shared() {
+        cx.leases.table.grant(Scope::Inode(change.inode), Rights::WRITE, 0, now);
+    }
+    learn::mutation(&mut cx.names, &change.mutation, outcome, provisional(number));
+    outcome.attributes().for_each(|attributes| cx.atimes.follow(attributes));
+    if let Outcome::Attributes { attributes } = outcome
+        && let Some(file) = cx.files.get_mut(attributes.inode)
+    {
+        file.on_async_set(attributes);
+    }
+    cx.sink.journal.put(Key(Kind::Early, number, 0), &change);
+    // At index 0, any later answer of the service about the file is newer.
+    let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(outcome.clone()) };
+    cx.sink.cache_reply(id, provisional(number).0, reply);
+    cx.log.push(number, change, inodes);
+}
+
+pub(super) fn send_batch(cx: &mut Mount) {
+    // A file that is not being written would only have to release its reservation again.
+    let is_written = |file: &File| !file.is_gone() && (file.open.has_writers() || !file.data.dirty().is_empty());
+    let is_limited = cx.is_limited();
+    let needs_reservation = |inode| !is_limited && cx.files.get(inode).is_some_and(is_written);
+    if cx.recovery.may_send_async()
+        && let Some(batch) = cx.log.next_batch(&mut cx.sink.journal, needs_reservation)
+    {
+        request::mutate(cx, batch, Purpose::AsyncBatch);
+    }
+}
+
+pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome, ClientError>) {
+    let found_limit = if let Ok(Outcome::Early { limited, .. }) = result { Some(limited) } else { None };
+    let (batch, settled, at) = cx.log.on_commit(at, found_limit, &mut cx.names);
+    for change in batch.iter().filter(|change| matches!(change.mutation, Mutation::Create { open: Some(_), .. })) {
+        if !cx.log.found_limit() {
+            cx.names.set_reservation(change.inode, BOUND_FIRST);
+            cx.files.get_mut(change.inode).into_iter().for_each(|file| file.on_created_with(BOUND_FIRST));
+        }
+    }
+    settled.into_iter().for_each(|inode| refresh_file(cx, inode, at));
+    let refused: Vec<(usize, ClientError)> = match result {
+        Ok(Outcome::Early { refused, .. }) => {
+            refused.into_iter().map(|(i, error)| (i as usize, error.into())).collect()
+        }
+        Ok(_) => vec![(0, ClientError::Protocol { detail: "unexpected reply to asynchronous directory operations" })],
+        Err(error) => (0..batch.len()).map(|i| (i, error.clone())).collect(),
+    };
+    // A refusal is a fault in the mount or the service, and the caller cannot be told any more.
+    for (change, error) in refused.into_iter().filter_map(|(i, error)| Some((batch.get(i)?, error))) {
+        cx.names.clear_to(at);
+        if change.inode != InodeId(0) {
+            cache::on_gone(cx, change.inode);
+        }
+        cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error });
+    }
+    while let Some(number) = cx.log.release_request() {
+        request::start(cx, number);
+    }
+    while let Some((id, call)) = cx.log.release_sync() {
+        // An interrupted call must not consume the report of a lost write.
+        if cx.sink.calls.is_pending(id) {
+            sync::sync_data(cx, id, &call);
+        }
+    }
+}
+
+/// All operations on an inode are committed.
+fn refresh_file(cx: &mut Mount, inode: InodeId, at: LogIndex) {
+    let Some(file) = cx.files.get(inode) else { return };
+    // On a shared volume the cache does not follow reservations and trims.
+    let (size_bound, trim_from) = (file.base().size_bound, file.base().trim_from);
+    let known = cx.names.attributes(inode).map(|known| Attributes { size_bound, trim_from, ..known.clone() });
+    match (known, cx.files.touch(inode)) {
+        (Some(known), _) => cache::update_file(cx, &known, at),
+        (None, Some(file)) if !file.is_gone() => file.fresh.invalidate(),
+        (None, _) => {}
+    }
+}

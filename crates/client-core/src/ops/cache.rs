@@ -1,0 +1,163 @@
+//! Keeps the name cache, the page cache and the files in step with the service's answers and the leases.
+
+use super::mount::Mount;
+use super::purpose::Tagged;
+use crate::error::ClientError;
+use crate::file::{Content, File};
+use crate::lease::{Cover, State};
+use crate::namespace::{committed, learn};
+use holdfast_types::{InjectedBug, InodeId, LogIndex};
+use holdfast_wire::lease::{Leased, Rights};
+use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
+use holdfast_wire::open::XATTR_PREFIX;
+
+/// Tells the numbers of write leases from those of read leases in [`data_lease`].
+const OF_WRITE_LEASE: u64 = 1 << 63;
+
+/// Adds this mount's uncommitted writes and reads to the service's attributes.
+pub(super) fn show(cx: &Mount, attributes: &mut Attributes) {
+    cx.atimes.show(attributes);
+    if let Some(file) = cx.files.get(attributes.inode).filter(|file| !file.is_gone()) {
+        let committed = attributes.size.max(file.base().size);
+        file.show(attributes);
+        if cx.leases.is_contended(attributes.inode) {
+            // Reads end there while a write is in flight. A kernel that was told more would fill its page with zeros.
+            attributes.size = committed;
+        }
+    }
+}
+
+/// Whether a request in flight may have outdated what is cached of an inode on a shared volume.
+pub(super) fn is_unsettled(cx: &Mount, inode: InodeId) -> bool {
+    cx.changes.touches(inode) || cx.leases.table.is(inode, State::Releasing)
+}
+
+/// What the service would say of an inode now, if a read lease tells. No recall announces the end of a trim.
+pub(super) fn leased_attributes(cx: &mut Mount, inode: InodeId) -> Option<(Attributes, LogIndex)> {
+    if cx.leases.cover(cx.now()) != Cover::Read || is_unsettled(cx, inode) {
+        return None;
+    }
+    let (attributes, at) = cx.names.attributes_at(inode)?;
+    attributes.trim_from.is_none().then_some((attributes, committed(at)))
+}
+
+/// Refreshes a file's attributes from its read lease, if it has one.
+pub(super) fn refresh_from_lease(cx: &mut Mount, inode: InodeId) -> bool {
+    leased_attributes(cx, inode).map(|(attributes, at)| update_file(cx, &attributes, at)).is_some()
+}
+
+/// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
+pub(super) fn data_lease(cx: &mut Mount, inode: InodeId) -> Option<u64> {
+    if cx.leases.is_delegated(inode) {
+        let lease = cx.leases.table.excluding(inode, Rights::BUFFER_DATA)?;
+        return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
+    }
+    let lease = cx.names.data_lease(inode)?;
+    cx.files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
+    refresh_from_lease(cx, inode).then_some(lease)
+}
+
+/// The file of an inode, which is added if it is not in use.
+pub(super) fn file<'a>(cx: &'a mut Mount, attributes: &Attributes, at: LogIndex) -> &'a mut File {
+    let is_recalled =
+        [State::Draining, State::Releasing].iter().any(|state| cx.leases.table.is(attributes.inode, *state));
+    cx.files.ensure(attributes, committed(at), is_recalled, cx.sink.now())
+}
+
+pub(super) fn update_file(cx: &mut Mount, attributes: &Attributes, at: LogIndex) {
+    if cx.files.update(attributes, at) {
+        cx.pages.remove_file(attributes.inode);
+        cx.reads.overwritten(attributes.inode, 0, u64::MAX);
+    }
+}
+
+/// Tells the reads in flight of a local change. `number`: the change is acknowledged only once it is durable.
+pub(super) fn on_changed(cx: &mut Mount, inode: InodeId, range: (u64, u64), content: &Content, number: Option<u64>) {
+    cx.reads.overwritten(inode, range.0, range.1);
+    if !cx.leases.is_contended(inode) {
+        cx.reads.replace(inode, range.0, range.1, content, number);
+    }
+}
+
+/// The inode no longer exists.
+pub(super) fn on_gone(cx: &mut Mount, inode: InodeId) {
+    cx.names.remove(inode);
+    cx.pages.remove_file(inode);
+    if let Some(file) = cx.files.touch(inode) {
+        file.on_gone();
+        cx.buffer.recount(file);
+    }
+}
+
+/// Takes what an answer says, whether or not a call still waits for it. `leased`: what may be cached.
+pub(super) fn learn(
+    cx: &mut Mount,
+    (request, tag): (&Request, &Tagged),
+    at: LogIndex,
+    result: &Result<Outcome, ClientError>,
+    leased: Option<&Leased>,
+) {
+    if leased.is_none() && matches!(request, Request::Mutate(_)) {
+        if cx.leases.has_volume() {
+            // It was sent before the grant and applied at some time since, so anything cached may predate it.
+            cx.names.clear_to(at);
+        } else if tag.is_aside
+            && tag.changed.all().next().is_some()
+            && !matches!(result, Err(ClientError::Namespace(_)))
+        {
+            let shown = result.iter().flat_map(Outcome::attributes).map(|attributes| attributes.inode);
+            tag.changed.all().chain(shown).for_each(|inode| cx.names.forget(inode, at));
+        }
+    }
+    let outcome = match (result, request) {
+        (Ok(outcome), _) => outcome,
+        (Err(ClientError::Namespace(error)), Request::Query(query)) if leased.is_some() => {
+            return learn::refusal(&mut cx.names, query, *error, at);
+        }
+        (Err(_), _) => return,
+    };
+    for attributes in outcome.attributes() {
+        update_file(cx, attributes, at);
+        cx.atimes.follow(attributes);
+        // A later local write must not be stamped earlier.
+        cx.session.clock.not_before(attributes.ctime, cx.sink.now());
+    }
+    match (request, leased) {
+        (Request::Query(query), Some(leased)) => learn::query(&mut cx.names, query, outcome, at, &leased.but),
+        // Access times need no lease: nothing recalls them.
+        (Request::Mutate(mutation), Some(_)) | (Request::Mutate(mutation @ Mutation::SetAccessTimes { .. }), None) => {
+            learn::mutation(&mut cx.names, mutation, outcome, at);
+            if mutation.leaves_whiteout()
+                || matches!((mutation, outcome), (Mutation::Create { .. }, Outcome::Created { new: true, .. }))
+            {
+                // It has used quota that a reserved number stood for.
+                cx.log.numbers.take();
+            }
+        }
+        _ => {}
+    }
+    // This answer carries no attributes.
+    if let Request::Mutate(Mutation::SetXattr { inode, name, .. }) = request
+        && !name.starts_with(XATTR_PREFIX)
+    {
+        cx.files.get_mut(*inode).into_iter().for_each(File::on_xattr_set);
+    }
+    leased.into_iter().for_each(|leased| learn_data_leases(cx, leased, outcome, at));
+    if !cx.leases.has_volume() {
+        // No recall announces the last close of an orphan.
+        outcome.attributes().filter(|shown| shown.links == 0).for_each(|orphan| cx.names.forget(orphan.inode, at));
+    }
+}
+
+fn learn_data_leases(cx: &mut Mount, leased: &Leased, outcome: &Outcome, at: LogIndex) {
+    let covers_all = leased.quiet.is_some() && matches!(outcome, Outcome::Directory { .. });
+    let files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
+    for inode in files.filter(|inode| leased.quiet == Some(*inode) || (covers_all && !leased.but.contains(inode))) {
+        let is_new = cx.leases.is_shared() && cx.names.grant_data_lease(inode, at) && !cx.leases.is_delegated(inode);
+        if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
+            cx.pages.remove_file(inode);
+        }
+        cx.files.get_mut(inode).into_iter().for_each(|file| file.poll.reset());
+    }
+}

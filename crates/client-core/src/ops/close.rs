@@ -1,0 +1,107 @@
+//! `close(2)`, and the end of a file's use.
+
+use super::mount::Mount;
+use super::purpose::{FilePurpose, Purpose};
+use super::{lease, lookup, request, sync};
+use crate::call::{Call, CallId, HandleId, Reply};
+use crate::error::ClientError;
+use crate::file::Record;
+use crate::lease::State;
+use crate::sink::WaitFor;
+use holdfast_types::InodeId;
+
+pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
+    let Some((file, mode, _)) = cx.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let inode = file.inode();
+    if mode.write && cx.config.flush_on_close {
+        cx.sink.calls.restart(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
+    } else if mode.write {
+        cx.space.add_closer(id, handle, file);
+        finish_closers(cx, inode);
+        if cx.space.has_closers(inode) {
+            cx.files.touch(inode);
+        }
+    } else if file.open.has_writers() {
+        // A reader must not consume the error that a writer is to get.
+        cx.sink.complete(id, Ok(Reply::Done));
+    } else {
+        answer(cx, id, inode, handle);
+    }
+}
+
+/// Answers the closes whose writes the cluster can no longer refuse.
+pub(super) fn finish_closers(cx: &mut Mount, inode: InodeId) {
+    // Writes to a contended file are acknowledged only when they are stored.
+    while let Some((id, handle)) =
+        cx.space.pop_closer(&cx.sink, inode, cx.files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
+    {
+        answer(cx, id, inode, handle);
+    }
+}
+
+fn answer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
+    // Programs ignore the result of closing a file that they have only read.
+    let is_heeded = cx.files.handle(handle).is_some_and(|(_, mode)| mode.write);
+    match sync::take_loss(cx, inode, Some(handle), is_heeded) {
+        Some(error) => cx.sink.report_loss(id, error),
+        None => cx.sink.complete(id, Ok(Reply::Done)),
+    }
+}
+
+/// A close must not overtake the release of the volume lease, which may list the file as open.
+pub(super) fn may_send(cx: &Mount) -> bool {
+    cx.session.is_live() && cx.leases.volume() != Some(State::Releasing)
+}
+
+/// Tells the service when a file's last writer or last handle is gone, and then forgets the file.
+pub(super) fn retire(cx: &mut Mount, inode: InodeId) {
+    let Some(file) = cx.files.get(inode).filter(|file| file.is_committed() && !cx.files.is_opening(inode)) else {
+        return;
+    };
+    let (record, may_send) = (file.open.record(), may_send(cx) && !file.is_recalled());
+    if file.open.is_open() {
+        let was_written = record == Record::Yes && file.open.is_recorded_writer() && !file.open.has_writers();
+        if was_written && !file.size.is_reserved() && may_send {
+            // Another host may be waiting to write.
+            send(cx, inode, true);
+        }
+        return;
+    }
+    let is_awaited = !file.syncs().is_empty() || !cx.sink.calls.parked(&WaitFor::File(inode)).is_empty();
+    // A read or a search keeps its file even if its handle is closed.
+    if is_awaited
+        || cx.log.changes(inode)
+        || cx.seeks.any_of(inode)
+        || !cx.reads.numbers_of(|of| of == inode).is_empty()
+    {
+        return;
+    }
+    if record == Record::No && !file.size.is_reserved() {
+        cx.files.remove(inode);
+        cx.buffer.forget(inode);
+    } else if record != Record::No && may_send {
+        cx.names.set_reservation(inode, 0);
+        send(cx, inode, false);
+    }
+}
+
+fn send(cx: &mut Mount, inode: InodeId, keep_reading: bool) {
+    let Some(mutation) = cx.files.get_mut(inode).map(|file| file.begin_close(keep_reading)) else { return };
+    if cx.leases.table.closed(inode) {
+        lease::drop_data(cx, vec![inode]);
+    }
+    if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
+        cx.files.on_close_during_create(inode);
+    }
+    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Close));
+}
+
+pub(super) fn on_closed(cx: &mut Mount, inode: InodeId) {
+    if let Some((id, outcome)) = cx.changes.take_deferred_reply(inode) {
+        lookup::reply(cx, id, Ok(outcome));
+    }
+    cx.files.touch(inode).into_iter().for_each(|file| file.open.end_close());
+    if !cx.files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
+        cx.names.remove(inode);
+    }
+}

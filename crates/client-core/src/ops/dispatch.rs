@@ -1,0 +1,132 @@
+//! Starts each call in the module for its kind, and drains the ready queue.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{atime, close, lock, lookup, open, read, remove, repeat, request, setattr, sync, write, zero};
+use crate::call::{Call, CallId, Reply};
+use crate::error::ClientError;
+use crate::lease::Phase;
+use crate::sink::{Timer, WaitFor};
+use holdfast_wire::namespace::Mutation;
+
+pub(crate) fn accept(cx: &mut Mount, id: CallId, request: u64, call: Call) {
+    cx.sink.calls.begin(id, request, &call);
+    // Another owner may hold a lock for as long as it likes, and an unmount has a limit of its own.
+    let may_take_long = matches!(call, Call::SetLock { wait: true, .. } | Call::Unmount);
+    start(cx, id, call);
+    drain(cx);
+    if let Some(soft) = cx.config.soft.filter(|_| cx.sink.calls.is_pending(id) && !may_take_long) {
+        cx.sink.timer_in(soft, Timer::Call(id));
+    }
+}
+
+/// Fails a call and ends its waits at the service. Its numbered requests go on.
+pub(crate) fn give_up(cx: &mut Mount, id: CallId, error: ClientError) {
+    for query in cx.locks.cancel(id).into_iter().chain(cx.sink.calls.open_wait(id).map(|wait| wait.request)) {
+        cx.metadata.cancel(&mut cx.sink, query);
+    }
+    cx.sink.fail(id, error);
+}
+
+pub(crate) fn on_timeout(cx: &mut Mount, id: CallId) {
+    // A call that waits for another host's close does not wait for the cluster.
+    match cx.config.soft.filter(|_| cx.sink.calls.open_wait(id).is_some() && !cx.metadata.is_unreachable()) {
+        Some(soft) => cx.sink.timer_in(soft, Timer::Call(id)),
+        None => give_up(cx, id, ClientError::TimedOut),
+    }
+}
+
+/// Starts the ready calls. The calls that one of them wakes go before the next.
+pub(crate) fn drain(cx: &mut Mount) {
+    for (id, call) in cx.sink.calls.take_ready() {
+        restart(cx, id, call);
+    }
+}
+
+pub(super) fn restart(cx: &mut Mount, id: CallId, call: Call) {
+    match call {
+        // An unlock counts even if its caller has given up.
+        Call::SetLock { lock, .. } if lock.kind.is_none() => lock::start(cx, id, call, None),
+        call => start(cx, id, call),
+    }
+    drain(cx);
+}
+
+pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+    if !cx.sink.calls.is_pending(id) {
+        return;
+    }
+    // A recovery needs the cluster, and `sync` and `umount` must not wait for that in vain.
+    let is_clean = || match &cx.resume {
+        Some(attempt) => attempt.held().claim.buffered.is_empty(),
+        None => cx.recovery.is_active() && cx.recovery.is_clean(),
+    };
+    match cx.session.phase() {
+        _ if matches!(call, Call::SyncAll) && is_clean() => {}
+        Phase::Over { reason } => {
+            return match call {
+                Call::Release { .. } | Call::Unmount => cx.sink.complete(id, Ok(Reply::Done)),
+                // Nothing could interrupt a call that blocks in `close`.
+                _ if cx.config.block_when_over && !matches!(call, Call::Flush { .. } | Call::SetLock { .. }) => {}
+                _ => cx.sink.fail(id, ClientError::SessionOver { reason: reason.clone() }),
+            };
+        }
+        _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
+        _ => {}
+    }
+    if !repeat::answer(cx, id, &call) {
+        route(cx, id, call);
+    }
+}
+
+fn route(cx: &mut Mount, id: CallId, call: Call) {
+    match call {
+        Call::Mount => cx.sink.complete(id, Ok(cx.session.mounted())),
+        Call::Unmount => {
+            cx.session.unmount(id);
+            cx.leases.deactivate();
+            cx.files.touch_where(|_| true);
+        }
+        Call::Lookup { .. }
+        | Call::GetAttributes { .. }
+        | Call::ReadLink { .. }
+        | Call::ReadDirectory { .. }
+        | Call::GetXattr { .. }
+        | Call::ListXattrs { .. }
+        | Call::StatVolume => lookup::start(cx, id, call),
+        Call::Create { .. } | Call::CreateUnnamed { .. } => open::create(cx, id, call),
+        Call::Link { .. } => {
+            if let Some(Call::Link { inode, parent, name }) = cx.changes.lock_names(&mut cx.sink.calls, id, call) {
+                request::mutate(cx, Mutation::Link { inode, parent, name }, Purpose::Reply(id));
+            }
+        }
+        Call::Unlink { .. } | Call::RemoveDirectory { .. } => remove::remove(cx, id, call),
+        Call::Rename { .. } => remove::rename(cx, id, call),
+        Call::SetAttributes { inode, set } => setattr::start(cx, id, inode, set),
+        Call::SetAcl { .. } => setattr::set_acl(cx, id, call),
+        Call::SetXattr { inode, name, value, mode } => {
+            request::mutate(cx, Mutation::SetXattr { inode, name, value, mode }, Purpose::Reply(id));
+        }
+        Call::RemoveXattr { inode, name } => {
+            request::mutate(cx, Mutation::RemoveXattr { inode, name }, Purpose::Reply(id))
+        }
+        Call::Open { inode, mode } => open::open(cx, id, inode, mode),
+        Call::Flush { handle } => close::flush(cx, id, handle),
+        Call::Release { handle } => {
+            cx.sink.complete(id, cx.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))
+        }
+        Call::Read { .. } | Call::Seek { .. } => read::start(cx, id, call),
+        Call::MarkRead { handle } => {
+            atime::on_read(cx, handle);
+            cx.sink.complete(id, Ok(Reply::Done));
+        }
+        Call::Write { .. } => write::start(cx, id, call),
+        Call::SetWriteTime { inode, mtime } => {
+            cx.files.touch(inode).into_iter().for_each(|file| file.set_write_time(mtime, cx.sink.now()));
+            cx.sink.complete(id, Ok(Reply::Done));
+        }
+        Call::Zero { .. } => zero::start(cx, id, call),
+        Call::Fsync { .. } | Call::SyncAll => sync::start(cx, id, call),
+        Call::SetLock { .. } | Call::TestLock { .. } => lock::start(cx, id, call, None),
+    }
+}

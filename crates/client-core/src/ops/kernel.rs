@@ -1,0 +1,99 @@
+//! What the kernel may cache, and for how long.
+//!
+//! The mount invalidates the kernel cache ([`crate::Effect::Expire`]) before it releases a lease or sends a mutation.
+
+use super::cache;
+use super::mount::Mount;
+use crate::lease::{Cover, State};
+use crate::namespace::Found;
+use bytes::Bytes;
+use holdfast_types::{FileName, InodeId, Instant};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Attributes, without_set_ids};
+use std::time::Duration;
+
+/// Why the kernel may keep the pages of a file that it fills now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageLease {
+    /// It may not: another host can write without a recall.
+    None,
+    /// No other host's write returns before an [`crate::Effect::Expire`] here, or before the lease has expired.
+    Shared,
+    /// No other host uses the file. Only this mount's own changes expire it.
+    Exclusive,
+}
+
+/// The extended attribute that holds a file's capabilities (capabilities(7)).
+pub const CAPABILITY_XATTR: &[u8] = b"security.capability";
+
+/// What a write may have to remove from a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Privileges {
+    /// Its mode, with the set-id bits.
+    pub mode: u16,
+    /// Its group.
+    pub gid: u32,
+    /// It may have [`CAPABILITY_XATTR`].
+    pub capability: bool,
+    /// False: another host may have changed these since the service last answered.
+    pub current: bool,
+}
+
+pub(crate) fn privileges(cx: &mut Mount, inode: InodeId) -> Option<Privileges> {
+    let is_cached = cx.leases.has_volume() || cx.leases.cover(cx.now()) == Cover::Read;
+    let (file, name) = (cx.files.get(inode)?, Bytes::from_static(CAPABILITY_XATTR));
+    let base = file.base();
+    Some(Privileges {
+        mode: if file.size.attributes().clear_set_ids { without_set_ids(base.mode) } else { base.mode },
+        gid: base.gid,
+        capability: base.xattrs && !(is_cached && cx.names.xattr(inode, &name) == Some(None)),
+        current: cx.leases.rights(inode).has(Rights::BUFFER_DATA) && !file.is_blocked(),
+    })
+}
+
+pub(crate) fn serves(cx: &Mount, now: Instant, inode: InodeId) -> bool {
+    let cover = cx.leases.cover(now);
+    (cover == Cover::Volume || (cover == Cover::Read && !cache::is_unsettled(cx, inode)))
+        && cx.names.peek(inode).is_some()
+}
+
+pub(crate) fn page_lease(cx: &Mount, now: Instant, inode: InodeId) -> PageLease {
+    // The answer to a release decides on the pages of a closed file, which nothing can read until then.
+    let is_pending = cx.leases.table.is(inode, State::Releasing) && !cx.files.is_open(inode);
+    if cx.leases.volume() == Some(State::Held) || cx.leases.is_delegated(inode) || is_pending {
+        PageLease::Exclusive
+    } else if serves(cx, now, inode) {
+        PageLease::Shared
+    } else {
+        PageLease::None
+    }
+}
+
+pub(crate) fn attribute_timeout(cx: &Mount, now: Instant, attributes: &Attributes) -> Duration {
+    let inode = attributes.inode;
+    // No recall announces the end of a trim.
+    let is_settled = attributes.trim_from.is_none() && !cache::is_unsettled(cx, inode);
+    let is_leased = cx.config.told_above && cx.leases.cover(now) == Cover::Read && is_settled;
+    let Some(mut shown) = cx.names.peek(inode).filter(|_| is_leased).cloned() else { return Duration::ZERO };
+    // Only local changes that other hosts cannot see without a recall may be cached.
+    if cx.leases.is_delegated(inode) {
+        cache::show(cx, &mut shown)
+    } else {
+        cx.atimes.show(&mut shown)
+    }
+    if shown == *attributes { cx.leases.read.left(now) } else { Duration::ZERO }
+}
+
+pub(crate) fn name(
+    cx: &mut Mount,
+    now: Instant,
+    parent: InodeId,
+    name: &FileName,
+) -> Option<(Option<InodeId>, Duration)> {
+    let is_settled = !cx.leases.table.is(parent, State::Releasing) && !cx.changes.is_locked(parent, name);
+    if !cx.config.told_above || cx.leases.cover(now) != Cover::Read || !is_settled {
+        return None;
+    }
+    let found = cx.names.entry(parent, name);
+    (found != Found::Unknown).then(|| (found.inode(), cx.leases.read.left(now)))
+}

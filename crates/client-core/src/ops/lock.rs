@@ -1,0 +1,77 @@
+//! Lock calls. At the service, a call that waits alternates between `SetLock` and `AwaitLock`. The wait is a query, so
+//! however long it takes, the reply cache need not keep the answers of later mutations.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{lease, request};
+use crate::call::{Call, CallId, Reply};
+use crate::error::ClientError;
+use crate::lease::Scope;
+use crate::lock::{Decider, LockCall, Next};
+use crate::sink::WaitFor;
+use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
+
+/// Starts `Call::SetLock` or `Call::TestLock`. `kind`: of the inode, if the service was asked for it.
+pub(super) fn start(cx: &mut Mount, id: CallId, call: Call, kind: Option<FileKind>) {
+    let (Call::SetLock { inode, lock, .. } | Call::TestLock { inode, lock }) = call else { return };
+    let set = if let Call::SetLock { wait, .. } = call { Some(LockCall { id, inode, lock, wait }) } else { None };
+    // The kernel locks only open files, but other callers need not.
+    let is_known = kind.is_some() || cx.files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone());
+    match (cx.locks.decider(inode, &cx.leases, cx.now()), set) {
+        (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
+        (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
+        (Some(Decider::Service), Some(set)) => {
+            if lock.kind.is_some() {
+                lease::missed(cx, inode);
+            }
+            cx.locks.enqueue(set).into_iter().for_each(|set| send(cx, set));
+        }
+        (Some(Decider::Service), None) => _ = request::query(cx, Query::TestLock { inode, lock }, Purpose::Reply(id)),
+        (Some(Decider::Local), Some(_)) if lock.start > lock.end || lock.end > i64::MAX as u64 => {
+            cx.sink.fail(id, NamespaceError::Invalid);
+        }
+        (Some(Decider::Local), Some(set)) if is_known || lock.kind.is_none() => {
+            cx.locks.grant(&mut cx.sink, &mut cx.leases, set)
+        }
+        (Some(Decider::Local), None) if is_known => {
+            cx.sink.complete(id, Ok(Reply::Conflict(cx.locks.conflict(inode, &lock))))
+        }
+        (Some(Decider::Local), _) => request::attributes(cx, inode, Purpose::LockTarget(id, Box::new(call))),
+    }
+}
+
+fn send(cx: &mut Mount, call: LockCall) {
+    request::mutate(cx, Mutation::SetLock { inode: call.inode, lock: call.lock }, Purpose::Lock(call));
+}
+
+pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, ClientError>) {
+    match cx.locks.on_answer(&cx.sink.calls, call, result) {
+        Next::Undo(unlock) => return send(cx, unlock),
+        Next::Wait => {
+            let query =
+                request::query(cx, Query::AwaitLock { inode: call.inode, lock: call.lock }, Purpose::AwaitLock(call));
+            cx.locks.wait_remotely(call, query);
+        }
+        Next::Reply(reply) => cx.sink.complete(call.id, reply),
+    }
+    cx.locks.next_request(&cx.sink.calls, call).into_iter().for_each(|next| send(cx, next));
+}
+
+/// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
+pub(super) fn settle(cx: &mut Mount) {
+    for query in cx.locks.move_waits_here(&cx.leases, cx.sink.now()) {
+        cx.metadata.cancel(&mut cx.sink, query);
+    }
+    for inode in cx.locks.hidden_waits() {
+        if cx.leases.is_shared() && cx.leases.table.get(Scope::Inode(inode)).is_some() {
+            lease::recall(cx, inode, 0);
+        }
+    }
+    cx.locks.begin_hand_overs(&cx.leases, cx.is_draining());
+    while let Some((inode, lock)) = cx.locks.hand_overs.next_request() {
+        request::mutate(cx, Mutation::SetLock { inode, lock }, Purpose::HandOver(inode, lock));
+    }
+    for call in cx.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
+        start(cx, call.id, call.call(), None);
+    }
+}

@@ -1,0 +1,131 @@
+//! Calls that read names and attributes, from the cache if a lease allows, and the replies to namespace calls.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{cache, request};
+use crate::call::{Call, CallId, Reply};
+use crate::error::ClientError;
+use crate::lease::{Cover, State};
+use crate::namespace::Found;
+use holdfast_types::InodeId;
+use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome, Query, VolumeUsage};
+use holdfast_wire::open::XATTR_PREFIX;
+
+/// The fewest entries in a listing that is cached: what is listed now is looked up next.
+const LIST_ENTRIES: u32 = 512;
+/// The most entries that the service returns at once.
+const LIST_ENTRIES_MAX: u32 = 10_000;
+
+pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+    let cover = cx.leases.cover(cx.now());
+    let mut query = match call {
+        Call::Lookup { parent, name } => Query::Lookup { parent, name },
+        Call::GetAttributes { inode } => Query::GetAttributes { inode },
+        Call::ReadLink { inode } => Query::ReadLink { inode },
+        Call::GetXattr { inode, name } => Query::GetXattr { inode, name },
+        Call::ListXattrs { inode } => Query::ListXattrs { inode },
+        Call::StatVolume => Query::StatVolume,
+        Call::ReadDirectory { inode, after, limit, plus } => {
+            Query::ReadDirectory { inode, after: if after < 3 { 0 } else { after }, limit: limit.max(1), plus }
+        }
+        other => unreachable!("{other:?} is no query"),
+    };
+    if cover != Cover::None
+        && let Some(result) = from_cache(cx, &query)
+    {
+        cx.leases.hits.names += u64::from(cover == Cover::Read);
+        return reply(cx, id, result);
+    }
+    if let Query::ReadDirectory { limit, plus, .. } = &mut query {
+        if cx.leases.has_volume() || cover == Cover::Read {
+            (*limit, *plus) = (LIST_ENTRIES.max(*limit), true);
+        }
+        *limit = LIST_ENTRIES_MAX.min(*limit);
+    }
+    request::query(cx, query, Purpose::Reply(id));
+}
+
+/// Whether a request in flight may have changed an inode. No other host sees that first while the mount has its lease.
+fn is_changing(cx: &Mount, inode: InodeId) -> bool {
+    cx.leases.is_shared() && cache::is_unsettled(cx, inode) && !cx.leases.rights(inode).has(Rights::CHANGE)
+}
+
+fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientError>> {
+    let attributes = |cx: &mut Mount, inode| {
+        cx.names.attributes(inode).cloned().map(|attributes| Outcome::Attributes { attributes })
+    };
+    let outcome = match query {
+        Query::Lookup { parent, name } => {
+            let is_locked = !cx.changes.is_empty() && cx.changes.is_locked(*parent, name);
+            if cx.leases.is_shared() && (is_locked || cx.leases.table.is(*parent, State::Releasing)) {
+                return None;
+            }
+            match cx.names.entry(*parent, name) {
+                Found::Absent => return Some(Err(NamespaceError::NotFound.into())),
+                found => attributes(cx, found.inode()?)?,
+            }
+        }
+        Query::ReadLink { inode } => Outcome::Bytes(cx.names.target(*inode)?),
+        _ if is_changing(cx, query.inode()?) => return None,
+        Query::GetAttributes { inode } => attributes(cx, *inode)?,
+        // The product's own attributes change without a recall.
+        Query::GetXattr { inode, name } if !name.starts_with(XATTR_PREFIX) => {
+            return Some(cx.names.xattr(*inode, name)?.map(Outcome::Bytes).ok_or(NamespaceError::NoAttribute.into()));
+        }
+        Query::ListXattrs { inode } => Outcome::Names(cx.names.xattr_names(*inode)?),
+        Query::ReadDirectory { inode, after, limit, plus } => {
+            let parent = cx.names.attributes(*inode)?.parent;
+            let (entries, end) = cx.names.list(*inode, *after, *limit as usize, *plus)?;
+            Outcome::Directory { entries, end, parent }
+        }
+        _ => return None,
+    };
+    let is_current = !outcome.attributes().any(|shown| is_changing(cx, shown.inode));
+    is_current.then_some(Ok(outcome))
+}
+
+/// Answers a call with an outcome, and frees the names that it has locked.
+pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientError>) {
+    let reply = result.and_then(|mut outcome| {
+        if !matches!(outcome, Outcome::Removed { .. } | Outcome::Renamed { .. }) {
+            outcome.attributes_mut().for_each(|attributes| cache::show(cx, attributes));
+        }
+        Ok(match outcome {
+            Outcome::Done => Reply::Done,
+            Outcome::Removed { attributes, orphan } => removed(Some(attributes), orphan),
+            Outcome::Renamed { replaced, orphan, .. } => removed(replaced, orphan),
+            Outcome::Entry { attributes } | Outcome::Attributes { attributes } => Reply::Attributes(attributes),
+            Outcome::Created { attributes, new, .. } => Reply::Created { attributes, new, handle: None },
+            Outcome::Directory { entries, end, parent } => Reply::Directory { entries, end, parent },
+            Outcome::Bytes(bytes) => Reply::Bytes(bytes),
+            Outcome::Names(names) => Reply::Names(names),
+            Outcome::Usage(usage) => Reply::Usage(with_uncommitted(cx, usage)),
+            Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
+            Outcome::Conflict(conflict) => Reply::Conflict(conflict),
+            Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
+            Outcome::Early { .. } | Outcome::Numbers { .. } | Outcome::Aborted | Outcome::Leases(_) => {
+                return Err(ClientError::Protocol { detail: "an answer that no call waits for" });
+            }
+        })
+    });
+    cx.sink.complete(id, reply);
+    cx.changes.unlock_names(&mut cx.sink.calls, id);
+}
+
+fn removed(unlinked: Option<Attributes>, orphan: bool) -> Reply {
+    Reply::Removed(unlinked.filter(|unlinked| unlinked.links == 0 && !orphan).map(Box::new))
+}
+
+/// Counts the durable bytes whose size is not committed yet.
+fn with_uncommitted(cx: &Mount, usage: VolumeUsage) -> VolumeUsage {
+    let blocks = |bytes: u64| bytes.next_multiple_of(BLOCK_BYTES);
+    let more: u64 = cx.files.iter().map(|file| blocks(file.stored_end()) - blocks(file.base().size)).sum();
+    VolumeUsage {
+        bytes_used: usage.bytes_used.saturating_add(more),
+        bytes_free: usage.bytes_free.saturating_sub(more),
+        bytes_available: usage.bytes_available.saturating_sub(more),
+        ..usage
+    }
+}

@@ -1,0 +1,97 @@
+//! The owners of a mount's state. Each keeps its own fields private.
+
+use super::purpose::{StoragePurpose, Tagged};
+use crate::config::Config;
+use crate::file::{Buffer, Files, MountLosses, Pages, Reads, Seeks, Space};
+use crate::lease::{Leases, Session, State};
+use crate::lock::Locks;
+use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache};
+use crate::recovery::{Attempt, Recovery};
+use crate::rpc::{MetadataRpc, StorageRpc};
+use crate::sink::Sink;
+use holdfast_types::{Instant, Timestamp};
+
+pub(crate) struct Mount {
+    pub config: Config,
+    pub sink: Sink,
+    pub metadata: MetadataRpc<Tagged>,
+    pub storage: StorageRpc<StoragePurpose>,
+    pub session: Session,
+    pub leases: Leases,
+    pub names: NameCache,
+    pub changes: Changes,
+    pub log: AsyncLog,
+    pub atimes: AccessTimes,
+    pub files: Files,
+    pub buffer: Buffer,
+    pub pages: Pages,
+    pub reads: Reads,
+    pub seeks: Seeks,
+    pub space: Space,
+    pub losses: MountLosses,
+    pub locks: Locks,
+    pub recovery: Recovery,
+    pub resume: Option<Box<Attempt>>,
+}
+
+impl Mount {
+    pub fn new(config: Config, now: Instant, seed: u64) -> Self {
+        Self {
+            sink: Sink::new(&config, now, seed),
+            metadata: MetadataRpc::new(&config),
+            storage: StorageRpc::new(),
+            session: Session::default(),
+            leases: Leases::new(config.bugs),
+            names: NameCache::new(config.metadata_cache_entries),
+            changes: Changes::default(),
+            log: AsyncLog::default(),
+            atimes: AccessTimes::default(),
+            files: Files::new(config.request_bytes),
+            buffer: Buffer::new(&config),
+            pages: Pages::new(config.read_cache_bytes),
+            reads: Reads::new(&config),
+            seeks: Seeks::default(),
+            space: Space::new(config.client.exclusive),
+            losses: MountLosses::default(),
+            locks: Locks::new(config.bugs),
+            recovery: Recovery::default(),
+            resume: None,
+            config,
+        }
+    }
+
+    /// Starts afresh after a session, with the same calls, unreported losses and counters. Returns the old state.
+    pub fn reset(&mut self) -> Self {
+        let config = Config { servers: self.metadata.cluster.servers().to_vec(), ..self.config.clone() };
+        let mut old = std::mem::replace(self, Self::new(config, self.now(), 0));
+        std::mem::swap(&mut self.sink, &mut old.sink);
+        std::mem::swap(&mut self.losses, &mut old.losses);
+        self.leases.hits = old.leases.hits;
+        self.sink.end_session();
+        old
+    }
+
+    pub fn now(&self) -> Instant {
+        self.sink.now()
+    }
+
+    /// The time for a change, by the metadata leader's clock.
+    pub fn stamp(&mut self) -> Timestamp {
+        self.session.clock.stamp(self.sink.now())
+    }
+
+    /// Whether the mount is taking over from a previous worker or session. No call begins meanwhile.
+    pub fn is_recovering(&self) -> bool {
+        self.recovery.is_active() || self.resume.is_some()
+    }
+
+    /// Whether another host, or an unmount, waits for everything to be committed.
+    pub fn is_draining(&self) -> bool {
+        matches!(self.leases.volume(), Some(State::Draining | State::Releasing)) || self.session.is_leaving()
+    }
+
+    /// Whether the volume is known to have a size limit.
+    pub fn is_limited(&self) -> bool {
+        self.log.found_limit() || self.session.was_limited()
+    }
+}

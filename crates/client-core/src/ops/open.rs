@@ -1,0 +1,246 @@
+//! Creates and opens, and the service's record of them.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{async_ops, cache, lookup, request};
+use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
+use crate::error::ClientError;
+use crate::file::{File, RECORD_AFTER, Record};
+use crate::journal::Counter;
+use crate::lease::{Cover, State};
+use crate::sink::{OpenWait, Timer, WaitFor};
+use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
+use holdfast_wire::open::Access;
+use holdfast_wire::resume::Use;
+
+/// The index at which an answer holds, and the cache epoch in which it was requested.
+type Basis = (LogIndex, u64);
+
+pub(super) fn create(cx: &mut Mount, id: CallId, call: Call) {
+    if let Call::CreateUnnamed { parent, mode, umask, uid, gid, .. } = call {
+        let mutation = Mutation::CreateUnnamed { parent, mode, umask, uid, gid };
+        return request::mutate(cx, mutation, Purpose::Create(id, Box::new(call)));
+    }
+    if cx.leases.volume() == Some(State::Releasing) && matches!(call, Call::Create { open: Some(_), .. }) {
+        // The release does not list the file, and a create that overtook it would not be recorded either.
+        return cx.sink.calls.park(WaitFor::VolumeRelease, id, call);
+    }
+    let Some(call) = cx.changes.lock_names(&mut cx.sink.calls, id, call) else { return };
+    let Call::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } = call.clone() else { return };
+    let open = open.map(|mode| mode.access());
+    let mutation = Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open };
+    match (async_ops::try_answer(cx, id, &mutation), open) {
+        (Some(outcome), Some(_)) => on_created(cx, id, call, (LogIndex(0), cx.leases.cache_epoch()), Ok(outcome)),
+        (Some(outcome), None) => lookup::reply(cx, id, Ok(outcome)),
+        (None, Some(_)) => request::mutate(cx, mutation, Purpose::Create(id, Box::new(call))),
+        (None, None) => request::mutate(cx, mutation, Purpose::Reply(id)),
+    }
+}
+
+pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, result: Result<Outcome, ClientError>) {
+    cx.changes.unlock_names(&mut cx.sink.calls, id);
+    let (mode, is_unnamed) = match call {
+        Call::Create { open: Some(mode), .. } => (mode, false),
+        Call::CreateUnnamed { open, .. } => (open, true),
+        _ => return,
+    };
+    let (mut attributes, new) = match result {
+        Ok(Outcome::Created { attributes, new, .. }) => (attributes, new),
+        Ok(Outcome::OpenElsewhere { inode, .. }) => return await_close(cx, id, call, inode, mode.access()),
+        Ok(_) => return cx.sink.fail(id, ClientError::Protocol { detail: "unexpected reply to a create request" }),
+        Err(error) => return cx.sink.fail(id, error),
+    };
+    if attributes.kind != FileKind::File {
+        return cx.sink.complete(id, Ok(Reply::Created { attributes, new, handle: None }));
+    }
+    let (inode, is_old) = (attributes.inode, basis.1 != cx.leases.cache_epoch());
+    let is_leased = cx.leases.has_volume() || cx.log.is_creating(inode);
+    let file = cache::file(cx, &attributes, basis.0);
+    if file.open.is_closing() {
+        // The file existed. The close may undo this open's record, so the call starts again after it.
+        return cx.sink.calls.park(WaitFor::File(inode), id, call);
+    }
+    if attributes.size_bound > 0 {
+        file.hold_reservation();
+    }
+    // The service records the open of an orphan always, and others unless a lease covered them at the time.
+    if !is_leased || is_unnamed || is_old {
+        file.open.note(if !is_leased || is_unnamed { Record::Yes } else { Record::Maybe }, mode.write || is_unnamed);
+    }
+    if cx.files.take_close_during_create(inode) && !is_leased {
+        // Another handle was opened and closed since, and the record of this open went with that.
+        let created = Outcome::Created { attributes, new, inherited: false };
+        return send_open(cx, inode, mode.access(), Purpose::OpenCreated(id, Box::new((call, created))));
+    }
+    if cx.sink.calls.is_pending(id) {
+        if is_leased && new {
+            cx.names.open(inode);
+        }
+        if mode.write && !new {
+            cx.leases.note_use(inode, Use::Write);
+        }
+        let handle = Some(add_handle(cx, &mut attributes, basis.0, mode));
+        cx.sink.complete(id, Ok(Reply::Created { attributes, new, handle }));
+    }
+}
+
+pub(super) fn on_created_opened(
+    cx: &mut Mount,
+    id: CallId,
+    (call, created): (Call, Outcome),
+    basis: Basis,
+    result: Result<Outcome, ClientError>,
+) {
+    created.attributes().for_each(|attributes| cx.files.end_open(attributes.inode));
+    let is_open = result.map(|outcome| matches!(outcome, Outcome::Attributes { .. }));
+    let result = is_open.and_then(|is_open| is_open.then_some(created).ok_or(NamespaceError::Busy.into()));
+    on_created(cx, id, call, basis, result);
+}
+
+pub(super) fn open(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode) {
+    open_or_ask(cx, id, inode, mode, !mode.write && cx.leases.cover(cx.now()) == Cover::Read);
+}
+
+/// `may_get_lease`: a query may bring a read lease, which spares the open and the close a commit each.
+fn open_or_ask(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode, may_get_lease: bool) {
+    let (now, file) = (cx.now(), cx.files.get(inode));
+    if cx.changes.is_removing(inode) {
+        return cx.sink.calls.park(WaitFor::Removal(inode), id, Call::Open { inode, mode });
+    }
+    if file.is_some_and(|file| file.open.is_closing()) {
+        return cx.sink.calls.park(WaitFor::File(inode), id, Call::Open { inode, mode });
+    }
+    if file.is_some_and(|file| file.is_gone() && !file.open.is_open()) {
+        return cx.sink.fail(id, ClientError::Stale);
+    }
+    if cx.leases.may(inode, Rights::OPEN, now)
+        && let Some((attributes, at)) = cx.names.attributes_at(inode)
+    {
+        if mode.write {
+            cx.leases.table.used(inode, now);
+        }
+        return finish(cx, id, attributes, at, mode);
+    }
+    if !mode.write
+        && cx.names.data_lease(inode).is_some()
+        && let Some((attributes, at)) = cache::leased_attributes(cx, inode)
+    {
+        cx.sink.timer_in(RECORD_AFTER, Timer::File(inode));
+        return finish(cx, id, attributes, at, mode);
+    }
+    if may_get_lease || needs_no_record(cx, inode, mode) {
+        cx.files.begin_open(inode);
+        request::attributes(cx, inode, Purpose::Open(id, inode, mode));
+    } else {
+        send_open(cx, inode, mode.access(), Purpose::Open(id, inode, mode));
+    }
+}
+
+fn needs_no_record(cx: &Mount, inode: InodeId, mode: OpenMode) -> bool {
+    cx.leases.has_volume()
+        || (cx.leases.is_shared() && cx.files.get(inode).is_some_and(|file| file.open.covers(mode.write)))
+}
+
+pub(super) fn send_open(cx: &mut Mount, inode: InodeId, access: Access, purpose: Purpose) {
+    cx.files.begin_open(inode);
+    request::mutate(cx, Mutation::Open { inode, access }, purpose);
+}
+
+pub(super) fn on_opened(
+    cx: &mut Mount,
+    (id, inode, mode): (CallId, InodeId, OpenMode),
+    is_mutation: bool,
+    at: LogIndex,
+    result: Result<Outcome, ClientError>,
+) {
+    cx.files.end_open(inode);
+    let attributes = match result {
+        Ok(Outcome::Attributes { attributes }) => attributes,
+        Ok(Outcome::OpenElsewhere { .. }) => {
+            return await_close(cx, id, Call::Open { inode, mode }, inode, mode.access());
+        }
+        Ok(_) => return cx.sink.fail(id, ClientError::Protocol { detail: "unexpected reply to an open request" }),
+        Err(error) => return cx.sink.fail(id, error),
+    };
+    let is_recorded = is_mutation && attributes.kind == FileKind::File;
+    if is_recorded {
+        cache::file(cx, &attributes, at).open.note(Record::Yes, mode.write);
+    }
+    match cx.sink.calls.is_pending(id) {
+        true if is_recorded || needs_no_record(cx, inode, mode) => finish(cx, id, attributes, at, mode),
+        // The open must be recorded, unless the answer has brought a lease.
+        true => open_or_ask(cx, id, inode, mode, false),
+        false => {}
+    }
+}
+
+fn finish(cx: &mut Mount, id: CallId, mut attributes: Attributes, at: LogIndex, mode: OpenMode) {
+    match attributes.kind {
+        FileKind::File => {}
+        FileKind::Directory => return cx.sink.fail(id, NamespaceError::IsDirectory),
+        _ => return cx.sink.fail(id, NamespaceError::Invalid),
+    }
+    let (inode, handle) = (attributes.inode, add_handle(cx, &mut attributes, at, mode));
+    if mode.write {
+        cx.leases.note_use(inode, Use::Write);
+    }
+    let keep_cache = match cx.leases.rights(inode).has(Rights::OPEN) {
+        // Pages from before the grant may be older than other hosts' writes.
+        true => cx.names.open(inode),
+        false => {
+            cx.names.data_lease(inode).is_some() && cx.files.get(inode).is_some_and(|file| !file.open.has_writers())
+        }
+    };
+    cx.sink.complete(id, Ok(Reply::Opened { handle, attributes, keep_cache }));
+}
+
+/// Also adds the local writes to `attributes`.
+fn add_handle(cx: &mut Mount, attributes: &mut Attributes, at: LogIndex, mode: OpenMode) -> HandleId {
+    let (handle, inode) = (HandleId(cx.sink.journal.issue(Counter::Handle)), attributes.inode);
+    if mode.write {
+        cx.names.end_data_lease(inode);
+    }
+    cache::file(cx, attributes, at).show(attributes);
+    cx.files.add_handle(Reopened { handle, inode, mode }, cx.sink.now());
+    handle
+}
+
+/// The open policy keeps this host out while another has the file open. The call starts again after that one's close.
+fn await_close(cx: &mut Mount, id: CallId, call: Call, inode: InodeId, access: Access) {
+    if cx.sink.calls.is_pending(id) {
+        let since = cx.sink.calls.open_wait(id).map_or(cx.now(), |wait| wait.since);
+        let waited_ms = u32::try_from(cx.now().since(since).as_millis()).unwrap_or(u32::MAX);
+        let purpose = Purpose::AwaitOpen(id, Box::new(call));
+        let request = request::query(cx, Query::AwaitOpen { inode, access, waited_ms }, purpose);
+        cx.sink.calls.set_open_wait(id, OpenWait { since, request });
+    }
+}
+
+// ---- opens under a read lease ----
+
+/// Reports an open that the service does not know of, and that no release will report. Returns whether there is one.
+pub(super) fn record(cx: &mut Mount, inode: InodeId) -> bool {
+    let is_due = |file: &&mut File| file.is_unrecorded() && !cx.leases.covered(inode, Rights::OPEN);
+    let Some(file) = cx.files.get_mut(inode).filter(is_due) else { return false };
+    if file.open.begin_record() {
+        send_open(cx, inode, Access::Read, Purpose::RecordOpen(inode));
+    }
+    true
+}
+
+pub(super) fn on_recorded(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
+    cx.files.end_open(inode);
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    file.open.end_record();
+    match result {
+        Ok(Outcome::Attributes { .. }) => file.open.note(Record::Yes, false),
+        Err(ClientError::Namespace(_)) => cache::on_gone(cx, inode),
+        // The open policy has changed, and another host has the file open.
+        Ok(_) | Err(_) => {
+            file.open.postpone_record(cx.sink.now());
+            cx.sink.timer_in(RECORD_AFTER, Timer::File(inode));
+        }
+    }
+}

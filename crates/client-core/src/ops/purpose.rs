@@ -1,0 +1,208 @@
+//! The tags of requests: which step continues when the answer arrives.
+
+use crate::call::{Call, CallId, OpenMode};
+use crate::file::{Commit, Question};
+use crate::journal::Origin;
+use crate::lock::LockCall;
+use crate::namespace::Changed;
+use crate::rpc::Tag;
+use crate::sink::Calls;
+use holdfast_types::limits::LEASE_RENEWAL;
+use holdfast_types::{InodeId, Sequence, Term};
+use holdfast_wire::lock::Lock;
+use holdfast_wire::namespace::{Outcome, SetAttributes};
+use std::time::Duration;
+
+/// How long the service may hold a request that waits for something by design.
+const LONG_POLL: Duration = Duration::from_secs(10);
+
+/// Of a request to the metadata service.
+pub(crate) enum Purpose {
+    Session(SessionPurpose),
+    File(InodeId, FilePurpose),
+    /// The outcome is the call's reply.
+    Reply(CallId),
+    /// The call is told only that it is done.
+    Done(CallId),
+    /// The answer only fills the cache.
+    Prefetch,
+    /// A create that also opens the file.
+    Create(CallId, Box<Call>),
+    /// The open is recorded once more, after that create.
+    OpenCreated(CallId, Box<(Call, Outcome)>),
+    Open(CallId, InodeId, OpenMode),
+    /// The call waits for another host's close.
+    AwaitOpen(CallId, Box<Call>),
+    /// An open under a read lease is reported.
+    RecordOpen(InodeId),
+    /// A file that is open for writing is opened again, which may bring a delegation.
+    Reopen(InodeId),
+    /// A lookup of the name that a rename moves.
+    RenameSource(CallId, Box<Call>),
+    /// A lookup of the name that a call removes or replaces.
+    RemovalTarget(CallId, Box<Call>),
+    /// With the inode whose opens wait for it.
+    Remove(CallId, Option<InodeId>),
+    /// The attributes of a file that is not in use, before it is truncated.
+    Truncate(CallId, Box<SetAttributes>),
+    /// The size, before a read or a search without a lease.
+    Size(CallId, Box<Call>),
+    /// Whether a truncate has raced with a read or a search.
+    ReadCheck(u64),
+    SeekCheck(u64),
+    /// The kind of an inode that is not open, before a lock call.
+    LockTarget(CallId, Box<Call>),
+    Lock(LockCall),
+    AwaitLock(LockCall),
+    HandOver(InodeId, Lock),
+    AccessTimes,
+    AsyncBatch,
+    InodeNumbers,
+    Space,
+}
+
+/// Of a request about the session or its leases.
+pub(crate) enum SessionPurpose {
+    Open,
+    Attach,
+    Renew {
+        hold: Duration,
+    },
+    /// A poll for recalls while a renewal is held back.
+    PollRecalls,
+    Detach,
+    Map {
+        is_subscription: bool,
+    },
+    ReportUses,
+    ReleaseVolume {
+        seq: u64,
+    },
+    Acquire,
+    Release,
+    /// A request of the previous worker's.
+    Replay(Option<Origin>),
+    /// A renewal while those are unanswered.
+    RecoveryRenew,
+    ListLeases,
+}
+
+/// Of a request for which the release of a file's lease waits.
+#[derive(Clone, Copy)]
+pub(crate) enum FilePurpose {
+    Set {
+        id: CallId,
+        is_part: bool,
+    },
+    Commit(Commit),
+    Reserve,
+    /// A reservation for appends, whose answer says where the file ends.
+    ReserveEnd,
+    /// A reservation beyond a lowered limit, for acknowledged writes.
+    Overdraw,
+    AwaitTrim,
+    Refresh,
+    Close,
+}
+
+impl Purpose {
+    pub fn hold(&self) -> Option<Duration> {
+        match self {
+            Self::Session(SessionPurpose::Renew { hold }) => Some(*hold),
+            Self::Session(SessionPurpose::RecoveryRenew) => Some(LEASE_RENEWAL),
+            Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true })
+            | Self::File(_, FilePurpose::Reserve | FilePurpose::ReserveEnd | FilePurpose::AwaitTrim)
+            | Self::AwaitOpen(..)
+            | Self::AwaitLock(_) => Some(LONG_POLL),
+            _ => None,
+        }
+    }
+
+    pub fn file(&self) -> Option<InodeId> {
+        if let Self::File(inode, _) | Self::HandOver(inode, _) = self { Some(*inode) } else { None }
+    }
+
+    pub fn is_create(&self) -> bool {
+        matches!(self, Self::Create(..) | Self::OpenCreated(..))
+    }
+
+    /// Renewals keep the session alive, other hosts wait for releases and for what holds those up, and long polls must
+    /// be in place when their event comes. There are few of each at a time.
+    pub fn is_urgent(&self) -> bool {
+        use SessionPurpose::{PollRecalls, RecoveryRenew, Release, ReleaseVolume, Renew, ReportUses};
+        matches!(
+            self,
+            Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReleaseVolume { .. } | ReportUses | Release)
+                | Self::RecordOpen(_)
+                | Self::AsyncBatch
+                | Self::AwaitLock(_)
+                | Self::AwaitOpen(..)
+                | Self::File(_, FilePurpose::AwaitTrim)
+        )
+    }
+}
+
+/// A purpose, and the circumstances in which its request began.
+pub(crate) struct Tagged {
+    pub purpose: Purpose,
+    pub cache_epoch: u64,
+    /// The term of the read leases that a renewal confirms; otherwise 0.
+    pub term: Term,
+    pub changed: Changed,
+    /// The volume is shared, and the mount serves nothing of `changed` until the answer. That spares it a recall.
+    pub is_aside: bool,
+    /// It has waited for the asynchronous operations before it.
+    pub has_waited: bool,
+}
+
+impl Tag for Tagged {
+    fn caller(&self) -> Option<CallId> {
+        match self.purpose {
+            Purpose::Reply(id) | Purpose::Done(id) | Purpose::Create(id, _) | Purpose::Remove(id, _) => Some(id),
+            Purpose::File(_, FilePurpose::Set { id, .. }) => Some(id),
+            _ => None,
+        }
+    }
+
+    fn is_abandoned(&self, calls: &Calls) -> bool {
+        match self.purpose {
+            Purpose::Reply(id) | Purpose::Create(id, _) | Purpose::Remove(id, _) => !calls.is_pending(id),
+            _ => false,
+        }
+    }
+
+    fn leases(&self) -> (Term, Vec<InodeId>) {
+        (self.term, self.changed.all().filter(|_| self.is_aside).collect())
+    }
+}
+
+/// Of a request to a storage node.
+#[derive(Clone, Copy)]
+pub(crate) enum StoragePurpose {
+    /// `is_last`: the file ends with these bytes.
+    Flush {
+        inode: InodeId,
+        start: u64,
+        is_last: bool,
+    },
+    Zero(InodeId),
+    Survey(InodeId, Question),
+    /// Whether a write has survived a concurrent truncate.
+    Check(InodeId, Sequence),
+    Fetch(u64),
+    Seek(u64, Question),
+    /// A change of the previous worker's.
+    Replay,
+}
+
+impl StoragePurpose {
+    /// The file whose release waits for it.
+    pub fn file(&self) -> Option<InodeId> {
+        match *self {
+            Self::Flush { inode, .. } | Self::Zero(inode) | Self::Survey(inode, _) | Self::Check(inode, _) => {
+                Some(inode)
+            }
+            Self::Fetch(_) | Self::Seek(..) | Self::Replay => None,
+        }
+    }
+}

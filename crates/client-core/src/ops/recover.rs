@@ -1,0 +1,219 @@
+//! Continues the session of a worker that has died, from its recovery journal.
+//!
+//! * Any numbered request of the previous worker may still arrive. So it is sent again as it was, and nothing else
+//!   begins until it is answered.
+//! * None of those waits for another session for longer than an attempt, because the service aborts it. Two new workers
+//!   that wait for each other's files therefore both go on.
+//! * No read lease survives. The worker acknowledges recalls from the start, because its own requests may wait for
+//!   them.
+//! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
+
+use super::mount::Mount;
+use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
+use super::{cache, lease, lock, open, request, session, write};
+use crate::call::{Call, CallId, Reopened};
+use crate::effect::{Expired, Notice};
+use crate::file::{MountLosses, Record, snapshot};
+use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
+use crate::lease::Scope;
+use crate::lock::unlock_all;
+use crate::memory::{Key, Kind, Memory};
+use crate::recovery::{Attempt, HELD, Held, Recovery, Stage};
+use crate::rpc::StorageRequest;
+use crate::sink::{Calls, Timer, WaitFor};
+use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
+use holdfast_wire::codec::CodecError;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
+use holdfast_wire::metadata::{Answer, Request, Response};
+use holdfast_wire::namespace::{Mutation, Outcome, Query};
+use holdfast_wire::open::Access;
+use std::time::Duration;
+
+/// The pause between renewals that are answered at once and bring nothing.
+const RENEW_PAUSE: Duration = Duration::from_millis(20);
+
+/// Reads the journal into a new mount.
+pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Result<(), CodecError> {
+    if let Some(numbers) = memory.get(NUMBERS) {
+        cx.sink.journal.restore_numbers(numbers.read()?);
+    }
+    (cx.sink.calls, cx.losses) = (Calls::recover(&memory)?, MountLosses::restore(&memory)?);
+    let lost = memory.unquarantined();
+    if let Some(held) = memory.get(HELD) {
+        // The previous worker was resuming, which this one repeats from the start.
+        let held: Held = held.read()?;
+        memory.of(Kind::Mutation).for_each(|(key, _)| cx.sink.journal.remove(*key));
+        (cx.config.nonce, cx.resume) = (held.nonce, Some(Attempt::new(held, handles, lost)));
+        return Ok(());
+    }
+    cx.leases.uses.set_unknown();
+    if let Some(over) = memory.get(OVER) {
+        let (OverRecord { session, reason, unmounted }, lost) = (over.read()?, memory.lost());
+        let lost_bytes = lost.iter().map(LostFile::bytes).sum();
+        cx.session.end(session, reason.clone());
+        cx.sink.notify(Notice::SessionOver { reason, unmounted, lost_bytes, lost, lost_changes: 0 });
+    } else if let Some(record) = memory.get(SESSION) {
+        session::adopt(cx, record.read()?);
+        if !lost.is_empty() {
+            let reason = "the mount has since resumed under this session".into();
+            cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
+        }
+        for (Key(_, number, _), value) in memory.of(Kind::Early) {
+            cx.log.push(*number, value.read()?, Vec::new());
+        }
+        cx.recovery = Recovery::new(memory, handles)?;
+    }
+    Ok(())
+}
+
+/// Goes from stage to stage.
+pub(super) fn advance(cx: &mut Mount) {
+    if cx.recovery.stage() == Stage::Begin {
+        cx.sink.expire(Expired::All);
+        request::subscribe_map(cx);
+        replay(cx);
+        for inode in cx.recovery.unrecorded() {
+            cx.leases.read.await_record(inode);
+            open::send_open(cx, inode, Access::Read, Purpose::RecordOpen(inode));
+        }
+        renew(cx);
+    }
+    if cx.recovery.is_settled() && cx.log.is_empty() {
+        cx.recovery.begin_attaching().into_iter().for_each(|renewal| cx.metadata.cancel(&mut cx.sink, renewal));
+        session::attach(cx);
+        if cx.metadata.cluster.lacks_level_2() {
+            cx.recovery.on_leases(Vec::new());
+        } else {
+            request::session(cx, Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
+        }
+    } else if cx.recovery.may_finish() && cx.session.is_attached() {
+        // These were granted to callers that had given up, or that will ask again.
+        for (inode, lock) in restore(cx) {
+            let owner = (inode, lock.space, lock.owner);
+            if cx.locks.is_idle(owner) {
+                cx.locks.restore(owner, Vec::new());
+                let lock = Lock { pid: lock.pid, ..unlock_all(owner) };
+                lock::start(cx, CallId(0), Call::SetLock { inode, lock, wait: false }, None);
+            }
+        }
+        cx.sink.calls.wake(&WaitFor::Session);
+    }
+}
+
+fn replay(cx: &mut Mount) {
+    let (requests, changes) = cx.recovery.begin_settling();
+    let tag = |(sequence, request, origin)| {
+        let tag: Tagged = request::tag(cx, &request, Purpose::Session(SessionPurpose::Replay(origin)));
+        (sequence, request, tag)
+    };
+    let requests = requests.into_iter().map(tag).collect();
+    cx.metadata.replay(&mut cx.sink, requests);
+    for (sequence, op, is_contended, payload) in changes {
+        let Some(group) = op.chunk().map(|chunk| cx.session.group(chunk.inode, chunk.index)) else { continue };
+        cx.storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
+    }
+    request::send_chunks(cx);
+}
+
+pub(super) fn on_replayed(
+    cx: &mut Mount,
+    request: &Request,
+    sequence: Option<Sequence>,
+    origin: Option<Origin>,
+    answer: &Answer,
+) {
+    if let (Request::Mutate(Mutation::Early { changes, .. }), Ok(Response::Outcome(Outcome::Early { refused, .. }))) =
+        (request, &answer.result)
+    {
+        for (change, error) in refused.iter().filter_map(|(i, error)| Some((changes.get(*i as usize)?, *error))) {
+            cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error: error.into() });
+        }
+    }
+    if let Some((origin, sequence)) = origin.clone().zip(sequence) {
+        cx.sink.journal.put_answer(origin, sequence, answer);
+    }
+    cx.recovery.on_answer(request, sequence, origin, answer);
+}
+
+/// Acknowledges recalls while old requests are unanswered. Events are left for later.
+pub(crate) fn renew(cx: &mut Mount) {
+    if cx.recovery.needs_renewal() && !cx.leases.read.awaits_records() {
+        let request =
+            Request::Renew { seen: u64::MAX, wait: true, recalled: cx.leases.read.recalled(), unused: Vec::new() };
+        let number = request::session(cx, request, SessionPurpose::RecoveryRenew);
+        cx.recovery.set_renewal(Some(number));
+    }
+}
+
+pub(super) fn on_renewed(cx: &mut Mount, answer: Answer) {
+    cx.recovery.set_renewal(None);
+    let is_new_leader = cx.leases.read.follow(answer.term);
+    let mut recalls = if let Ok(Response::Renewed { recalls, .. }) = answer.result { recalls } else { Vec::new() };
+    cx.sink.expire_recalled(&recalls);
+    cx.leases.read.accept(&mut recalls);
+    if is_new_leader || !recalls.is_empty() { renew(cx) } else { cx.sink.timer_in(RENEW_PAUSE, Timer::RecoveryRenew) }
+}
+
+/// Restores files, handles, leases, bytes and locks. Returns the locks that the service may have and no caller holds.
+pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
+    let (mut left, now, is_shared) = (cx.recovery.finish(), cx.now(), cx.leases.is_shared());
+    // From this step on, the records of files and locks have what these answers said.
+    cx.metadata.settle(&mut cx.sink, left.answered);
+    for (Key(_, inode, _), value) in left.memory.of(Kind::File) {
+        let Ok(FileRecord { base, state }) = value.read() else { continue };
+        let mtime = left.memory.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
+        snapshot::restore(cache::file(cx, &base, LogIndex(0)), &state, mtime, is_shared);
+        if let Some(seq) = state.delegated.filter(|_| is_shared) {
+            cx.leases.table.grant(Scope::Inode(base.inode), Rights::DELEGATION, seq.0, now);
+        }
+    }
+    for (attributes, at) in left.named.into_values() {
+        let file = cache::file(cx, &attributes, at);
+        file.open.note(Record::Maybe, true);
+        file.fresh.distrust();
+        if attributes.size_bound > 0 {
+            file.hold_reservation();
+        }
+    }
+    for handle in left.handles {
+        let Some(file) = cx.files.add_handle(handle, now) else { continue };
+        file.open.note(if is_shared { Record::Yes } else { Record::No }, is_shared && handle.mode.write);
+        if handle.mode.write {
+            file.losses.inherit(handle.handle);
+        }
+    }
+    // The cache that made the leases useful is gone. Their releases commit what the previous worker left under them.
+    for inode in left.leases.unwrap_or_default() {
+        if is_shared {
+            cx.leases.table.grant(Scope::Inode(inode), Rights::WRITE, 0, now);
+        }
+        lease::recall(cx, inode, 0);
+    }
+    // The bytes have waited long enough.
+    let since = Instant(now.0.saturating_sub(cx.config.writeback_delay.as_nanos() as u64));
+    for (Key(_, inode, at), value) in left.memory.of(Kind::Bytes) {
+        let is_through = write::is_through(cx, InodeId(*inode));
+        let Some(file) = cx.files.get_mut(InodeId(*inode)).filter(|file| !file.is_gone()) else { continue };
+        snapshot::restore_bytes(file, *at, &value.data, since, is_through);
+    }
+    for (sequence, chunk, end) in left.stored {
+        cx.sink.journal.remove(Key(Kind::Change, sequence.0, 0));
+        cx.files.get_mut(chunk.inode).into_iter().for_each(|file| file.restore_stored(chunk.generation, end));
+    }
+    for (sequence, chunk, start, data) in left.contended {
+        cx.files.snapshots.on_stored(&mut cx.sink.journal, chunk.inode, sequence);
+        let Some(file) = cx.files.touch(chunk.inode) else { continue };
+        snapshot::restore_stored(file, start, &data, chunk.generation, sequence);
+    }
+    cx.files.touch_all().for_each(|file| cx.buffer.recount(file));
+    for (Key(kind, inode, number), value) in left.memory.of(Kind::RangeLocks).chain(left.memory.of(Kind::WholeLocks)) {
+        let owner =
+            (InodeId(*inode), if *kind == Kind::RangeLocks { LockSpace::Range } else { LockSpace::Whole }, *number);
+        let held: Vec<HeldLock> = value.read().unwrap_or_default();
+        // The owner has unlocked, and the service may not have heard of it.
+        left.locks.extend(held.is_empty().then(|| (owner.0, unlock_all(owner))));
+        cx.locks.restore(owner, held);
+    }
+    left.locks
+}

@@ -1,0 +1,161 @@
+//! Unlink, rmdir and rename. The inode that loses a name may be open here, and the one that moves may be dirty.
+
+use super::mount::Mount;
+use super::purpose::{FilePurpose, Purpose};
+use super::{async_ops, cache, lookup, request};
+use crate::call::{Call, CallId};
+use crate::error::ClientError;
+use crate::file::{File, Record, Then};
+use crate::lease::{Cover, State};
+use crate::namespace::Found;
+use crate::sink::WaitFor;
+use holdfast_types::{FileName, InodeId, LogIndex};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
+
+/// A file that replaces another must be durable first.
+pub(super) fn rename(cx: &mut Mount, id: CallId, call: Call) {
+    let Call::Rename { from_parent: parent, from_name: name, mode, .. } = &call else { return };
+    // An older server could not decode a whiteout, and a mutation is never given up.
+    if matches!(mode, RenameMode::Whiteout { .. }) && !cx.metadata.cluster.has_level_2() {
+        return match cx.metadata.cluster.level() {
+            None => cx.sink.calls.park(WaitFor::Map, id, call),
+            Some(_) => cx.sink.fail(id, NamespaceError::Invalid),
+        };
+    }
+    let source = leased_entry(cx, *parent, name);
+    if source == Found::Unknown && (cx.losses.dropped.has_files() || cx.files.iter().any(|file| is_unsafe(cx, file))) {
+        // After a recovery, or on a shared volume, a dirty file's name may not be cached.
+        let query = Query::Lookup { parent: *parent, name: name.clone() };
+        request::query(cx, query, Purpose::RenameSource(id, Box::new(call)));
+    } else {
+        on_source(cx, id, call, source.inode());
+    }
+}
+
+fn is_unsafe(cx: &Mount, file: &File) -> bool {
+    file.has_unsafe_data() && !cx.leases.is_contended(file.inode())
+}
+
+fn leased_entry(cx: &mut Mount, parent: InodeId, name: &FileName) -> Found {
+    let is_leased = cx.leases.cover(cx.now()) == Cover::Read && !cx.leases.table.is(parent, State::Releasing);
+    if is_leased || !cx.leases.is_shared() { cx.names.entry(parent, name) } else { Found::Unknown }
+}
+
+pub(super) fn on_source(cx: &mut Mount, id: CallId, call: Call, source: Option<InodeId>) {
+    let Some((parent, name)) = target_of(&call).filter(|_| cx.sink.calls.is_pending(id)) else { return };
+    let replaces = leased_entry(cx, parent, name) != Found::Absent;
+    match source.filter(|_| replaces) {
+        Some(inode) if cx.losses.dropped.take_file(inode, &mut cx.sink.journal) => {
+            cx.sink.report_loss(id, ClientError::Dropped);
+        }
+        Some(inode) if cx.files.get(inode).is_some_and(|file| is_unsafe(cx, file)) => {
+            cx.files.touch(inode).expect("just seen").await_writes(id, true, Then::Rename(Box::new(call)));
+        }
+        _ => remove(cx, id, call),
+    }
+}
+
+pub(super) fn remove(cx: &mut Mount, id: CallId, call: Call) {
+    let Some(call) = cx.changes.lock_names(&mut cx.sink.calls, id, call) else { return };
+    let Some((parent, name)) = target_of(&call) else { return };
+    let is_leased = cx.leases.rights(parent).has(Rights::CHANGE);
+    let found = if is_leased { cx.names.entry(parent, name) } else { Found::Unknown };
+    // The request must name an inode that is open here. The service may lose its record meanwhile, and would purge it.
+    if found == Found::Unknown && (is_leased || cx.files.iter().any(|file| file.open.is_open())) {
+        let query = Query::Lookup { parent, name: name.clone() };
+        request::query(cx, query, Purpose::RemovalTarget(id, Box::new(call)));
+    } else {
+        on_target(cx, id, call, found.inode());
+    }
+}
+
+pub(super) fn on_target(cx: &mut Mount, id: CallId, call: Call, target: Option<InodeId>) {
+    if !cx.sink.calls.is_pending(id) {
+        return cx.changes.unlock_names(&mut cx.sink.calls, id);
+    }
+    // The request sets the cached target aside, so no recall comes for it, and opens of it must wait here.
+    let target = target.or_else(|| target_of(&call).and_then(|(parent, name)| cx.names.entry(parent, name).inode()));
+    // An open in flight may be answered before the removal is applied.
+    let open = target.filter(|inode| cx.files.is_open(*inode) || cx.files.is_opening(*inode));
+    let guarded = target.filter(|_| open.is_none() && !matches!(call, Call::RemoveDirectory { .. }));
+    let mutation = match call {
+        Call::Unlink { parent, name } => Mutation::Unlink { parent, name, open },
+        Call::RemoveDirectory { parent, name } => Mutation::RemoveDirectory { parent, name },
+        Call::Rename { from_parent, from_name, to_parent, to_name, mode } => {
+            Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open }
+        }
+        _ => return,
+    };
+    guarded.into_iter().for_each(|inode| cx.changes.begin_removal(inode));
+    match async_ops::try_answer(cx, id, &mutation) {
+        Some(outcome) => on_removed(cx, id, guarded, LogIndex(0), Ok(outcome)),
+        None => request::mutate(cx, mutation, Purpose::Remove(id, guarded)),
+    }
+}
+
+pub(super) fn on_removed(
+    cx: &mut Mount,
+    id: CallId,
+    guarded: Option<InodeId>,
+    at: LogIndex,
+    mut result: Result<Outcome, ClientError>,
+) {
+    let mut closing = None;
+    if let Ok(Outcome::Removed { attributes, orphan } | Outcome::Renamed { replaced: Some(attributes), orphan, .. }) =
+        &mut result
+    {
+        // The reply shows the buffered writes, which are about to be dropped.
+        cache::show(cx, attributes);
+        closing = (on_unlinked(cx, attributes, *orphan, at) && cx.is_limited()).then_some(attributes.inode);
+    }
+    match (closing, result) {
+        // The caller expects the space to be free when the call returns.
+        (Some(inode), Ok(outcome)) => cx.changes.defer_reply(inode, id, outcome),
+        (_, result) => lookup::reply(cx, id, result),
+    }
+    guarded.into_iter().for_each(|inode| cx.changes.end_removal(&mut cx.sink.calls, inode));
+}
+
+/// An inode has lost a name. Returns whether it is an orphan that a close, which is sent at once, will purge.
+fn on_unlinked(cx: &mut Mount, attributes: &Attributes, is_orphan: bool, at: LogIndex) -> bool {
+    let inode = attributes.inode;
+    if attributes.links > 0 || attributes.kind == FileKind::Directory {
+        return false;
+    }
+    let is_opening = cx.files.is_opening(inode);
+    let is_wanted = is_opening || !cx.sink.calls.parked(&WaitFor::Removal(inode)).is_empty();
+    match cx.files.touch(inode) {
+        Some(file) if is_orphan => {
+            file.open.note(Record::Yes, false);
+            if !file.open.is_open() && cx.leases.is_delegated(inode) && !is_wanted {
+                // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
+                let is_prompt = !file.data.is_flushing();
+                cache::on_gone(cx, inode);
+                return is_prompt;
+            }
+        }
+        Some(_) => cache::on_gone(cx, inode),
+        // The open in flight decides whether it stays in use.
+        None if is_orphan && is_opening => cache::file(cx, attributes, at).open.note(Record::Maybe, false),
+        // It was closed while the removal was in flight.
+        None if is_orphan => {
+            request::mutate(
+                cx,
+                Mutation::Close { inode, keep_reading: false },
+                Purpose::File(inode, FilePurpose::Close),
+            );
+        }
+        None => cx.pages.remove_file(inode),
+    }
+    false
+}
+
+/// The name that a call removes or replaces.
+fn target_of(call: &Call) -> Option<(InodeId, &FileName)> {
+    match call {
+        Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name } => Some((*parent, name)),
+        Call::Rename { to_parent, to_name, .. } => Some((*to_parent, to_name)),
+        _ => None,
+    }
+}

@@ -1,0 +1,69 @@
+//! Answers calls from what a previous worker or session has left: cached replies, unknown outcomes, dropped changes.
+
+use super::mount::Mount;
+use super::{lookup, open, remove};
+use crate::call::{Call, CallId, Durability, Reply};
+use crate::error::ClientError;
+use holdfast_wire::namespace::Outcome;
+
+/// Returns whether the call is answered or under way by this.
+pub(super) fn answer(cx: &mut Mount, id: CallId, call: &Call) -> bool {
+    let mode = if let Call::Write { handle, .. } = call { cx.files.handle(*handle) } else { None };
+    let mode = mode.map(|(_, mode)| mode).unwrap_or_default();
+    if cx.sink.calls.is_in_doubt(id, mode.append) {
+        cx.sink.fail(id, ClientError::OutcomeUnknown);
+    } else if must_report_drop(cx, call, mode.durable) {
+        cx.sink.report_loss(id, ClientError::Dropped);
+    } else if let Some(error) = cx.recovery.take_failure(&cx.sink, id) {
+        cx.sink.fail(id, error);
+    } else {
+        return answer_again(cx, id, call).is_some();
+    }
+    true
+}
+
+fn must_report_drop(cx: &mut Mount, call: &Call, durable: Durability) -> bool {
+    let (dropped, journal) = (&mut cx.losses.dropped, &mut cx.sink.journal);
+    match *call {
+        Call::Read { handle, .. } | Call::Seek { handle, .. } | Call::Flush { handle } => dropped.concerns(handle),
+        Call::Write { handle, .. } if durable != Durability::Buffered => dropped.take_handle(handle, journal),
+        Call::Write { handle, .. } | Call::Zero { handle, .. } => dropped.is_gone(handle),
+        Call::Fsync { inode, handle, .. } => {
+            dropped.take_file(inode, journal);
+            let fails = handle.is_some_and(|handle| dropped.take_handle(handle, journal));
+            if fails {
+                cx.losses.take_untold(inode, journal);
+            }
+            fails
+        }
+        Call::Release { handle } => {
+            dropped.release(handle, journal);
+            false
+        }
+        _ => false,
+    }
+}
+
+/// Gives a call the answer that the service gave to the previous worker.
+fn answer_again(cx: &mut Mount, id: CallId, call: &Call) -> Option<()> {
+    let (at, result) = cx.recovery.take_answer(&cx.sink, id)?;
+    let result = result.map_err(ClientError::Namespace);
+    match call {
+        Call::Create { open: Some(_), .. } | Call::CreateUnnamed { .. } => {
+            let inode =
+                if let Ok(Outcome::Created { attributes, .. }) = &result { Some(attributes.inode) } else { None };
+            open::on_created(cx, id, call.clone(), (at, 0), result);
+            inode.and_then(|inode| cx.files.get_mut(inode)).into_iter().for_each(|file| file.fresh.distrust());
+        }
+        Call::Unlink { .. } | Call::RemoveDirectory { .. } | Call::Rename { .. } => {
+            remove::on_removed(cx, id, None, at, result)
+        }
+        Call::SetAcl { .. } | Call::Zero { .. } => cx.sink.complete(id, result.map(|_| Reply::Done)),
+        Call::SetAttributes { inode, set } if set.mode.is_some() && result.is_ok() => {
+            cx.files.get_mut(*inode).into_iter().for_each(|file| file.size.on_mode_set());
+            lookup::reply(cx, id, result);
+        }
+        _ => lookup::reply(cx, id, result),
+    }
+    Some(())
+}

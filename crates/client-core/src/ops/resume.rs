@@ -1,0 +1,234 @@
+//! Continues a mount under a new session after the old one was ended for silence. See [`holdfast_wire::resume`].
+//!
+//! ```text
+//! session ended ──▶ Asking ──admitted──▶ Reopening ──writers have recalled others' read leases──▶ calls go on
+//!                      └──refused──▶ the session is over
+//! ```
+//! Invariants:
+//! * The mount starts afresh. Of the old session only the open files, the locks, the unreported errors and the calls in
+//!   flight remain: no page, attribute or name.
+//! * Every acknowledged change that the cluster may lack is reported as dropped, before any later sync can succeed.
+//! * No call begins before the last stage, and a new worker repeats all stages from the recovery journal.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{cache, dispatch, open, recover, session, sync};
+use crate::call::{Call, CallId, Reopened, Reply};
+use crate::effect::{Expired, Notice};
+use crate::file::{File, Record, Then};
+use crate::journal::{OVER, OverRecord};
+use crate::memory::{Key, Kind};
+use crate::namespace::Changed;
+use crate::recovery::{Attempt, HELD, Held, KeptFile};
+use crate::rpc::Tag;
+use crate::sink::WaitFor;
+use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
+use holdfast_wire::lock::Lock;
+use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::{Attributes, Mutation};
+use holdfast_wire::open::Access;
+use holdfast_wire::resume::{Claim, FENCED, NEVER_ATTACHED, SILENT, SUPERSEDED};
+use std::collections::BTreeSet;
+
+/// Whether the mount might resume after its session has ended for this reason.
+pub(super) fn is_possible(cx: &Mount, reason: &str) -> bool {
+    let is_mounted = cx.session.is_live() || cx.is_recovering();
+    let is_final = reason == FENCED || reason.starts_with(SUPERSEDED) || cx.recovery.was_leaving();
+    cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks_level_2())
+}
+
+pub(super) fn begin(cx: &mut Mount, reason: String) {
+    let Some(mut attempt) = cx.resume.take() else {
+        let attempt = suspend(cx, reason);
+        let obstacle = if attempt.held().claim.is_too_large() {
+            Some("cannot resume: the mount held too many files and locks")
+        } else {
+            // That cache ignores the sizes that the mount reports, so it would go on showing the dropped data.
+            let is_stale = cx.config.times_above && !attempt.held().dropped.is_empty();
+            is_stale.then_some("cannot resume: changes were dropped under the kernel's write-back cache")
+        };
+        return start_over(cx, attempt, obstacle);
+    };
+    // The new session may have been admitted and have fallen silent too, perhaps before the answer arrived.
+    let was_admitted = reason.starts_with(SILENT);
+    if was_admitted {
+        cx.sink.calls.resolve(Sequence(u64::MAX));
+    } else if reason != NEVER_ATTACHED {
+        return start_over(cx, attempt, Some(&reason));
+    }
+    attempt.retry(nonce(cx), was_admitted.then(|| cx.session.id()));
+    start_over(cx, attempt, None);
+}
+
+fn nonce(cx: &mut Mount) -> u128 {
+    u128::from(cx.sink.prng().next_u64()) << 64 | u128::from(cx.sink.prng().next_u64())
+}
+
+/// Collects what the ended session held, and marks what it has dropped.
+fn suspend(cx: &mut Mount, reason: String) -> Box<Attempt> {
+    // A new worker does not know yet which of its files were written through.
+    let was_recovering = cx.recovery.is_active();
+    let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
+    recover::restore(cx);
+    mark_doubts(cx);
+    let mut dropped = uncommitted(cx);
+    // A write-through has not been acknowledged, and its call begins again.
+    let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
+    dropped.extend(cx.files.iter().filter(|file| is_dropped(file)).map(File::inode));
+    let failed = cx.files.iter().filter(|file| is_dropped(file) || file.losses.pending().is_some());
+    let failed: BTreeSet<InodeId> = failed.map(File::inode).collect();
+    failed.iter().for_each(|inode| cx.losses.dropped.add_file(*inode));
+    let handles: Vec<Reopened> = cx.files.handles().collect();
+    for open in handles.iter().filter(|open| open.mode.write && failed.contains(&open.inode)) {
+        cx.losses.dropped.add_handle(open.handle, false);
+    }
+    cx.losses.add_dropped(dropped.union(&failed).copied(), cx.buffer.has_failed_sync());
+
+    let is_buffered = |file: &&File| file.unsafe_bytes() > 0 || file.needs_commit(false);
+    let buffered: BTreeSet<_> = cx.files.iter().filter(is_buffered).map(File::inode).chain(dropped.clone()).collect();
+    let open = cx.files.iter().filter_map(|file| Some((file.inode(), file.open.access()?))).collect();
+    let kept = |file: &File| KeptFile {
+        base: Attributes { size_bound: 0, ..file.base().clone() },
+        uncommitted: file.size.attributes(),
+    };
+    let files = cx.files.iter().filter(|file| file.open.is_open() || is_buffered(file)).map(kept).collect();
+    let claim = Claim { previous: cx.session.id(), open, locks: claimed_locks(cx), buffered: Vec::from_iter(buffered) };
+    let lost_bytes = cx.files.iter().map(File::unsafe_bytes).sum();
+    let held = Held { claim, reason, nonce: nonce(cx), files, dropped, lost_bytes, lost_changes };
+    Attempt::new(held, handles, sync::lost_files(cx, cx.config.times_above))
+}
+
+/// Marks the calls that may have taken effect.
+fn mark_doubts(cx: &mut Mount) {
+    let calls = &mut cx.sink.calls;
+    for pending in cx.metadata.requests() {
+        match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
+            (Purpose::OpenCreated(id, _), ..) => calls.doubt(*id, Sequence(0)),
+            (_, Some(id), Some(sequence)) => calls.doubt(id, sequence),
+            _ => {}
+        }
+    }
+    cx.changes.deferred_replies().for_each(|id| calls.doubt(id, Sequence(0)));
+    // An append that has its place may be in the file already.
+    let placed =
+        cx.files.iter().flat_map(File::syncs).filter(|sync| matches!(sync.then, Then::Reply(Reply::Written { .. })));
+    let placed: BTreeSet<CallId> = placed.map(|sync| sync.id).collect();
+    for (id, call) in calls.all().into_iter().filter(|(id, _)| placed.contains(id)) {
+        if matches!(call, Call::Write { handle, .. } if cx.files.handle(handle).is_some_and(|(_, mode)| mode.append)) {
+            calls.doubt(id, Sequence(0));
+        }
+    }
+}
+
+/// The inodes that asynchronous directory operations have changed without a confirmed commit.
+fn uncommitted(cx: &mut Mount) -> BTreeSet<InodeId> {
+    let sent = cx.metadata.requests().flat_map(|pending| match &pending.request {
+        Request::Mutate(Mutation::Early { changes, .. }) => changes.as_slice(),
+        _ => &[],
+    });
+    let (queued, known) = cx.log.uncommitted();
+    let mut inodes: BTreeSet<InodeId> = known.collect();
+    for change in sent.chain(queued) {
+        inodes.extend(Changed::by(&change.mutation, &mut cx.names).all().chain([change.inode]));
+    }
+    inodes.remove(&InodeId(0));
+    inodes
+}
+
+/// The locks that their owners still count on: an unlock in flight may have been applied.
+fn claimed_locks(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
+    let sent = cx.metadata.requests().filter_map(|pending| match &pending.tag.purpose {
+        Purpose::Lock(call) => Some((call.inode, call.lock)),
+        _ => None,
+    });
+    let parked = cx.sink.calls.parked(&WaitFor::Session).iter().chain(cx.sink.calls.parked(&WaitFor::LockDecider));
+    let parked = parked.filter_map(|(_, call)| match call {
+        Call::SetLock { inode, lock, .. } => Some((*inode, *lock)),
+        _ => None,
+    });
+    cx.locks.claim(sent.chain(parked))
+}
+
+/// Resets the mount. It asks to resume, or its session is over if there is an `obstacle`.
+fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
+    let (parked, held) = (cx.sink.calls.unpark(&WaitFor::Session), attempt.held());
+    let old = cx.reset();
+    if cx.config.bugs.has(InjectedBug::PagesOutliveSession) {
+        cx.pages = old.pages;
+    }
+    let session = held.claim.previous;
+    let reason = obstacle.map_or_else(|| held.reason.clone(), |obstacle| format!("{}; {obstacle}", held.reason));
+    cx.sink.journal.end_session(&OverRecord { session, reason: reason.clone(), unmounted: false }, attempt.lost());
+    if obstacle.is_some() {
+        cx.session.end(session, reason.clone());
+        cx.sink.expire(Expired::All);
+        let (lost, &Held { lost_bytes, lost_changes, .. }) = (attempt.lost().to_vec(), held);
+        cx.sink.notify(Notice::SessionOver { reason, unmounted: false, lost_bytes, lost, lost_changes });
+    } else {
+        cx.sink.journal.put(HELD, held);
+        cx.sink.journal.reserve_numbers();
+        cx.losses.record(&mut cx.sink.journal);
+        cx.sink.calls.session_ended(&mut cx.sink.journal);
+        (cx.config.nonce, cx.resume) = (held.nonce, Some(attempt));
+        session::open(cx);
+        // An unlock counts even if its caller has given up.
+        for (id, call) in parked {
+            if matches!(call, Call::SetLock { lock, .. } if lock.kind.is_none() && !cx.sink.calls.is_pending(id)) {
+                cx.sink.calls.park(WaitFor::Session, id, call);
+            }
+        }
+    }
+    cx.sink.calls.all().into_iter().for_each(|(id, call)| dispatch::start(cx, id, call));
+}
+
+/// Goes through the stages after the admission.
+pub(super) fn advance(cx: &mut Mount) {
+    let Some(attempt) = &mut cx.resume else { return };
+    for inode in attempt.begin_reopening() {
+        // Readers may have leased these files' data meanwhile. Only an open recalls that.
+        if cx.leases.is_shared() {
+            open::send_open(cx, inode, Access::Write, Purpose::Reopen(inode));
+        }
+    }
+    if let Some(attempt) = cx.resume.take_if(|attempt| attempt.is_reopening() && !cx.files.is_opening_any()) {
+        finish(cx, *attempt);
+    }
+}
+
+/// Puts the open files and the locks back, and lets the calls go on.
+fn finish(cx: &mut Mount, attempt: Attempt) {
+    let (held, handles, mut lost, gone) = attempt.finish();
+    let is_gone = |inode: &InodeId| gone.binary_search(inode).is_ok();
+    for KeptFile { base, uncommitted } in held.files {
+        let file = cache::file(cx, &base, LogIndex(0));
+        file.open.note(Record::Maybe, false);
+        file.fresh.distrust();
+        file.size.restore(uncommitted);
+    }
+    for handle in handles {
+        let Some(file) = cx.files.add_handle(handle, cx.sink.now()) else { continue };
+        file.open.note(if cx.leases.is_shared() { Record::Yes } else { Record::Maybe }, handle.mode.write);
+        if is_gone(&handle.inode) {
+            cx.losses.dropped.add_handle(handle.handle, true);
+        }
+    }
+    gone.iter().for_each(|inode| cache::on_gone(cx, *inode));
+    held.claim
+        .locks
+        .iter()
+        .filter(|(inode, _)| !is_gone(inode))
+        .for_each(|(inode, lock)| cx.locks.regain(*inode, lock));
+    cx.losses.dropped.record(&mut cx.sink.journal);
+    cx.sink.journal.remove(HELD);
+    cx.sink.journal.remove(OVER);
+    for file in lost.extract_if(.., |file| !held.dropped.contains(&file.inode)) {
+        cx.sink.journal.remove(Key(Kind::Lost, file.inode.0, 0));
+    }
+    cx.sink.expire(Expired::All);
+    let (previous, reason, changes) = (held.claim.previous, held.reason, held.lost_changes);
+    if !lost.is_empty() || changes > 0 {
+        cx.sink.notify(Notice::Dropped { session: previous, reason: reason.clone(), lost, changes });
+    }
+    cx.sink.notify(Notice::Resumed { session: cx.session.id(), previous, reason });
+    cx.sink.calls.wake(&WaitFor::Session);
+}

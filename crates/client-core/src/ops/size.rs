@@ -1,0 +1,163 @@
+//! Runs a file's metadata operations: size commits, size reservations, refreshes and the queued changes.
+
+use super::mount::Mount;
+use super::purpose::{FilePurpose, Purpose, StoragePurpose};
+use super::{append, cache, close, lease, request, setattr, sync, write, zero};
+use crate::error::ClientError;
+use crate::file::{Change, Commit, File, Need, Op, Policy, Step};
+use crate::lease::{Scope, State};
+use holdfast_types::limits::CHUNK_BYTES;
+use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
+use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::early::EarlyChange;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
+use std::collections::BTreeMap;
+
+pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
+    Policy {
+        now: cx.now(),
+        writeback_delay: cx.config.writeback_delay,
+        rights: cx.leases.rights(inode),
+        is_delegation: cx.leases.table.rights(Scope::Inode(inode)) == Rights::DELEGATION,
+        may_close: close::may_send(cx),
+        is_reclaiming: cx.space.reclaim.is_active(),
+        is_refused: cx.space.reclaim.is_refused(inode),
+        is_limited: cx.is_limited(),
+        spare_bytes: cx.space.spare_bytes(&cx.leases),
+    }
+}
+
+/// Starts a file's next operation, if one is due. The service may not know a file with uncommitted asynchronous ones.
+pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
+    let is_free = |file: &&mut File| file.queue.current().is_none() && !cx.log.changes(inode);
+    let Some(file) = cx.files.get_mut(inode).filter(is_free) else { return };
+    match policy.next_step(file) {
+        Some(Step::Refresh) => {
+            file.begin_refresh();
+            request::attributes(cx, inode, Purpose::File(inode, FilePurpose::Refresh));
+        }
+        Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, id, inode, set, is_part),
+        Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, inode, zeroing),
+        Some(step @ (Step::Commit | Step::Release)) => {
+            let must_release = matches!(step, Step::Release);
+            let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
+            let (mutation, commit) =
+                policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
+            if is_missed {
+                lease::missed(cx, inode);
+            }
+            request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Commit(commit)));
+        }
+        Some(Step::Reserve { bound, least }) => {
+            cx.space.charge(Need { inode, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
+            let mutation = file.begin_reserve(bound, least);
+            request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
+        }
+        Some(Step::CheckRaced) => check_raced(cx, inode),
+        Some(Step::Append) => append::begin(cx, inode),
+        Some(Step::FailAppends) => append::fail_all(cx, inode, &ClientError::Stale),
+        None => {}
+    }
+}
+
+pub(super) fn on_committed(cx: &mut Mount, inode: InodeId, commit: &Commit, result: Result<Outcome, ClientError>) {
+    let is_leased = cx.leases.is_delegated(inode) || cx.leases.volume() == Some(State::Held);
+    if let Some(error) =
+        cx.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
+    {
+        sync::lose(cx, inode, 0, error);
+    }
+}
+
+pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
+    let (is_contended, is_final) = (cx.leases.is_contended(inode), cx.space.reclaim.on_answer(inode));
+    let Some(file) = cx.files.touch(inode) else { return };
+    file.queue.finish();
+    let is_short = file.base().size_bound < file.size.requested().1;
+    let error = match result {
+        Ok(()) if is_short && is_contended => return file.lose_reservation(),
+        Ok(()) => {
+            file.hold_reservation();
+            if !is_short {
+                return file.fresh.on_answer();
+            }
+            append::SHORT_RESERVATION
+        }
+        Err(error) => {
+            file.data.take_surviving_end();
+            error
+        }
+    };
+    let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
+    match error {
+        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx, inode),
+        ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
+        _ if is_over_limit && !is_final => cx.space.reclaim.on_refused(&mut cx.sink, &mut cx.files, inode),
+        _ if is_over_limit && cx.space.take_broken_promise(file) => {
+            // The limit was lowered after the writes were acknowledged. No limit refuses an asynchronous operation.
+            let (end, stamp) = (file.data.dirty().end(), cx.session.clock.stamp(cx.sink.now()));
+            let changes = vec![EarlyChange { stamp, inode: InodeId(0), mutation: file.begin_reserve(end, end) }];
+            request::mutate(cx, Mutation::Early { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
+        }
+        error if file.data.dirty().end() > file.limit() => {
+            cx.space.on_refused(inode);
+            write::drop_dirty(cx, inode, File::limit, error);
+        }
+        _ => {}
+    }
+}
+
+/// An ordinary reservation follows, whose answer is final. Below feature level 2 it is refused again.
+pub(super) fn on_overdrawn(cx: &mut Mount, inode: InodeId) {
+    if let Some(file) = cx.files.touch(inode) {
+        file.queue.finish();
+        cx.space.reclaim.retry(inode);
+    }
+}
+
+pub(super) fn on_refreshed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
+    let Some(file) = cx.files.touch(inode) else { return };
+    file.queue.finish();
+    match result {
+        Ok(()) => file.on_refreshed(cx.leases.is_contended(inode)),
+        Err(ClientError::Namespace(_)) => cache::on_gone(cx, inode),
+        Err(error) => {
+            file.fresh.on_refresh_failed();
+            sync::lose(cx, inode, 0, error);
+        }
+    }
+}
+
+pub(super) fn on_trimmed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
+    let Some(file) = cx.files.touch(inode) else { return };
+    file.queue.set_awaits_trim(false);
+    match result {
+        Ok(()) => {}
+        Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => cache::on_gone(cx, inode),
+        Err(error) => write::drop_dirty(cx, inode, File::trim_from, error),
+    }
+}
+
+/// Asks storage on which side of another host's truncate the raced writes were made, once the trim is done.
+fn check_raced(cx: &mut Mount, inode: InodeId) {
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    if file.base().trim_from.is_some() {
+        return write::await_trim(cx, inode);
+    }
+    let chunk = |start: u64| cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
+    let raced: BTreeMap<_, _> =
+        file.data.raced().iter().filter_map(|flush| Some((flush.sequence?, chunk(flush.start)))).collect();
+    file.queue.begin(Op::Check { left: raced.len() });
+    for (sequence, chunk) in raced {
+        let purpose = StoragePurpose::Check(inode, sequence);
+        request::chunk(cx, (inode, chunk.index), ChunkOp::Made { chunk, sequence }, Vec::new(), purpose);
+    }
+}
+
+pub(super) fn on_checked(cx: &mut Mount, inode: InodeId, sequence: Sequence, survived: Result<bool, ClientError>) {
+    let oldest = cx.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
+    if let (Some(number), Err(error)) = (oldest, survived) {
+        sync::lose(cx, inode, number, error);
+    }
+}

@@ -1,0 +1,125 @@
+//! `fallocate(2)` with the flags that punch holes and zero ranges.
+
+use super::mount::Mount;
+use super::purpose::StoragePurpose;
+use super::{cache, request, sync, write};
+use crate::call::{Call, CallId, Reply, ZeroMode};
+use crate::error::ClientError;
+use crate::file::{Allocated, Change, Content, Op, Question, Survey, Then, Zeroing};
+use crate::journal::CachedReply;
+use holdfast_types::InodeId;
+use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
+use holdfast_types::size::pieces;
+use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::namespace::{NamespaceError, SetAttributes, SetTime};
+use std::collections::BTreeSet;
+
+/// Up to this length every chunk is zeroed, existing or not. By eye: a few requests cost less than another round trip.
+const UNSURVEYED_BYTES_MAX: u64 = 16 * CHUNK_BYTES;
+
+pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+    let Call::Zero { handle, offset, length, mode } = call else { return };
+    let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    if cx.config.read_only {
+        return cx.sink.fail(id, NamespaceError::ReadOnly);
+    }
+    if offset.saturating_add(length) > FILE_BYTES_MAX {
+        return cx.sink.fail(id, NamespaceError::TooLarge);
+    }
+    let (repeated, is_through) = (cx.recovery.take_zeroing(&cx.sink, id), write::is_through(cx, inode));
+    if repeated.is_none() && !write::take_space(cx, id, call) {
+        return;
+    }
+    let file = cx.files.touch(inode).expect("a handle keeps its file");
+    match repeated {
+        // The previous worker has zeroed the range. Only the size or the time is left.
+        Some(None) => file.await_writes(id, !is_through, Then::Reply(Reply::Done)),
+        Some(size) => {
+            file.queue.push(Change::Set { id, set: SetAttributes { size, ..Default::default() }, is_part: true })
+        }
+        None => {
+            if is_through {
+                file.fresh.require(file.data.next_number());
+            }
+            file.queue.push(Change::Zero(Zeroing { id, offset, length, extend: mode == ZeroMode::Extend }));
+        }
+    }
+}
+
+/// The call has its turn. A large range is surveyed first.
+pub(super) fn begin(cx: &mut Mount, inode: InodeId, zeroing: Zeroing) {
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    let (end, generation) = ((zeroing.offset + zeroing.length).min(file.stored_end()), file.base().generation);
+    if end.saturating_sub(zeroing.offset) <= UNSURVEYED_BYTES_MAX {
+        return run(cx, inode, zeroing, None);
+    }
+    let chunks = (zeroing.offset / CHUNK_BYTES, (end - 1) / CHUNK_BYTES);
+    let (survey, questions) = Survey::new(zeroing, generation, chunks, cx.session.volume().groups);
+    file.queue.begin_survey(survey);
+    for question in questions {
+        request::allocated(cx, (inode, generation), question, StoragePurpose::Survey(inode, question));
+    }
+}
+
+pub(super) fn on_allocated(cx: &mut Mount, inode: InodeId, question: Question, answer: Allocated) {
+    let Some(file) = cx.files.touch(inode) else { return };
+    let Some(survey) = file.queue.survey() else { return };
+    let generation = survey.generation();
+    if let Some(next) = survey.on_answer(question, answer) {
+        return request::allocated(cx, (inode, generation), next, StoragePurpose::Survey(inode, next));
+    }
+    match file.queue.finish_survey().map(|survey| survey.finish()) {
+        // An interrupted call must not zero what its caller writes next.
+        Some((zeroing, _)) if !cx.sink.calls.is_pending(zeroing.id) => {}
+        Some((zeroing, Err(error))) => cx.sink.fail(zeroing.id, error),
+        Some((zeroing, Ok(held))) if generation == file.base().generation => run(cx, inode, zeroing, Some(held)),
+        Some((zeroing, Ok(_))) => begin(cx, inode, zeroing),
+        None => {}
+    }
+}
+
+/// `held`: the chunks that hold data, if the range was surveyed.
+fn run(cx: &mut Mount, inode: InodeId, Zeroing { id, offset, length, extend }: Zeroing, held: Option<BTreeSet<u64>>) {
+    let (stamp, is_through) = (cx.stamp(), write::is_through(cx, inode));
+    let Some(file) = cx.files.touch(inode) else { return };
+    let end = if extend { offset + length } else { (offset + length).min(file.length()) };
+    let (size, is_empty) = ((end > file.length()).then_some(end), offset >= end);
+    if size.is_some() || is_empty {
+        let set = SetAttributes { size, mtime: is_empty.then_some(SetTime::Now), ..SetAttributes::default() };
+        file.queue.push_front(Change::Set { id, set, is_part: true });
+    }
+    if is_empty {
+        return;
+    }
+    if cx.sink.journal.is_on() {
+        file.data.enable_journal();
+    }
+    let number = file.zero(offset, end, stamp, cx.sink.now());
+    let stored = end.min(file.stored_end()).min(file.trim_from());
+    let within = |start: u64, end: u64| pieces(start.max(offset), end.min(stored).saturating_sub(start.max(offset)));
+    let parts: Vec<_> = match held {
+        Some(held) => held.iter().flat_map(|chunk| within(chunk * CHUNK_BYTES, (chunk + 1) * CHUNK_BYTES)).collect(),
+        None => within(offset, stored).collect(),
+    };
+    if !parts.is_empty() {
+        file.queue.begin(Op::Change { left: parts.len() });
+    }
+    if size.is_none() {
+        file.await_writes(id, !is_through, Then::Reply(Reply::Done));
+    }
+    cx.buffer.recount(file);
+    let base = file.base().clone();
+    cx.pages.remove(inode, offset, end);
+    cache::on_changed(cx, inode, (offset, end), &Content::Zeros, is_through.then_some(number));
+    // A repetition could erase what other hosts have written since.
+    cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
+    for part in parts {
+        let op = ChunkOp::Zero { chunk: cx.session.chunk(&base, part.index), offset: part.offset, length: part.length };
+        request::chunk(cx, (inode, part.index), op, Vec::new(), StoragePurpose::Zero(inode));
+    }
+}
+
+pub(super) fn on_zeroed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
+    cx.files.touch(inode).into_iter().for_each(|file| file.queue.finish_part());
+    result.err().into_iter().for_each(|error| sync::lose(cx, inode, 0, error));
+}

@@ -1,0 +1,265 @@
+//! The previous worker's journal, and the answers to its requests.
+
+use crate::call::{CallId, Reopened};
+use crate::error::ClientError;
+use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, final_result};
+use crate::memory::{Key, Kind, Memory, Value};
+use crate::rpc::StorageRequest;
+use crate::sink::Sink;
+use bytes::Bytes;
+use holdfast_types::limits::CHUNK_BYTES;
+use holdfast_types::{ChunkKey, InodeId, LogIndex, Sequence, Timestamp};
+use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::codec::CodecError;
+use holdfast_wire::lock::{HeldLock, Lock};
+use holdfast_wire::metadata::{Answer, Request};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
+use std::collections::BTreeMap;
+
+/// ```text
+/// Begin ──▶ Settling ──every old request is answered──▶ Attaching ──attached, and every call is repeated──▶ Done
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Begin,
+    Settling,
+    Attaching,
+    #[default]
+    Done,
+}
+
+/// Everything that is restored in the last step. It stays in the journal until then, because this worker may die too.
+#[derive(Default)]
+pub(crate) struct Inheritance {
+    pub memory: Memory,
+    pub handles: Vec<Reopened>,
+    /// The mutations that are answered.
+    pub answered: Vec<Sequence>,
+    /// The write leases, once the service has listed them.
+    pub leases: Option<Vec<InodeId>>,
+    /// Contended writes that storage has, each with its offset in the file.
+    pub contended: Vec<(Sequence, ChunkKey, u64, Bytes)>,
+    /// The other answered changes, each with the end of what it has stored.
+    pub stored: Vec<(Sequence, ChunkKey, u64)>,
+    /// Files in the answers. The service may have an open or a reservation on record for them.
+    pub named: BTreeMap<InodeId, (Attributes, LogIndex)>,
+    /// Locks that may have been granted at the last moment.
+    pub locks: Vec<(InodeId, Lock)>,
+}
+
+/// A chunk change to send again: its sequence, whether it was contended, and its payload.
+type ChunkChange = (Sequence, ChunkOp, bool, Vec<Bytes>);
+
+#[derive(Default)]
+pub(crate) struct Recovery {
+    stage: Stage,
+    inheritance: Inheritance,
+    unanswered: usize,
+    /// The renewal in flight while requests are unanswered.
+    renewal: Option<u64>,
+    is_all_called: bool,
+    answers: BTreeMap<Origin, (LogIndex, Result<Outcome, NamespaceError>)>,
+    failed: BTreeMap<Origin, Loss>,
+    /// By kernel request: the range of a write, and the size after a zeroing.
+    wrote: BTreeMap<u64, (u64, u32)>,
+    zeroed: BTreeMap<u64, Option<u64>>,
+}
+
+impl Recovery {
+    /// Fails unless every record can be read, so that a worker of another release finds out before it acts.
+    pub fn new(memory: Memory, handles: Vec<Reopened>) -> Result<Self, CodecError> {
+        let mut new = Self { stage: Stage::Begin, ..Self::default() };
+        for (&Key(kind, request, second), value) in memory.iter() {
+            match kind {
+                Kind::Mutation => _ = value.read::<(Option<Origin>, Mutation)>()?,
+                Kind::Stopped => _ = value.read::<Request>()?,
+                Kind::Change if second == 0 => _ = value.read::<(ChunkOp, bool)>()?,
+                Kind::File => _ = value.read::<FileRecord>()?,
+                Kind::Written => _ = value.read::<Timestamp>()?,
+                Kind::RangeLocks | Kind::WholeLocks => _ = value.read::<Vec<HeldLock>>()?,
+                Kind::Request if second > 0 => match value.read()? {
+                    CachedReply::Answered { call, at, result } => _ = new.answers.insert((request, call), (at, result)),
+                    CachedReply::Wrote { offset, length } => _ = new.wrote.insert(request, (offset, length)),
+                    CachedReply::Zeroed { size } => _ = new.zeroed.insert(request, size),
+                    CachedReply::Failed { call, why } => _ = new.failed.insert((request, call), why),
+                },
+                _ => {}
+            }
+        }
+        (new.inheritance.memory, new.inheritance.handles) = (memory, handles);
+        Ok(new)
+    }
+
+    pub fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.stage != Stage::Done
+    }
+
+    fn memory(&self) -> &Memory {
+        &self.inheritance.memory
+    }
+
+    /// Whether the previous worker had sent `Detach`.
+    pub fn was_leaving(&self) -> bool {
+        self.memory().get(LEAVING).is_some()
+    }
+
+    /// The number of acknowledged asynchronous operations that may be uncommitted, until the recovery is done.
+    pub fn uncommitted(&self) -> Option<usize> {
+        self.is_active().then(|| self.memory().changes_lost())
+    }
+
+    /// Whether the previous worker has left nothing that a sync would wait for.
+    pub fn is_clean(&self) -> bool {
+        let memory = self.memory();
+        let is_committed = |(key, value): (&Key, &Value)| {
+            let has_mtime = memory.get(Key(Kind::Written, key.1, 0)).is_some();
+            value.read::<FileRecord>().is_ok_and(|record| !record.state.needs_commit(has_mtime))
+        };
+        memory.of(Kind::Bytes).chain(memory.of(Kind::Change)).next().is_none()
+            && memory.changes_lost() == 0
+            && memory.of(Kind::File).all(is_committed)
+    }
+
+    /// Unsent asynchronous operations come after the old requests, and before anything else.
+    pub fn may_send_async(&self) -> bool {
+        self.stage == Stage::Done || self.is_settled()
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.stage == Stage::Settling && self.unanswered == 0
+    }
+
+    /// The files that were opened under read leases, without a record at the service.
+    pub fn unrecorded(&self) -> Vec<InodeId> {
+        let records = self.memory().of(Kind::File).filter_map(|(_, value)| value.read::<FileRecord>().ok());
+        records.filter(|record| record.state.is_unrecorded).map(|record| record.base.inode).collect()
+    }
+
+    /// Returns the requests that may still be in flight.
+    pub fn begin_settling(&mut self) -> (Vec<(Option<Sequence>, Request, Option<Origin>)>, Vec<ChunkChange>) {
+        let memory = std::mem::take(&mut self.inheritance.memory);
+        let mutations = memory.of(Kind::Mutation).filter_map(|(key, value)| {
+            let (origin, mutation) = value.read().ok()?;
+            Some((Some(Sequence(key.1)), Request::Mutate(mutation), origin))
+        });
+        let releases = memory.of(Kind::Stopped).filter_map(|(_, value)| Some((None, value.read().ok()?, None)));
+        let (requests, mut changes) = (mutations.chain(releases).collect::<Vec<_>>(), Vec::new());
+        for (&Key(_, sequence, _), value) in memory.of(Kind::Change).filter(|(key, _)| key.2 == 0) {
+            let Ok((op, is_contended)) = value.read() else { continue };
+            if memory.get(Key(Kind::Change, sequence, 1)).is_some() {
+                self.add_contended(Sequence(sequence), &op, &value.data);
+            } else {
+                changes.push((Sequence(sequence), op, is_contended, value.data.clone()));
+            }
+        }
+        (self.stage, self.unanswered, self.inheritance.memory) =
+            (Stage::Settling, requests.len() + changes.len(), memory);
+        (requests, changes)
+    }
+
+    pub fn on_answer(
+        &mut self,
+        request: &Request,
+        sequence: Option<Sequence>,
+        origin: Option<Origin>,
+        answer: &Answer,
+    ) {
+        self.unanswered -= 1;
+        self.inheritance.answered.extend(sequence);
+        let Some(result) = final_result(answer).filter(|_| sequence.is_some()) else { return };
+        if let Ok(
+            Outcome::Created { attributes, .. }
+            | Outcome::Attributes { attributes }
+            | Outcome::Removed { attributes, orphan: true },
+        ) = &result
+            && attributes.kind == FileKind::File
+        {
+            self.inheritance.named.insert(attributes.inode, (attributes.clone(), answer.applied));
+        }
+        if let Request::Mutate(Mutation::SetLock { inode, lock: lock @ Lock { kind: Some(_), .. } }) = request {
+            self.inheritance.locks.push((*inode, *lock));
+        }
+        self.answers.extend(origin.map(|origin| (origin, (answer.applied, result))));
+    }
+
+    pub fn on_chunk_answer<T>(&mut self, done: &StorageRequest<T>, is_ok: bool) {
+        let (sequence, StorageRequest { op, payload, is_contended, .. }) = (done.sequence.unwrap_or_default(), done);
+        self.unanswered -= 1;
+        if !is_contended {
+            let length: usize = payload.iter().map(Bytes::len).sum();
+            let end = start_of(op).filter(|_| is_ok).map_or(0, |(_, start)| start + length as u64);
+            self.inheritance.stored.extend(op.chunk().map(|chunk| (sequence, chunk, end)));
+        } else if is_ok {
+            self.add_contended(sequence, op, payload);
+        }
+    }
+
+    fn add_contended(&mut self, sequence: Sequence, op: &ChunkOp, payload: &[Bytes]) {
+        let write = start_of(op).map(|(chunk, start)| (sequence, chunk, start, payload.concat().into()));
+        self.inheritance.contended.extend(write);
+    }
+
+    pub fn needs_renewal(&self) -> bool {
+        self.stage == Stage::Settling && self.unanswered > 0 && self.renewal.is_none()
+    }
+
+    pub fn set_renewal(&mut self, renewal: Option<u64>) {
+        self.renewal = renewal;
+    }
+
+    /// Returns the renewal to cancel.
+    pub fn begin_attaching(&mut self) -> Option<u64> {
+        self.stage = Stage::Attaching;
+        self.renewal.take()
+    }
+
+    pub fn on_leases(&mut self, leases: Vec<InodeId>) {
+        self.inheritance.leases = Some(leases);
+    }
+
+    pub fn on_all_called(&mut self) {
+        self.is_all_called = true;
+    }
+
+    pub fn may_finish(&self) -> bool {
+        self.stage == Stage::Attaching && self.is_all_called && self.inheritance.leases.is_some()
+    }
+
+    pub fn finish(&mut self) -> Inheritance {
+        self.stage = Stage::Done;
+        std::mem::take(&mut self.inheritance)
+    }
+
+    // ---- repeated calls ----
+
+    pub fn take_failure(&mut self, sink: &Sink, id: CallId) -> Option<ClientError> {
+        take(&mut self.failed, || sink.origin(id)).map(Into::into)
+    }
+
+    pub fn take_answer(&mut self, sink: &Sink, id: CallId) -> Option<(LogIndex, Result<Outcome, NamespaceError>)> {
+        take(&mut self.answers, || sink.origin(id))
+    }
+
+    pub fn take_write(&mut self, sink: &Sink, id: CallId) -> Option<(u64, u32)> {
+        take(&mut self.wrote, || Some(sink.origin(id)?.0))
+    }
+
+    pub fn take_zeroing(&mut self, sink: &Sink, id: CallId) -> Option<Option<u64>> {
+        take(&mut self.zeroed, || Some(sink.origin(id)?.0))
+    }
+}
+
+/// The maps are nearly always empty, so the key is computed only if needed.
+fn take<K: Ord, V>(map: &mut BTreeMap<K, V>, key: impl FnOnce() -> Option<K>) -> Option<V> {
+    if map.is_empty() { None } else { map.remove(&key()?) }
+}
+
+/// The chunk of a write, and its offset in the file.
+fn start_of(op: &ChunkOp) -> Option<(ChunkKey, u64)> {
+    let ChunkOp::Write { chunk, offset, .. } = op else { return None };
+    Some((*chunk, chunk.index.0 * CHUNK_BYTES + u64::from(*offset)))
+}

@@ -1,0 +1,13 @@
+//! Requests to the metadata service and to storage nodes: routing, sequence numbers and retries.
+//!
+//! Each request carries a tag of the caller's, and comes back with it once the answer is final.
+
+mod cluster;
+mod metadata;
+mod refusal;
+mod retry;
+mod storage;
+
+pub(crate) use metadata::{MetadataRequest, MetadataRpc, Tag};
+pub(crate) use retry::backoff;
+pub(crate) use storage::{StorageRequest, StorageRpc};

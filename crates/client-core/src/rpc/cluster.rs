@@ -1,0 +1,102 @@
+//! The cluster map, and the presumed leader of each shard.
+
+use holdfast_types::{MapVersion, ServerId, ShardId};
+use holdfast_wire::level::Level;
+use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::metadata::Request;
+
+pub(crate) struct Cluster {
+    map: ClusterMap,
+    servers: Vec<ServerId>,
+    /// Indices into `servers`, by shard.
+    leaders: [usize; 2],
+    /// A request for the map, other than the subscription, is in flight.
+    is_fetching: bool,
+}
+
+fn slot(shard: ShardId) -> usize {
+    usize::from(shard != ShardId::CLUSTER)
+}
+
+impl Cluster {
+    pub fn new(servers: Vec<ServerId>) -> Self {
+        Self { map: ClusterMap::default(), servers, leaders: [0; 2], is_fetching: false }
+    }
+
+    pub fn map(&self) -> &ClusterMap {
+        &self.map
+    }
+
+    /// The feature level. `None` until the first map arrives.
+    pub fn level(&self) -> Option<Level> {
+        (self.map.version > MapVersion(0)).then(|| self.map.level())
+    }
+
+    /// Whether the cluster is known to be at feature level 2 or above.
+    pub fn has_level_2(&self) -> bool {
+        self.map.level() >= Level::V2
+    }
+
+    /// Whether the cluster is known to be below feature level 2.
+    pub fn lacks_level_2(&self) -> bool {
+        self.level().is_some_and(|level| level < Level::V2)
+    }
+
+    pub fn servers(&self) -> &[ServerId] {
+        &self.servers
+    }
+
+    pub(super) fn leader(&self, shard: ShardId) -> ServerId {
+        self.servers[self.leaders[slot(shard)]]
+    }
+
+    /// Moves on from `server` to the one that it names, or to the next. Returns whether it named a known one.
+    pub(super) fn not_leader(&mut self, shard: ShardId, server: ServerId, hint: Option<ServerId>) -> bool {
+        let named = hint.filter(|h| *h != server).and_then(|h| self.servers.iter().position(|s| *s == h));
+        let leader = &mut self.leaders[slot(shard)];
+        if self.servers[*leader] == server {
+            *leader = named.unwrap_or(*leader + 1) % self.servers.len();
+        }
+        named.is_some()
+    }
+
+    /// The request that waits for a newer map.
+    pub fn subscribe(&self) -> Request {
+        Request::GetMap { have: self.map.version, wait: self.level().is_some() }
+    }
+
+    /// The request for the current map, unless one is in flight.
+    pub fn fetch(&mut self) -> Option<Request> {
+        (!std::mem::replace(&mut self.is_fetching, true))
+            .then_some(Request::GetMap { have: self.map.version, wait: false })
+    }
+
+    /// Returns whether the map has advanced.
+    pub fn on_map(&mut self, update: Option<MapUpdate>, is_subscription: bool) -> bool {
+        self.is_fetching &= is_subscription;
+        let before = self.map.version;
+        match update {
+            Some(MapUpdate::Full(map)) if map.version > before => {
+                self.map = *map;
+                self.learn_servers();
+            }
+            Some(MapUpdate::Delta(delta)) => _ = self.map.apply(&delta),
+            _ => {}
+        }
+        self.map.version > before
+    }
+
+    /// Adopts the map's servers, and keeps the presumed leaders.
+    fn learn_servers(&mut self) {
+        let servers: Vec<ServerId> = self.map.servers.keys().copied().collect();
+        if !servers.is_empty() {
+            self.leaders = self.leaders.map(|old| servers.iter().position(|s| *s == self.servers[old]).unwrap_or(0));
+            self.servers = servers;
+        }
+    }
+
+    #[cfg(test)]
+    pub fn map_mut(&mut self) -> &mut ClusterMap {
+        &mut self.map
+    }
+}

@@ -1,0 +1,365 @@
+//! Requests to the metadata service, each sent until its answer is final.
+//!
+//! A mutation keeps its sequence. Every envelope names the lowest unanswered one, so that the reply cache can shrink.
+//! *Urgent* requests bypass the limit on mutations in flight and the retry budget.
+
+use super::cluster::Cluster;
+use super::refusal;
+use super::retry::{Retries, backoff};
+use crate::call::CallId;
+use crate::config::Config;
+use crate::effect::{Effect, Failure, Notice, Ticket};
+use crate::error::End;
+use crate::journal::{Counter, LEAVING};
+use crate::memory::{Key, Kind};
+use crate::sink::{Calls, Service, Sink, Timer};
+use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
+use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId, ShardId, Term};
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
+use holdfast_wire::namespace::{NamespaceError, Outcome};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// The timeout of an attempt.
+const ATTEMPT: Duration = Duration::from_secs(3);
+/// The timeout of the first attempt. By then, a dead leader is being replaced.
+const ATTEMPT_FIRST: Duration = Duration::from_secs(1);
+/// The attempts after which the cluster is reported as unreachable.
+const ATTEMPTS_UNTIL_NOTICE: u32 = 8;
+/// How far the newest mutation may be ahead of the oldest unanswered one. A full reply cache refuses even the oldest,
+/// and would then never shrink. The other half of the cache is for urgent mutations.
+const WINDOW: u64 = ANSWERS_PER_SESSION_MAX as u64 / 2;
+
+/// What the caller attaches to a request.
+pub(crate) trait Tag {
+    /// The call whose reply is the answer, if that call must not take effect twice.
+    fn caller(&self) -> Option<CallId>;
+    /// Whether an aborted mutation need not be submitted again.
+    fn is_abandoned(&self, calls: &Calls) -> bool;
+    /// [`Envelope::term`] and [`Envelope::aside`].
+    fn leases(&self) -> (Term, Vec<InodeId>);
+}
+
+pub(crate) struct MetadataRequest<T> {
+    pub request: Request,
+    pub tag: T,
+    pub sequence: Option<Sequence>,
+    /// The time of the last attempt.
+    pub sent_at: Instant,
+    sent: Option<(Ticket, ServerId)>,
+    attempts: u32,
+    /// How long the server may hold the answer by design.
+    hold: Option<Duration>,
+    /// The previous worker had sent it.
+    is_replay: bool,
+}
+
+impl<T> MetadataRequest<T> {
+    fn shard(&self) -> ShardId {
+        match self.request {
+            Request::OpenSession { .. } | Request::GetMap { .. } => ShardId::CLUSTER,
+            _ => ShardId::VOLUMES,
+        }
+    }
+}
+
+pub(crate) struct MetadataRpc<T> {
+    pub cluster: Cluster,
+    session: SessionId,
+    requests: BTreeMap<u64, MetadataRequest<T>>,
+    by_ticket: BTreeMap<Ticket, u64>,
+    last_number: u64,
+    unanswered: BTreeSet<Sequence>,
+    /// Mutations that wait for [`Self::has_capacity`].
+    queue: VecDeque<u64>,
+    mutations_max: usize,
+    retries: Retries,
+    is_unreachable: bool,
+    bugs: InjectedBugs,
+}
+
+impl<T: Tag> MetadataRpc<T> {
+    pub fn new(config: &Config) -> Self {
+        Self {
+            cluster: Cluster::new(config.servers.clone()),
+            session: SessionId::NONE,
+            requests: BTreeMap::new(),
+            by_ticket: BTreeMap::new(),
+            last_number: 0,
+            unanswered: BTreeSet::new(),
+            queue: VecDeque::new(),
+            mutations_max: config.mutations_in_flight,
+            retries: Retries::default(),
+            is_unreachable: false,
+            bugs: config.bugs,
+        }
+    }
+
+    pub fn set_session(&mut self, session: SessionId) {
+        self.session = session;
+    }
+
+    pub fn is_unreachable(&self) -> bool {
+        self.is_unreachable
+    }
+
+    /// The requests without a final answer.
+    pub fn requests(&self) -> impl Iterator<Item = &MetadataRequest<T>> {
+        self.requests.values()
+    }
+
+    pub fn tags_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.requests.values_mut().map(|pending| &mut pending.tag)
+    }
+
+    /// Registers a request for [`Self::start`], and returns its number.
+    pub fn add(&mut self, request: Request, tag: T, hold: Option<Duration>) -> u64 {
+        let (sequence, sent, sent_at) = (None, None, Instant(0));
+        self.last_number += 1;
+        let pending = MetadataRequest { request, tag, sequence, sent_at, sent, attempts: 0, hold, is_replay: false };
+        self.requests.insert(self.last_number, pending);
+        self.last_number
+    }
+
+    /// Sends a request, or queues it behind the mutations in flight.
+    pub fn start(&mut self, sink: &mut Sink, number: u64, is_urgent: impl Fn(&T) -> bool) {
+        let Some(pending) = self.requests.get(&number) else { return };
+        if matches!(pending.request, Request::Mutate(_)) && !self.has_capacity(sink) && !is_urgent(&pending.tag) {
+            self.queue.push_back(number);
+        } else {
+            self.send(sink, number);
+        }
+    }
+
+    /// Resends the previous worker's requests. Their sequences count as unanswered until [`Self::settle`], because yet
+    /// another worker may need the cached replies.
+    pub fn replay(&mut self, sink: &mut Sink, requests: Vec<(Option<Sequence>, Request, T)>) {
+        self.unanswered.extend(requests.iter().filter_map(|(sequence, ..)| *sequence));
+        for (sequence, request, tag) in requests {
+            let number = self.add(request, tag, None);
+            self.requests.entry(number).and_modify(|pending| (pending.sequence, pending.is_replay) = (sequence, true));
+            self.send(sink, number);
+        }
+    }
+
+    /// Lets the service and the journal forget answered mutations.
+    pub fn settle(&mut self, sink: &mut Sink, sequences: impl IntoIterator<Item = Sequence>) {
+        for sequence in sequences {
+            self.unanswered.remove(&sequence);
+            sink.journal.remove(Key(Kind::Mutation, sequence.0, 0));
+        }
+        self.send_queued(sink);
+    }
+
+    /// Gives up a query, unless it has ended.
+    pub fn cancel(&mut self, sink: &mut Sink, number: u64) {
+        self.forget_attempt(sink, number);
+        let sequence = self.requests.remove(&number).and_then(|pending| pending.sequence);
+        assert!(sequence.is_none(), "a request with a sequence number is retried automatically");
+    }
+
+    /// Sends the queued requests that have become urgent.
+    pub fn hurry(&mut self, sink: &mut Sink, is_urgent: impl Fn(&T) -> bool) {
+        let matches = |number: &u64| self.requests.get(number).is_some_and(|pending| is_urgent(&pending.tag));
+        let (mut now, later): (Vec<u64>, Vec<u64>) = self.queue.iter().copied().partition(matches);
+        now.extend(self.retries.dequeue(matches));
+        self.queue = later.into();
+        now.into_iter().for_each(|number| self.send(sink, number));
+    }
+
+    pub fn probe(&mut self, sink: &mut Sink, service: Service) {
+        let in_flight = |number| self.requests.get(&number).map(|pending| pending.sent.is_some());
+        if let Some(number) = self.retries.probe(sink, service, in_flight) {
+            self.send(sink, number);
+        }
+    }
+
+    fn has_capacity(&self, sink: &Sink) -> bool {
+        let next = sink.journal.peek(Counter::Mutation);
+        let ahead = self.unanswered.first().map_or(0, |oldest| next.saturating_sub(oldest.0));
+        self.unanswered.len() < self.mutations_max && ahead < WINDOW
+    }
+
+    fn send_queued(&mut self, sink: &mut Sink) {
+        while self.has_capacity(sink)
+            && let Some(next) = self.queue.pop_front()
+        {
+            self.send(sink, next);
+        }
+    }
+
+    fn forget_attempt(&mut self, sink: &mut Sink, number: u64) {
+        if let Some((ticket, _)) = self.requests.get_mut(&number).and_then(|pending| pending.sent.take()) {
+            self.by_ticket.remove(&ticket);
+            sink.emit(Effect::Forget { ticket });
+        }
+    }
+
+    /// Makes an attempt, in place of any that is in flight.
+    pub fn send(&mut self, sink: &mut Sink, number: u64) {
+        let is_first =
+            self.requests.get(&number).is_some_and(|pending| pending.attempts == 0 && pending.sent.is_none());
+        self.forget_attempt(sink, number);
+        let Some(pending) = self.requests.get_mut(&number) else { return };
+        if pending.sequence.is_none() && matches!(pending.request, Request::Mutate(_)) {
+            pending.sequence = Some(Sequence(sink.journal.issue(Counter::Mutation)));
+            self.unanswered.extend(pending.sequence);
+        }
+        if is_first && !pending.is_replay && !self.bugs.has(InjectedBug::SequenceNotJournaled) {
+            journal(sink, pending);
+        }
+        let (ticket, shard) = (sink.ticket(), pending.shard());
+        let server = self.cluster.leader(shard);
+        (pending.sent, pending.sent_at) = (Some((ticket, server)), sink.now());
+        self.by_ticket.insert(ticket, number);
+        let (term, aside) = pending.tag.leases();
+        let envelope = Envelope {
+            shard,
+            session: if shard == ShardId::CLUSTER { SessionId::NONE } else { self.session },
+            sequence: pending.sequence.unwrap_or_default(),
+            answered_below: self.unanswered.first().copied().unwrap_or(Sequence(sink.journal.peek(Counter::Mutation))),
+            term,
+            aside,
+            request: pending.request.clone(),
+        };
+        let deadline = sink.now() + pending.hold.unwrap_or(if pending.attempts == 0 { ATTEMPT_FIRST } else { ATTEMPT });
+        sink.emit(Effect::SendMetadata { ticket, server, envelope, deadline });
+    }
+
+    /// Returns the request with its answer if that is final, and otherwise arranges a retry.
+    pub fn on_answer(
+        &mut self,
+        sink: &mut Sink,
+        ticket: Ticket,
+        result: Result<Answer, Failure>,
+        is_urgent: impl Fn(&T) -> bool,
+    ) -> Result<Option<(MetadataRequest<T>, Answer)>, End> {
+        let Some(number) = self.by_ticket.remove(&ticket) else { return Ok(None) };
+        let Some(pending) = self.requests.get_mut(&number) else { return Ok(None) };
+        let Some((_, server)) = pending.sent.take() else { return Ok(None) };
+        pending.attempts += 1;
+        let (shard, attempts) = (pending.shard(), pending.attempts);
+        match refusal::settle(result, &pending.request, attempts, self.cluster.servers().len()) {
+            Err(failure) => {
+                self.cluster.not_leader(shard, server, None);
+                if attempts >= ATTEMPTS_UNTIL_NOTICE && !std::mem::replace(&mut self.is_unreachable, true) {
+                    let detail = format!("metadata server {server}: {failure}");
+                    sink.notify(Notice::Reachable { reachable: false, detail });
+                }
+                self.retry(sink, number, attempts, &is_urgent);
+                self.fail_over(sink, shard, server, &is_urgent);
+            }
+            Ok(Answer { result: Err(MetadataError::NotLeader { hint }), .. }) => {
+                // Every fourth redirect pauses, because two servers may name each other.
+                if self.cluster.not_leader(shard, server, hint) && attempts % 4 != 0 {
+                    self.send(sink, number);
+                } else {
+                    self.retry(sink, number, attempts, &is_urgent);
+                }
+            }
+            Ok(Answer { result: Err(MetadataError::Unavailable { .. } | MetadataError::Backpressure), .. }) => {
+                self.retry(sink, number, attempts, &is_urgent);
+            }
+            Ok(answer) => {
+                if std::mem::take(&mut self.is_unreachable) {
+                    sink.notify(Notice::Reachable { reachable: true, detail: format!("metadata server {server}") });
+                }
+                let done = self.finish(sink, number, answer)?;
+                let in_flight = |number| self.requests.get(&number).map(|pending| pending.sent.is_some());
+                for next in self.retries.on_answer(sink.now(), Service::Shard(shard), number, in_flight) {
+                    self.send(sink, next);
+                }
+                return Ok(done);
+            }
+        }
+        Ok(None)
+    }
+
+    fn finish(
+        &mut self,
+        sink: &mut Sink,
+        number: u64,
+        mut answer: Answer,
+    ) -> Result<Option<(MetadataRequest<T>, Answer)>, End> {
+        let pending = self.requests.get_mut(&number).expect("answered once");
+        match &answer.result {
+            Ok(Response::Outcome(Outcome::Aborted)) if pending.tag.is_abandoned(&sink.calls) => {
+                answer.result = Err(MetadataError::Namespace(NamespaceError::Busy));
+            }
+            // It waited too long for another session. A new sequence lets the reply cache shrink meanwhile. A replay is
+            // not resubmitted: it may be waiting for leases that this worker releases only after its recovery.
+            Ok(Response::Outcome(Outcome::Aborted)) if !pending.is_replay => {
+                (pending.hold, pending.attempts) = (pending.hold.or(Some(ATTEMPT)), 0);
+                let old = pending.sequence.take().inspect(|old| _ = self.unanswered.remove(old));
+                self.send(sink, number);
+                self.settle(sink, old);
+                return Ok(None);
+            }
+            // An earlier attempt may have been applied, so the request stays in flight.
+            Err(MetadataError::SessionEnded { reason }) if !matches!(pending.request, Request::Detach) => {
+                return Err(End::Ended(reason.clone()));
+            }
+            _ => {}
+        }
+        let done = self.requests.remove(&number).expect("answered once");
+        if let Request::StoppedCaching { event, .. } = done.request {
+            sink.journal.remove(Key(Kind::Stopped, event, 0));
+        }
+        if let Some(sequence) = done.sequence.filter(|_| !done.is_replay) {
+            self.settle(sink, [sequence]);
+            if let Some(origin) = done.tag.caller().and_then(|id| sink.origin(id)) {
+                sink.journal.put_answer(origin, sequence, &answer);
+            }
+        }
+        Ok(Some((done, answer)))
+    }
+
+    fn retry(&mut self, sink: &mut Sink, number: u64, attempts: u32, is_urgent: impl Fn(&T) -> bool) {
+        if self.may_retry(sink, number, is_urgent) {
+            let pause = backoff(sink, attempts);
+            sink.timer_in(pause, Timer::RetryMetadata(number));
+        }
+    }
+
+    /// If not, the request waits for retry budget.
+    fn may_retry(&mut self, sink: &mut Sink, number: u64, is_urgent: impl Fn(&T) -> bool) -> bool {
+        let Some(pending) = self.requests.get(&number) else { return false };
+        // The timeout of a long poll is no failure, or only the first one.
+        let was_held = pending.hold.is_some() && pending.sent_at + ATTEMPT_FIRST <= sink.now();
+        was_held || is_urgent(&pending.tag) || self.retries.may_retry(sink, Service::Shard(pending.shard()), number)
+    }
+
+    /// Moves the overdue requests away from a server that has failed. The probe moves at once: the queue waits for it.
+    fn fail_over(&mut self, sink: &mut Sink, shard: ShardId, server: ServerId, is_urgent: impl Fn(&T) -> bool) {
+        if self.cluster.leader(shard) == server {
+            return;
+        }
+        let (now, probe) = (sink.now(), self.retries.last_probe(Service::Shard(shard)));
+        let stuck = self.requests.iter().filter(|(number, pending)| {
+            let is_late = pending.sent_at + ATTEMPT_FIRST <= now || probe == Some(**number);
+            pending.shard() == shard && pending.sent.is_some_and(|(_, to)| to == server) && is_late
+        });
+        for number in stuck.map(|(number, _)| *number).collect::<Vec<_>>() {
+            if probe == Some(number) || self.may_retry(sink, number, &is_urgent) {
+                self.send(sink, number);
+            } else {
+                self.forget_attempt(sink, number);
+            }
+        }
+    }
+}
+
+/// Records a request that a new worker must know of.
+fn journal<T: Tag>(sink: &mut Sink, pending: &MetadataRequest<T>) {
+    match (&pending.request, pending.sequence) {
+        (Request::Mutate(mutation), Some(sequence)) => {
+            let origin = pending.tag.caller().and_then(|id| sink.origin(id));
+            sink.journal.put(Key(Kind::Mutation, sequence.0, 0), &(origin, mutation));
+        }
+        (request @ Request::StoppedCaching { event, .. }, _) => {
+            sink.journal.put(Key(Kind::Stopped, *event, 0), request)
+        }
+        (Request::Detach, _) => sink.journal.put(LEAVING, &()),
+        _ => {}
+    }
+}

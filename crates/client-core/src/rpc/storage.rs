@@ -1,0 +1,359 @@
+//! Requests to storage nodes. When a group's view changes, its requests go to the new primary.
+//!
+//! * A change keeps its sequence until it is answered. Each request names the lowest unanswered sequence of its group,
+//!   so the group refuses late duplicates, and a stuck group holds back no other.
+//! * A change is *contended* if other sessions may change the same bytes. A chunk remembers only each session's last
+//!   change to detect a resend, so it has one contended change in flight at a time.
+//! * The lease that a read names may change between attempts. So every method only marks requests as due, and the
+//!   caller then sends them with [`StorageRpc::next_due`] and [`StorageRpc::send`].
+
+use super::retry::{Retries, backoff};
+use crate::effect::{Effect, Failure, Ticket};
+use crate::error::{ClientError, End};
+use crate::journal::{Counter, Journal, SessionRecord};
+use crate::memory::{Key, Kind};
+use crate::payload::{ChunkCall, ChunkReply};
+use crate::sink::{Service, Sink, Timer};
+use bytes::Bytes;
+use holdfast_types::limits::CHUNK_BYTES;
+use holdfast_types::{ChunkKey, Epoch, GroupId, Instant, NodeId, Sequence, Term};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::map::ClusterMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// The timeout of an attempt. A primary may wait two seconds for a member, and then for a new view.
+const ATTEMPT: Duration = Duration::from_secs(8);
+/// Maps reach clients and nodes at different times, so this many mismatches in a view, which take half a second or
+/// more, cost no retry budget. The limit protects a node that never gets the newer map.
+const MAP_MISMATCHES_FREE: u32 = 6;
+/// The damaged replies after which a read fails.
+const DAMAGED_READS_MAX: u32 = 6;
+/// The attempts after which a change that is damaged in transit fails.
+const DAMAGED_WRITES_MAX: u32 = 20;
+
+const _: () = assert!(CHUNK_BYTES <= u32::MAX as u64, "offsets within a chunk travel as u32");
+
+pub(crate) struct StorageRequest<T> {
+    pub group: GroupId,
+    pub op: ChunkOp,
+    pub payload: Vec<Bytes>,
+    pub tag: T,
+    pub sequence: Option<Sequence>,
+    pub is_contended: bool,
+    /// The view of the last attempt.
+    pub epoch: Epoch,
+    was_sent: bool,
+    ticket: Option<Ticket>,
+    /// Finished attempts in this view.
+    attempts: u32,
+    damaged: u32,
+    /// After a damaged reply, the in-sync members take turns.
+    avoids_primary: bool,
+    retry_at: Option<Instant>,
+}
+
+impl<T> StorageRequest<T> {
+    pub fn new(group: GroupId, op: ChunkOp, payload: Vec<Bytes>, is_contended: bool, tag: T) -> Self {
+        Self {
+            group,
+            op,
+            payload,
+            tag,
+            sequence: None,
+            is_contended,
+            epoch: Epoch(0),
+            was_sent: false,
+            ticket: None,
+            attempts: 0,
+            damaged: 0,
+            avoids_primary: false,
+            retry_at: None,
+        }
+    }
+
+    fn journal(&self, journal: &mut Journal) {
+        if let Some(sequence) = self.sequence {
+            journal.put_with_data(Key(Kind::Change, sequence.0, 0), &(&self.op, self.is_contended), &self.payload);
+        }
+    }
+}
+
+/// A request that is to be sent now.
+pub(crate) struct Due<T> {
+    pub tag: T,
+    /// The view, if the request goes to its primary.
+    pub primary_of: Option<(GroupId, Epoch)>,
+    number: u64,
+    target: (NodeId, String, Epoch),
+}
+
+/// A request with its final result.
+type Done<T> = (StorageRequest<T>, Result<ChunkReply, ClientError>);
+
+/// What a reply calls for.
+enum Verdict {
+    Done(Result<ChunkReply, ClientError>),
+    Retry { is_free: bool },
+}
+
+pub(crate) struct StorageRpc<T> {
+    requests: BTreeMap<u64, StorageRequest<T>>,
+    by_ticket: BTreeMap<Ticket, u64>,
+    last_number: u64,
+    unanswered: BTreeMap<GroupId, BTreeSet<Sequence>>,
+    due: VecDeque<u64>,
+    /// Requests that wait for a map in which their group has a primary.
+    unrouted: BTreeSet<u64>,
+    /// Each chunk's contended changes. The first is in flight.
+    turns: BTreeMap<ChunkKey, VecDeque<u64>>,
+    retries: Retries,
+    suspects_map: bool,
+}
+
+impl<T: Copy> StorageRpc<T> {
+    pub fn new() -> Self {
+        Self {
+            requests: BTreeMap::new(),
+            by_ticket: BTreeMap::new(),
+            last_number: 0,
+            unanswered: BTreeMap::new(),
+            due: VecDeque::new(),
+            unrouted: BTreeSet::new(),
+            turns: BTreeMap::new(),
+            retries: Retries::default(),
+            suspects_map: false,
+        }
+    }
+
+    /// Starts a request. Returns its sequence if it is a contended change.
+    pub fn start(&mut self, journal: &mut Journal, mut request: StorageRequest<T>) -> Option<Sequence> {
+        request.sequence = request.op.is_change().then(|| Sequence(journal.issue(Counter::ChunkChange)));
+        if matches!(request.op, ChunkOp::Zero { .. }) {
+            // Even if it must wait for its turn: a new worker does not repeat the call.
+            request.journal(journal);
+        }
+        let sequence = request.sequence.filter(|_| request.is_contended);
+        let chunk = request.op.chunk().filter(|_| request.is_contended);
+        let number = self.add(request);
+        let is_first = chunk.map(|chunk| self.turns.entry(chunk).or_default()).is_none_or(|turn| {
+            turn.push_back(number);
+            turn.len() == 1
+        });
+        self.due.extend(is_first.then_some(number));
+        sequence
+    }
+
+    /// Starts a change that the previous worker had sent.
+    pub fn replay(&mut self, sequence: Sequence, request: StorageRequest<T>) {
+        let number = self.add(StorageRequest { sequence: Some(sequence), was_sent: true, ..request });
+        self.due.push_back(number);
+    }
+
+    fn add(&mut self, request: StorageRequest<T>) -> u64 {
+        if let Some(sequence) = request.sequence {
+            self.unanswered.entry(request.group).or_default().insert(sequence);
+        }
+        self.last_number += 1;
+        self.requests.insert(self.last_number, request);
+        self.last_number
+    }
+
+    pub fn next_due(&mut self, map: &ClusterMap) -> Option<Due<T>> {
+        loop {
+            let number = self.due.pop_front()?;
+            let Some(request) = self.requests.get(&number) else { continue };
+            if let Some(target) = target(map, request) {
+                let primary_of = (!request.avoids_primary).then_some((request.group, target.2));
+                return Some(Due { tag: request.tag, primary_of, number, target });
+            }
+            self.unrouted.insert(number);
+            self.suspects_map = true;
+        }
+    }
+
+    /// Makes an attempt. For `term` and `ends`, see [`ChunkRequest`].
+    pub fn send(&mut self, sink: &mut Sink, session: &SessionRecord, due: Due<T>, term: Term, ends: bool) {
+        let Due { number, target: (node, address, epoch), .. } = due;
+        let Some(pending) = self.requests.get_mut(&number) else { return };
+        let (ticket, repeated) = (sink.ticket(), std::mem::replace(&mut pending.was_sent, true));
+        if !repeated {
+            pending.journal(&mut sink.journal);
+        }
+        (pending.epoch, pending.retry_at) = (epoch, None);
+        if let Some(old) = pending.ticket.replace(ticket) {
+            self.by_ticket.remove(&old);
+            sink.emit(Effect::Forget { ticket: old });
+        }
+        self.by_ticket.insert(ticket, number);
+        let oldest = self.unanswered.get(&pending.group).and_then(BTreeSet::first);
+        let request = ChunkRequest {
+            session: session.id,
+            sequence: pending.sequence.unwrap_or_default(),
+            floor: oldest.copied().unwrap_or(Sequence(sink.journal.peek(Counter::ChunkChange))),
+            map_min: session.map_min,
+            term,
+            snapshot: session.volume.snapshot,
+            group: pending.group,
+            epoch,
+            contended: pending.is_contended,
+            ends,
+            repeated,
+            op: pending.op.clone(),
+        };
+        let call = ChunkCall::new(node, address, request, pending.payload.clone());
+        sink.emit(Effect::SendChunk { ticket, call, deadline: sink.now() + ATTEMPT });
+    }
+
+    /// Whether anything since the last call suggests that the map is outdated.
+    pub fn take_suspicion(&mut self) -> bool {
+        std::mem::take(&mut self.suspects_map)
+    }
+
+    /// Reroutes requests after a new map. A new primary starts with a full retry budget.
+    pub fn on_map(&mut self, map: &ClusterMap) {
+        let mut rerouted = std::mem::take(&mut self.unrouted);
+        self.retries.retain(|service| matches!(service, Service::Group(group, _) if primary(map, group) == service));
+        for (number, request) in &mut self.requests {
+            if request.was_sent && map.view(request.group).map(|view| view.epoch) != Some(request.epoch) {
+                request.attempts = 0;
+                rerouted.insert(*number);
+            }
+        }
+        self.due.extend(rerouted);
+    }
+
+    /// Ends a request's backoff, unless it was sent meanwhile.
+    pub fn on_retry_timer(&mut self, now: Instant, number: u64) {
+        let retry_at = self.requests.get(&number).and_then(|request| request.retry_at);
+        self.due.extend(retry_at.is_some_and(|at| at <= now).then_some(number));
+    }
+
+    pub fn probe(&mut self, sink: &mut Sink, service: Service) {
+        let in_flight = |number| self.requests.get(&number).map(|request| request.ticket.is_some());
+        self.due.extend(self.retries.probe(sink, service, in_flight));
+    }
+
+    /// Lets requests that have become urgent skip the wait for retry budget.
+    pub fn hurry(&mut self, is_urgent: impl Fn(&T) -> bool) {
+        let matches = |number: &u64| self.requests.get(number).is_some_and(|request| is_urgent(&request.tag));
+        self.due.extend(self.retries.dequeue(matches));
+    }
+
+    /// Returns the request with its result if that is final, and otherwise arranges a retry. A reply that is returned
+    /// is intact and of the kind that the request calls for.
+    pub fn on_answer(
+        &mut self,
+        sink: &mut Sink,
+        map: &ClusterMap,
+        (ticket, result): (Ticket, Result<ChunkReply, Failure>),
+        is_urgent: impl Fn(&T) -> bool,
+    ) -> Result<Option<Done<T>>, End> {
+        let Some(number) = self.by_ticket.remove(&ticket) else { return Ok(None) };
+        let Some(request) = self.requests.get_mut(&number) else { return Ok(None) };
+        request.ticket = None;
+        request.attempts += 1;
+        let service = primary(map, request.group);
+        match judge(request, result, &mut self.suspects_map)? {
+            Verdict::Retry { is_free } => {
+                if is_free || is_urgent(&request.tag) || self.retries.may_retry(sink, service, number) {
+                    let at = sink.now() + backoff(sink, request.attempts);
+                    request.retry_at = Some(at);
+                    sink.timer_at(at, Timer::RetryStorage(number));
+                }
+                Ok(None)
+            }
+            Verdict::Done(result) => {
+                let done = self.remove(number);
+                let in_flight = |number| self.requests.get(&number).map(|request| request.ticket.is_some());
+                self.due.extend(self.retries.on_answer(sink.now(), service, number, in_flight));
+                Ok(Some((done, result)))
+            }
+        }
+    }
+
+    fn remove(&mut self, number: u64) -> StorageRequest<T> {
+        let done = self.requests.remove(&number).expect("answered once");
+        if let Some((sequence, open)) = done.sequence.zip(self.unanswered.get_mut(&done.group)) {
+            open.remove(&sequence);
+            if open.is_empty() {
+                self.unanswered.remove(&done.group);
+            }
+        }
+        if let Some(chunk) = done.op.chunk().filter(|_| done.is_contended)
+            && let Some(turn) = self.turns.get_mut(&chunk)
+        {
+            turn.retain(|other| *other != number);
+            match turn.front() {
+                Some(next) => self.due.extend(self.requests.get(next).filter(|next| !next.was_sent).map(|_| *next)),
+                None => drop(self.turns.remove(&chunk)),
+            }
+        }
+        done
+    }
+}
+
+/// A group in its newest view. Every answer is from that view, because a new map reroutes the requests in flight.
+fn primary(map: &ClusterMap, group: GroupId) -> Service {
+    Service::Group(group, map.view(group).map_or(Epoch(0), |view| view.epoch))
+}
+
+fn target<T>(map: &ClusterMap, request: &StorageRequest<T>) -> Option<(NodeId, String, Epoch)> {
+    let view = map.view(request.group)?;
+    let member =
+        if request.avoids_primary { view.in_sync[request.damaged as usize % view.in_sync.len()] } else { view.primary };
+    Some((member.node, map.nodes.get(&member.node)?.address.clone(), view.epoch))
+}
+
+fn judge<T>(
+    request: &mut StorageRequest<T>,
+    result: Result<ChunkReply, Failure>,
+    suspects_map: &mut bool,
+) -> Result<Verdict, End> {
+    let fail = |error| Ok(Verdict::Done(Err(error)));
+    let violation = |detail| fail(ClientError::Protocol { detail });
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(Failure::Unsupported) => {
+            return violation(
+                "a storage node's build does not support the request; upgrade the servers before the mounts",
+            );
+        }
+        Err(_) => {
+            *suspects_map = true;
+            return Ok(Verdict::Retry { is_free: false });
+        }
+    };
+    let refusal = match (&request.op, &reply.answer) {
+        (ChunkOp::Read { .. }, ChunkAnswer::Data { .. }) if !reply.intact => &Refusal::BadBlock,
+        (ChunkOp::Allocated { from, .. }, ChunkAnswer::Allocated { through, .. }) if through < from => {
+            return violation("the storage node's reply omits the requested chunks");
+        }
+        (op, ChunkAnswer::Done { .. }) if op.is_change() => return Ok(Verdict::Done(Ok(reply))),
+        (ChunkOp::Read { .. }, ChunkAnswer::Data { .. })
+        | (ChunkOp::Made { .. }, ChunkAnswer::Made { .. })
+        | (ChunkOp::Allocated { .. }, ChunkAnswer::Allocated { .. }) => return Ok(Verdict::Done(Ok(reply))),
+        (_, ChunkAnswer::Refused(refusal)) => refusal,
+        _ => return violation("unexpected reply from a storage node"),
+    };
+    match refusal {
+        Refusal::WrongEpoch { .. } | Refusal::NotPrimary | Refusal::Io => {
+            // The member that stood in for a damaged primary may not serve reads.
+            (request.avoids_primary, *suspects_map) = (false, true);
+        }
+        Refusal::OldMap { .. } | Refusal::NotServing { .. } => {}
+        Refusal::BadBlock if request.damaged + 1 < DAMAGED_READS_MAX => {
+            (request.damaged, request.avoids_primary) = (request.damaged + 1, true);
+        }
+        Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
+        Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),
+        Refusal::NoSpace => return fail(ClientError::NoSpace),
+        Refusal::SessionEnded => return Err(End::Ended("a storage node reports that the session is over".into())),
+        Refusal::Unknown => return violation("the outcome of the write is unknown"),
+        Refusal::StaleSequence => return violation("the write's sequence number is stale"),
+        Refusal::Forbidden => return fail(ClientError::Refused { reason: refusal.to_string() }),
+        Refusal::Malformed => return violation("a storage node rejected the request as invalid"),
+    }
+    let is_mismatch = matches!(refusal, Refusal::WrongEpoch { .. } | Refusal::NotPrimary | Refusal::OldMap { .. });
+    Ok(Verdict::Retry { is_free: is_mismatch && request.attempts <= MAP_MISMATCHES_FREE })
+}

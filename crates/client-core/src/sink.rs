@@ -1,0 +1,203 @@
+//! Collects the effects of a step. Owns the time, the random numbers, the timers and the tickets.
+
+mod calls;
+
+pub(crate) use calls::{Calls, OpenWait, WaitFor};
+
+use crate::call::{CallId, Reply};
+use crate::config::Config;
+use crate::effect::{Effect, Expired, Notice, Ticket};
+use crate::error::ClientError;
+use crate::journal::{CachedReply, Journal, Loss, Origin};
+use crate::memory::{Key, Kind};
+use holdfast_types::prng::Prng;
+use holdfast_types::{Epoch, FileName, GroupId, InjectedBug, InodeId, Instant, ShardId};
+use holdfast_wire::lease::{Recall, Recalled};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Servers that answer, and fail, as one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Service {
+    /// The leader of a shard.
+    Shard(ShardId),
+    /// The primary of a group in one view.
+    Group(GroupId, Epoch),
+}
+
+/// What is due when a timer fires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Timer {
+    RetryMetadata(u64),
+    RetryStorage(u64),
+    /// One retry to a service that has no retry budget left.
+    Probe(Service),
+    /// The timeout of a call on a soft mount.
+    Call(CallId),
+    /// A flush, commit or release of a file.
+    File(InodeId),
+    Renew,
+    PollRecalls,
+    AccessTimes,
+    RecoveryRenew,
+    /// A query for the free space.
+    Space,
+    /// A search for idle write leases.
+    Leases,
+}
+
+pub(crate) struct Sink {
+    pub calls: Calls,
+    pub journal: Journal,
+    now: Instant,
+    prng: Prng,
+    effects: Vec<Effect>,
+    timers: BTreeSet<(Instant, Timer)>,
+    /// The time of the shell's one timer.
+    timer_set: Option<Instant>,
+    tickets: u64,
+    /// The shell carries out [`Effect::Expire`].
+    expires: bool,
+}
+
+impl Sink {
+    pub fn new(config: &Config, now: Instant, seed: u64) -> Self {
+        Self {
+            calls: Calls::default(),
+            journal: Journal::new(config.remember),
+            now,
+            prng: Prng::new(seed),
+            effects: Vec::new(),
+            timers: BTreeSet::new(),
+            timer_set: None,
+            tickets: 0,
+            expires: config.told_above && !config.bugs.has(InjectedBug::KernelCacheOutlivesRecall),
+        }
+    }
+
+    pub fn begin_step(&mut self, now: Instant) {
+        self.now = self.now.max(now);
+    }
+
+    /// Hands out the step's effects. The journal comes first, so that nothing leaves before it is recorded.
+    pub fn end_step(&mut self, effects: &mut Vec<Effect>) {
+        let changes = self.journal.take_changes();
+        if !changes.is_empty() {
+            effects.push(Effect::Remember(changes));
+        }
+        effects.append(&mut self.effects);
+        let next = self.timers.first().map(|(at, _)| *at);
+        if std::mem::replace(&mut self.timer_set, next) != next {
+            effects.extend(next.map(|at| Effect::SetTimer { at }));
+        }
+    }
+
+    /// Forgets the timers and wait lists of a session that has ended. The calls stay open.
+    pub fn end_session(&mut self) {
+        self.timers.retain(|(_, timer)| matches!(timer, Timer::Call(_)));
+        self.calls.clear_waits();
+    }
+
+    pub fn now(&self) -> Instant {
+        self.now
+    }
+
+    pub fn prng(&mut self) -> &mut Prng {
+        &mut self.prng
+    }
+
+    pub fn ticket(&mut self) -> Ticket {
+        self.tickets += 1;
+        Ticket(self.tickets)
+    }
+
+    pub fn emit(&mut self, effect: Effect) {
+        self.effects.push(effect);
+    }
+
+    pub fn notify(&mut self, notice: Notice) {
+        self.emit(Effect::Notify(notice));
+    }
+
+    pub fn timer_at(&mut self, at: Instant, timer: Timer) {
+        self.timers.insert((at, timer));
+    }
+
+    pub fn timer_in(&mut self, delay: Duration, timer: Timer) {
+        self.timer_at(self.now + delay, timer);
+    }
+
+    pub fn pop_due_timer(&mut self) -> Option<Timer> {
+        self.timers.first().filter(|(at, _)| *at <= self.now)?;
+        self.timers.pop_first().map(|(_, timer)| timer)
+    }
+
+    // ---- calls ----
+
+    /// Answers a call, unless it is answered already.
+    pub fn complete(&mut self, id: CallId, result: Result<Reply, ClientError>) {
+        if self.calls.end(id) {
+            self.emit(Effect::Complete { id, result });
+        }
+    }
+
+    pub fn fail(&mut self, id: CallId, error: impl Into<ClientError>) {
+        self.complete(id, Err(error.into()));
+    }
+
+    pub fn fail_all(&mut self, error: &ClientError) {
+        self.calls.all().into_iter().for_each(|(id, _)| self.fail(id, error.clone()));
+    }
+
+    /// Fails a call with an error that is reported only once.
+    pub fn report_loss(&mut self, id: CallId, error: ClientError) {
+        self.cache_loss(id, &error);
+        self.fail(id, error);
+    }
+
+    /// A call has consumed an error. If a new worker repeats the call, it must fail in the same way.
+    pub fn cache_loss(&mut self, id: CallId, error: &ClientError) {
+        self.cache_reply(id, u64::MAX, |call| CachedReply::Failed { call, why: Loss::of(error) });
+    }
+
+    /// Journals the outcome of a call. `slot` tells the records of one kernel request apart.
+    pub fn cache_reply(&mut self, id: CallId, slot: u64, reply: impl FnOnce(String) -> CachedReply) {
+        if let Some((request, call)) = self.origin(id) {
+            self.journal.put(Key(Kind::Request, request, slot), &reply(call));
+        }
+    }
+
+    /// `None`: no worker will repeat the call.
+    pub fn origin(&self, id: CallId) -> Option<Origin> {
+        if self.journal.is_on() { self.calls.origin(id) } else { None }
+    }
+
+    // ---- the kernel cache ----
+
+    /// Invalidates the kernel cache before any request of this step or a later one is sent.
+    pub fn expire(&mut self, expired: Expired) {
+        if self.expires && !matches!(&expired, Expired::Inodes(inodes) if inodes.is_empty()) {
+            self.emit(Effect::Expire(expired));
+        }
+    }
+
+    /// Expires the attributes of inodes and, of those that are directories, one name or all.
+    pub fn expire_with_entries(&mut self, entries: Vec<(InodeId, Option<FileName>)>) {
+        if !entries.is_empty() {
+            self.expire(Expired::Inodes(entries.iter().map(|(inode, _)| *inode).collect()));
+            self.expire(Expired::Entries(entries));
+        }
+    }
+
+    pub fn expire_recalled(&mut self, recalls: &[Recall]) {
+        let mut entries = Vec::new();
+        for recall in recalls {
+            match &recall.what {
+                Recalled::Everything => return self.expire(Expired::All),
+                Recalled::Inode(inode) => entries.push((*inode, None)),
+                Recalled::Entry { directory, name } => entries.push((*directory, Some(name.clone()))),
+            }
+        }
+        self.expire_with_entries(entries);
+    }
+}

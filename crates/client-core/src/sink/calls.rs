@@ -1,0 +1,195 @@
+//! The calls that are not completed, the lists on which they wait, and the ready queue.
+//!
+//! Invariants:
+//! * A woken call starts again from the top within the same step, in the order in which it was parked.
+//! * A call that may have taken effect, or consumed an error, under an ended session never starts again.
+
+use crate::call::{Call, CallId};
+use crate::journal::{Journal, Origin};
+use crate::memory::{Key, Kind, Memory};
+use holdfast_types::{FileName, InodeId, Instant, Sequence};
+use holdfast_wire::codec::CodecError;
+use std::collections::BTreeMap;
+
+const ENDED_AT: Key = Key(Kind::Session, 5, 0);
+
+/// Why a call is parked. The kernel bounds the number of calls.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum WaitFor {
+    /// The session is not attached, or is still recovering.
+    Session,
+    /// The feature level is unknown until the first cluster map arrives.
+    Map,
+    /// The release of the volume lease is in flight.
+    VolumeRelease,
+    /// Another call is changing this name.
+    Name(InodeId, FileName),
+    /// A name of this inode is being removed.
+    Removal(InodeId),
+    /// The file is being truncated, zeroed, verified, closed or recalled.
+    File(InodeId),
+    /// The right to grant a file's locks is moving between the mount and the service.
+    LockDecider,
+}
+
+/// An open that waits for another host's close.
+#[derive(Clone, Copy)]
+pub(crate) struct OpenWait {
+    /// The start of the first wait.
+    pub since: Instant,
+    /// The newest query that waits at the service.
+    pub request: u64,
+}
+
+struct Pending {
+    call: Call,
+    /// The kernel's request; 0 if there is none.
+    request: u64,
+    /// It may have taken effect, unless the ended session never got as far as this sequence.
+    doubt: Option<Sequence>,
+    open_wait: Option<OpenWait>,
+}
+
+#[derive(Default)]
+pub(crate) struct Calls {
+    pending: BTreeMap<CallId, Pending>,
+    parked: BTreeMap<WaitFor, Vec<(CallId, Call)>>,
+    ready: Vec<(CallId, Call)>,
+    newest_request: u64,
+    /// The previous worker may have begun the requests up to this one.
+    replayed_to: u64,
+    /// An ended session, whose journal records are gone, may have begun the requests up to this one.
+    ended_at: u64,
+}
+
+impl Calls {
+    pub fn begin(&mut self, id: CallId, request: u64, call: &Call) {
+        self.newest_request = self.newest_request.max(request);
+        let old = self.pending.insert(id, Pending { call: call.clone(), request, doubt: None, open_wait: None });
+        assert!(old.is_none(), "{id:?} is in use");
+    }
+
+    /// Returns whether the call was pending.
+    pub(super) fn end(&mut self, id: CallId) -> bool {
+        self.pending.remove(&id).is_some()
+    }
+
+    /// Whether the caller still waits.
+    pub fn is_pending(&self, id: CallId) -> bool {
+        self.pending.contains_key(&id)
+    }
+
+    /// The pending calls, in the order in which they were made.
+    pub fn all(&self) -> Vec<(CallId, Call)> {
+        self.pending.iter().map(|(id, pending)| (*id, pending.call.clone())).collect()
+    }
+
+    pub(super) fn origin(&self, id: CallId) -> Option<Origin> {
+        let pending = self.pending.get(&id).filter(|pending| pending.request > 0)?;
+        Some((pending.request, <&'static str>::from(&pending.call).into()))
+    }
+
+    // ---- waiting ----
+
+    pub fn park(&mut self, reason: WaitFor, id: CallId, call: Call) {
+        self.parked.entry(reason).or_default().push((id, call));
+    }
+
+    pub fn parked(&self, reason: &WaitFor) -> &[(CallId, Call)] {
+        self.parked.get(reason).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn unpark(&mut self, reason: &WaitFor) -> Vec<(CallId, Call)> {
+        self.parked.remove(reason).unwrap_or_default()
+    }
+
+    /// Moves a wait list to the ready queue.
+    pub fn wake(&mut self, reason: &WaitFor) {
+        self.ready.extend(self.parked.remove(reason).into_iter().flatten());
+    }
+
+    /// Puts a call on the ready queue.
+    pub fn restart(&mut self, id: CallId, call: Call) {
+        self.ready.push((id, call));
+    }
+
+    pub fn take_ready(&mut self) -> Vec<(CallId, Call)> {
+        std::mem::take(&mut self.ready)
+    }
+
+    pub fn open_wait(&self, id: CallId) -> Option<OpenWait> {
+        self.pending.get(&id)?.open_wait
+    }
+
+    pub fn set_open_wait(&mut self, id: CallId, wait: OpenWait) {
+        self.pending.entry(id).and_modify(|pending| pending.open_wait = Some(wait));
+    }
+
+    pub(super) fn clear_waits(&mut self) {
+        self.parked.clear();
+        self.ready.clear();
+        self.pending.values_mut().for_each(|pending| pending.open_wait = None);
+    }
+
+    // ---- across workers and sessions ----
+
+    /// The state of a new worker, which is about to be given the previous worker's requests.
+    pub fn recover(memory: &Memory) -> Result<Self, CodecError> {
+        let ended_at = memory.get(ENDED_AT).map_or(Ok(0), |value| value.read())?;
+        Ok(Self { replayed_to: u64::MAX, ended_at, ..Self::default() })
+    }
+
+    /// Every request of the previous worker has arrived again.
+    pub fn all_replayed(&mut self, journal: &mut Journal) {
+        self.replayed_to = self.replayed_to.min(self.newest_request);
+        if self.ended_at == u64::MAX {
+            self.session_ended(journal);
+        }
+    }
+
+    /// Records that the requests so far belong to an ended session.
+    pub fn session_ended(&mut self, journal: &mut Journal) {
+        self.ended_at = self.newest_request.max(self.replayed_to);
+        journal.put(ENDED_AT, &self.ended_at);
+    }
+
+    /// Notes that a call took effect if the mutation with this sequence was applied.
+    pub fn doubt(&mut self, id: CallId, sequence: Sequence) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.doubt = Some(pending.doubt.map_or(sequence, |before| before.min(sequence)));
+        }
+    }
+
+    /// The ended session has applied no mutation from this sequence on. Other doubts are final.
+    pub fn resolve(&mut self, unapplied_from: Sequence) {
+        for pending in self.pending.values_mut() {
+            pending.doubt = pending.doubt.filter(|sequence| *sequence < unapplied_from).map(|_| Sequence(0));
+        }
+    }
+
+    /// Whether a call must fail because its outcome is unknown. `appends`: it is a write to the end of a file.
+    pub fn is_in_doubt(&self, id: CallId, appends: bool) -> bool {
+        self.pending.get(&id).is_some_and(|pending| {
+            let replayed = (1..=self.replayed_to.min(self.ended_at)).contains(&pending.request);
+            pending.doubt.is_some() || (replayed && (appends || !is_repeatable(&pending.call)))
+        })
+    }
+}
+
+/// Whether making a call twice is the same as making it once.
+fn is_repeatable(call: &Call) -> bool {
+    !matches!(
+        call,
+        Call::Create { .. }
+            | Call::Link { .. }
+            | Call::Unlink { .. }
+            | Call::RemoveDirectory { .. }
+            | Call::Rename { .. }
+            | Call::SetXattr { .. }
+            | Call::RemoveXattr { .. }
+            // The first one may have consumed an error.
+            | Call::Flush { .. }
+            | Call::Fsync { .. }
+            | Call::SyncAll
+    )
+}
