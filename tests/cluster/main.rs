@@ -7,6 +7,7 @@ mod backup;
 mod bad_input;
 mod chaos;
 mod coherence;
+mod console;
 mod core_panic;
 mod durable_sync;
 mod exclusive;

@@ -2,11 +2,11 @@
 //!
 //! Every reply is a [`Reading`]: a value, its age, and the error of the latest query.
 
+use super::events::{EVENTS_MAX, EventCopy};
 use super::feed::{Feed, Reading};
 use super::placement::Placement;
 use super::traffic::History;
 use crate::admin::common::ask_map;
-use crate::admin::events::EventReader;
 use crate::admin::{holders, sessions, status, volume};
 use holdfast_client::{Cluster, ClusterFile};
 use std::collections::VecDeque;
@@ -15,12 +15,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The paths whose holders are cached. Each open page shows one.
 const PATHS_MAX: usize = 16;
+/// The events on the overview.
+const LATEST_EVENTS: usize = 6;
 
 /// The queries of one console.
 pub struct Api {
     file: Arc<ClusterFile>,
     cluster: Cluster,
     history: History,
+    events: EventCopy,
     feeds: Feeds,
 }
 
@@ -31,6 +34,7 @@ struct Feeds {
     volumes: Feed,
     mounts: Feed,
     events: Feed,
+    latest_events: Feed,
     /// By query string, oldest first.
     holders: Mutex<VecDeque<(String, Arc<Feed>)>>,
 }
@@ -38,7 +42,7 @@ struct Feeds {
 impl Api {
     /// Sends nothing to the cluster yet.
     pub fn new(file: ClusterFile, cluster: Cluster, history: History) -> Self {
-        Self { file: Arc::new(file), cluster, history, feeds: Feeds::default() }
+        Self { file: Arc::new(file), cluster, history, events: EventCopy::default(), feeds: Feeds::default() }
     }
 
     /// The reply to `/api/NAME?QUERY`, or `None` if there is no such name.
@@ -53,7 +57,8 @@ impl Api {
             "placement" => feeds.placement.read(async move { Ok(Placement::of(&ask_map(&cluster).await?)) }).await,
             "volumes" => feeds.volumes.read(async move { volume::list(&cluster).await }).await,
             "mounts" => feeds.mounts.read(async move { sessions::describe(&cluster).await }).await,
-            "events" => feeds.events.read(async move { EventReader::default().next(&cluster).await }).await,
+            "events" => feeds.events.read(self.events.clone().last(cluster, EVENTS_MAX)).await,
+            "latest-events" => feeds.latest_events.read(self.events.clone().last(cluster, LATEST_EVENTS)).await,
             "holders" => {
                 let (volume, path, feed) = (parameter("volume"), parameter("path"), feeds.of_path(query));
                 feed.read(async move { holders::describe(&cluster, &volume, Path::new(&path)).await }).await

@@ -6,6 +6,7 @@
 
 mod api;
 mod assets;
+mod events;
 mod feed;
 mod guard;
 mod placement;

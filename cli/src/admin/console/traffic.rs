@@ -3,7 +3,7 @@
 //! * A rate is the difference between two consecutive reports of one server, over that server's own clock.
 //! * What no server reported is `None`, never 0. A sample says how many servers it covers.
 
-use crate::admin::common::{PROBE_TIMEOUT, ask_map};
+use crate::admin::common::ask_map;
 use holdfast_client::{Cluster, Member};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::level::Level;
@@ -14,9 +14,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// A server may be asked twice within one interval.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(900);
 /// One hour, in about 400 kB.
 const SAMPLES_MAX: usize = 1800;
 /// How often the list of servers is fetched. Servers rarely join or leave.
@@ -77,18 +79,14 @@ impl History {
     async fn sample(&self, cluster: &Cluster, mut members: watch::Receiver<Vec<Member>>) {
         // The sender lives as long as this future.
         let _ = members.changed().await;
-        let mut ticks = tokio::time::interval(INTERVAL);
+        let mut ticks = tokio::time::interval_at(Instant::now() + INTERVAL, INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut before: Reports = BTreeMap::new();
+        let first = members.borrow().clone();
+        let mut before = ask_all(cluster, &first, &Reports::new()).await;
         loop {
             ticks.tick().await;
             let members = members.borrow().clone();
-            let asked = members.iter().map(|member| {
-                let (cluster, member, server) = (cluster.clone(), member.clone(), Server::of(member));
-                let has_answered = before.contains_key(&server);
-                async move { Some((server, ask(&cluster, &member, has_answered).await?)) }
-            });
-            let now: Reports = JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect();
+            let now = ask_all(cluster, &members, &before).await;
             let sample = Sample { at_ms: now_ms(), ..Sample::between(&before, &now, members.len()) };
             before = now;
             let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -135,14 +133,23 @@ async fn find_members(cluster: &Cluster, found: watch::Sender<Vec<Member>>) {
     }
 }
 
+async fn ask_all(cluster: &Cluster, members: &[Member], before: &Reports) -> Reports {
+    let asked = members.iter().map(|member| {
+        let (cluster, member, server) = (cluster.clone(), member.clone(), Server::of(member));
+        let has_answered = before.contains_key(&server);
+        async move { Some((server, ask(&cluster, &member, has_answered).await?)) }
+    });
+    JoinSet::from_iter(asked).join_all().await.into_iter().flatten().collect()
+}
+
 async fn ask(cluster: &Cluster, member: &Member, has_answered: bool) -> Option<Traffic> {
     // A server of release 0.1.0 would log a warning at each request.
-    if !has_answered && !cluster.build_of(member, PROBE_TIMEOUT / 2).await?.speaks(Level::V2) {
+    if !has_answered && !cluster.build_of(member, ANSWER_TIMEOUT).await?.speaks(Level::V2) {
         return None;
     }
     let answer = match member {
-        Member::Metadata(id) => cluster.ask_server(*id, AdminRequest::Traffic, PROBE_TIMEOUT / 2).await,
-        Member::Storage(id, at) => cluster.ask_storage(*id, at, AdminRequest::Traffic, PROBE_TIMEOUT / 2).await,
+        Member::Metadata(id) => cluster.ask_server(*id, AdminRequest::Traffic, ANSWER_TIMEOUT).await,
+        Member::Storage(id, at) => cluster.ask_storage(*id, at, AdminRequest::Traffic, ANSWER_TIMEOUT).await,
     };
     let AdminAnswer::Traffic(traffic) = answer? else { return None };
     Some(*traffic)

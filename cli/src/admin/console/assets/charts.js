@@ -5,8 +5,15 @@ import { read } from "./feeds.js";
 import { byteRate, duration, latency, rate, time } from "./format.js";
 import { choice, chosenOf, panel } from "./widgets.js";
 
-const RANGES = [["300", "5 min"], ["900", "15 min"], ["3600", "1 h"]];
-const PERCENTILES = [["p99_us", "99th percentile"], ["p50_us", "Median"]];
+const RANGES = [
+  ["300", "5 min"],
+  ["900", "15 min"],
+  ["3600", "1 h"],
+];
+const PERCENTILES = [
+  ["p99_us", "99th percentile"],
+  ["p50_us", "Median"],
+];
 /** The plot's own coordinates. CSS stretches them to its box. */
 const [WIDTH, HEIGHT] = [1000, 100];
 
@@ -29,15 +36,24 @@ export function trafficPanel() {
     const nearest = (a, b) => (Math.abs(b.at_ms - cursorMs) < Math.abs(a.at_ms - cursorMs) ? b : a);
     const chosen = cursorMs !== null && samples.length > 0 ? samples.reduce(nearest) : null;
     const span = { samples, endMs: now_ms, spanMs: seconds * 1000, gapMs: 3 * interval_ms, chosen, latest };
-    return [h("div.charts", {}, charts.map((one) => chart(one, span))), h("p.note", {}, coverage(chosen ?? latest))];
+    return [
+      h(
+        "div.charts",
+        {},
+        charts.map((one) => chart(one, span)),
+      ),
+      h("p.note", {}, coverage(chosen ?? latest)),
+    ];
   };
   const controls = [choice("latency", "Latency", PERCENTILES), choice("range", "Time range", RANGES)];
   return panel("traffic", "Traffic", feed, body, h("div.controls", {}, controls));
 }
 
 function coverage(sample) {
-  if (!sample) return "Unknown: no server has reported recently.";
+  if (!sample) return "No recent sample.";
   const [answered, asked] = sample.servers;
+  if (answered === 0)
+    return "Unknown: no server reports. That needs version 0.2.0 and the administrator's certificate.";
   const source = answered === asked ? `all ${asked} servers` : `only ${answered} of ${asked} servers`;
   return `Values at ${time(sample.at_ms)}, from ${source}.`;
 }

@@ -67,12 +67,12 @@ export function drawWith(drawPage) {
   draw = drawPage;
 }
 
-/** Draws the page soon, once for all callers. It uses a timer because a hidden tab gets no animation frames. */
+/** Draws the page soon, once for all callers. A hidden tab gets no animation frames and few timers. */
 export function redraw() {
   if (isScheduled) return;
   isScheduled = true;
-  setTimeout(() => {
+  queueMicrotask(() => {
     isScheduled = false;
     draw();
-  }, 16);
+  });
 }

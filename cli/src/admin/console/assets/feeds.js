@@ -10,6 +10,8 @@ const POLL_MS = 2000;
 const TIMEOUT_MS = 5000;
 /** Without a quorum a status takes up to 6 s, and the page sees it up to two polls later. */
 const STALE_MS = 12_000;
+/** How long a first answer may take before the page blames the cluster. */
+const LOADING_MS = 3000;
 /** A feed that no view has read for this long is dropped. */
 const KEEP_MS = 600_000;
 
@@ -28,18 +30,20 @@ export function beginDrawing() {
 }
 
 /**
- * What is known of an API path: its last `value` or `null`, that value's `age` in seconds, the latest `error`, and
- * whether the value is `current`. `waited` is the time since the page began to ask.
+ * What is known of an API path: its last `value` or `null`, that value's `age` in seconds, and whether it is
+ * `current`. If it is not, `reason` says why, and `loading` whether the page has only just begun to ask.
  */
 export function read(path) {
-  if (!feeds.has(path)) feeds.set(path, { value: null, error: null, valueAt: 0, askedAt: 0, firstAt: Date.now() });
+  if (!feeds.has(path)) feeds.set(path, { value: null, error: null, valueAt: 0, askedAt: 0 });
   const feed = feeds.get(path);
+  if (Date.now() - feed.askedAt > STALE_MS) feed.resumedAt = Date.now();
   shown.add(path);
   poll(path);
   const age = feed.value === null ? null : Date.now() - feed.valueAt;
   const current = age !== null && Math.abs(age) < STALE_MS && feed.error === null;
-  const waited = (Date.now() - feed.firstAt) / 1000;
-  return { value: feed.value, error: feed.error, age: age === null ? null : age / 1000, current, waited };
+  const loading = !current && feed.error === null && Date.now() - feed.resumedAt < LOADING_MS;
+  const reason = feed.error ?? (loading ? "refreshing" : "the cluster does not answer");
+  return { value: feed.value, age: age === null ? null : age / 1000, current, loading, reason };
 }
 
 /** Refreshes the feeds that are due. */
@@ -50,8 +54,7 @@ export function pollShown() {
 async function poll(path) {
   const feed = feeds.get(path);
   const isDue = !feed.isPolling && Math.abs(Date.now() - feed.askedAt) >= POLL_MS;
-  // A hidden tab needs only the status, for its title.
-  if (!isDue || (document.hidden && path !== "status")) return;
+  if (!isDue) return;
   Object.assign(feed, { isPolling: true, askedAt: Date.now() });
   try {
     const reply = await fetch(`api/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });

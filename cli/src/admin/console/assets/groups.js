@@ -47,7 +47,8 @@ function map(states, chosen) {
       for (const run of states.slice(row * columns, (row + 1) * columns).matchAll(new RegExp(`${letter}+`, "g"))) {
         const [first, length] = [row * columns + run.index, run[0].length];
         cells.push(`${corner(first)}h${length}v1h-${length}z`);
-        if (mark && columns <= MARKED_COLUMNS_MAX) marks.push(...Array.from({ length }, (_, n) => corner(first + n) + mark));
+        if (mark && columns <= MARKED_COLUMNS_MAX)
+          marks.push(...Array.from({ length }, (_, n) => corner(first + n) + mark));
       }
     }
     return h(`g.${name}`, {}, h("path.cells", { d: cells.join("") }), h("path.marks", { d: marks.join("") }));
@@ -97,7 +98,8 @@ function progress(rebuild) {
 function details(group, { name, meaning }) {
   const feed = read("placement");
   const title = h("b", {}, `Group ${group} is ${name}: ${meaning}. `);
-  if (!feed.current || !feed.value.groups[group]) return [title, feed.error && `Its disks are unknown: ${feed.error}`];
+  if (!feed.current || !feed.value.groups[group])
+    return [title, !feed.loading && `Its disks are unknown: ${feed.reason}`];
   const disk = (index) => `node ${feed.value.disks[index][0]} disk ${feed.value.disks[index][1]}`;
   const [[primary, ...others], syncing, absent] = feed.value.groups[group];
   const list = (label, disks) => (disks.length > 0 ? ` ${label}: ${disks.map(disk).join(", ")}.` : "");

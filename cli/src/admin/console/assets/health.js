@@ -25,12 +25,9 @@ let copied = { command: null, at: 0 };
 /** The state to show. A status that is not current says nothing about the present. */
 export function verdict(status) {
   if (status.current) return STATES[status.value.state] ?? STATES.unknown;
-  if (status.value === null && status.error === null && status.waited < 3) {
-    return { title: "Connecting", tone: "plain", meaning: "" };
-  }
+  if (status.loading) return { title: "Connecting", tone: "plain", meaning: "" };
   const last = status.value && ` It was ${status.value.state} ${duration(status.age)} ago.`;
-  const reason = status.error ?? "the cluster does not answer";
-  return { ...STATES.unknown, meaning: `Cannot tell the cluster's state: ${reason}.${last ?? ""}` };
+  return { ...STATES.unknown, meaning: `Cannot tell the cluster's state: ${status.reason}.${last ?? ""}` };
 }
 
 export function healthPanel(status) {
@@ -63,7 +60,11 @@ function finding({ code, severity, summary, effect, action, since }) {
       {},
       h("h3", {}, sentence(summary), " ", h("small", {}, code, since && `, since ${time(Date.parse(since))}`)),
       h("p.muted", {}, `Effect: ${effect}`),
-      h("p.action", {}, action.split(COMMAND).map((part, at) => (at % 2 === 1 ? command(part) : part))),
+      h(
+        "p.action",
+        {},
+        action.split(COMMAND).map((part, at) => (at % 2 === 1 ? command(part) : part)),
+      ),
     ),
   );
 }

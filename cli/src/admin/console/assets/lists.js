@@ -7,8 +7,6 @@ import { SEVERITY_TONES } from "./health.js";
 import { linkTo, setting } from "./route.js";
 import { badge, bar, empty, filterBox, listing, panel, table } from "./widgets.js";
 
-/** The overview lists this many events. */
-const BRIEF_EVENTS = 6;
 const SESSION_TONES = { alone: "good", shared: "good", attaching: "busy", silent: "warn", ending: "bad" };
 
 /** A column of names that can be sorted. */
@@ -22,7 +20,9 @@ export function volumesView() {
     key: (volume) => (volume[most] === null || volume[used] === null ? null : volume[used] / Math.max(volume[most], 1)),
     cell: (volume) => {
       if (volume[most] === null) return h("span.muted", {}, "none");
-      return volume[used] === null ? format(volume[most]) : [bar(volume[used], volume[most]), ` of ${format(volume[most])}`];
+      return volume[used] === null
+        ? format(volume[most])
+        : [bar(volume[used], volume[most]), ` of ${format(volume[most])}`];
     },
   });
   const mounts = ({ name: volume, sessions }) =>
@@ -57,10 +57,16 @@ export function mountsView() {
     numbers("Open for", (session) => session.open_seconds, duration),
     { title: "State", key: (session) => session.state, cell: sessionState },
   ];
-  const text = ({ id, volume, host, mount_point, instance, state }) => [id, volume, host, mount_point, instance, state].join(" ");
+  const text = ({ id, volume, host, mount_point, instance, state }) =>
+    [id, volume, host, mount_point, instance, state].join(" ");
   const only = setting("volume");
   const body = (all) => listing("mounts", columns, only ? all.filter(({ volume }) => volume === only) : all, text);
-  const controls = h("div.controls", {}, only && h("a", { href: "#mounts" }, "All volumes"), filterBox("Filter mounts"));
+  const controls = h(
+    "div.controls",
+    {},
+    only && h("a", { href: "#mounts" }, "All volumes"),
+    filterBox("Filter mounts"),
+  );
   return [panel("mounts", only ? `Mounts of ${name(only)}` : "Mounts", read("mounts"), body, controls)];
 }
 
@@ -71,9 +77,15 @@ export function holdersView() {
     location.hash = linkTo("holders", Object.fromEntries(new FormData(event.currentTarget)));
   };
   const field = (title, key, more) =>
-    h("label", {}, title, h("input", { name: key, value: setting(key), autocomplete: "off", spellcheck: false, ...more }));
+    h(
+      "label",
+      {},
+      title,
+      h("input", { name: key, value: setting(key), autocomplete: "off", spellcheck: false, ...more }),
+    );
   const known = (read("volumes").value ?? []).map((volume) => h("option", { value: volume.name }));
-  const help = "Without a path, this lists the volume's locks. Without a volume, the path is on a mount of the console's host.";
+  const help =
+    "Without a path, this lists the volume's locks. Without a volume, the path is on a mount of the console's host.";
   const form = h(
     "section.panel",
     {},
@@ -94,15 +106,26 @@ export function holdersView() {
   const columns = [
     { title: "Role", cell: (holder) => (holder.waits ? badge("warn", "waits") : badge("busy", "holds")) },
     { title: "What", wide: true, cell: (holder) => holder.text },
-    numbers("Inode", (holder) => holder.inode, (inode) => (inode === 0 ? "all" : inode)),
+    numbers(
+      "Inode",
+      (holder) => holder.inode,
+      (inode) => (inode === 0 ? "all" : inode),
+    ),
     numbers("Session", (holder) => holder.session_id, String),
-    names("Host", session(({ host }) => host)),
-    names("Mount point", session(({ mount_point }) => mount_point)),
+    names(
+      "Host",
+      session(({ host }) => host),
+    ),
+    names(
+      "Mount point",
+      session(({ mount_point }) => mount_point),
+    ),
     { title: "State", cell: (holder) => (holder.session ? sessionState(holder.session) : badge("plain", "ended")) },
     numbers("Held for", (holder) => holder.held_seconds, duration),
     numbers("Free if silent", (holder) => holder.seconds_left, duration),
   ];
-  const text = (holder) => [holder.waits ? "waits" : "holds", holder.text, holder.session?.host, holder.session?.mount_point].join(" ");
+  const text = (holder) =>
+    [holder.waits ? "waits" : "holds", holder.text, holder.session?.host, holder.session?.mount_point].join(" ");
   const nobody = path ? "No session has it open, cached or locked." : "There are no locks.";
   const body = ({ notes, holders }) => [
     holders.length === 0 ? empty(nobody) : listing("holders", columns, holders, text),
@@ -132,6 +155,6 @@ export function eventsView() {
 
 export function briefEventsPanel() {
   const body = (events) =>
-    events.length === 0 ? empty("There are no events.") : table("events", EVENT_COLUMNS, events.slice(-BRIEF_EVENTS).reverse());
-  return panel("events", "Latest events", read("events"), body, h("a", { href: "#events" }, "All events"));
+    events.length === 0 ? empty("There are no events.") : table("events", EVENT_COLUMNS, events.toReversed());
+  return panel("events", "Latest events", read("latest-events"), body, h("a", { href: "#events" }, "All events"));
 }

@@ -54,6 +54,8 @@ function draw() {
   patchChildren(document.getElementById("announcer"), [new Text(`Cluster state: ${title}`)]);
   document.title = `${title} · Holdfast`;
 
+  // A hidden tab polls only the status, for its title.
+  if (document.hidden) return;
   const main = document.getElementById("main");
   // Views share no elements, or text typed in one would appear in the next.
   if (drawn !== current) main.replaceChildren();

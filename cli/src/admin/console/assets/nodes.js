@@ -24,14 +24,24 @@ const nodeState = (node) => [
 const isMeasured = (node, disk) => node.state === "up" && disk.state !== "failed" && disk.free !== null;
 const usage = (node) => {
   const disks = { disks: node.disks.filter((disk) => isMeasured(node, disk)) };
-  return disks.disks.length > 0 ? bar(sum(disks, used), sum(disks, (disk) => disk.capacity)) : UNKNOWN;
+  return disks.disks.length > 0
+    ? bar(
+        sum(disks, used),
+        sum(disks, (disk) => disk.capacity),
+      )
+    : UNKNOWN;
 };
 
 const NODE = { title: "Node", cell: (node) => node.id, key: (node) => node.id };
 const ADDRESS = { title: "Address", cell: (server) => server.address, key: (server) => server.address };
 const STATE = { title: "State", cell: nodeState, key: (node) => node.state };
 const USED = { title: "Used", cell: usage };
-const groups = (title, field) => ({ title, numeric: true, cell: (node) => count(node[field]), key: (node) => node[field] });
+const groups = (title, field) => ({
+  title,
+  numeric: true,
+  cell: (node) => count(node[field]),
+  key: (node) => node[field],
+});
 
 /** Whether a status came from the leader, which alone knows the sessions. */
 export const hasLeader = (status) => status.sessions !== null;
@@ -49,7 +59,13 @@ export function briefNodesPanel(status) {
       nodes.length > BRIEF_ROWS && h("p.note", {}, `${count(nodes.length - BRIEF_ROWS)} more are not shown.`),
     ];
   };
-  return panel("storage", "Storage nodes", status, withStorage(body), h("a", { href: "#nodes" }, "All nodes and disks"));
+  return panel(
+    "storage",
+    "Storage nodes",
+    status,
+    withStorage(body),
+    h("a", { href: "#nodes" }, "All nodes and disks"),
+  );
 }
 
 export function nodesView(status) {
@@ -63,14 +79,26 @@ export function nodesView(status) {
     groups("In sync", "in_sync_of"),
     groups("Catching up", "syncing_of"),
     groups("Moving off", "leaving_of"),
-    { title: "Disks", cell: (node) => h("ul.disks", {}, node.disks.map((disk) => diskLine(node, disk))) },
+    {
+      title: "Disks",
+      cell: (node) =>
+        h(
+          "ul.disks",
+          {},
+          node.disks.map((disk) => diskLine(node, disk)),
+        ),
+    },
   ];
-  const text = (node) => [node.id, node.address, node.state, node.place, labels(node), ...node.disks.map((disk) => disk.state)].join(" ");
+  const text = (node) =>
+    [node.id, node.address, node.state, node.place, labels(node), ...node.disks.map((disk) => disk.state)].join(" ");
   const role = (server) => (server.leads.length > 0 ? `leads shard ${server.leads.join(" and ")}` : "follower");
   const metadata = [
     { title: "Server", cell: (server) => server.id },
     ADDRESS,
-    { title: "State", cell: (server) => [state(server.state), server.place !== "voter" && badge("busy", server.place)] },
+    {
+      title: "State",
+      cell: (server) => [state(server.state), server.place !== "voter" && badge("busy", server.place)],
+    },
     { title: "Role", cell: (server) => (server.state === "up" ? role(server) : UNKNOWN) },
     { title: "Process", numeric: true, cell: (server) => server.pid ?? UNKNOWN },
   ];
@@ -86,9 +114,12 @@ export function nodesView(status) {
 }
 
 function diskLine(node, disk) {
-  const slow = disk.slow && ` ${disk.slow.what} take ${disk.slow.takes_ms} ms, against ${disk.slow.peers_ms} ms on its peers`;
+  const slow =
+    disk.slow && ` ${disk.slow.what} take ${disk.slow.takes_ms} ms, against ${disk.slow.peers_ms} ms on its peers`;
   const space = isMeasured(node, disk)
     ? [bar(used(disk), disk.capacity), h("span.muted", {}, `, ${bytes(disk.free)} free of ${bytes(disk.capacity)}`)]
-    : disk.state === "failed" ? state(disk.state) : badge("plain", "unknown");
+    : disk.state === "failed"
+      ? state(disk.state)
+      : badge("plain", "unknown");
   return h("li", {}, `disk ${disk.id} `, space, slow && h("div.muted", {}, state("slow"), slow));
 }

@@ -11,13 +11,12 @@ const COLLATOR = new Intl.Collator("en", { numeric: true });
 /** A titled panel for a feed. It calls `body` only with a value, and marks a value that is not current. */
 export function panel(id, title, feed, body, controls = null) {
   const isStale = feed.value !== null && !feed.current;
-  const reason = feed.error ?? "the cluster does not answer";
-  const missing = feed.error === null && feed.waited < 3 ? "Loading…" : `Unknown: ${reason}`;
+  const missing = feed.loading ? "Loading…" : `Unknown: ${feed.reason}`;
   return h(
     isStale ? "section.panel.stale" : "section.panel",
     { id: `panel-${id}`, "aria-label": title },
     h("div.panel-head", {}, h("h2", {}, title), controls),
-    isStale && h("p.stale-note", {}, `Stale: last known ${duration(feed.age)} ago; ${reason}`),
+    isStale && h("p.stale-note", {}, `Stale: last known ${duration(feed.age)} ago; ${feed.reason}`),
     h("div.panel-body", {}, feed.value === null ? empty(missing) : body(feed.value)),
   );
 }
@@ -48,7 +47,12 @@ export const chosenOf = (key, choices) => (choices.find(([value]) => value === s
 
 /** A table. A column has a `title` and a `cell(row)`, and may be `numeric` or `wide`. */
 export function table(label, columns, rows, head = (column) => cell("th", column, { scope: "col" }, column.title)) {
-  const line = (row) => h("tr", {}, columns.map((column) => cell("td", column, { "data-title": column.title }, column.cell(row))));
+  const line = (row) =>
+    h(
+      "tr",
+      {},
+      columns.map((column) => cell("td", column, { "data-title": column.title }, column.cell(row))),
+    );
   const whole = h("table", {}, h("thead", {}, h("tr", {}, columns.map(head))), h("tbody", {}, rows.map(line)));
   return h("div.scroller", { role: "group", "aria-label": `Table of ${label}`, tabindex: 0 }, whole);
 }
