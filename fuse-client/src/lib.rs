@@ -6,7 +6,7 @@
 //!
 //! * Life cycle: `run`, `config`, `options` (the text after `-o`), `mount`, `mounted`, `subdir`, `protection`,
 //!   `health`, `error`.
-//! * Kernel caches: `inodes` and `pages` track them, `invalidate` clears them, `syncfs` flushes them.
+//! * Kernel caches: `cache` tracks and invalidates them, `syncfs` flushes them.
 //! * Open files and directories: `handles`, `listings`.
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
 //! * Worker restarts: `supervisor`, `survival`, `journal`.
@@ -19,6 +19,7 @@ mod aftermath;
 pub mod attrs;
 mod barrier;
 mod blocking;
+mod cache;
 mod config;
 mod credentials;
 pub mod device;
@@ -28,8 +29,6 @@ pub mod fs;
 mod gate;
 mod handles;
 mod health;
-mod inodes;
-mod invalidate;
 mod journal;
 mod listings;
 mod lost;
@@ -37,7 +36,6 @@ mod memfd;
 pub mod mount;
 mod mounted;
 pub mod options;
-mod pages;
 pub mod protection;
 mod run;
 mod subdir;
@@ -45,11 +43,12 @@ mod supervisor;
 mod survival;
 mod sync;
 mod syncfs;
+mod volume;
 
 pub use aftermath::give_up;
+pub use cache::Invalidator;
 pub use config::Config;
 pub use error::{Error, FLUSH_DEADLINE};
-pub use invalidate::Invalidator;
 pub use lost::OnLost;
 pub use mount::{MountError, repair};
 pub use mounted::Mounted;

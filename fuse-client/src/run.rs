@@ -12,12 +12,12 @@ use crate::activity;
 use crate::aftermath::Aftermath;
 use crate::barrier::Barriers;
 use crate::blocking::apart;
+use crate::cache::{Invalidator, block_inherited_names};
 use crate::config::Config;
 use crate::device::{Notifier, is_cut_off};
 use crate::error::{Error, FLUSH_DEADLINE};
 use crate::fs::{FileSystem, KernelInvalidator, Shared, Volume};
 use crate::health::MountHealth;
-use crate::invalidate::Invalidator;
 use crate::journal::{LogError, Store};
 use crate::lost::OnLost;
 use crate::mount::{self, Mount, MountError};
@@ -160,6 +160,9 @@ async fn go_on(
     // Reuse the previous address if it is still free, so that scrapers notice nothing.
     let address = earlier.telemetry.clone().unwrap_or_else(|| http::OFF.into());
     let (requests, files) = (earlier.left.len(), earlier.handles.len());
+    let root = crate::subdir::recorded(&earlier.store)?;
+    let kernel = Notifier::new(earlier.session.channel(), earlier.session.negotiated(), root);
+    block_inherited_names(&earlier.store, &kernel);
     let resumed = Client::resume(&config.cluster, options, earlier.store.memory(), earlier.handles.clone());
     let (client, notices) = resumed.map_err(|source| Error::Attach { volume: config.volume.clone(), source })?;
     health.serves(client.clone());
@@ -435,6 +438,6 @@ async fn sweep<V: Volume>(fs: Shared<V>) {
     loop {
         interval.tick().await;
         fs.sweep_interrupted();
-        fs.sweep_pages();
+        fs.sweep_cache();
     }
 }

@@ -88,8 +88,8 @@ struct Kernel(mpsc::Sender<InodeId>);
 
 impl KernelCache for Kernel {
     fn forget_inode(&self, _: InodeId) {}
-    fn forget_attributes(&self, inode: InodeId) {
-        let _ = self.0.send(inode);
+    fn forget_attributes(&self, inode: InodeId) -> bool {
+        self.0.send(inode).is_ok()
     }
     fn forget_name(&self, _: InodeId, _: &[u8]) {}
 }
@@ -134,18 +134,22 @@ fn a_concurrently_created_file_is_looked_up_again_before_open() {
 fn a_file_is_cached_or_bypassed_as_the_volume_allows() {
     everywhere(|mut asker, ttl| {
         let (inode, _, hints) = asker.create(b"f", libc::O_RDWR);
-        assert_eq!(hints, OpenHints { direct: ttl.is_zero(), keep_pages: false });
+        assert_eq!(hints, OpenHints { direct: ttl.is_zero(), keep_pages: false, cache_listing: false });
         let open = |asker: &mut Asker| match asker.ask(inode, Operation::Open { flags: 0 }) {
             Ok(Answer::Opened(_, hints)) => hints,
             other => panic!("{other:?}"),
         };
         let caching = !ttl.is_zero();
-        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching });
+        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching, cache_listing: false });
         asker.fs.stop_caching();
-        assert_eq!(open(&mut asker), OpenHints { direct: true, keep_pages: false });
+        assert_eq!(open(&mut asker), OpenHints { direct: true, keep_pages: false, cache_listing: false });
         asker.fs.start_caching();
-        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: false }, "others may have written");
-        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching });
+        assert_eq!(
+            open(&mut asker),
+            OpenHints { direct: !caching, keep_pages: false, cache_listing: false },
+            "others may have written"
+        );
+        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching, cache_listing: false });
     });
 }
 
@@ -405,10 +409,12 @@ fn the_kernel_caches_leased_attributes_until_their_recall() {
         found.attributes_valid
     };
     assert_eq!(valid(&mut asker), LONG);
-    let unknown = asker.entry(ROOT, Operation::MakeDirectory { name: b"d", mode: 0o40755, umask: 0 });
-    assert_eq!(unknown.attributes_valid, Duration::ZERO, "it could not be taken back before the kernel has the inode");
+    let new = asker.entry(ROOT, Operation::MakeDirectory { name: b"d", mode: 0o40755, umask: 0 });
+    assert_eq!(new.attributes_valid, LONG);
+    asker.fs.expire(&Expired::Inodes(vec![new.attributes.inode]));
+    assert_eq!(heard.try_iter().collect::<Vec<_>>(), [new.attributes.inode]);
     // Only cached attributes are invalidated, and only once.
-    let expired = Expired::Inodes(vec![f, unknown.attributes.inode]);
+    let expired = Expired::Inodes(vec![f, new.attributes.inode]);
     for times in [1, 0] {
         asker.fs.expire(&expired);
         assert_eq!(heard.try_iter().collect::<Vec<_>>(), vec![f; times]);

@@ -14,6 +14,7 @@ mod exclusive;
 mod fsck;
 mod full_disk;
 mod health;
+mod kernel_cache;
 mod large_directory;
 mod leases;
 mod limits;

@@ -2,9 +2,9 @@
 
 use anyhow::ensure;
 use holdfast_tests::{Cluster, Ended, Options, Told, can_mount, until};
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{Seek, SeekFrom};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,7 +38,6 @@ impl Hosts {
     fn warm(&mut self, name: &str, content: &[u8]) -> (File, [PathBuf; 2]) {
         let [here, there] = self.mounts.map(|mount| self.cluster.mounted(mount).path().join(name));
         std::fs::write(&there, content).expect("written");
-        std::fs::set_permissions(&there, Permissions::from_mode(0o444)).expect("only root may write to it");
         let read = || File::open(&here).and_then(|file| file.read_at(&mut [0; 100], 0).map(|_| file));
         let mount = self.cluster.mounted(self.mounts[0]);
         let file = until("a read from the page cache", LIMIT, || {
@@ -75,12 +74,9 @@ fn reads_follow_at_once(hosts: &mut Hosts) {
     }
 }
 
+/// Concurrent readers make the kernel ignore each other's attributes.
 fn readers_of_one_host_follow_a_log(hosts: &mut Hosts) {
-    let (_, [here, there]) = hosts.warm("log", &[1; 100]);
-    // A file open for writing bypasses the page cache: otherwise readers make the kernel ignore the attributes that
-    // other calls receive.
-    std::fs::set_permissions(&there, Permissions::from_mode(0o644)).expect("changed");
-    let held = File::open(here).expect("opened");
+    let (held, [_, there]) = hosts.warm("log", &[1; 100]);
     let writer = File::options().write(true).open(there).expect("opened");
     let (written, over) = (AtomicU64::new(100), AtomicBool::new(false));
     let follow = || {
@@ -105,6 +101,31 @@ fn readers_of_one_host_follow_a_log(hosts: &mut Hosts) {
     });
 }
 
+fn readers_of_one_host_follow_overwrites_and_truncations(hosts: &mut Hosts) {
+    const ROUNDS: u64 = 60;
+    let length = |round: u64| (ROUNDS - round / 2) * 100;
+    let (held, [_, there]) = hosts.warm("cut", &vec![1; length(1) as usize]);
+    let writer = File::options().write(true).open(there).expect("opened");
+    let (done, over) = (AtomicU64::new(1), AtomicBool::new(false));
+    let follow = || {
+        while !over.load(Ordering::SeqCst) {
+            let (round, found) = (done.load(Ordering::SeqCst), content(&held));
+            assert!(found.len() as u64 <= length(round), "{} bytes after round {round}", found.len());
+            assert!(u64::from(found[0]) >= (round - 1) | 1, "{} after round {round}", found[0]);
+        }
+    };
+    std::thread::scope(|scope| {
+        let _ended = Ended(&over);
+        (0..3).for_each(|_| drop(scope.spawn(follow)));
+        for round in 2..ROUNDS {
+            let changed =
+                if round % 2 == 0 { writer.set_len(length(round)) } else { writer.write_all_at(&[round as u8], 0) };
+            changed.expect("changed");
+            done.store(round, Ordering::SeqCst);
+        }
+    });
+}
+
 fn mappings_and_sendfile_follow_soon(hosts: &mut Hosts) {
     let (_held, [here, there]) = hosts.warm("mapped", b"one");
     let mut mapper = Told::new(MAPPER, &here);
@@ -123,6 +144,7 @@ fn pages_are_kept_until_another_host_writes() {
         let mut hosts = Hosts::new();
         reads_follow_at_once(&mut hosts);
         readers_of_one_host_follow_a_log(&mut hosts);
+        readers_of_one_host_follow_overwrites_and_truncations(&mut hosts);
         mappings_and_sendfile_follow_soon(&mut hosts);
     }
 }

@@ -139,7 +139,6 @@ fn a_warm_tree_is_cached_and_stays_coherent() {
     let (last, _) = rounds[2];
     assert!(last * 20.0 < entries as f64, "{last} messages for {entries} cached entries");
 
-    // Names are looked up each time; leased attributes are not.
     let known = std::fs::File::open(there.join("d0/f0")).expect("open");
     let before = cluster.mounted(second).calls("get_attributes").expect("counted");
     (0..1000).for_each(|_| assert_eq!(known.metadata().expect("there").len(), 0));

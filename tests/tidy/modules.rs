@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 const AROUND: &[&str] = &["tests/", "benches/", "xtask/"];
 
 /// Crates that still have import cycles, each with the module that contains them; "" is the whole crate.
-const TANGLED: &[(&str, &str)] =
-    &[("crates/client/", ""), ("fuse-client/", ""), ("metadata/core/", "volumes")];
+const TANGLED: &[(&str, &str)] = &[("metadata/core/", "volumes")];
 
 /// Types that only route inputs to the modules that own the state, each with its crate.
 const ROUTERS: &[(&str, &str)] = &[("ClientCore", "crates/client-core/"), ("MetadataCore", "metadata/core/")];

@@ -56,20 +56,38 @@ impl Transport for Channel {
         rustix::io::writev(&self.0, pieces).map(drop)
     }
 
+    fn send_with_unreadable_byte(&self, message: &[u8]) -> Result<(), Errno> {
+        raw::write_with_unreadable_byte(self.0.as_fd(), message)
+    }
+
     /// Clones the descriptor. The clone has its own queue of in-flight requests.
     fn duplicate(&self) -> Result<Self, Errno> {
         let new = Self::open()?;
-        clone_ioctl::connect(new.0.as_fd(), self.0.as_fd())?;
+        raw::connect(new.0.as_fd(), self.0.as_fd())?;
         Ok(new)
     }
 }
 
-/// The one `ioctl` we need.
+/// The system calls that have no safe wrapper.
 #[allow(unsafe_code)]
-mod clone_ioctl {
+mod raw {
     use rustix::fd::{AsRawFd, BorrowedFd};
     use rustix::io::Errno;
     use rustix::ioctl::{Setter, ioctl, opcode};
+
+    /// Writes a message, and then one byte from address 0.
+    pub fn write_with_unreadable_byte(device: BorrowedFd<'_>, message: &[u8]) -> Result<(), Errno> {
+        let pieces = [
+            libc::iovec { iov_base: message.as_ptr().cast_mut().cast(), iov_len: message.len() },
+            libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
+        ];
+        // SAFETY: `writev` only reads. The array and the message live through the call, and the kernel checks the null
+        // pointer and fails with `EFAULT`.
+        if unsafe { libc::writev(device.as_raw_fd(), pieces.as_ptr(), 2) } >= 0 {
+            return Ok(());
+        }
+        Err(Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO))
+    }
 
     /// `FUSE_DEV_IOC_CLONE`: connects `new` to the mount of `mounted`.
     pub fn connect(new: BorrowedFd<'_>, mounted: BorrowedFd<'_>) -> Result<(), Errno> {

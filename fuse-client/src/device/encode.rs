@@ -1,12 +1,12 @@
-//! Encodes an [`Answer`] for the kernel.
+//! The [`Answer`] to a request, and its encoding for the kernel.
 //!
 //! Structs are written field by field in the order of `fuse.h`, in the host's byte order.
 
 use super::abi::{self, OUT_HEADER_BYTES};
-use super::protocol::{Answer, Entry, Listed, OpenHints};
+use super::protocol::{Entry, Listed, OpenHints};
 use crate::attrs;
 use bytes::Bytes;
-use holdfast_wire::lock::LockKind;
+use holdfast_wire::lock::{HeldLock, LockKind};
 use holdfast_wire::namespace::{Attributes, VolumeUsage};
 use std::time::Duration;
 
@@ -77,6 +77,9 @@ impl Writer {
         if mode.keep_pages {
             flags |= abi::FOPEN_KEEP_CACHE;
         }
+        if mode.cache_listing {
+            flags |= abi::FOPEN_CACHE_DIR;
+        }
         self.u64(handle).u32(flags).u32(0);
     }
 
@@ -98,6 +101,39 @@ const ATTRIBUTES_BYTES: usize = 88;
 const ENTRY_BYTES: usize = 40 + ATTRIBUTES_BYTES;
 /// Bytes of a directory entry before its name.
 const DIRENT_BYTES: usize = 24;
+
+/// The reply to a successful operation. A failure is an errno instead.
+#[derive(Debug)]
+pub enum Answer {
+    /// Success without a value.
+    Done,
+    /// A name was found or created.
+    Entry(Entry),
+    /// The name does not exist, and the kernel may cache that for this long.
+    Absent(Duration),
+    /// Attributes and their cache timeout.
+    Attributes(Attributes, Duration),
+    /// Like `Attributes`, with the birth time.
+    AllAttributes(Attributes, Duration),
+    /// File content in pieces, a symlink's target, an xattr's value, a list of names.
+    Data(Vec<Bytes>),
+    /// The handle of an opened file or directory.
+    Opened(u64, OpenHints),
+    /// The entry and handle of a created file.
+    Created(Entry, u64, OpenHints),
+    /// Bytes written.
+    Written(u32),
+    /// The volume's capacity and usage.
+    Usage(VolumeUsage),
+    /// Size of an extended attribute or of the list of names.
+    XattrSize(u32),
+    /// Entries of a directory.
+    Directory(DirectoryBuffer),
+    /// The offset that a seek found.
+    Offset(u64),
+    /// The conflicting lock, if any. Its pid is set only if the holder is on this host.
+    Lock(Option<HeldLock>),
+}
 
 /// An encoded reply: the fixed part, and data that is sent without a copy.
 #[derive(Debug, Default)]
@@ -261,6 +297,13 @@ impl DirectoryBuffer {
 pub fn inval_inode(inode: u64, offset: i64, length: u64) -> Vec<u8> {
     let mut w = Writer::default();
     w.u64(inode).u64(offset.cast_unsigned()).u64(length);
+    w.0
+}
+
+/// The body of a notification that stores one byte at `offset`, without that byte.
+pub fn store_byte(inode: u64, offset: u64) -> Vec<u8> {
+    let mut w = Writer::default();
+    w.u64(inode).u64(offset).u32(1).u32(0);
     w.0
 }
 

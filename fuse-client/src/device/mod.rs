@@ -51,9 +51,9 @@ mod tests;
 mod transport;
 
 pub use channel::{Channel, is_cut_off};
-pub use encode::DirectoryBuffer;
+pub use encode::{Answer, DirectoryBuffer};
 pub use notify::{KernelCache, Notifier};
-pub use protocol::{Answer, Caller, Entry, Listed, NewAttributes, OpenHints, Operation, Request};
+pub use protocol::{Caller, Entry, Listed, NewAttributes, OpenHints, Operation, Request};
 pub use reply::{Reply, Sink};
 pub use session::{
     BUFFER_BYTES, Caching, Keep, Negotiated, REQUEST_BYTES_MAX, RequestLog, Session, SessionError, THREADS, Unanswered,

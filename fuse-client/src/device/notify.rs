@@ -1,10 +1,10 @@
 //! Notifications that invalidate the kernel's cached attributes, pages and names.
 //!
 //! Most of these calls may block in the kernel on a directory's lock or on a page that is being read. Both may in turn
-//! wait for one of our replies, so only threads that serve no request make these calls (see `invalidate`).
+//! wait for one of our replies, so only threads that serve no request make these calls (see `cache`).
 
 use super::Channel;
-use super::abi::{self, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE};
+use super::abi::{self, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE, NOTIFY_STORE};
 use super::encode;
 use super::session::Negotiated;
 use super::transport::Transport;
@@ -16,8 +16,11 @@ use std::sync::Arc;
 pub trait KernelCache: Send + Sync + 'static {
     /// Invalidates the attributes and pages of an inode, after writing back dirty mapped pages. May block.
     fn forget_inode(&self, inode: InodeId);
-    /// Invalidates the attributes of an inode. Does not block, so any thread may call it.
-    fn forget_attributes(&self, inode: InodeId);
+    /// Invalidates the attributes of an inode. Does not block, so any thread may call it. Returns false if the kernel
+    /// does not have the inode.
+    fn forget_attributes(&self, inode: InodeId) -> bool;
+    /// Raises the kernel's size of a file to at least `size`. May block on its last page.
+    fn raise_size(&self, _inode: InodeId, _size: u64) {}
     /// Whether the write-back cache is on. The kernel then owns file sizes and times, and ignores those in replies.
     fn writes_back(&self) -> bool {
         false
@@ -65,16 +68,18 @@ impl<T: Transport> Notifier<T> {
         if inode == self.root { InodeId::ROOT.0 } else { inode.0 }
     }
 
-    fn notify(&self, code: i32, body: &[u8]) -> Result<(), Errno> {
+    /// Returns false if the kernel does not have the inode or name.
+    fn notify(&self, code: i32, body: &[u8]) -> Result<bool, Errno> {
         match self.channel.send_message(0, code, body, &[]) {
-            // The kernel has forgotten the inode or name, or the connection is closed.
-            Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => Ok(()),
+            Err(Errno::NOENT) => Ok(false),
+            // The connection is closed.
+            Err(Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => Ok(true),
             // Newer kernels return this as soon as the connection ends, shortly before `poll` shows it.
             Err(Errno::INVAL) => {
                 tracing::debug!(code, "cannot notify the kernel: the FUSE connection is closed");
-                Ok(())
+                Ok(true)
             }
-            result => result,
+            result => result.map(|()| true),
         }
     }
 }
@@ -91,9 +96,22 @@ impl<T: Transport> KernelCache for Notifier<T> {
         }
     }
 
-    fn forget_attributes(&self, inode: InodeId) {
-        if let Err(errno) = self.notify(NOTIFY_INVAL_INODE, &encode::inval_inode(self.node(inode), -1, 0)) {
+    fn forget_attributes(&self, inode: InodeId) -> bool {
+        self.notify(NOTIFY_INVAL_INODE, &encode::inval_inode(self.node(inode), -1, 0)).unwrap_or_else(|errno| {
             tracing::warn!(%inode, %errno, "kernel did not invalidate attributes");
+            true
+        })
+    }
+
+    // The kernel raises the size to the end of the stored data before it copies them, but skips an empty store. We do not
+    // know the last byte, so we store one that cannot be read. The copy fails and changes no page.
+    fn raise_size(&self, inode: InodeId, size: u64) {
+        let Some(last) = size.checked_sub(1) else { return };
+        let body = encode::store_byte(self.node(inode), last);
+        let message = [&encode::header(0, NOTIFY_STORE, body.len() + 1)[..], &body].concat();
+        match self.channel.send_with_unreadable_byte(&message) {
+            Ok(()) | Err(Errno::FAULT) => {}
+            Err(errno) => tracing::debug!(%inode, %errno, "kernel did not raise a file's size"),
         }
     }
 

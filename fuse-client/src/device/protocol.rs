@@ -1,4 +1,4 @@
-//! FUSE requests and replies as plain values.
+//! FUSE requests, and the parts of replies, as plain values.
 //!
 //! The file system (`fs`) uses only these types, so it can be tested without FUSE and is independent of the transport.
 //!
@@ -8,8 +8,8 @@
 
 use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp};
-use holdfast_wire::lock::{HeldLock, Lock};
-use holdfast_wire::namespace::{Attributes, FileKind, SetTime, VolumeUsage};
+use holdfast_wire::lock::Lock;
+use holdfast_wire::namespace::{Attributes, FileKind, SetTime};
 use std::time::Duration;
 
 /// The thread behind a request. All zero for the kernel's own requests, such as write-back of mapped pages.
@@ -244,39 +244,8 @@ pub struct OpenHints {
     pub direct: bool,
     /// Pages cached before this open are still valid.
     pub keep_pages: bool,
-}
-
-/// The reply to a successful operation. A failure is an errno instead.
-#[derive(Debug)]
-pub enum Answer {
-    /// Success without a value.
-    Done,
-    /// A name was found or created.
-    Entry(Entry),
-    /// The name does not exist, and the kernel may cache that for this long.
-    Absent(Duration),
-    /// Attributes and their cache timeout.
-    Attributes(Attributes, Duration),
-    /// Like `Attributes`, with the birth time.
-    AllAttributes(Attributes, Duration),
-    /// File content in pieces, a symlink's target, an xattr's value, a list of names.
-    Data(Vec<Bytes>),
-    /// The handle of an opened file or directory.
-    Opened(u64, OpenHints),
-    /// The entry and handle of a created file.
-    Created(Entry, u64, OpenHints),
-    /// Bytes written.
-    Written(u32),
-    /// The volume's capacity and usage.
-    Usage(VolumeUsage),
-    /// Size of an extended attribute or of the list of names.
-    XattrSize(u32),
-    /// Entries of a directory.
-    Directory(super::DirectoryBuffer),
-    /// The offset that a seek found.
-    Offset(u64),
-    /// The conflicting lock, if any. Its pid is set only if the holder is on this host.
-    Lock(Option<HeldLock>),
+    /// For a directory: its entries are cached in its pages.
+    pub cache_listing: bool,
 }
 
 /// One entry to be added to a [`super::DirectoryBuffer`].

@@ -3,7 +3,7 @@
 //! Invariant: every request that expects a reply gets exactly one. Dropping an unused [`Reply`] sends `EIO`, so a bug
 //! fails one system call instead of hanging a process.
 
-use super::protocol::Answer;
+use super::encode::Answer;
 use rustix::io::Errno;
 use std::sync::Arc;
 

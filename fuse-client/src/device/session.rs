@@ -1,8 +1,8 @@
 //! Negotiation and the serving threads.
 
 use super::abi::{self, init};
-use super::encode::InitAnswer;
-use super::protocol::{Answer, Operation, Request};
+use super::encode::{Answer, InitAnswer};
+use super::protocol::{Operation, Request};
 use super::reply::{Reply, Sink};
 use super::transport::Transport;
 use super::{Channel, Service, decode, encode};

@@ -3,8 +3,7 @@
 //! FUSE-over-io_uring would also fit. A queue of ring entries would be a [`Transport`]: `receive` waits for an entry
 //! with a request, and `send` returns the entry that matches the request id in the header.
 
-use super::encode::{self, Encoded};
-use super::protocol::Answer;
+use super::encode::{self, Answer, Encoded};
 use super::reply::Sink;
 use rustix::io::Errno;
 use std::fmt::Debug;
@@ -23,6 +22,14 @@ pub trait Transport: Debug + Send + Sync + Sized + 'static {
     /// # Errors
     /// `ENOENT` if the request was aborted meanwhile, or another error of the transport.
     fn send(&self, pieces: &[IoSlice<'_>]) -> Result<(), Errno>;
+
+    /// Sends a message that is followed by one byte at an invalid address.
+    ///
+    /// # Errors
+    /// `EFAULT` once the kernel reaches that byte, or `ENOSYS` if the transport cannot do this.
+    fn send_with_unreadable_byte(&self, _message: &[u8]) -> Result<(), Errno> {
+        Err(Errno::NOSYS)
+    }
 
     /// Opens another transport to the same mount, so that two threads do not contend.
     ///

@@ -33,9 +33,7 @@ impl<V: Volume> FileSystem<V> {
         if file.size <= REREAD_BYTES_MAX && !self.handles.may_be_mapped(file.inode) {
             return OpenHints { keep_pages: false, ..hints };
         }
-        if let Some(kernel) = self.kernel() {
-            kernel.forget_attributes(file.inode);
-        }
+        self.cache.invalidate_attributes(file.inode);
         hints
     }
 

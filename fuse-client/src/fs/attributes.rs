@@ -2,8 +2,10 @@
 
 use super::names::permissions;
 use super::privileges::privileges_of;
+use super::state::unexpected;
 use super::waiting::Patience;
-use super::{FileSystem, Volume, is_empty, unexpected};
+use super::{FileSystem, Volume};
+use crate::cache::Asked;
 use crate::credentials::{Capability, Credentials};
 use crate::device::{Answer, Caller, NewAttributes, Reply};
 use crate::errno;
@@ -11,6 +13,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered, Span};
 use holdfast_types::InodeId;
 use holdfast_types::limits::{FILE_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
+use holdfast_wire::acl::{ACCESS, DEFAULT};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes, XattrMode, without_set_ids};
 use holdfast_wire::open::{OPEN_WAIT_MAX, OPEN_WAIT_XATTR, XATTR_PREFIX};
 use rustix::io::Errno;
@@ -24,19 +27,27 @@ const NAMESPACES: [&[u8]; 6] = [b"user.", b"security.", b"system.", TRUSTED, b"g
 impl<V: Volume> FileSystem<V> {
     /// `handle` is set when the kernel revalidates an open file before a cached read (see `access_time`).
     pub(super) fn get_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>) {
-        if let Some(last) = self.known.last_of(inode) {
+        if let Some(last) = self.cache.known().last_of(inode) {
             return self.answer_attributes(reply, last);
         }
         let patience = if inode == self.view().root { Patience::LongUnlessUnmounting } else { Patience::Long };
-        let look = self.look(inode);
+        let (look, asked) = (self.cache.look(inode), Asked::by(reply.pid(), handle));
+        let answer = move |fs: &Arc<Self>, reply, attributes| {
+            fs.after_pages(asked, attributes, move |fs, attributes| {
+                fs.answer_attributes(reply, attributes);
+                drop(look);
+            });
+        };
         self.ask_patiently(reply, Call::GetAttributes { inode }, patience, move |fs, reply, answered| match answered {
             Ok(Answered::Attributes(attributes)) => {
                 match handle.filter(|number| fs.handles.reads_cached(*number) && fs.awaits_cached_read(&attributes)) {
                     Some(number) => fs.ask(reply, Call::MarkRead { handle: HandleId(number) }, move |fs, reply, _| {
-                        drop(look);
-                        fs.get_attributes(reply, inode, None);
+                        fs.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
+                            Answered::Attributes(attributes) => answer(fs, reply, attributes),
+                            _ => unexpected(reply),
+                        });
                     }),
-                    None => fs.after_pages(look, attributes, |fs, attributes| fs.answer_attributes(reply, attributes)),
+                    None => answer(fs, reply, attributes),
                 }
             }
             Ok(_) => unexpected(reply),
@@ -49,12 +60,13 @@ impl<V: Volume> FileSystem<V> {
 
     /// Also returns the birth time, which `stat(2)` does not show.
     pub(super) fn get_all_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId) {
-        if let Some(last) = self.known.last_of(inode) {
+        if let Some(last) = self.cache.known().last_of(inode) {
             return reply.finish(Ok(Answer::AllAttributes(last, Duration::ZERO)));
         }
-        let look = self.look(inode);
+        let (look, asked) = (self.cache.look(inode), Asked::by(reply.pid(), None));
         self.ask_all(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
-            Ok(Answered::Attributes(attributes)) => fs.after_pages(look, attributes, |fs, attributes| {
+            Ok(Answered::Attributes(attributes)) => fs.after_pages(asked, attributes, move |fs, attributes| {
+                let _look = look;
                 let pass = fs.pass();
                 let valid = fs.tell_attributes(&pass, &attributes);
                 reply.finish(Ok(Answer::AllAttributes(attributes, valid)));
@@ -67,9 +79,20 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
+    /// Calls `tell` to send attributes, once the kernel has no older pages for `read(2)`.
+    pub(super) fn after_pages(
+        self: &Arc<Self>,
+        asked: Asked,
+        attributes: Attributes,
+        tell: impl FnOnce(&Self, Attributes) + Send + 'static,
+    ) {
+        let fs = self.clone();
+        self.cache.after_pages(&self.volume, asked, attributes, move |attributes| tell(&fs, attributes));
+    }
+
     /// The last known attributes of a directory that another host removed. A process may still have it open.
     fn last_of_removed(&self, inode: InodeId, error: &ClientError) -> Option<Attributes> {
-        (errno::of_client(error) == Errno::STALE).then(|| self.known.gone_elsewhere(inode)).flatten()
+        (errno::of_client(error) == Errno::STALE).then(|| self.cache.known().gone_elsewhere(inode)).flatten()
     }
 
     pub(super) fn set_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
@@ -84,18 +107,18 @@ impl<V: Volume> FileSystem<V> {
         // of size clears them if the kernel reports that the caller is unprivileged. (With HANDLE_KILLPRIV_V2 the
         // kernel does not change the mode itself.)
         let owner_changes = new.uid.is_some() || new.gid.is_some();
-        if owner_changes && self.known.kind(inode).is_none() {
+        if owner_changes && self.cache.known().kind(inode).is_none() {
             // The kernel learned of this inode from a previous worker.
             let new = *new;
             return self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
                 Answered::Attributes(attributes) => {
-                    fs.known.told_attributes(&attributes, Duration::ZERO, true);
+                    fs.cache.known().told_attributes(&attributes, Duration::ZERO, true);
                     fs.set_attributes(reply, caller, inode, &new);
                 }
                 _ => unexpected(reply),
             });
         }
-        let clear_owner = owner_changes && self.known.kind(inode) != Some(FileKind::Directory);
+        let clear_owner = owner_changes && self.cache.known().kind(inode) != Some(FileKind::Directory);
         let set = SetAttributes {
             mode: new.mode.map(permissions),
             uid: new.uid,
@@ -142,7 +165,10 @@ impl<V: Volume> FileSystem<V> {
 
     fn set(self: &Arc<Self>, reply: Reply, inode: InodeId, set: SetAttributes) {
         self.ask(reply, Call::SetAttributes { inode, set }, |fs, reply, answered| match answered {
-            Answered::Attributes(attributes) => fs.answer_attributes(reply, attributes),
+            Answered::Attributes(attributes) => {
+                fs.cache.resized(&attributes);
+                fs.answer_attributes(reply, attributes);
+            }
             _ => unexpected(reply),
         });
     }
@@ -269,7 +295,7 @@ fn errno_of_xattr(error: &ClientError, refusal: Option<Errno>) -> Errno {
 
 /// Replies `EOPNOTSUPP` for `system.*` names other than ACLs, because storing them would suggest they are enforced.
 fn xattr_name_allowed(name: &[u8], reply: Reply) -> Option<Reply> {
-    if name.starts_with(b"system.") && super::acl_of(name).is_none() {
+    if name.starts_with(b"system.") && acl_of(name).is_none() {
         reply.error(Errno::OPNOTSUPP);
         return None;
     }
@@ -278,4 +304,15 @@ fn xattr_name_allowed(name: &[u8], reply: Reply) -> Option<Reply> {
         return None;
     }
     Some(reply)
+}
+
+/// `Some` if the name is that of an ACL: true for the default ACL, false for the access ACL.
+pub(super) fn acl_of(name: &[u8]) -> Option<bool> {
+    if name == ACCESS { Some(false) } else { (name == DEFAULT).then_some(true) }
+}
+
+/// True if nothing is to be changed.
+pub(super) fn is_empty(new: &NewAttributes) -> bool {
+    let NewAttributes { mode, uid, gid, size, atime, mtime, handle: _, kill_set_ids: _ } = new;
+    mode.is_none() && uid.is_none() && gid.is_none() && size.is_none() && atime.is_none() && mtime.is_none()
 }

@@ -2,10 +2,11 @@
 //!
 //! A position is the cookie of the preceding entry: 1 follows `.`, 2 follows `..`, and higher ones come from the
 //! metadata service. Positions stay valid as entries are added and removed, and no listed entry is older than its
-//! request. The only state between requests is the bound on the pass (`listings`).
+//! pass. The only state between requests is the bound on the pass (`listings`).
 
-use super::{FileSystem, Volume, unexpected};
-use crate::device::{Answer, DirectoryBuffer, Listed, OpenHints, Reply};
+use super::state::unexpected;
+use super::{FileSystem, Volume};
+use crate::device::{Answer, DirectoryBuffer, Listed, Reply};
 use crate::errno;
 use crate::listings::Listing;
 use holdfast_client::{Call, ClientError, Reply as Answered};
@@ -21,6 +22,9 @@ const AFTER_PARENT: u64 = 2;
 /// The most entries fetched by one call.
 const ENTRIES_MAX: u32 = 10_000;
 
+/// Marks the handles through which the kernel caches entries. Handles are request ids, which are even.
+const CACHES: u64 = 1;
+
 /// The arguments of READDIR and READDIRPLUS.
 #[derive(Clone, Copy)]
 pub(super) struct DirectoryRead {
@@ -32,10 +36,11 @@ pub(super) struct DirectoryRead {
 }
 
 impl<V: Volume> FileSystem<V> {
-    pub(super) fn open_directory(&self, reply: Reply) {
+    pub(super) fn open_directory(&self, reply: Reply, inode: InodeId) {
+        let hints = self.cache.open_directory(inode);
         // Request ids are never reused, even across a worker restart.
-        let handle = reply.unique();
-        reply.finish(Ok(Answer::Opened(handle, OpenHints::default())));
+        let handle = if hints.cache_listing { reply.unique() | CACHES } else { reply.unique() };
+        reply.finish(Ok(Answer::Opened(handle, hints)));
     }
 
     pub(super) fn release_directory(&self, reply: Reply, handle: u64) {
@@ -49,7 +54,12 @@ impl<V: Volume> FileSystem<V> {
             return self.list(reply, read, listing);
         }
         self.ask_all(reply, Call::GetAttributes { inode: read.inode }, move |fs, reply, result| match result {
-            Ok(Answered::Attributes(directory)) => fs.list(reply, read, Listing::new(read.offset, directory.size)),
+            Ok(Answered::Attributes(directory)) => {
+                if read.handle & CACHES != 0 && read.offset == 0 {
+                    fs.pass().lists(&directory);
+                }
+                fs.list(reply, read, Listing::new(read.offset, directory.size));
+            }
             Ok(_) => unexpected(reply),
             Err(error) => reply.error(errno_of_listing(&error)),
         });
@@ -59,7 +69,7 @@ impl<V: Volume> FileSystem<V> {
         let DirectoryRead { inode, offset, size, plus, .. } = read;
         let buffer = DirectoryBuffer::new(size, plus);
         if offset >= AFTER_PARENT && listing.ends_at(offset) {
-            return reply.finish(Ok(Answer::Directory(buffer)));
+            return self.send_entries(reply, read, buffer, true);
         }
         let after = if offset <= AFTER_PARENT { 0 } else { offset };
         let limit = buffer.capacity().min(ENTRIES_MAX);
@@ -86,27 +96,33 @@ impl<V: Volume> FileSystem<V> {
         for (name, inode, cookie) in dots.into_iter().filter(|(_, _, cookie)| *cookie > offset) {
             if !buffer.add(&Listed { name, inode, kind: FileKind::Directory, cookie, entry: None }) {
                 self.listings.put(handle, listing);
-                return reply.finish(Ok(Answer::Directory(buffer)));
+                return self.send_entries(reply, read, buffer, false);
             }
         }
-        let pass = self.pass();
+        let (pass, mut is_end) = (self.pass(), offset >= AFTER_PARENT);
         for entry in entries {
             let Some(further) = listing.with(entry.cookie) else { break };
             let name = entry.name.as_bytes();
-            let attributes = if buffer.is_plus() { entry.attributes } else { None };
-            let looked_up = attributes.map(|attributes| self.entry(&pass, inode, name, attributes));
+            let attributes = entry.attributes.filter(|file| buffer.is_plus() && self.cache.may_skip_pages(file));
+            let looked_up = attributes.map(|file| self.entry(&pass, (reply.pid(), false), (inode, &entry.name), file));
             let listed =
                 Listed { name, inode: entry.inode, kind: entry.kind, cookie: entry.cookie, entry: looked_up.as_ref() };
             if !buffer.add(&listed) {
                 if looked_up.is_some() {
-                    self.known.forgotten(entry.inode, 1);
+                    self.cache.known().forgotten(entry.inode, 1);
                 }
                 break;
             }
-            listing = further;
+            (listing, is_end) = (further, false);
         }
         self.listings.put(handle, listing);
-        reply.finish(Ok(Answer::Directory(buffer)));
+        self.send_entries(reply, read, buffer, is_end);
+    }
+
+    /// `is_end`: the buffer is empty, which tells the kernel that the listing is complete.
+    fn send_entries(&self, reply: Reply, read: DirectoryRead, buffer: DirectoryBuffer, is_end: bool) {
+        let answer = move || reply.finish(Ok(Answer::Directory(buffer)));
+        if read.handle & CACHES == 0 { answer() } else { self.cache.after_listing(read.inode, is_end, answer) }
     }
 }
 

@@ -1,10 +1,10 @@
 //! Open files: open, create, read, write, close, allocate.
 
 use super::names::permissions;
-use super::page_cache::Busy;
+use super::state::{is_wal_index, name_of, unexpected};
 use super::waiting::Patience;
-use super::wal_index::is_wal_index;
-use super::{FileSystem, Volume, name_of, unexpected};
+use super::{FileSystem, Volume};
+use crate::cache::{Busy, Pass};
 use crate::device::{Answer, Caller, Entry, OpenHints, Reply};
 use crate::errno;
 use crate::handles::ForWrite;
@@ -18,24 +18,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// `open(2)`: writes go to the end.
-pub(super) const O_APPEND: u32 = libc::O_APPEND.cast_unsigned();
+const O_APPEND: u32 = libc::O_APPEND.cast_unsigned();
 pub(super) const O_NOATIME: u32 = libc::O_NOATIME.cast_unsigned();
 const O_EXCL: u32 = libc::O_EXCL.cast_unsigned();
 const O_SYNC: u32 = libc::O_SYNC.cast_unsigned();
 const O_DSYNC: u32 = libc::O_DSYNC.cast_unsigned();
 
 /// The fields of a write request, except its handle.
-pub(super) struct Write<V: Volume> {
+pub(super) struct Write {
     pub inode: InodeId,
     pub caller: Caller,
     pub offset: u64,
     pub data: Bytes,
     pub from_cache: bool,
     pub kill_set_ids: bool,
-    pub fill: Option<Busy<V>>,
+    pub fill: Option<Busy>,
 }
 
-impl<V: Volume> Write<V> {
+impl Write {
     /// Whether the write bypasses the kernel's page cache.
     fn is_direct(&self) -> bool {
         !self.from_cache && self.fill.is_none()
@@ -114,7 +114,7 @@ impl<V: Volume> FileSystem<V> {
                 _ => unexpected(reply),
             });
         };
-        if mode.write && self.known.is_wal_index(inode) && !self.volume.is_exclusive() {
+        if mode.write && self.cache.known().is_wal_index(inode) && !self.volume.is_exclusive() {
             self.guard_wal_index(reply, inode, open)
         } else {
             open(self, reply)
@@ -124,7 +124,7 @@ impl<V: Volume> FileSystem<V> {
     /// Records an open file. Returns its kernel handle and the caching hints for the kernel.
     fn record_open(
         &self,
-        pass: &super::Pass<'_>,
+        pass: &Pass<'_>,
         reply: &Reply,
         file: &Attributes,
         handle: HandleId,
@@ -133,11 +133,11 @@ impl<V: Volume> FileSystem<V> {
     ) -> (u64, OpenHints) {
         let number =
             self.handles.opened(handle, file.inode, self.open_mode(flags), self.may_map(flags), reply.unique());
-        (number, self.watch_reads(number, file, flags, self.hints(pass, file, flags, keep)))
+        (number, self.watch_reads(number, file, flags, pass.open(number, file, flags, keep)))
     }
 
     /// Replies with a newly created file.
-    fn answer_created(&self, reply: Reply, pass: &super::Pass<'_>, entry: Entry, handle: HandleId, flags: u32) {
+    fn answer_created(&self, reply: Reply, pass: &Pass<'_>, entry: Entry, handle: HandleId, flags: u32) {
         let (number, hints) = self.record_open(pass, &reply, &entry.attributes, handle, flags, false);
         reply.finish(Ok(Answer::Created(entry, number, hints)));
     }
@@ -167,12 +167,12 @@ impl<V: Volume> FileSystem<V> {
             exclusive: true,
             open: Some(open),
         };
-        self.ask_all(reply, call, move |fs, reply, result| match result {
+        self.ask_to_add(reply, (parent, name), call, move |fs, reply, name, result| match result {
             Ok(Answered::Created { attributes, handle: Some(handle), .. }) if attributes.kind == FileKind::File => {
                 let (inode, is_index) = (attributes.inode, is_wal_index(name.as_bytes()));
-                let answer = move |fs: &Arc<Self>, reply| {
+                let answer = move |fs: &Arc<Self>, reply: Reply| {
                     let pass = fs.pass();
-                    let entry = fs.entry(&pass, parent, name.as_bytes(), attributes);
+                    let entry = fs.entry(&pass, (reply.pid(), false), (parent, &name), attributes);
                     fs.answer_created(reply, &pass, entry, handle, flags);
                 };
                 if is_index { fs.guard_new_wal_index(reply, inode, handle, answer) } else { answer(fs, reply) }
@@ -198,16 +198,16 @@ impl<V: Volume> FileSystem<V> {
         self.ask(reply, call, move |fs, reply, answered| match answered {
             Answered::Created { attributes, handle: Some(handle), .. } => {
                 let pass = fs.pass();
-                fs.known.looked_up(&attributes, pass.valid, pass.valid.is_zero());
+                let attributes_valid = pass.attributes(&attributes, true, Some(reply.pid()));
                 let attributes = fs.by_kernel_clock(attributes);
-                let entry = Entry { attributes, name_valid: Duration::ZERO, attributes_valid: pass.valid };
+                let entry = Entry { attributes, name_valid: Duration::ZERO, attributes_valid };
                 fs.answer_created(reply, &pass, entry, handle, flags);
             }
             _ => unexpected(reply),
         });
     }
 
-    pub(super) fn read(self: &Arc<Self>, reply: Reply, handle: u64, offset: u64, size: u32, fill: Option<Busy<V>>) {
+    pub(super) fn read(self: &Arc<Self>, reply: Reply, handle: u64, offset: u64, size: u32, fill: Option<Busy>) {
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
         self.ask(reply, call, move |_, reply, answered| {
             let Answered::Data(data) = answered else { return unexpected(reply) };
@@ -232,7 +232,7 @@ impl<V: Volume> FileSystem<V> {
                 _ => unexpected(reply),
             });
         };
-        let Some(threads) = self.invalidator.get().filter(|_| self.handles.may_be_mapped(inode)) else {
+        let Some(threads) = self.cache.threads().filter(|_| self.handles.may_be_mapped(inode)) else {
             return then(self, reply);
         };
         let fs = self.clone();
@@ -242,7 +242,7 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    pub(super) fn write(self: &Arc<Self>, reply: Reply, number: u64, flags: u32, write: Write<V>) {
+    pub(super) fn write(self: &Arc<Self>, reply: Reply, number: u64, flags: u32, write: Write) {
         let is_appending = self.open_mode(flags).append && !write.from_cache;
         // On an exclusive mount the pieces of a direct append arrive in any order, each with its exact offset.
         let append = is_appending && !(write.is_direct() && self.volume.is_exclusive());
@@ -269,7 +269,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// What a sync after this write must make durable. `RWF_DSYNC` and `RWF_SYNC` ask for more than the handle gives.
     /// The kernel follows only a cached write with an `fsync`; a direct write just carries the flag.
-    fn sync_after(&self, number: u64, flags: u32, write: &Write<V>) -> Durability {
+    fn sync_after(&self, number: u64, flags: u32, write: &Write) -> Durability {
         let wanted = open_mode(flags).durable;
         let is_due = wanted != Durability::Buffered && write.is_direct();
         if is_due && self.handles.mode(number).is_some_and(|mode| mode.durable < wanted) {
@@ -300,10 +300,11 @@ impl<V: Volume> FileSystem<V> {
         reply: Reply,
         handle: HandleId,
         (append, sync): (bool, Durability),
-        write: Write<V>,
+        write: Write,
     ) {
         let is_direct = write.is_direct();
         let Write { inode, caller, offset, data, from_cache, kill_set_ids, fill } = write;
+        self.cache.writes(inode, 0);
         // The application's write of these cached pages has already succeeded.
         let acknowledged = from_cache.then(|| data.clone());
         let clear_set_ids = kill_set_ids && !from_cache;
@@ -329,11 +330,15 @@ impl<V: Volume> FileSystem<V> {
                 fs.set_ids_cleared(inode);
             }
             let finish = move |fs: &Arc<Self>, reply: Reply, synced: Result<(), Errno>| {
-                let answer = move || reply.finish(synced.map(|()| Answer::Written(length)));
+                let cache = fs.cache.clone();
+                let answer = move || {
+                    cache.writes(inode, offset.saturating_add(length.into()));
+                    reply.finish(synced.map(|()| Answer::Written(length)));
+                };
                 // An append may land at a different offset than the kernel assumed.
                 let range = if append { (at.min(offset), None) } else { (at, Some(length.into())) };
                 if is_direct {
-                    fs.after_direct_write(inode, range, answer)
+                    fs.cache.after_direct_write(inode, range, answer)
                 } else {
                     answer()
                 }
@@ -376,6 +381,7 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn release(self: &Arc<Self>, reply: Reply, inode: InodeId, number: u64) {
         self.unlock_released(inode, number);
+        self.cache.closed(number);
         for handle in self.handles.closed(number) {
             self.release_handle(handle);
         }
@@ -411,6 +417,9 @@ impl<V: Volume> FileSystem<V> {
         let Some(end) = offset.checked_add(length).filter(|end| *end <= FILE_BYTES_MAX && length > 0) else {
             return reply.error(Errno::FBIG);
         };
+        if mode & KEEP_SIZE == 0 {
+            self.cache.writes(inode, end);
+        }
         let handle = HandleId(handle);
         let (call, grow_to) = match mode {
             // Space is not reserved, so if the size stays the same only the times need an update.
@@ -483,7 +492,7 @@ impl<V: Volume> FileSystem<V> {
             fs.ask(reply, Call::Seek { handle, offset: data, seek: Seek::Hole }, move |fs, reply, answered| {
                 let Answered::Position(hole) = answered else { return unexpected(reply) };
                 let (rest, next) = (HoleSearch { handle, at: hole.unwrap_or(end), end, room }, fs.clone());
-                match fs.invalidator.get() {
+                match fs.cache.threads() {
                     // Cached replies run on the caller's stack, which many extents would overflow.
                     Some(threads) => threads.start(move |_| next.check_holes_then(reply, rest, then)),
                     None => next.check_holes_then(reply, rest, then),

@@ -1,12 +1,13 @@
 //! Operations on names: lookup, creation, removal, renaming.
 
-use super::wal_index::is_wal_index;
-use super::{FileSystem, TIMEOUT_MAX, Volume, name_of, unexpected};
+use super::state::{is_wal_index, name_of, unexpected};
+use super::{FileSystem, Volume};
+use crate::cache::{Asked, Changing};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Reply as Answered};
-use holdfast_types::InodeId;
+use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode};
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -14,16 +15,46 @@ use std::sync::Arc;
 impl<V: Volume> FileSystem<V> {
     pub(super) fn lookup(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        let call = Call::Lookup { parent, name: name.clone() };
+        let (call, asked) = (Call::Lookup { parent, name: name.clone() }, Asked::by(reply.pid(), None));
         self.ask_all(reply, call, move |fs, reply, result| match result {
-            Ok(Answered::Attributes(attributes)) => fs.answer_entry(reply, parent, &name, attributes),
+            Ok(Answered::Attributes(attributes)) => fs.after_pages(asked, attributes, move |fs, attributes| {
+                fs.answer_entry(reply, true, (parent, &name), attributes);
+            }),
             Ok(_) => unexpected(reply),
             Err(ClientError::Namespace(NamespaceError::NotFound)) => {
                 let pass = fs.pass();
                 // Absent names are cached too: compilers and shells look for the same ones again and again.
-                let valid = fs.tell_name(&pass, parent, name.as_bytes());
+                let valid = pass.name(parent, &name, None, None);
                 reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
             }
+            Err(error) => reply.error(errno::of_client(&error)),
+        });
+    }
+
+    /// Starts a call that adds a name. `then` gets the name back, and the result.
+    pub(super) fn ask_to_add(
+        self: &Arc<Self>,
+        reply: Reply,
+        (parent, name): (InodeId, FileName),
+        call: Call,
+        then: impl FnOnce(&Arc<Self>, Reply, FileName, Result<Answered, ClientError>) + Send + 'static,
+    ) {
+        let changing = self.cache.changes(parent, &name);
+        self.ask_all(reply, call, move |fs, reply, result| {
+            if matches!(result, Err(ClientError::Interrupted | ClientError::TimedOut)) {
+                fs.cache.name_in_doubt(parent, &name);
+            }
+            then(fs, reply, name, result);
+            drop(changing);
+        });
+    }
+
+    fn add(self: &Arc<Self>, reply: Reply, parent: InodeId, name: FileName, call: Call) {
+        self.ask_to_add(reply, (parent, name), call, move |fs, reply, name, result| match result {
+            Ok(Answered::Created { attributes, .. } | Answered::Attributes(attributes)) => {
+                fs.answer_entry(reply, false, (parent, &name), attributes);
+            }
+            Ok(_) => unexpected(reply),
             Err(error) => reply.error(errno::of_client(&error)),
         });
     }
@@ -49,10 +80,7 @@ impl<V: Volume> FileSystem<V> {
             exclusive: true,
             open: None,
         };
-        self.ask(reply, call, move |fs, reply, answered| match answered {
-            Answered::Created { attributes, .. } => fs.answer_entry(reply, parent, &name, attributes),
-            _ => unexpected(reply),
-        });
+        self.add(reply, parent, name, call);
     }
 
     pub(super) fn symlink(self: &Arc<Self>, reply: Reply, caller: Caller, parent: InodeId, name: &[u8], target: &[u8]) {
@@ -94,33 +122,31 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn link(self: &Arc<Self>, reply: Reply, inode: InodeId, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
         let call = Call::Link { inode, parent, name: name.clone() };
-        self.ask(reply, call, move |fs, reply, answered| match answered {
-            Answered::Attributes(attributes) => fs.answer_entry(reply, parent, &name, attributes),
-            _ => unexpected(reply),
-        });
+        self.add(reply, parent, name, call);
     }
 
     pub(super) fn unlink(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        self.remove(reply, Call::Unlink { parent, name });
+        self.remove(reply, self.cache.changes(parent, &name), Call::Unlink { parent, name });
     }
 
     pub(super) fn remove_directory(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        self.remove(reply, Call::RemoveDirectory { parent, name });
+        self.remove(reply, self.cache.changes(parent, &name), Call::RemoveDirectory { parent, name });
     }
 
-    fn remove(self: &Arc<Self>, reply: Reply, call: Call) {
+    fn remove(self: &Arc<Self>, reply: Reply, changing: Option<Changing>, call: Call) {
         self.ask(reply, call, |fs, reply, answered| {
             fs.removed(answered);
             reply.done();
+            drop(changing);
         });
     }
 
     /// Keeps the attributes of a removed inode, which may still be open or be a working directory.
     fn removed(&self, answered: Answered) {
         if let Answered::Removed(Some(gone)) = answered {
-            self.known.gone(gone);
+            self.cache.known().gone(gone);
         }
     }
 
@@ -143,28 +169,25 @@ impl<V: Volume> FileSystem<V> {
             }
             _ => return reply.error(Errno::INVAL),
         };
-        // The kernel moves a cached entry with its timeout, so the new name is now cached.
-        let mut believed = vec![(to.0, to_name.clone())];
-        if mode == RenameMode::Exchange {
-            believed.push((from.0, from_name.clone()));
-        }
+        let (source, target) = ((from.0, from_name.clone()), (to.0, to_name.clone()));
+        let back = (mode == RenameMode::Exchange).then(|| (target.clone(), source.clone()));
+        let moves: Vec<_> = [(source, target)].into_iter().chain(back).collect();
+        let changing = [self.cache.changes(from.0, &from_name), self.cache.changes(to.0, &to_name)];
         let call = Call::Rename { from_parent: from.0, from_name, to_parent: to.0, to_name, mode };
         self.ask(reply, call, move |fs, reply, answered| {
+            let _changing = changing;
             fs.removed(answered);
             let pass = fs.pass();
-            if !pass.valid.is_zero() {
-                for (parent, name) in &believed {
-                    fs.known.told_name(*parent, name.as_bytes(), TIMEOUT_MAX);
-                }
-            }
-            let Some((parent, name)) = believed.into_iter().find(|(_, name)| is_wal_index(name.as_bytes())) else {
+            moves.iter().for_each(|(from, to)| pass.renamed((from.0, &from.1), (to.0, &to.1)));
+            let Some((_, (parent, name))) = moves.into_iter().find(|(_, (_, name))| is_wal_index(name.as_bytes()))
+            else {
                 return reply.done();
             };
             drop(pass);
             // The kernel will open the file by its new name without a lookup.
             fs.ask_all(reply, Call::Lookup { parent, name }, |fs, reply, found| {
                 if let Ok(Answered::Attributes(attributes)) = found {
-                    fs.known.set_wal_index(attributes.inode);
+                    fs.cache.known().set_wal_index(attributes.inode);
                 }
                 reply.done();
             });

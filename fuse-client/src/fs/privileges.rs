@@ -7,7 +7,8 @@
 //!
 //! A write to a file without privileges costs no extra call, because the client caches that fact.
 
-use super::{FileSystem, Volume, unexpected};
+use super::state::unexpected;
+use super::{FileSystem, Volume};
 use crate::credentials::{Capability, Credentials};
 use crate::device::{Caller, Reply};
 use crate::errno;
@@ -95,9 +96,7 @@ impl<V: Volume> FileSystem<V> {
             };
             fs.ask(reply, Call::SetAttributes { inode, set }, move |fs, reply, _| {
                 // The reply to this request does not carry the mode.
-                if let Some(kernel) = fs.kernel() {
-                    kernel.forget_attributes(inode);
-                }
+                fs.cache.invalidate_attributes(inode);
                 fs.drop_capability(reply, inode, file.capability, then);
             });
         });

@@ -16,11 +16,6 @@ use holdfast_wire::namespace::{NamespaceError, XattrMode};
 use holdfast_wire::open::{OPEN_XATTR, OpenRule};
 use std::sync::Arc;
 
-/// Whether SQLite would use a file of this name as a WAL index.
-pub(super) fn is_wal_index(name: &[u8]) -> bool {
-    name.ends_with(b"-shm")
-}
-
 /// The call that makes a file exclusive.
 fn make_exclusive(inode: InodeId, mode: XattrMode) -> Call {
     let value = OpenRule::Exclusive.to_string().into();

@@ -4,8 +4,10 @@
 //! that are open for writing have dirty pages. `write(2)` still refreshes expired attributes, which is where a zombie
 //! gets its error.
 
+use super::attributes::is_empty;
+use super::state::Ended;
 use super::waiting::Patience;
-use super::{Ended, FileSystem, Volume};
+use super::{FileSystem, Volume};
 use crate::device::{NewAttributes, Reply};
 use crate::sync::lock;
 use bytes::Bytes;
@@ -25,7 +27,7 @@ const SIGNAL_CHECK: Duration = Duration::from_millis(100);
 impl<V: Volume> FileSystem<V> {
     /// Whether the kernel's write-back cache is enabled.
     pub fn writes_back(&self) -> bool {
-        self.kernel().is_some_and(|kernel| kernel.writes_back())
+        self.cache.writes_back()
     }
 
     /// Whether the kernel may have dirty pages.
@@ -35,7 +37,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// Makes the kernel write back and drop those pages one by one. Slow, but needs no path into the mount. Blocks.
     pub fn launder(&self) {
-        if let Some(kernel) = self.kernel() {
+        if let Some(kernel) = self.cache.kernel() {
             self.handles.mappable().into_iter().for_each(|inode| kernel.forget_inode(inode));
         }
     }
@@ -98,9 +100,9 @@ impl<V: Volume> FileSystem<V> {
 
     /// Serves a SETATTR that only writes back the kernel's cached times. For any other, returns the reply unused.
     pub(super) fn take_times(self: &Arc<Self>, reply: Reply, inode: InodeId, new: &NewAttributes) -> Option<Reply> {
-        let alone = self.writes_back() && super::is_empty(&NewAttributes { mtime: None, ..*new });
+        let alone = self.writes_back() && is_empty(&NewAttributes { mtime: None, ..*new });
         let Some(SetTime::At(mtime)) = new.mtime.filter(|_| alone) else { return Some(reply) };
-        if let Some(last) = self.known.last_of(inode) {
+        if let Some(last) = self.cache.known().last_of(inode) {
             // The kernel sends this after each `unlink`.
             self.answer_attributes(reply, last);
         } else if new.handle.is_some() {

@@ -132,7 +132,11 @@ impl Log {
                 match change {
                     Written::Put(key, message, pieces) => drop(memory.insert(key, (message, pieces))),
                     Written::Remove(key) => drop(memory.remove(&key)),
-                    Written::Forget(kind, first) => memory.retain(|key, _| (key.0, key.1) != (kind, first)),
+                    Written::Forget(kind, first) => {
+                        let range = memory.range(Key(kind, first, 0)..=Key(kind, first, u64::MAX));
+                        let keys: Vec<Key> = range.map(|(key, _)| *key).collect();
+                        keys.iter().for_each(|key| drop(memory.remove(key)));
+                    }
                     Written::Clear => memory.retain(|key, _| key.is_above()),
                 }
             }

@@ -12,10 +12,12 @@
 //! * Only [`repair`] sends a request to a mounted file system, from a thread that can be abandoned.
 
 mod block;
+mod error;
 mod helper;
 mod selinux;
 
 pub(crate) use block::{device_number, namespace};
+pub use error::MountError;
 
 use crate::device::abi::{MINOR_BLOCK_SYNCFS, init};
 use crate::device::{Channel, Negotiated, kernel};
@@ -37,53 +39,6 @@ const READ_AHEAD_KIB: u32 = 1024;
 
 /// The advice that ends the warning about a mount on which `sync` or `umount` does not wait.
 pub const FLUSH_ADVICE: &str = "Use fsync or `holdfast sync`, or mount with -o flush_on_close";
-
-/// Why a mount or unmount failed.
-#[derive(Debug, thiserror::Error)]
-pub enum MountError {
-    /// The mount point is unusable.
-    #[error("cannot mount on {point}: {source}")]
-    Point {
-        /// The mount point.
-        point: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// A live volume is already mounted there.
-    #[error("{point} is mounted already ({kind})")]
-    Busy {
-        /// The mount point.
-        point: PathBuf,
-        /// The type of the existing mount.
-        kind: String,
-    },
-    /// The device cannot be opened.
-    #[error(
-        "cannot open /dev/fuse: {0}. On a host: modprobe fuse. In a container: give it the device and the right to mount \
-         (docker run --device /dev/fuse --cap-add SYS_ADMIN)"
-    )]
-    Device(Errno),
-    /// The kernel refused the call.
-    #[error("mount of {point} failed: {errno}")]
-    Refused {
-        /// The mount point.
-        point: PathBuf,
-        /// The kernel's error.
-        errno: Errno,
-    },
-    /// `fusermount3` failed.
-    #[error("fusermount3: {0}")]
-    Helper(String),
-    /// `fusermount3` cannot be run.
-    #[error("cannot run fusermount3 (Debian package fuse3): {0}")]
-    NoHelper(#[source] std::io::Error),
-    /// The mount is in use.
-    #[error("{point} is in use")]
-    InUse {
-        /// The mount point.
-        point: PathBuf,
-    },
-}
 
 /// Why a remount failed.
 #[derive(Debug, thiserror::Error)]

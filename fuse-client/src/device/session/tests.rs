@@ -1,7 +1,7 @@
 //! Tests a session over a socket instead of `/dev/fuse`. The test plays the kernel.
 
 use super::*;
-use crate::device::protocol::Answer;
+use crate::device::encode::Answer;
 use rustix::fd::OwnedFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
 use std::io::IoSlice;

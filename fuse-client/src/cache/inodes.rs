@@ -1,11 +1,11 @@
-//! What the kernel caches: inodes with their lookup counts, and names with their timeouts.
+//! The inodes that the kernel knows, with their lookup counts and the timeouts of their attributes.
 //!
 //! Invariants:
 //! * An inode is tracked from the first reply that names it until the kernel has forgotten all its lookups.
-//! * A reply is recorded before it is sent. So these tables hold every name and attribute that the kernel may still
-//!   cache, and [`Known::take_cached`] misses nothing.
-//! * The name table is bounded. When it is full, names get timeout 0 and need no record.
+//! * A reply is recorded before it is sent. So [`Known::expire_all`] misses no attributes that the kernel may cache.
 
+use super::callers::Delivery;
+use super::invalidate::TIMEOUT_MARGIN;
 use crate::sync::lock;
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, FileKind};
@@ -13,18 +13,14 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// Limit on recorded names, at about 150 bytes each. Names expire after 10 s, so reaching it takes 100,000 new names a
-/// second.
-const NAMES_MAX: usize = 1 << 20;
-/// Expired names are swept out when the table has doubled, but not below this size.
-const NAMES_SWEPT_MIN: usize = 4096;
-
 #[derive(Clone, Debug)]
 struct Inode {
     lookups: u64,
     kind: FileKind,
     /// The kernel may cache the attributes until then.
     attributes_until: Option<Instant>,
+    /// The last reply that counted as a lookup and had a timeout.
+    last_lookup: Option<Delivery>,
     /// The kernel's cached mode may have set-id bits.
     set_ids: bool,
     /// It was seen under the name of a WAL index.
@@ -38,25 +34,16 @@ const UNKNOWN: Inode = Inode {
     lookups: 0,
     kind: FileKind::File,
     attributes_until: None,
+    last_lookup: None,
     set_ids: false,
     wal_index: false,
     directory: None,
 };
 
-/// A name within a directory.
-pub type Name = (InodeId, Box<[u8]>);
-
-#[derive(Debug)]
-struct Names {
-    until: HashMap<Name, Instant>,
-    sweep_at: usize,
-}
-
-/// The inodes and names that the kernel knows.
+/// The inodes that the kernel knows.
 #[derive(Debug)]
 pub struct Known {
     inodes: Mutex<HashMap<InodeId, Inode>>,
-    names: Mutex<Names>,
     /// The last attributes of removed inodes that the kernel has not forgotten, because they are in use on this host.
     gone: Mutex<HashMap<InodeId, Box<Attributes>>>,
 }
@@ -65,11 +52,7 @@ impl Default for Known {
     fn default() -> Self {
         // The kernel knows the root without having looked it up, and never forgets it.
         let root = Inode { lookups: 1, kind: FileKind::Directory, ..UNKNOWN };
-        Self {
-            inodes: Mutex::new(HashMap::from([(InodeId::ROOT, root)])),
-            names: Mutex::new(Names { until: HashMap::new(), sweep_at: NAMES_SWEPT_MIN }),
-            gone: Mutex::default(),
-        }
+        Self { inodes: Mutex::new(HashMap::from([(InodeId::ROOT, root)])), gone: Mutex::default() }
     }
 }
 
@@ -82,12 +65,15 @@ impl Known {
     /// Counts a lookup for a reply that is about to name this inode.
     ///
     /// `shared` means that other hosts may change the inode.
-    pub fn looked_up(&self, attributes: &Attributes, valid: Duration, shared: bool) {
+    pub(super) fn looked_up(&self, attributes: &Attributes, valid: Duration, shared: bool, reply: Delivery) {
         let kind = attributes.kind;
         let mut inodes = lock(&self.inodes);
         let known = inodes.entry(attributes.inode).or_insert(Inode { kind, ..UNKNOWN });
         known.lookups += 1;
         known.kind = kind;
+        if !valid.is_zero() {
+            known.last_lookup = Some(reply);
+        }
         known.told(attributes, valid, shared);
     }
 
@@ -161,43 +147,25 @@ impl Known {
         lock(&self.inodes).get(&inode).map(|known| known.kind)
     }
 
-    /// Records a name, present or absent, that is about to be sent with this timeout. Returns false if the table is
-    /// full; the reply must then use timeout 0.
-    pub fn told_name(&self, parent: InodeId, name: &[u8], valid: Duration) -> bool {
-        if valid.is_zero() {
-            return true;
-        }
-        let now = Instant::now();
-        let mut names = lock(&self.names);
-        if names.until.len() >= names.sweep_at {
-            names.until.retain(|_, until| *until > now);
-            names.sweep_at = (names.until.len() * 2).clamp(NAMES_SWEPT_MIN, NAMES_MAX);
-        }
-        if names.until.len() >= NAMES_MAX {
-            return false;
-        }
-        names.until.insert((parent, name.into()), now + valid);
-        true
-    }
-
-    /// Takes the inodes and names that the kernel may have cached. The caller must invalidate them.
-    pub fn take_cached(&self) -> (Vec<InodeId>, Vec<Name>) {
-        let now = Instant::now();
-        let names = std::mem::take(&mut lock(&self.names).until);
-        let names = names.into_iter().filter(|(_, until)| *until > now).map(|(name, _)| name).collect();
-        let mut inodes = self.expire_all();
-        inodes.sort_unstable();
-        (inodes, names)
-    }
-
     /// Whether the kernel has an inode already.
     pub fn is_known(&self, inode: InodeId) -> bool {
         lock(&self.inodes).get(&inode).is_some_and(|known| known.lookups > 0)
     }
 
+    /// The last reply that may have created the kernel's inode with a timeout.
+    pub(super) fn last_lookup(&self, inode: InodeId) -> Option<Delivery> {
+        lock(&self.inodes).get(&inode)?.last_lookup
+    }
+
+    /// Whether an inode's attributes were sent under a lease that still lasts.
+    pub(super) fn has_attributes(&self, inode: InodeId) -> bool {
+        let until = lock(&self.inodes).get(&inode).and_then(|known| known.attributes_until);
+        until.is_some_and(|until| until > Instant::now())
+    }
+
     /// Marks an inode's attributes as invalidated. Returns whether the kernel may have cached them. That includes an
     /// untracked inode, which the kernel may know from a previous worker.
-    pub fn expire_attributes(&self, inode: InodeId) -> bool {
+    pub(super) fn expire_attributes(&self, inode: InodeId) -> bool {
         match lock(&self.inodes).get_mut(&inode) {
             Some(known) => known.attributes_until.take().is_some_and(|until| until > Instant::now()),
             None => true,
@@ -205,7 +173,7 @@ impl Known {
     }
 
     /// Marks all attributes as invalidated. Returns the inodes whose attributes the kernel may have cached.
-    pub fn expire_all(&self) -> Vec<InodeId> {
+    pub(super) fn expire_all(&self) -> Vec<InodeId> {
         let now = Instant::now();
         let mut inodes = lock(&self.inodes);
         let told = inodes.iter_mut().filter_map(|(inode, known)| {
@@ -227,7 +195,7 @@ impl Inode {
         let may_go = attributes.kind == FileKind::Directory && shared;
         self.directory = may_go.then(|| Box::new(attributes.clone()));
         if !valid.is_zero() {
-            self.attributes_until = self.attributes_until.max(Some(Instant::now() + valid));
+            self.attributes_until = self.attributes_until.max(Some(Instant::now() + valid + TIMEOUT_MARGIN));
         }
     }
 }
@@ -267,7 +235,7 @@ mod tests {
     #[test]
     fn the_kernel_is_told_once_that_set_id_bits_are_gone() {
         let known = Known::default();
-        known.looked_up(&file(A, 0o755), TTL, false);
+        known.looked_up(&file(A, 0o755), TTL, false, Delivery::to(0));
         assert!(!known.set_ids_cleared(A));
         known.told_attributes(&file(A, 0o4755), TTL, false);
         assert!(known.set_ids_cleared(A));
@@ -277,8 +245,8 @@ mod tests {
     #[test]
     fn an_inode_is_known_until_every_lookup_is_forgotten() {
         let known = Known::default();
-        known.looked_up(&file(A, 0o644), Duration::ZERO, false);
-        known.looked_up(&file(A, 0o644), Duration::ZERO, false);
+        known.looked_up(&file(A, 0o644), Duration::ZERO, false, Delivery::to(0));
+        known.looked_up(&file(A, 0o644), Duration::ZERO, false, Delivery::to(0));
         known.forgotten(A, 1);
         assert_eq!(known.kind(A), Some(FileKind::File));
         known.forgotten(A, 1);
@@ -291,8 +259,8 @@ mod tests {
     fn a_remotely_removed_directory_is_unchanged_until_forgotten() {
         let known = Known::default();
         let directory = Attributes { kind: FileKind::Directory, links: 2, ..file(A, 0o755) };
-        known.looked_up(&directory, Duration::ZERO, true);
-        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false);
+        known.looked_up(&directory, Duration::ZERO, true, Delivery::to(0));
+        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false, Delivery::to(0));
         let gone = Attributes { links: 0, ..directory };
         assert_eq!(known.gone_elsewhere(A), Some(gone.clone()));
         assert_eq!(known.last_of(A), Some(gone));
@@ -302,15 +270,11 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_cached_entries_are_returned_once() {
+    fn exactly_the_cached_attributes_are_returned_once() {
         let known = Known::default();
-        known.looked_up(&file(A, 0o644), TTL, false);
-        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false);
-        assert!(known.told_name(InodeId::ROOT, b"a", TTL));
-        assert!(known.told_name(InodeId::ROOT, b"b", Duration::ZERO));
-        let (inodes, names) = known.take_cached();
-        assert_eq!(inodes, [A]);
-        assert_eq!(names, [(InodeId::ROOT, (*b"a").into())]);
-        assert_eq!(known.take_cached(), (Vec::new(), Vec::new()));
+        known.looked_up(&file(A, 0o644), TTL, false, Delivery::to(0));
+        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false, Delivery::to(0));
+        assert_eq!(known.expire_all(), [A]);
+        assert!(known.expire_all().is_empty());
     }
 }

@@ -3,7 +3,7 @@
 //! [`holdfast_client::Client`] is the production implementation. Tests use an in-memory volume.
 
 use holdfast_client::{Call, CallId, Client, ClientError, PageLease, Privileges, Reply};
-use holdfast_types::{InodeId, SessionId};
+use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
 
@@ -28,6 +28,10 @@ pub trait Volume: Send + Sync + 'static {
     /// How long the kernel may cache these attributes on a shared volume, where `cache_ttl` is zero.
     fn leased_for(&self, _attributes: &Attributes) -> Duration {
         Duration::ZERO
+    }
+    /// The inode that a name refers to under a lease, or its absence, and how long the kernel may cache that.
+    fn leased_name(&self, _parent: InodeId, _name: &FileName) -> Option<(Option<InodeId>, Duration)> {
+        None
     }
     /// The lease that covers pages of a file that are filled now.
     fn page_lease(&self, _inode: InodeId) -> PageLease {
@@ -76,6 +80,10 @@ impl Volume for Client {
 
     fn leased_for(&self, attributes: &Attributes) -> Duration {
         Client::leased_for(self, attributes)
+    }
+
+    fn leased_name(&self, parent: InodeId, name: &FileName) -> Option<(Option<InodeId>, Duration)> {
+        Client::leased_name(self, parent, name)
     }
 
     fn page_lease(&self, inode: InodeId) -> PageLease {

@@ -9,8 +9,7 @@
 //! * No drop begins while pages are being filled. It would wait uninterruptibly in the kernel for the cluster.
 //! * No drop begins while attributes are being sent. The kernel would then ignore them, including the size. It compares
 //!   them and drops pages itself.
-//! * The last two rules have one exception: a change that leaves the size and mtime the same. Without a drop, `read(2)`
-//!   would miss that change.
+//! * The last two rules do not bind the drops on which a reply depends (`readers`, [`Pages::hides_change`]).
 
 use crate::sync::lock;
 use holdfast_types::{InodeId, Timestamp};
@@ -26,12 +25,19 @@ const UNLEASED: Duration = Duration::from_secs(1);
 const TAKEN_UP: Duration = Duration::from_millis(100);
 
 /// The size and mtime last sent, which the kernel compares to detect a change. Also the time at which they were first
-/// sent, and the file's ctime at that time.
+/// sent.
 #[derive(Clone, Copy)]
 struct Told {
     compared: (u64, Timestamp),
     at: Instant,
+    /// The ctime, mode and owner last sent.
     ctime: Timestamp,
+    permissions: (u16, u32, u32),
+}
+
+/// What a permission check reads of a reply. A drop before the reply would make the kernel ignore a change of it.
+pub fn permissions(file: &Attributes) -> (u16, u32, u32) {
+    (file.mode, file.uid, file.gid)
 }
 
 #[derive(Default)]
@@ -45,8 +51,6 @@ struct File {
     /// In-flight requests that fill pages or fetch attributes.
     requests: u32,
     told: Option<Told>,
-    /// No cached page is older than this ctime.
-    since: Option<Timestamp>,
 }
 
 #[derive(Default)]
@@ -67,20 +71,21 @@ impl Table {
         }
     }
 
-    /// Begins a drop of possibly stale pages, if `may` allows it.
-    fn begin_drop(&mut self, inode: InodeId, may: impl FnOnce(&File) -> bool) -> bool {
-        let Some(file) = self.files.get_mut(&inode) else { return false };
-        let begins = may(file) && (self.stale.remove(&inode).is_some() || file.dropping > 0);
-        if begins {
-            (file.filled, file.dropping) = (false, file.dropping + 1);
-        }
-        begins
+    fn begin_drop(&mut self, inode: InodeId) {
+        self.stale.remove(&inode);
+        let file = self.files.entry(inode).or_default();
+        (file.filled, file.dropping) = (false, file.dropping + 1);
     }
 
+    /// Begins a drop of stale pages, unless the file is in use.
     fn begin_drop_if_idle(&mut self, inode: InodeId, now: Instant) -> bool {
-        self.begin_drop(inode, |file| {
-            file.dropping + file.requests == 0 && file.told.is_none_or(|told| now >= told.at + TAKEN_UP)
-        })
+        let is_idle =
+            |file: &File| file.dropping + file.requests == 0 && file.told.is_none_or(|told| now >= told.at + TAKEN_UP);
+        let begins = self.stale.contains_key(&inode) && self.files.get(&inode).is_some_and(is_idle);
+        if begins {
+            self.begin_drop(inode);
+        }
+        begins
     }
 }
 
@@ -137,27 +142,36 @@ impl Pages {
         lock(&self.0).files.keys().copied().collect()
     }
 
-    /// Whether the caller must drop pages before it sends these attributes. It must if the kernel would keep the pages,
-    /// and either they may be older than the attributes or refilled pages would be `leased`.
-    pub fn drop_before(&self, attributes: &Attributes, leased: bool) -> bool {
-        lock(&self.0).begin_drop(attributes.inode, |file| {
-            let same = file.told.filter(|told| told.compared == (attributes.size, attributes.mtime));
-            let (is_alone, may_be_older) = (file.dropping + file.requests == 1, file.since != Some(attributes.ctime));
-            same.is_some_and(|told| {
-                if is_alone { leased || may_be_older } else { may_be_older && told.ctime != attributes.ctime }
-            })
-        })
+    /// Whether a file may have stale pages.
+    pub fn in_doubt(&self, inode: InodeId) -> bool {
+        lock(&self.0).in_doubt(inode)
+    }
+
+    /// Whether a file has stale pages that no thread is dropping yet.
+    pub fn is_stale(&self, inode: InodeId) -> bool {
+        lock(&self.0).stale.contains_key(&inode)
+    }
+
+    /// Whether stale pages would survive these attributes, because a writer has put the size and mtime back.
+    pub fn hides_change(&self, attributes: &Attributes) -> bool {
+        let table = lock(&self.0);
+        let shown = ((attributes.size, attributes.mtime), permissions(attributes));
+        let hides = |told: Told| told.ctime != attributes.ctime && (told.compared, told.permissions) == shown;
+        table.files.get(&attributes.inode).and_then(|file| file.told).is_some_and(hides)
+            && table.in_doubt(attributes.inode)
+    }
+
+    /// Records a drop that cannot wait until the file is idle.
+    pub fn begin_drop(&self, inode: InodeId) {
+        lock(&self.0).begin_drop(inode);
     }
 
     /// Records attributes that are about to be sent. Returns whether the file may have stale pages.
     pub fn told(&self, attributes: &Attributes, now: Instant) -> bool {
         let (mut table, compared) = (lock(&self.0), (attributes.size, attributes.mtime));
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
-        file.told = file.told.filter(|told| told.compared == compared).or(Some(Told {
-            compared,
-            at: now,
-            ctime: attributes.ctime,
-        }));
+        let at = file.told.filter(|told| told.compared == compared).map_or(now, |told| told.at);
+        file.told = Some(Told { compared, at, ctime: attributes.ctime, permissions: permissions(attributes) });
         table.in_doubt(attributes.inode)
     }
 
@@ -182,12 +196,9 @@ impl Pages {
         due
     }
 
-    /// Records a finished drop. `since` is a ctime that the file had before the drop.
-    pub fn dropped(&self, inode: InodeId, since: Option<Timestamp>) {
-        lock(&self.0)
-            .files
-            .entry(inode)
-            .and_modify(|file| (file.dropping, file.since) = (file.dropping.saturating_sub(1), since.or(file.since)));
+    /// Records a finished drop.
+    pub fn dropped(&self, inode: InodeId) {
+        lock(&self.0).files.entry(inode).and_modify(|file| file.dropping = file.dropping.saturating_sub(1));
     }
 
     /// Takes the files that may have pages. The caller drops those before another host may write.
@@ -217,9 +228,9 @@ mod tests {
         assert!(pages.opened(A));
         assert!(pages.recalled(A, now) && !pages.opened(A) && !pages.opened(A));
         assert!(!pages.recalled(A, now) && pages.due(now).is_empty(), "one thread at a time");
-        pages.dropped(A, None);
+        pages.dropped(A);
         assert_eq!(pages.due(now), [A], "filled behind that thread");
-        pages.dropped(A, None);
+        pages.dropped(A);
         assert!(!pages.recalled(A, now));
     }
 

@@ -11,20 +11,23 @@
 //!   invalidation waits until they have passed.
 
 use crate::device::KernelCache;
-use crate::fs::TIMEOUT_MAX;
-use crate::inodes::Name;
 use crate::sync::lock;
 use holdfast_types::InodeId;
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
+/// The longest cache timeout given to the kernel, regardless of the lease. It bounds staleness if the worker stops.
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// The name timeout on a kernel that cannot expire names. A second host's mount waits this long.
 pub(crate) const UNEXPIRABLE_NAME_TIMEOUT: Duration = Duration::from_secs(1);
 /// The kernel starts a timeout only when the caller wakes up with the reply, and counts in ticks. An estimate.
-const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
+pub(crate) const TIMEOUT_MARGIN: Duration = Duration::from_millis(500);
 /// More than one, so that a blocked job does not hold up the rest.
 const THREADS: usize = 4;
+
+/// A name within a directory.
+pub type Name = (InodeId, Box<[u8]>);
 
 type Job = Box<dyn FnOnce(&dyn KernelCache) + Send>;
 
@@ -165,8 +168,8 @@ mod tests {
             let _ = self.forgotten.send(format!("{inode}"));
         }
 
-        fn forget_attributes(&self, inode: InodeId) {
-            let _ = self.forgotten.send(format!("attributes of {inode}"));
+        fn forget_attributes(&self, inode: InodeId) -> bool {
+            self.forgotten.send(format!("attributes of {inode}")).is_ok()
         }
 
         fn forget_name(&self, parent: InodeId, name: &[u8]) {

@@ -1,0 +1,565 @@
+//! The kernel's caches: decides what the kernel may keep, records it, and invalidates it when a lease ends
+//! (docs/design-mount.md).
+//!
+//! `inodes` tracks attributes, `names` and `name_log` names, `directories` listings, `pages` file data, and `readers`
+//! the descriptors that read from pages. `invalidate` has the threads that may block in the kernel, and `callers`
+//! tells how far the kernel is with a request.
+//!
+//! Invariants:
+//! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
+//!   misses no reply.
+//! * [`Cache::expire`] waits for no request and no other host, so recalls cannot deadlock.
+//!
+//! Known limit: mapped pages show another host's writes within a second, not immediately.
+
+mod callers;
+mod directories;
+mod inodes;
+mod invalidate;
+mod name_log;
+mod names;
+mod pages;
+mod readers;
+
+pub use inodes::Known;
+pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
+pub use readers::Asked;
+
+use crate::device::{KernelCache, OpenHints};
+use crate::journal::Store;
+use crate::sync::{read, write};
+use crate::volume::Volume;
+use callers::{Delivery, POLL};
+use directories::Directories;
+use holdfast_client::{Expired, PageLease};
+use holdfast_types::limits::LEASE_TTL;
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::namespace::{Attributes, FileKind};
+use invalidate::UNEXPIRABLE_NAME_TIMEOUT;
+use names::{GRACE, Names, Under};
+use pages::Pages;
+use readers::Readers;
+use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, mpsc};
+use std::time::{Duration, Instant};
+
+/// A recall expires the names of at most this many directories at once, each on a thread. The names of the others are
+/// expired when a request waits for them.
+const EAGER_DIRECTORIES_MAX: usize = 8;
+
+/// What the kernel caches of one mount.
+#[derive(Default)]
+pub struct Cache {
+    /// Whether the volume lease was recalled. Replies hold this lock for reading.
+    stopped: RwLock<bool>,
+    known: Known,
+    names: Names,
+    directories: Directories,
+    pages: Pages,
+    readers: Readers,
+    /// The kernel, and the threads that may block in it. Tests may run without.
+    invalidator: OnceLock<Invalidator>,
+    /// Until then the kernel may cache what the previous worker sent under the volume lease, which it did not record.
+    told_before: OnceLock<Instant>,
+}
+
+/// Keeps invalidations waiting while a reply is built and sent, and chooses that reply's timeouts.
+pub struct Pass<'a> {
+    cache: &'a Arc<Cache>,
+    volume: &'a dyn Volume,
+    _stopped: RwLockReadGuard<'a, bool>,
+    /// What is left of the volume lease.
+    alone: Duration,
+}
+
+/// Guard for an in-flight request, which defers background drops of the file's pages.
+pub struct Busy(Arc<Cache>, InodeId);
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.pages.request_ended(self.1);
+    }
+}
+
+/// Guard for an in-flight change of a cached name. Another host may see the change before the kernel here does.
+pub struct Changing(Arc<Cache>, InodeId);
+
+impl Drop for Changing {
+    fn drop(&mut self) {
+        self.0.names.end_change(self.1).into_iter().for_each(|request| request());
+    }
+}
+
+/// Stops path walks in the directories where the previous worker left names, until requests are served again. Call this
+/// before the client can acknowledge a recall.
+pub fn block_inherited_names(store: &Store, kernel: &dyn KernelCache) {
+    let mut directories: Vec<InodeId> = name_log::recorded(store).into_iter().map(|(_, name)| name.0).collect();
+    directories.sort_unstable();
+    directories.dedup();
+    for directory in directories {
+        kernel.forget_attributes(directory);
+    }
+}
+
+impl Cache {
+    /// Connects the kernel and starts the threads.
+    ///
+    /// # Errors
+    /// If a thread cannot be started.
+    pub fn set_kernel(&self, kernel: impl KernelCache) -> std::io::Result<()> {
+        if self.invalidator.set(Invalidator::new(kernel)?).is_err() {
+            tracing::error!("a file system serves one mount");
+        }
+        Ok(())
+    }
+
+    /// The kernel, for invalidations that do not block.
+    pub fn kernel(&self) -> Option<&dyn KernelCache> {
+        self.invalidator.get().map(Invalidator::kernel)
+    }
+
+    /// The threads for jobs that may block in the kernel.
+    pub fn threads(&self) -> Option<&Invalidator> {
+        self.invalidator.get()
+    }
+
+    /// The inodes that the kernel knows.
+    pub fn known(&self) -> &Known {
+        &self.known
+    }
+
+    /// Whether the kernel's write-back cache is enabled.
+    pub fn writes_back(&self) -> bool {
+        self.kernel().is_some_and(|kernel| kernel.writes_back())
+    }
+
+    /// Begins a reply.
+    pub fn pass<'a>(self: &'a Arc<Self>, volume: &'a dyn Volume) -> Pass<'a> {
+        let stopped = read(&self.stopped);
+        let alone = if *stopped { Duration::ZERO } else { volume.cache_ttl().min(TIMEOUT_MAX) };
+        Pass { cache: self, volume, _stopped: stopped, alone }
+    }
+
+    /// Subtracts lookups that the kernel has forgotten.
+    pub fn forgotten(&self, inode: InodeId, count: u64, is_open: impl FnOnce() -> bool) {
+        // Lookup counts miss the previous worker's replies, so an open file may have pages even at zero.
+        if self.known.forgotten(inode, count) && !is_open() {
+            self.pages.forgotten(inode);
+            self.directories.take(inode);
+        }
+    }
+
+    // ---- worker restarts ----
+
+    /// Records names in the recovery journal from now on, and treats those that are already there as stale.
+    pub fn remember(&self, store: &Arc<Store>) {
+        self.names.remember(store.clone()).into_iter().for_each(|directory| self.invalidate_attributes(directory));
+    }
+
+    /// Takes over the previous worker's open files, given as handle and inode.
+    pub fn take_over(&self, open: impl Iterator<Item = (u64, InodeId)>) {
+        for (handle, inode) in open {
+            self.pages.inherited(inode);
+            self.readers.opened(handle, inode, None);
+        }
+        let _ = self.told_before.set(Instant::now() + TIMEOUT_MAX);
+    }
+
+    /// When the previous worker's replies expire from the kernel's cache, or `None` if they already have.
+    pub fn told_before(&self) -> Option<Instant> {
+        self.told_before.get().copied().filter(|until| *until > Instant::now())
+    }
+
+    // ---- the end of leases ----
+
+    /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate.
+    pub fn stop(&self) -> (Vec<InodeId>, Vec<Name>) {
+        let mut stopped = write(&self.stopped);
+        *stopped = true;
+        let mut inodes = [self.known.expire_all(), self.pages.take_all(), self.directories.take_all()].concat();
+        inodes.sort_unstable();
+        inodes.dedup();
+        (inodes, self.names.take_cached())
+    }
+
+    /// Allows caching under the volume lease again.
+    pub fn start(&self) {
+        *write(&self.stopped) = false;
+    }
+
+    /// Makes sure that no call that begins from now on uses what has expired, except through a mapping.
+    pub fn expire(self: &Arc<Self>, volume: &dyn Volume, expired: &Expired) {
+        if self.kernel().is_none() {
+            return;
+        }
+        let lost = |inode: &InodeId| self.pages.knows(*inode) && volume.page_lease(*inode) != PageLease::Exclusive;
+        let paged = match expired {
+            Expired::Inodes(inodes) => inodes.iter().copied().filter(lost).collect(),
+            Expired::Entries(_) => Vec::new(),
+            Expired::All => self.pages.all(),
+        };
+        for inode in &paged {
+            if !self.writes_back() && self.pages.recalled(*inode, Instant::now()) {
+                self.drop_pages(volume, *inode);
+            }
+        }
+        // Wait for replies that are being sent.
+        drop(write(&self.stopped));
+        match expired {
+            Expired::Inodes(inodes) => inodes.iter().for_each(|inode| self.expire_attributes(*inode)),
+            Expired::Entries(entries) => self.expire_entries(entries),
+            // Attributes from a previous worker are refreshed by the next lookup, and here for open files. An open
+            // directory may show its old attributes until that worker's lease expires.
+            Expired::All => {
+                let directories = self.names.recall_all();
+                let inodes = [self.known.expire_all(), paged, directories].concat();
+                inodes.into_iter().for_each(|inode| self.invalidate_attributes(inode));
+                self.drop_listings(self.directories.take_all(), Instant::now() + GRACE);
+            }
+        }
+    }
+
+    fn expire_entries(self: &Arc<Self>, entries: &[(InodeId, Option<FileName>)]) {
+        let (deadline, mut stale, mut listed) = (Instant::now() + GRACE, Vec::new(), Vec::new());
+        for (directory, name) in entries {
+            stale.extend(
+                self.names.recall(*directory, name.as_ref().map(FileName::as_bytes), deadline).then_some(*directory),
+            );
+            listed.extend(self.directories.take(*directory).then_some(*directory));
+        }
+        if stale.is_empty() && listed.is_empty() {
+            return;
+        }
+        let eager = &stale[..stale.len().min(EAGER_DIRECTORIES_MAX)];
+        eager.iter().for_each(|directory| self.expire_names(*directory));
+        self.drop_listings(listed, deadline);
+        self.names.wait(eager, deadline);
+        stale.iter().for_each(|directory| self.names.hold_from_now(*directory));
+        // Wait for replies that were given a timeout before the names became stale.
+        drop(write(&self.stopped));
+        stale.into_iter().for_each(|directory| self.invalidate_attributes(directory));
+    }
+
+    /// Starts expiring a directory's stale names, on a thread of its own because the directory's lock may be held for
+    /// long. If no thread can be started, the names time out.
+    fn expire_names(self: &Arc<Self>, directory: InodeId) {
+        if self.names.begin_expiry(directory) {
+            let cache = self.clone();
+            let expire = move || cache.kernel().into_iter().for_each(|kernel| cache.names.expire(directory, kernel));
+            if std::thread::Builder::new().name("inval-names".into()).spawn(expire).is_err() {
+                self.names.abandon_expiry(directory);
+            }
+        }
+    }
+
+    /// Drops listings, and waits for that until the deadline. Meanwhile the kernel relies on the directories' mtimes.
+    fn drop_listings(&self, directories: Vec<InodeId>, deadline: Instant) {
+        let Some(threads) = self.threads().filter(|_| !directories.is_empty()) else { return };
+        let (done, finished) = mpsc::channel::<()>();
+        threads.start(move |kernel| {
+            directories.into_iter().for_each(|directory| kernel.forget_inode(directory));
+            drop(done);
+        });
+        let _ = finished.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+    }
+
+    fn expire_attributes(&self, inode: InodeId) {
+        if self.known.expire_attributes(inode) {
+            self.invalidate_attributes(inode);
+        }
+    }
+
+    /// Invalidates an inode's attributes. If the reply that creates the kernel's inode is still on its way, waits for it.
+    pub fn invalidate_attributes(&self, inode: InodeId) {
+        let Some(kernel) = self.kernel() else { return };
+        while !kernel.forget_attributes(inode) {
+            let Some(lookup) = self.known.last_lookup(inode) else { return };
+            if lookup.is_applied() {
+                kernel.forget_attributes(inode);
+                return;
+            }
+            std::thread::sleep(POLL);
+        }
+    }
+
+    /// Drops stale pages that are due, and continues requests whose stale names have timed out. Call this a few times a
+    /// second.
+    pub fn sweep(self: &Arc<Self>, volume: &dyn Volume) {
+        let now = Instant::now();
+        self.pages.due(now).into_iter().for_each(|inode| self.drop_pages(volume, inode));
+        self.names.sweep(now).into_iter().for_each(|request| request());
+    }
+
+    fn drop_pages(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId) {
+        // Once the session is over, pages cannot be refilled. Dropping them would kill programs that run from the mount
+        // with SIGBUS, regardless of `on_lost`.
+        if let Some(threads) = self.threads().filter(|_| !volume.is_over()) {
+            let cache = self.clone();
+            threads.start(move |kernel| {
+                kernel.forget_inode(inode);
+                cache.pages.dropped(inode);
+            });
+        }
+    }
+
+    // ---- directories ----
+
+    /// Runs a request for an inode's attributes, once no stale name is cached in that inode.
+    pub fn after_names(self: &Arc<Self>, inode: InodeId, thread: u32, request: impl FnOnce() + Send + 'static) {
+        match self.names.hold(inode, thread, request) {
+            Some(request) => request(),
+            None => self.expire_names(inode),
+        }
+    }
+
+    /// Records that a local call is about to change a name. Keep the guard until the reply is sent.
+    pub fn changes(self: &Arc<Self>, parent: InodeId, name: &FileName) -> Option<Changing> {
+        self.directories.changes(parent);
+        self.names.begin_change(parent, name.as_bytes()).then(|| Changing(self.clone(), parent))
+    }
+
+    /// Expires a name whose creation failed for the caller and may still take effect. The kernel caches it as absent.
+    pub fn name_in_doubt(&self, parent: InodeId, name: &FileName) {
+        if self.names.recall(parent, Some(name.as_bytes()), Instant::now()) {
+            self.invalidate_attributes(parent);
+        }
+    }
+
+    /// Decides how the kernel caches the listing of a directory being opened.
+    pub fn open_directory(&self, directory: InodeId) -> OpenHints {
+        let cache_listing = self.known.has_attributes(directory);
+        OpenHints { direct: false, keep_pages: cache_listing && self.directories.may_keep(directory), cache_listing }
+    }
+
+    /// Calls `answer` to send entries to a handle that caches them. `is_end`: there are no more.
+    pub fn after_listing(&self, directory: InodeId, is_end: bool, answer: impl FnOnce() + Send + 'static) {
+        self.directories.continues(directory);
+        match self.threads().filter(|_| is_end && self.directories.ends(directory)) {
+            Some(threads) => threads.start(move |kernel| {
+                kernel.forget_inode(directory);
+                answer();
+            }),
+            None => answer(),
+        }
+    }
+
+    // ---- files ----
+
+    /// Records that a descriptor was closed.
+    pub fn closed(&self, handle: u64) {
+        self.readers.closed(handle);
+    }
+
+    /// Registers a request that will fill the page cache with `length` bytes at `offset`.
+    pub fn fill(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId, offset: u64, length: u64) -> Busy {
+        self.pages.request_begins(inode, Some(offset.saturating_add(length)));
+        self.is_leased(volume, inode);
+        Busy(self.clone(), inode)
+    }
+
+    /// Registers a request for attributes. Returns `None` if the inode has never had cached pages.
+    pub fn look(self: &Arc<Self>, inode: InodeId) -> Option<Busy> {
+        self.pages.knows(inode).then(|| {
+            self.pages.request_begins(inode, None);
+            Busy(self.clone(), inode)
+        })
+    }
+
+    /// Whether a lease covers the file's pages. If not, marks them stale.
+    fn is_leased(&self, volume: &dyn Volume, inode: InodeId) -> bool {
+        let leased = self.writes_back() || volume.page_lease(inode) != PageLease::None;
+        if !leased {
+            self.pages.unleased(inode, Instant::now());
+        }
+        leased
+    }
+
+    /// Calls `tell` to send attributes, so that no `read(2)` sees older pages or an older size afterwards.
+    pub fn after_pages(
+        self: &Arc<Self>,
+        volume: &dyn Volume,
+        asked: Asked,
+        attributes: Attributes,
+        tell: impl FnOnce(Attributes) + Send + 'static,
+    ) {
+        let inode = attributes.inode;
+        let Some(threads) = self.threads().filter(|_| !self.writes_back()) else { return tell(attributes) };
+        if !asked.has_handle() && self.pages.hides_change(&attributes) {
+            // `sendfile` sends current data after `fstat`.
+            let cache = self.clone();
+            self.pages.begin_drop(inode);
+            return threads.start(move |kernel| {
+                kernel.forget_inode(inode);
+                cache.pages.dropped(inode);
+                tell(attributes);
+            });
+        }
+        if !self.readers.has(inode) {
+            return tell(attributes);
+        }
+        if !volume.cache_ttl().is_zero() {
+            // Only this kernel changes the file, and it keeps its own pages right.
+            self.readers.extends(inode, attributes.size);
+        }
+        let leased = self.is_leased(volume, inode);
+        if leased && self.pages.is_stale(inode) {
+            // Pages that are filled again from now on may stay.
+            self.readers.doubt(inode);
+        }
+        let current = leased && !self.pages.in_doubt(inode);
+        if self.readers.reply(asked, attributes, current, Box::new(tell)) {
+            let cache = self.clone();
+            threads.start(move |kernel| {
+                cache.readers.work(inode, |size| {
+                    cache.pages.begin_drop(inode);
+                    kernel.forget_inode(inode);
+                    kernel.raise_size(inode, size);
+                    cache.pages.dropped(inode);
+                });
+            });
+        }
+    }
+
+    /// Whether attributes may be sent without [`Self::after_pages`].
+    pub fn may_skip_pages(&self, attributes: &Attributes) -> bool {
+        !self.readers.grows(attributes)
+    }
+
+    /// Records a local write. Once it is answered, the kernel may raise the size to `end`; pass 0 until then.
+    pub fn writes(&self, inode: InodeId, end: u64) {
+        self.readers.writes(inode);
+        self.readers.extends(inode, end);
+    }
+
+    /// Records the size in a reply to `SETATTR`.
+    pub fn resized(&self, attributes: &Attributes) {
+        self.readers.resized(attributes.inode, attributes.size);
+    }
+
+    /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
+    /// everything from `offset` on.
+    ///
+    /// Mappings and `sendfile` use the page cache however the file was opened. If the last page was filled before an
+    /// append, it ends in zeros. They would read those zeros as data as soon as the kernel raises the size.
+    pub fn after_direct_write(
+        &self,
+        inode: InodeId,
+        (offset, length): (u64, Option<u64>),
+        answer: impl FnOnce() + Send + 'static,
+    ) {
+        let end = length.map_or(u64::MAX, |length| offset + length);
+        match self.threads().filter(|_| self.pages.bypassed(inode, offset, end)) {
+            Some(threads) => threads.start(move |kernel| {
+                kernel.forget_pages(inode, offset, length);
+                answer();
+            }),
+            None => answer(),
+        }
+    }
+}
+
+impl Pass<'_> {
+    /// Whether the mount has the volume lease.
+    fn is_alone(&self) -> bool {
+        !self.alone.is_zero()
+    }
+
+    /// How long a lease covers these attributes.
+    fn leased_for(&self, attributes: &Attributes) -> Duration {
+        match self.cache.kernel() {
+            _ if self.is_alone() => self.alone,
+            Some(_) => self.volume.leased_for(attributes).min(TIMEOUT_MAX),
+            None => Duration::ZERO,
+        }
+    }
+
+    /// Records attributes that are about to be sent, and returns their timeout. That is 0 unless `may_cache`.
+    /// `looked_up_by` is the caller of a reply that counts as a lookup.
+    pub fn attributes(&self, attributes: &Attributes, may_cache: bool, looked_up_by: Option<u32>) -> Duration {
+        let Cache { known, names, pages, readers, .. } = &**self.cache;
+        // The kernel must ask again before each read of stale pages, and before each path walk past stale names.
+        let guards_stale = match attributes.kind {
+            FileKind::Directory => names.has_stale(attributes.inode),
+            _ => pages.told(attributes, Instant::now()),
+        };
+        let valid = if may_cache && !guards_stale { self.leased_for(attributes) } else { Duration::ZERO };
+        readers.extends(attributes.inode, attributes.size);
+        match looked_up_by {
+            Some(thread) => known.looked_up(attributes, valid, !self.is_alone(), Delivery::to(thread)),
+            None => known.told_attributes(attributes, valid, !self.is_alone()),
+        }
+        valid
+    }
+
+    /// Records a name that is about to be sent for `inode`, or as absent, and returns its timeout. `revalidated_by` is
+    /// the caller of a lookup that may not hold the directory's lock.
+    pub fn name(
+        &self,
+        parent: InodeId,
+        name: &FileName,
+        inode: Option<InodeId>,
+        revalidated_by: Option<u32>,
+    ) -> Duration {
+        let (valid, under) = match (self.is_alone(), self.cache.kernel().map(|kernel| kernel.expires_names())) {
+            (true, Some(false)) => (self.alone.min(UNEXPIRABLE_NAME_TIMEOUT), Under::Volume),
+            (true, _) => (self.alone, Under::Volume),
+            (false, Some(true)) => match self.volume.leased_name(parent, name) {
+                Some((known, left)) if known == inode => (left.min(LEASE_TTL), Under::Directory),
+                _ => return Duration::ZERO,
+            },
+            (false, _) => return Duration::ZERO,
+        };
+        let delivery = revalidated_by.map(Delivery::to);
+        let may_cache = !valid.is_zero() && self.cache.names.told((parent, name.as_bytes()), valid, under, delivery);
+        if may_cache { valid } else { Duration::ZERO }
+    }
+
+    /// Records a rename that is about to be answered. The kernel moves a cached name together with its timeout.
+    pub fn renamed(&self, from: (InodeId, &FileName), to: (InodeId, &FileName)) {
+        if from.0 != to.0 {
+            self.cache.directories.renames_across();
+        }
+        if self.is_alone() {
+            return self.cache.names.moved_alone((to.0, to.1.as_bytes()), TIMEOUT_MAX);
+        }
+        let leased = self.volume.leased_name(to.0, to.1).is_some();
+        if self.cache.names.moved((from.0, from.1.as_bytes()), (to.0, to.1.as_bytes()), leased) {
+            self.cache.invalidate_attributes(to.0);
+        }
+    }
+
+    /// Records that a handle that caches entries begins to list this directory.
+    pub fn lists(&self, directory: &Attributes) {
+        self.cache.directories.begins(directory.inode, self.leased_for(directory));
+    }
+
+    /// Decides how the kernel caches a file being opened. `keep` comes from [`holdfast_client::Reply::Opened`].
+    ///
+    /// The kernel splits a cached write at a page boundary, another host's write or read could land between the parts,
+    /// and an open file cannot switch to direct I/O later. So appends bypass the cache on every mount that another host
+    /// can join, and on a shared volume all descriptors that can write do: `fcntl` can make any of them append.
+    pub fn open(&self, handle: u64, file: &Attributes, flags: u32, keep: bool) -> OpenHints {
+        let Cache { pages, readers, .. } = &**self.cache;
+        let (access, writes_back) = (flags.cast_signed() & libc::O_ACCMODE, self.cache.writes_back());
+        let appends = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
+        let (direct, keep_pages) = if writes_back || self.is_alone() {
+            (appends && !writes_back && !self.volume.is_exclusive(), (pages.opened(file.inode) && keep) || writes_back)
+        } else {
+            let is_unshared = match self.volume.page_lease(file.inode) {
+                // Under the volume lease, this pass has found that caching has stopped.
+                PageLease::Exclusive => self.volume.cache_ttl().is_zero(),
+                PageLease::Shared => keep,
+                PageLease::None => false,
+            };
+            // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in
+            // any case.
+            let may_bypass =
+                access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
+            let direct = appends || (may_bypass && (!is_unshared || access != libc::O_RDONLY));
+            (direct, is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode))
+        };
+        if !direct && access != libc::O_WRONLY {
+            readers.opened(handle, file.inode, Some(file));
+        }
+        OpenHints { direct, keep_pages, cache_listing: false }
+    }
+}

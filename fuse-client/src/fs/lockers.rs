@@ -1,0 +1,138 @@
+//! The lock owners that may hold locks, and the handle through which each one locked.
+
+use crate::journal::Store;
+use crate::sync::lock as locked;
+use holdfast_client::memory::{Key, Kind, Memory};
+use holdfast_types::InodeId;
+use holdfast_wire::lock::{Lock, LockSpace};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, OnceLock};
+
+/// The range that covers a whole file.
+pub(super) const ALL: (u64, u64) = (0, i64::MAX as u64);
+
+/// The file, lock space, owner, and the handle that the lock was requested through.
+type Locker = (InodeId, LockSpace, u64, u64);
+
+/// The owners that may hold locks.
+#[derive(Debug, Default)]
+pub(super) struct Lockers(Mutex<BTreeSet<Locker>>, OnceLock<Arc<Store>>);
+
+impl Lockers {
+    /// Starts recording owners in the recovery journal.
+    pub(super) fn remember(&self, store: Arc<Store>) {
+        // Called only once.
+        let _ = self.1.set(store);
+    }
+
+    /// Restores the owners that the previous worker recorded.
+    pub(super) fn restore(&self, memory: &Memory) {
+        let mut lockers = locked(&self.0);
+        for (Key(_, inode, handle), value) in memory.of(Kind::Locker) {
+            let owners: Vec<(LockSpace, u64)> = value.read().unwrap_or_default();
+            lockers.extend(owners.into_iter().map(|(space, owner)| (InodeId(*inode), space, owner, *handle)));
+        }
+    }
+
+    /// The files and handles through which locks were requested.
+    pub(super) fn handles(&self) -> BTreeSet<(InodeId, u64)> {
+        locked(&self.0).iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
+    }
+
+    /// Writes the current owners for these handles of a file to the recovery journal.
+    pub(super) fn note(&self, inode: InodeId, handles: impl IntoIterator<Item = u64>) {
+        let lockers = locked(&self.0);
+        handles.into_iter().for_each(|handle| self.note_one(&lockers, inode, handle));
+    }
+
+    fn note_one(&self, lockers: &BTreeSet<Locker>, inode: InodeId, handle: u64) {
+        let Some(store) = self.1.get() else { return };
+        let through = lockers.range(of_file(inode)).filter(|(.., through)| *through == handle);
+        let owners: Vec<(LockSpace, u64)> = through.map(|(_, space, owner, _)| (*space, *owner)).collect();
+        let key = Key(Kind::Locker, inode.0, handle);
+        if owners.is_empty() { store.remove(key) } else { store.put(key, &owners) }
+    }
+
+    pub(super) fn asked(&self, inode: InodeId, lock: &Lock, handle: u64) {
+        let mut lockers = locked(&self.0);
+        if lockers.insert((inode, lock.space, lock.owner, handle)) {
+            self.note_one(&lockers, inode, handle);
+        }
+    }
+
+    /// Handles a process closing a descriptor. If it may hold byte-range locks, returns the unlock request and the
+    /// handles that it locked through. The caller must [note](Self::note) them after the unlock.
+    pub(super) fn closed(&self, inode: InodeId, owner: u64) -> Option<(Lock, Vec<u64>)> {
+        let found = take(&mut locked(&self.0), of_owner(inode, LockSpace::Range, owner), |_| true);
+        let handles: Vec<u64> = found.into_iter().map(|(.., handle)| handle).collect();
+        (!handles.is_empty()).then(|| (unlock(LockSpace::Range, owner), handles))
+    }
+
+    /// Handles the release of an open file. Returns the unlock requests for all locks taken through the handle, which
+    /// the caller must note afterwards.
+    pub(super) fn released(&self, inode: InodeId, handle: u64) -> Vec<Lock> {
+        let mut lockers = locked(&self.0);
+        let found = take(&mut lockers, of_file(inode), |(.., through)| *through == handle);
+        // RELEASE arrives late, so the kernel may already have reused the owner number for another open file.
+        let goes = |space, owner| lockers.range(of_owner(inode, space, owner)).next().is_none();
+        let gone = found.into_iter().filter(|(_, space, owner, _)| goes(*space, *owner));
+        gone.map(|(_, space, owner, _)| unlock(space, owner)).collect()
+    }
+}
+
+/// The key range of a file's lockers.
+fn of_file(inode: InodeId) -> RangeInclusive<Locker> {
+    (inode, LockSpace::Range, 0, 0)..=(inode, LockSpace::Whole, u64::MAX, u64::MAX)
+}
+
+/// The key range of one owner, over all handles.
+fn of_owner(inode: InodeId, space: LockSpace, owner: u64) -> RangeInclusive<Locker> {
+    (inode, space, owner, 0)..=(inode, space, owner, u64::MAX)
+}
+
+fn take(
+    lockers: &mut BTreeSet<Locker>,
+    range: RangeInclusive<Locker>,
+    wanted: impl Fn(&&Locker) -> bool,
+) -> Vec<Locker> {
+    let found: Vec<Locker> = lockers.range(range).filter(wanted).copied().collect();
+    for locker in &found {
+        lockers.remove(locker);
+    }
+    found
+}
+
+fn unlock(space: LockSpace, owner: u64) -> Lock {
+    Lock { space, owner, pid: 0, start: ALL.0, end: ALL.1, kind: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_wire::lock::LockKind;
+
+    const F: InodeId = InodeId(9);
+
+    fn lock(space: LockSpace, owner: u64) -> Lock {
+        Lock { space, owner, pid: 1, start: 5, end: 6, kind: Some(LockKind::Shared) }
+    }
+
+    #[test]
+    fn close_frees_process_locks_and_release_frees_file_locks() {
+        let lockers = Lockers::default();
+        lockers.asked(F, &lock(LockSpace::Range, 1), 10);
+        lockers.asked(F, &lock(LockSpace::Range, 1), 11);
+        lockers.asked(F, &lock(LockSpace::Range, 2), 10);
+        lockers.asked(F, &lock(LockSpace::Whole, 3), 10);
+        lockers.asked(InodeId(8), &lock(LockSpace::Range, 1), 12);
+        assert_eq!(lockers.closed(F, 1), Some((unlock(LockSpace::Range, 1), vec![10, 11])));
+        assert_eq!(lockers.closed(F, 1), None, "through whichever handle it had locked");
+        assert_eq!(lockers.closed(F, 3), None, "whole-file locks belong to the open file");
+        assert_eq!(lockers.released(F, 11), []);
+        lockers.asked(F, &lock(LockSpace::Range, 4), 10);
+        lockers.asked(F, &lock(LockSpace::Range, 4), 13);
+        assert_eq!(lockers.released(F, 10), [unlock(LockSpace::Range, 2), unlock(LockSpace::Whole, 3)]);
+        assert_eq!(lockers.closed(InodeId(8), 1), Some((unlock(LockSpace::Range, 1), vec![12])));
+    }
+}
