@@ -15,7 +15,7 @@ use crate::memory::{Key, Kind};
 use holdfast_types::{InodeId, Instant, LogIndex};
 use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MAX};
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Mutation, Outcome, Query};
+use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
@@ -189,7 +189,10 @@ impl AsyncLog {
         let mut is_complete = true;
         for attributes in outcome.attributes_mut().filter(|_| self.newest > 0) {
             match names.attributes_at(attributes.inode) {
-                Some((known, newest)) if newest > at => *attributes = known,
+                Some((known, newest)) if newest > at => {
+                    // The cache may have missed a reservation.
+                    *attributes = Attributes { size_bound: known.size_bound.max(attributes.size_bound), ..known };
+                }
                 Some(_) => {}
                 // A recall may have dropped what was known of an operation that was committed since.
                 None => is_complete &= !self.changes(attributes.inode) && at >= self.committed_at,

@@ -16,7 +16,7 @@ use crate::namespace::{Changed, Create, Predictor, learn, provisional};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::early::{BOUND_FIRST, EarlyChange, created};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
+use holdfast_wire::namespace::{Mutation, Outcome};
 
 /// Returns the outcome if the mutation is now an asynchronous operation. Otherwise the caller sends it.
 pub(super) fn try_answer(cx: &mut Mount, id: CallId, mutation: &Mutation) -> Option<Outcome> {
@@ -136,13 +136,10 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
 
 /// All operations on an inode are committed.
 fn refresh_file(cx: &mut Mount, inode: InodeId, at: LogIndex) {
-    let Some(file) = cx.files.get(inode) else { return };
-    // On a shared volume the cache does not follow reservations and trims.
-    let (size_bound, trim_from) = (file.base().size_bound, file.base().trim_from);
-    let known = cx.names.attributes(inode).map(|known| Attributes { size_bound, trim_from, ..known.clone() });
-    match (known, cx.files.touch(inode)) {
-        (Some(known), _) => cache::update_file(cx, &known, at),
-        (None, Some(file)) if !file.is_gone() => file.fresh.invalidate(),
-        (None, _) => {}
+    let Some(file) = cx.files.touch(inode) else { return };
+    match cx.names.attributes(inode).cloned() {
+        Some(known) => cache::update_leased_file(cx, known, at),
+        None if !file.is_gone() => file.fresh.invalidate(),
+        None => {}
     }
 }

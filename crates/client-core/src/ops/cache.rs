@@ -44,7 +44,21 @@ pub(super) fn leased_attributes(cx: &mut Mount, inode: InodeId) -> Option<(Attri
 
 /// Refreshes a file's attributes from its read lease, if it has one.
 pub(super) fn refresh_from_lease(cx: &mut Mount, inode: InodeId) -> bool {
-    leased_attributes(cx, inode).map(|(attributes, at)| update_file(cx, &attributes, at)).is_some()
+    let Some((attributes, at)) = leased_attributes(cx, inode) else { return false };
+    if cx.leases.is_delegated(inode) {
+        update_leased_file(cx, attributes, at);
+    } else {
+        update_file(cx, &attributes, at);
+    }
+    true
+}
+
+/// Updates a file under a write lease from the name cache, which does not follow its reservations and trims on a shared
+/// volume. An outdated reservation would look like another host's truncate, and drop the uncommitted size.
+pub(super) fn update_leased_file(cx: &mut Mount, cached: Attributes, at: LogIndex) {
+    if let Some(&Attributes { size_bound, trim_from, .. }) = cx.files.get(cached.inode).map(File::base) {
+        update_file(cx, &Attributes { size_bound, trim_from, ..cached }, at);
+    }
 }
 
 /// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
