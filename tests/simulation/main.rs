@@ -129,3 +129,10 @@ fn a_rolled_back_metadata_directory_catches_up_and_never_wins() {
 fn a_late_zombie_renewal_does_not_panic_the_leader() {
     run(1037, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
+
+/// Regression: under a write lease, a seek took an outdated size reservation from the name cache, and the client
+/// dropped the size of data that it had synced.
+#[test]
+fn the_name_cache_does_not_revoke_a_size_reservation() {
+    run(159, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}

@@ -54,6 +54,7 @@ pub(crate) enum Decider {
 }
 
 /// What follows the service's answer to a lock request.
+#[allow(clippy::large_enum_variant, reason = "it is returned and matched at once")]
 pub(crate) enum Next {
     /// The caller has given up and held nothing there before, so the grant is undone with this request.
     Undo(LockCall),

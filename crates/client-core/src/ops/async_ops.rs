@@ -117,6 +117,10 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
     };
     // A refusal is a fault in the mount or the service, and the caller cannot be told any more.
     for (change, error) in refused.into_iter().filter_map(|(i, error)| Some((batch.get(i)?, error))) {
+        // The next `fsync` of what it changed fails, and so does the next sync of the mount.
+        let changed = Changed::by(&change.mutation, &mut cx.names);
+        cx.losses.add_dropped(changed.all(), true);
+        cx.losses.record(&mut cx.sink.journal);
         cx.names.clear_to(at);
         if change.inode != InodeId(0) {
             cache::on_gone(cx, change.inode);

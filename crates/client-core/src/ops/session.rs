@@ -212,6 +212,9 @@ fn recall_volume(cx: &mut Mount, seq: u64) {
     if was_held {
         cx.sink.notify(Notice::StopCaching { event: seq });
         restart_reads(cx);
+    } else {
+        // The kernel may cache what only a superseded write lease covered, which nobody will recall.
+        cx.sink.expire(Expired::All);
     }
 }
 

@@ -16,6 +16,9 @@ use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
 use std::collections::BTreeMap;
 
+/// A request to the metadata service that may still be in flight, with its sequence number and its caller.
+type Unanswered = (Option<Sequence>, Request, Option<Origin>);
+
 /// ```text
 /// Begin ──▶ Settling ──every old request is answered──▶ Attaching ──attached, and every call is repeated──▶ Done
 /// ```
@@ -140,7 +143,7 @@ impl Recovery {
     }
 
     /// Returns the requests that may still be in flight.
-    pub fn begin_settling(&mut self) -> (Vec<(Option<Sequence>, Request, Option<Origin>)>, Vec<ChunkChange>) {
+    pub fn begin_settling(&mut self) -> (Vec<Unanswered>, Vec<ChunkChange>) {
         let memory = std::mem::take(&mut self.inheritance.memory);
         let mutations = memory.of(Kind::Mutation).filter_map(|(key, value)| {
             let (origin, mutation) = value.read().ok()?;
