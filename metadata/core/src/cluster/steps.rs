@@ -43,7 +43,10 @@ impl ViewPlanner {
         if now.is_multiple_of(EVICTED_TICKS) {
             self.reports.clear();
         }
-        self.evicted.extract_if(.., |_, at| now >= *at + EVICTED_TICKS).map(|((group, _), _)| group).collect()
+        let is_over = |at: &u64| now >= at + EVICTED_TICKS;
+        let groups = self.evicted.iter().filter(|(_, at)| is_over(at)).map(|((group, _), _)| *group).collect();
+        self.evicted.retain(|_, at| !is_over(at));
+        groups
     }
 
     /// Whether a group waits for more members before it restarts.

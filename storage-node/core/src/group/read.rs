@@ -306,8 +306,13 @@ impl Reads {
 
     /// Drops the reads that `which` selects, and returns the ids of their requests.
     pub(crate) fn take_where(&mut self, which: impl Fn(u64, SessionId, Instant) -> bool) -> Vec<u64> {
-        let taken = self.open.extract_if(.., |_, read| which(read.id, read.session, read.expires));
-        taken.map(|(_, read)| read.id).collect()
+        let mut taken = Vec::new();
+        self.open.retain(|_, read| {
+            let is_taken = which(read.id, read.session, read.expires);
+            taken.extend(is_taken.then_some(read.id));
+            !is_taken
+        });
+        taken
     }
 
     /// Refuses all reads in flight.
