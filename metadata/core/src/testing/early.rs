@@ -110,10 +110,9 @@ fn async_changes_apply_in_order_and_fail_independently() {
 }
 
 #[test]
-fn async_changes_need_the_volume_lease_and_a_supported_kind() {
+fn async_changes_need_a_write_lease_and_a_supported_kind() {
     let mut world = World::formed(1, 3);
     let (session, _) = world.attach();
-    let (first, _) = numbers(&mut world, session);
     let invalid = Err(MetadataError::Namespace(NamespaceError::Invalid));
     let early = |changes| Mutation::Early { first: 1, changes };
     let open = change(0, 1, Mutation::Open { inode: ROOT, access: Access::Read });
@@ -123,9 +122,10 @@ fn async_changes_need_the_volume_lease_and_a_supported_kind() {
     assert_eq!(world.mutate(session, early(vec![removed; EARLY_CHANGES_MAX + 1])), invalid);
     let mut world = World::formed(1, 3);
     let (session, _) = super::sessions::two_sessions(&mut world);
+    let (first, _) = numbers(&mut world, session);
     let file = change(first, 1, create(ROOT, "a", NewNode::File, false));
-    assert_eq!(world.mutate(session, early(vec![file])), invalid);
-    assert_eq!(numbers(&mut world, session).1, 0);
+    let refused = vec![(0, NamespaceError::Invalid)];
+    assert_eq!(world.mutate(session, early(vec![file])), Ok(Outcome::Early { refused, limited: false }));
 }
 
 #[test]
