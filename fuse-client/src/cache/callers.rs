@@ -4,6 +4,7 @@
 //! reply makes the thread runnable. So a thread that is found asleep afterwards has applied the reply.
 
 use std::io::ErrorKind;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// A caller that was never found asleep is assumed to have run after this long. An estimate that covers two periods of
@@ -11,6 +12,24 @@ use std::time::{Duration, Instant};
 pub const APPLY_TIME_MAX: Duration = Duration::from_millis(250);
 /// How often a waiting thread looks at the caller.
 pub const POLL: Duration = Duration::from_micros(500);
+
+/// The kernel gives the initial PID namespace this fixed number (`PROC_PID_INIT_INO`).
+const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
+/// The bit of `CAP_SYS_PTRACE` in a capability set.
+const TRACE_CAPABILITY: u64 = 1 << 19;
+
+/// Whether this process may read the stack and the system call of every caller. That takes root in the host's PID
+/// namespace.
+pub fn can_inspect() -> bool {
+    static CAN: LazyLock<bool> = LazyLock::new(|| {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap_or_default();
+        u64::from_str_radix(effective.trim(), 16).is_ok_and(|set| set & TRACE_CAPABILITY != 0)
+            && std::fs::read_link("/proc/self/ns/pid").is_ok_and(|link| link.as_os_str() == HOST_PID_NAMESPACE)
+            && std::fs::read("/proc/thread-self/stack").is_ok()
+    });
+    *CAN
+}
 
 /// A reply that was sent to a thread. Ask about it only after the send.
 #[derive(Clone, Copy, Debug)]

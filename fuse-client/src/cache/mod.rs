@@ -29,7 +29,7 @@ use crate::device::{KernelCache, OpenHints};
 use crate::journal::Store;
 use crate::sync::{read, write};
 use crate::volume::Volume;
-use callers::{Delivery, POLL};
+use callers::{Delivery, POLL, can_inspect};
 use directories::Directories;
 use holdfast_client::{Expired, PageLease};
 use holdfast_types::limits::LEASE_TTL;
@@ -502,7 +502,8 @@ impl Pass<'_> {
         let (valid, under) = match (self.is_alone(), self.cache.kernel().map(|kernel| kernel.expires_names())) {
             (true, Some(false)) => (self.alone.min(UNEXPIRABLE_NAME_TIMEOUT), Under::Volume),
             (true, _) => (self.alone, Under::Volume),
-            (false, Some(true)) => match self.volume.leased_name(parent, name) {
+            // The barrier would stall a caller that holds the directory's lock, unless we can recognize it.
+            (false, Some(true)) if can_inspect() => match self.volume.leased_name(parent, name) {
                 Some((known, left)) if known == inode => (left.min(LEASE_TTL), Under::Directory),
                 _ => return Duration::ZERO,
             },
