@@ -555,7 +555,9 @@ impl Pass<'_> {
             // any case.
             let may_bypass =
                 access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
-            let direct = appends || (may_bypass && (!is_unshared || access != libc::O_RDONLY));
+            // After a remote truncation, `readers` must tell `lseek` from `read`.
+            let may_cache = is_unshared && access == libc::O_RDONLY && (can_inspect() || file.mode & 0o222 == 0);
+            let direct = appends || (may_bypass && !may_cache);
             (direct, is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode))
         };
         if !direct && access != libc::O_WRONLY {
