@@ -178,13 +178,20 @@ impl Monitor {
         self.note([Draft::new("server_proceeded", subject, message, "requested").by(Caller::Admin)], clock, out);
     }
 
-    /// Notes the takeovers among a step's effects. Their reports are their log lines. A fence has its own event.
+    /// Notes the takeovers and resumes among a step's effects. Their reports are their log lines. A fence has its own event.
     pub(crate) fn note_takeovers(&mut self, effects: &[Effect], cluster: &Cluster, clock: Clock) {
         for effect in effects {
             if let Effect::Report(Report::TakenOver(takeover)) = effect
                 && takeover.cause != Cause::Fence
             {
                 self.outbox.note(taken_over(takeover, cluster), clock.stamp());
+            }
+            if let Effect::Report(Report::Resumed { previous, session, client }) = effect {
+                let subject = format!("session {}", session.0);
+                let (host, at) = (&client.host, &client.mount_point);
+                let message = format!("the mount of session {} on {host} ({at}) resumed as {subject}", previous.0);
+                let draft = Draft::new("mount_resumed", subject, message, "other hosts only read what it held");
+                self.outbox.note(draft, clock.stamp());
             }
         }
     }

@@ -31,7 +31,7 @@ impl World {
     }
 
     /// The events with this code in the leader's replicated list.
-    fn recorded(&self, code: &str) -> Vec<ClusterEvent> {
+    pub(super) fn recorded(&self, code: &str) -> Vec<ClusterEvent> {
         let events = self.core(self.leader(CLUSTER).unwrap()).events(0).recorded;
         events.into_iter().map(|(_, event)| event).filter(|event| event.code == code).collect()
     }

@@ -112,6 +112,8 @@ fn a_mount_resumes_once_with_its_files_and_locks_after_readers() {
     let asked = Mutation::SetLock { inode: outage.f, lock: lock(0, Some(LockKind::Shared)) };
     let locked = outage.world.mutate(outage.other, asked).unwrap();
     assert_eq!(locked, Outcome::Locked { in_the_way: Some(session), replaced: false });
+    outage.world.until("it is on the list", |world| !world.recorded("mount_resumed").is_empty());
+    assert_eq!(outage.world.recorded("mount_resumed").len(), 1, "the retry is no second event");
     outage.stays_out("has already resumed");
 }
 

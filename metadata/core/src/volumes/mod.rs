@@ -249,7 +249,10 @@ impl Machine for Volumes {
             VolumesCommand::Attach { session, volume, client, read_only } => {
                 sessions::attach(txn, context, *session, volume, client, *read_only)?
             }
-            VolumesCommand::Resume { session, resume } => sessions::resume(txn, context, *session, resume)?,
+            VolumesCommand::Resume { session, resume } => {
+                let repeated = txn.get_raw(&session::key(*session))?.is_some();
+                return Ok(Output { repeated, ..Output::done(at, sessions::resume(txn, context, *session, resume)?) });
+            }
             VolumesCommand::ReportUses { session, report } => {
                 let row = reply_cache::live(txn, *session)?;
                 absences::reported(txn, context, (*session, &row), report)?

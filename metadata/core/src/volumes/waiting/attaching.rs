@@ -81,7 +81,9 @@ impl VolumesContext<'_> {
                     self.volumes_lead.waiting.attaching.remove(&session);
                     return self.refuse_resume(asker, session, error);
                 }
-                if let (VolumesCommand::Resume { resume, .. }, Ok(_)) = (&attaching.command, &output.result) {
+                if let (VolumesCommand::Resume { resume, .. }, Ok(_), false) =
+                    (&attaching.command, &output.result, output.repeated)
+                {
                     let (previous, client) = (resume.claim.previous, attaching.client.clone());
                     self.out.push(Effect::Report(Report::Resumed { previous, session, client }));
                 }
