@@ -6,6 +6,9 @@ use holdfast_types::ServerId;
 use holdfast_wire::admin::{ServerPlace, ServerRecord, ServerStatus};
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
 
+/// The effect of any server's fault while there is no leader.
+const WITHOUT_QUORUM: &str = "Mounts wait until a majority of the metadata servers works again.";
+
 /// A metadata server as a caller finds it.
 #[derive(Clone, Debug)]
 pub struct Probe {
@@ -25,7 +28,11 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     for server in servers.iter().filter(|server| seen.low_on_space.contains(&server.id)) {
         let summary = format!("{} is low on disk space", named(server));
         let action = "Free or add space on the file system of its data directory.";
-        findings.push(Code::MetadataDiskLow.finding(server_subject(server.id), summary, action));
+        let mut finding = Code::MetadataDiskLow.finding(server_subject(server.id), summary, action);
+        if seen.metadata_full {
+            finding.effect = "Creates fail with ENOSPC until a majority of the metadata servers has space.".into();
+        }
+        findings.push(finding);
     }
     if seen.metadata_full {
         let summary = "too few of the running metadata servers have disk space";
@@ -69,6 +76,9 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
         // The caller's list of servers may be outdated, and what remains of the redundancy no longer matters.
         findings
             .retain(|found| !Code::NoSpareMetadataServer.matches(found) && !Code::SingleMetadataServer.matches(found));
+        for found in &mut findings {
+            found.effect = WITHOUT_QUORUM.into();
+        }
         findings.push(without_leader(probes, error));
     }
     findings
@@ -137,4 +147,21 @@ fn named(server: &ServerRecord) -> String {
 
 fn replacement(id: ServerId) -> String {
     format!("holdfast admin metadata replace {} NEW-ID HOST:PORT", id.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_is_down_has_an_effect_once_the_quorum_is_lost() {
+        let record = ServerRecord { id: ServerId(1), address: "a:1".into(), place: ServerPlace::Voter };
+        let probes = [Probe { record, status: None, waiting: None }];
+        let effect = |no_leader: Option<&str>| {
+            let findings = of_probes(&probes, no_leader);
+            findings.into_iter().find(|found| Code::MetadataServerDown.matches(found)).expect("a finding").effect
+        };
+        assert!(effect(None).starts_with("None"));
+        assert_eq!(effect(Some("no answer")), WITHOUT_QUORUM);
+    }
 }
