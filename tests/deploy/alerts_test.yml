@@ -35,6 +35,20 @@ tests:
           - { labels: '{alertname="HoldfastMetadataServerWaiting",job="a",instance="m1"}', value: 1 }
           - { labels: '{alertname="HoldfastNoQuorum",job="b"}', value: 1 }
 
+  - name: a halted server does not hide a lost quorum
+    interval: 2s
+    input_series:
+      - { series: 'holdfast_cluster_findings{job="a",instance="m1",code="no_quorum"}', values: 1x30 }
+      - { series: 'holdfast_cluster_findings{job="a",instance="m2",code="no_quorum"}', values: 0x30 }
+      - { series: 'holdfast_metadata_halted{job="a",instance="m1"}', values: 0x30 }
+      - { series: 'holdfast_metadata_halted{job="a",instance="m2"}', values: 1x30 }
+    promql_expr_test:
+      - expr: group by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 40s
+        exp_samples:
+          - { labels: '{alertname="HoldfastMetadataServerHalted",job="a",instance="m2"}', value: 1 }
+          - { labels: '{alertname="HoldfastNoQuorum",job="a"}', value: 1 }
+
   - name: the loss of every metadata server is an alert, and so are a halt and repaired blocks
     interval: 2s
     input_series:

@@ -7,7 +7,10 @@ groups:
     interval: 2s
     rules:
       - alert: HoldfastNoQuorum
-        expr: min by (namespace, job, code) (holdfast_cluster_findings{code="no_quorum"}) > 0
+        # A halted server does not watch the quorum, so its 0 does not count.
+        expr: >-
+          min by (namespace, job, code) (holdfast_cluster_findings{code="no_quorum"}
+          unless on (namespace, job, instance) (holdfast_metadata_halted > 0)) > 0
         labels: { severity: critical }
         annotations:
           summary: "No metadata server has a leader"
@@ -32,7 +35,8 @@ groups:
       - alert: HoldfastMetadataServerWaiting
         expr: >-
           holdfast_cluster_findings{code="no_quorum"} > 0
-          and on (namespace, job) holdfast_cluster_findings{code="no_quorum"} == 0
+          and on (namespace, job) ((holdfast_cluster_findings{code="no_quorum"} == 0)
+          unless on (namespace, job, instance) (holdfast_metadata_halted > 0))
         for: 30s
         labels: { severity: warning, code: metadata_server_waiting }
         annotations:
