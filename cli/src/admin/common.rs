@@ -1,6 +1,7 @@
 //! What the admin subcommands share: timeouts, queries to the leader, and table output.
 
 use super::compat;
+use super::output::write_line;
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, Member, RequestError};
 use holdfast_types::{MapVersion, ShardId, escape};
@@ -108,14 +109,17 @@ pub async fn ask_all(cluster: &Cluster, request: AdminRequest, is_final: impl Fn
 }
 
 /// Prints rows in aligned columns. The first row is the header. Cells may hold any name.
-pub fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) {
+pub fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Result<()> {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| escape::name(cell))).collect();
     let widths: [usize; COLUMNS] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
     for row in rows {
         let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        println!("{}", cells.join("  ").trim_end());
+        if !write_line(cells.join("  ").trim_end())? {
+            break;
+        }
     }
+    Ok(())
 }
 
 /// Returns the error for a response of an unexpected type.

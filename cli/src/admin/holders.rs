@@ -207,7 +207,7 @@ fn show(reports: &[Report<'_>], json: bool) -> Result<ExitCode> {
         let (held, left) = (report.held_for(), report.expires());
         [volume, inode, session, host, pid, at, instance, state, held, left, report.text()]
     };
-    print_table(&std::iter::once(head).chain(reports.iter().map(row)).collect::<Vec<_>>());
+    print_table(&std::iter::once(head).chain(reports.iter().map(row)).collect::<Vec<_>>())?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -157,7 +157,7 @@ pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Resul
         let (volume, host, at) = (report.volume.into(), report.host.into(), report.mount_point.into());
         [id, volume, host, pid, at, report.instance(), age(report.open_seconds), report.state()]
     };
-    print_table(&std::iter::once(head).chain(reports.iter().map(row)).collect::<Vec<_>>());
+    print_table(&std::iter::once(head).chain(reports.iter().map(row)).collect::<Vec<_>>())?;
     Ok(ExitCode::SUCCESS)
 }
 

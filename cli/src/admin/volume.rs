@@ -122,8 +122,7 @@ fn print_usage(volumes: &[VolumeReport], long: bool, output: Output) -> Result<(
     }
     let row = |volume: &VolumeReport| [volume.name.clone(), volume.bytes(), volume.inodes(), known(volume.sessions)];
     let head = ["NAME", "USED", "INODES", "MOUNTS"].map(str::to_owned);
-    print_table(&std::iter::once(head).chain(volumes.iter().map(row)).collect::<Vec<_>>());
-    Ok(())
+    print_table(&std::iter::once(head).chain(volumes.iter().map(row)).collect::<Vec<_>>())
 }
 
 async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {

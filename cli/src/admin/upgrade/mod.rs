@@ -23,7 +23,7 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand, output: Output) -> 
         UpgradeCommand::Status if output.json => output.print(&survey, "")?,
         UpgradeCommand::Status => {
             println!("feature level {}: {}", survey.feature_level, survey.next_step());
-            print_table(&survey.table());
+            print_table(&survey.table())?;
         }
         UpgradeCommand::Finalize { yes } => {
             let text = finalize(cluster, &survey, yes).await?;
