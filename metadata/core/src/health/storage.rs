@@ -105,8 +105,14 @@ fn slowness(slow: &Slowness) -> String {
 }
 
 fn damage(seen: &Observation, node: &StorageStatus, disk: DiskId) -> Option<Finding> {
-    let damage =
-        seen.reports.get(&node.id)?.damage.iter().find(|damage| damage.disk == disk && damage.unrepaired > 0)?;
+    // A dead node's last report is outdated: its groups are rebuilt from other replicas.
+    let damage = seen
+        .reports
+        .get(&node.id)
+        .filter(|_| node.alive)?
+        .damage
+        .iter()
+        .find(|damage| damage.disk == disk && damage.unrepaired > 0)?;
     let subject = disk_subject(node.id, disk);
     let summary =
         format!("{subject} ({}) has {} damaged blocks that are not repaired", node.address, damage.unrepaired);
