@@ -30,6 +30,11 @@ impl Uses {
         self.incomplete = true;
     }
 
+    /// The service has confirmed that the session lacks the volume lease, so the previous worker left none to report.
+    pub fn set_known(&mut self) {
+        self.incomplete = false;
+    }
+
     pub fn add(&mut self, inode: InodeId, used: Use) {
         if !self.incomplete && self.uses.insert((inode, used)) && self.uses.len() > USES_MAX {
             (self.uses, self.incomplete) = (BTreeSet::new(), true);

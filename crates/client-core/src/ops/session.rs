@@ -71,6 +71,8 @@ pub(super) fn on_attached(cx: &mut Mount, sent_at: Instant, answer: Answer) -> R
     if has_volume {
         cx.leases.grant_volume(now);
         cx.names.put_attributes(&root, answer.applied);
+    } else {
+        cx.leases.uses.set_known();
     }
     cx.session.on_attached(root, event);
     cx.session.clock.set(time, sent_at, now);
