@@ -19,7 +19,7 @@ pub(crate) enum Wait {
     Unleased,
     /// A child of this directory had none.
     Child,
-    /// The cache did not know that a name in this directory is free.
+    /// The cache did not know a name in this directory.
     Unlisted,
 }
 

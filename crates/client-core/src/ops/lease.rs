@@ -13,6 +13,7 @@ use super::{cache, request};
 use crate::effect::Expired;
 use crate::file::{File, Record};
 use crate::lease::{Phase, Scope, State, Wait, compat};
+use crate::namespace::Found;
 use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex};
 use holdfast_wire::lease::{BATCH_MAX, Leased, Rights};
 use holdfast_wire::metadata::Request;
@@ -20,8 +21,12 @@ use holdfast_wire::namespace::{FileKind, Mutation, Outcome, Query};
 use holdfast_wire::open::Access;
 use std::collections::BTreeSet;
 
-/// The largest directory that is listed so that creates in it need no lookup.
+/// The smallest and the largest directory that is listed to save lookups, in entries. By eye: other requests wait
+/// while the leader lists.
+const LISTED_MIN: u64 = 32;
 const LISTED_MAX: u64 = 4096;
+/// A listing of this many entries costs about as much as one lookup. By eye.
+const ENTRIES_PER_LOOKUP: u64 = 128;
 
 fn may_acquire(cx: &Mount) -> bool {
     let is_live = cx.session.is_live() && !cx.config.read_only && !cx.is_recovering();
@@ -38,6 +43,7 @@ pub(super) fn missed(cx: &mut Mount, inode: InodeId) {
 /// The service has answered a request. Asks for what would have let the mount answer it.
 pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&Outcome>) {
     match (request, outcome) {
+        (Request::Query(Query::Lookup { parent, name }), _) => missed_listing(cx, *parent, name),
         _ if !may_acquire(cx) => {}
         (Request::Mutate(Mutation::Open { inode, access: Access::Write }), Some(_)) => missed(cx, *inode),
         _ if cx.config.early_changes == 0 => {}
@@ -57,7 +63,6 @@ pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&
                 missed(cx, *to_parent);
             }
         }
-        (Request::Query(Query::Lookup { parent, .. }), None) => missed_listing(cx, *parent),
         _ => {}
     }
 }
@@ -76,16 +81,21 @@ fn missed_child(cx: &mut Mount, directory: InodeId, name: &FileName) {
     }
 }
 
-/// A lookup in a leased directory found nothing. After a few, lists the directory.
-fn missed_listing(cx: &mut Mount, inode: InodeId) {
-    let now = cx.now();
-    if !cx.leases.rights(inode).has(Rights::CHANGE) || cx.leases.demand.waited(inode, Wait::Unlisted, now) < 3 {
+/// The service has answered a lookup. After enough of them in a row to outweigh a listing, lists the directory.
+fn missed_listing(cx: &mut Mount, inode: InodeId, name: &FileName) {
+    let found = cx.names.entry(inode, name);
+    let Some(size) = cx.names.peek(inode).map(|known| known.size) else { return };
+    // Creates need to know the free names of a leased directory, however small it is.
+    let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
+    // An answer that was not cached shows that other hosts change the directory.
+    if found == Found::Unknown || !is_worth || size > LISTED_MAX {
         return;
     }
-    cx.leases.demand.pause(inode, Wait::Unlisted, now);
-    if let Some(size) = cx.names.attributes(inode).map(|known| known.size).filter(|size| *size <= LISTED_MAX) {
-        let limit = (size + LISTED_MAX) as u32;
-        request::query(cx, Query::ReadDirectory { inode, after: 0, limit, plus: false }, Purpose::Prefetch);
+    let now = cx.now();
+    if u64::from(cx.leases.demand.waited(inode, Wait::Unlisted, now)) >= 3 + size / ENTRIES_PER_LOOKUP {
+        cx.leases.demand.pause(inode, Wait::Unlisted, now);
+        let (limit, plus) = (2 * size as u32 + LISTED_MIN as u32, found != Found::Absent);
+        request::query(cx, Query::ReadDirectory { inode, after: 0, limit, plus }, Purpose::Prefetch);
     }
 }
 
