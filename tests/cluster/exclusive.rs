@@ -30,7 +30,7 @@ fn an_exclusive_mount_keeps_others_out() {
     assert_eq!(std::fs::read_to_string(there.join("f")).expect("there"), "one");
 
     let refused = refusal(&mut cluster, first);
-    let advice = refused.split("`holdfast admin ").nth(1).and_then(|rest| rest.split('`').next());
+    let advice = refused.rsplit_once("`holdfast admin ").and_then(|(_, rest)| rest.split('`').next());
     let advice: Vec<&str> = advice.unwrap_or_else(|| panic!("no advice in {refused}")).split(' ').collect();
     cluster.admin(&advice).expect("the advised command works");
     cluster.mounted(first).restart().expect("and helps");
