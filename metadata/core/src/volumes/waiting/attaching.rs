@@ -120,6 +120,8 @@ impl VolumesContext<'_> {
     /// Refuses a resume, and ends the session that was opened for it.
     fn refuse_resume(&mut self, asker: Asker, session: SessionId, error: MetadataError) {
         self.volumes_lead.waiting.to_end.insert(session, "its mount could not resume".into());
+        // At once, or administrators would see the zombie as a mount that is attaching.
+        self.forward_fence(session);
         self.volumes_lead.waiting.look = true;
         self.refuse(asker, error);
     }
