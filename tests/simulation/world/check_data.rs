@@ -259,6 +259,10 @@ impl holdfast_sim::check::Model for Slots {
     type Output = RegisterOutput<u64>;
     type State = Option<u64>;
 
+    fn is_same(&self, one: &Named, other: &Named) -> bool {
+        matches!((&one.input, &other.input), (RegisterInput::Write(one), RegisterInput::Write(other)) if one == other)
+    }
+
     fn initial(&self) -> Self::State {
         self.0.initial()
     }

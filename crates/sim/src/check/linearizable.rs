@@ -28,6 +28,11 @@ pub trait Model {
     /// Returns the state after a call, or `None` if the model does not allow `output`. If the client never got an
     /// output, any output is allowed.
     fn step(&self, state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
+
+    /// Whether two calls have the same effect in every state. The search then tries only one of them at each point.
+    fn is_same(&self, _one: &Self::Input, _other: &Self::Input) -> bool {
+        false
+    }
 }
 
 /// What the search found.
@@ -45,7 +50,7 @@ pub enum Verdict {
 }
 
 /// The step limit of a search: a few seconds, and at worst a few hundred MB.
-pub const STEPS_MAX: u64 = 1_000_000;
+pub const STEPS_MAX: u64 = 4_000_000;
 
 /// Checks a whole history against one object.
 pub fn linearizable<M: Model>(model: &M, history: &History<M::Input, M::Output>) -> Verdict
@@ -204,6 +209,12 @@ where
             }
             self.steps += 1;
             let Err(at) = node.taken.binary_search(&call) else { continue };
+            let is_twin = |earlier: usize| {
+                !node.taken.contains(&earlier) && self.model.is_same(&self.unanswered[earlier].input, &record.input)
+            };
+            if (0..call).any(is_twin) {
+                continue;
+            }
             let Some(state) = self.model.step(&node.state, &record.input, None) else { continue };
             // A call without effect can be treated as never having happened.
             if state == node.state {
