@@ -82,15 +82,11 @@ fn read_tree(at: &Path) -> usize {
 }
 
 fn a_warm_tree_needs_no_requests(hosts: &mut Hosts) {
-    let [here, there] = hosts.directory("theirs");
-    // The kernel caches the data of a shared file only if it has no write permission.
-    let protect = |file: PathBuf| fs::set_permissions(file, fs::Permissions::from_mode(0o444)).expect("changed");
-    ["a", "b", "sub/c"].iter().for_each(|file| protect(there.join(file)));
+    let [here, _] = hosts.directory("theirs");
     hosts.warm(&CALLS, || assert_eq!(read_tree(&here), 7));
     assert!(hosts.calls(&CALLS).iter().all(|count| *count > 0.0), "the mount counts these calls");
     let own = hosts.roots[0].join("own");
     fs::create_dir(&own).and_then(|()| fs::write(own.join("f"), [1; 300_000])).expect("written");
-    protect(own.join("f"));
     hosts.warm(&CALLS, || assert_eq!(read_tree(&own), 300_000));
 }
 

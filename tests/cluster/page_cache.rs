@@ -2,9 +2,9 @@
 
 use anyhow::ensure;
 use holdfast_tests::{Cluster, Ended, Options, Told, can_mount, until};
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::{Seek, SeekFrom};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,7 +38,6 @@ impl Hosts {
     fn warm(&mut self, name: &str, content: &[u8]) -> (File, [PathBuf; 2]) {
         let [here, there] = self.mounts.map(|mount| self.cluster.mounted(mount).path().join(name));
         std::fs::write(&there, content).expect("written");
-        std::fs::set_permissions(&there, Permissions::from_mode(0o444)).expect("only root may write to it");
         let read = || File::open(&here).and_then(|file| file.read_at(&mut [0; 100], 0).map(|_| file));
         let mount = self.cluster.mounted(self.mounts[0]);
         let file = until("a read from the page cache", LIMIT, || {
@@ -105,10 +104,7 @@ fn readers_of_one_host_follow_a_log(hosts: &mut Hosts) {
 fn readers_of_one_host_follow_overwrites_and_truncations(hosts: &mut Hosts) {
     const ROUNDS: u64 = 60;
     let length = |round: u64| (ROUNDS - round / 2) * 100;
-    let (_, [here, there]) = hosts.warm("cut", &vec![1; length(1) as usize]);
-    // A writable file bypasses the page cache, because no notification lowers the kernel's size.
-    std::fs::set_permissions(&there, Permissions::from_mode(0o644)).expect("changed");
-    let held = File::open(here).expect("opened");
+    let (held, [_, there]) = hosts.warm("cut", &vec![1; length(1) as usize]);
     let writer = File::options().write(true).open(there).expect("opened");
     let (done, over) = (AtomicU64::new(1), AtomicBool::new(false));
     let follow = || {

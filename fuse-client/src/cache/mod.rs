@@ -412,7 +412,7 @@ impl Cache {
                 cache.readers.work(inode, |size| {
                     cache.pages.begin_drop(inode);
                     kernel.forget_inode(inode);
-                    kernel.raise_size(inode, size);
+                    size.into_iter().for_each(|size| kernel.raise_size(inode, size));
                     cache.pages.dropped(inode);
                 });
             });
@@ -555,9 +555,8 @@ impl Pass<'_> {
             // any case.
             let may_bypass =
                 access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
-            // After a remote truncation, concurrent cached readers can see the old size (`readers`). So only files that
-            // nobody is expected to write use the page cache.
-            let may_cache = is_unshared && access == libc::O_RDONLY && file.mode & 0o222 == 0;
+            // After a remote truncation, `readers` must tell `lseek` from `read`.
+            let may_cache = is_unshared && access == libc::O_RDONLY && (can_inspect() || file.mode & 0o222 == 0);
             let direct = appends || (may_bypass && !may_cache);
             (direct, is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode))
         };

@@ -88,6 +88,8 @@ struct File {
     permissions: Option<(u16, u32, u32)>,
     /// No page is older than this version.
     version: Option<Version>,
+    /// The latest version that a request has brought, and when.
+    latest: Option<(Version, Instant)>,
     /// When the last drop ended.
     dropped: Instant,
     /// When each thread got its last reply without a lease.
@@ -107,11 +109,12 @@ impl File {
 
     fn plan(&self, asked: Asked, reads: bool, file: &Attributes) -> Step {
         let is_new = self.version != Some(Version::of(file));
-        if asked.at <= self.dropped && self.version.is_some_and(|version| file.ctime < version.ctime) {
+        if self.latest.is_some_and(|(latest, at)| asked.at <= at && file.ctime < latest.ctime) {
             // A concurrent request has brought a later version.
             Step::Nothing
         } else if file.size < self.size_max {
-            let was_cut = !is_new && asked.at > self.dropped;
+            // A request that arrives after the drop may have been sent before it, unless its thread got a reply since.
+            let was_cut = !is_new && self.callers.get(&asked.thread).is_some_and(|at| *at >= self.dropped);
             match was_cut || self.rivals(asked).next().is_none() {
                 true => Step::Trust,
                 false if reads && is_new => Step::Cut,
@@ -136,6 +139,9 @@ impl File {
             Step::Refresh | Step::Cut => (self.version, self.dropped) = (Some(Version::of(file)), now),
         }
         self.size_max = self.size_max.max(file.size);
+        if self.latest.is_none_or(|(latest, at)| asked.at > at || file.ctime > latest.ctime) {
+            self.latest = Some((Version::of(file), now));
+        }
         if self.callers.len() >= CALLERS_SWEPT_MIN {
             self.callers.retain(|_, at| now < *at + APPLY_TIME_MAX);
         }
@@ -175,6 +181,7 @@ impl Readers {
             size_max: file.map_or(u64::MAX, |file| file.size),
             permissions: file.map(permissions),
             version: file.map(Version::of),
+            latest: None,
             dropped: Instant::now(),
             callers: HashMap::new(),
             awaited: None,
@@ -246,8 +253,8 @@ impl Readers {
         false
     }
 
-    /// Answers a file's queued requests. `refresh` drops the pages and raises the size. Blocks.
-    pub fn work(&self, inode: InodeId, refresh: impl Fn(u64)) {
+    /// Answers a file's queued requests. `refresh` drops the pages, and raises the size if it gets one. Blocks.
+    pub fn work(&self, inode: InodeId, refresh: impl Fn(Option<u64>)) {
         while let Some((asked, attributes, tell)) = self.next(inode) {
             let awaited = self.with(inode, |file| file.awaited.take());
             awaited.filter(|reply| reply.thread != asked.thread).into_iter().for_each(Delivery::wait);
@@ -262,7 +269,8 @@ impl Readers {
                 self.with(inode, |file| file.rivals(asked).collect::<Vec<_>>()).into_iter().for_each(Delivery::wait);
             }
             if matches!(step, Step::Refresh | Step::Cut) {
-                refresh(attributes.size);
+                // Raising the size, even in vain, would make the kernel ignore the short reads that follow the drop.
+                refresh((step == Step::Refresh).then_some(attributes.size));
             }
             self.with(inode, |file| file.replies(asked, &attributes, step));
             tell(attributes);
