@@ -59,7 +59,8 @@ fn words(kind: &str) -> &str {
         "Span" => "duration, \"250 ms\"",
         "Vec<(String, String)>" => "list of string pairs",
         "IoChoice" => "\"auto\", \"io_uring\" or \"threads\"",
-        "TlsFiles" | "ScrubConfig" | "RebuildConfig" | "DiskFaults" | "ClockFaults" | "ConnectionFaults" => "table",
+        "TlsFiles" | "ScrubConfig" | "RebuildConfig" => "table",
+        faults if faults.ends_with("Faults") => "table",
         "f64" => "number",
         "Option<Span>" => "duration, \"250 ms\"",
         "Vec<u32>" => "list of whole numbers",
@@ -122,9 +123,9 @@ fn page() -> String {
         "## A fault plan\n\nThe file that `--fault-plan` names in a build for [fault injection](testing.md#fault-injection).\n\n",
     );
     table(&mut page, FAULTS, "Plan");
-    for (key, name) in [("disk", "DiskFaults"), ("clock", "ClockFaults"), ("connection", "ConnectionFaults")] {
-        writeln!(page, "### `[{key}]`\n").expect("writing to a string cannot fail");
-        table(&mut page, FAULTS, name);
+    for name in ["Disk", "Clock", "Connection", "Client"] {
+        writeln!(page, "### `[{}]`\n", name.to_lowercase()).expect("writing to a string cannot fail");
+        table(&mut page, FAULTS, &format!("{name}Faults"));
     }
     while page.ends_with("\n\n") {
         page.pop();

@@ -143,6 +143,10 @@ fn df_shows_the_limit_or_else_the_pool() {
     set(&cluster, &here, "64 MiB", "50");
     let (limit, kib, mib) = ((64 << 20, 50), 1 << 10, 1 << 20);
     let expect = |used: u64, inodes: u64, after: &str| {
+        // The leader counts a size once it is committed, which a write lease defers until another host looks.
+        for entry in std::fs::read_dir(&there).expect("listed") {
+            entry.and_then(|entry| entry.metadata()).expect("there");
+        }
         for at in [&here, &there] {
             assert_eq!(shown(at), ((used, inodes), limit, limit.0 - used), "{after}, {}", at.display());
         }

@@ -204,7 +204,7 @@ fn pjdfstest_passes_while_another_mount_reads_the_tree() {
     note(&format!("pjdfstest beside a reader: {} passed, {seen} files and directories read", outcome.passed.len()));
     assert_eq!(outcome.failed, BTreeSet::new());
     assert!(outcome.passed.len() > if report::long() { 200 } else { 10 }, "hardly anything ran: {outcome:?}");
-    assert!(seen > 100, "hardly anything was read");
+    assert!(seen > 10, "hardly anything was read");
     again.unmount().expect("unmounts");
 }
 

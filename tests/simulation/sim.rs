@@ -212,6 +212,8 @@ fn bugs(options: &Options) -> bool {
             if found.is_none() {
                 run_all(options, range, Some(bug), |seed, result| match result {
                     Ok(_) => true,
+                    // A search that gives up has proved nothing.
+                    Err(failure) if failure.reason.contains("undecided") => true,
                     Err(failure) => {
                         found = Some((seed, failure.reason.clone()));
                         false

@@ -607,6 +607,7 @@ impl Names {
         Outcome::Early { refused, limited: false }
     }
 
+    // tidy: long because it has one arm for each mutation
     fn change(&mut self, session: SessionId, caching: bool, mutation: &Mutation) -> Result<Outcome> {
         match mutation {
             Mutation::Early { .. } => Err(NamespaceError::Invalid),

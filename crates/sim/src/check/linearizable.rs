@@ -49,7 +49,7 @@ pub enum Verdict {
     },
 }
 
-/// The step limit of a search: a few seconds, and at worst a few hundred MB.
+/// The step limit of a search: tens of seconds, and at worst about a gigabyte.
 pub const STEPS_MAX: u64 = 4_000_000;
 
 /// Checks a whole history against one object.

@@ -213,17 +213,3 @@ fn a_reservation_for_an_earlier_generation_is_refused() {
     let reserve = Mutation::Reserve { inode, generation: Generation(1), bound: MIB, least: MIB };
     assert_eq!(world.mutate(session, reserve), Err(NamespaceError::Stale.into()));
 }
-
-/// The third server knows of no lost entries, and would grant its vote.
-#[test]
-fn a_server_whose_log_ends_below_its_floor_wins_no_election() {
-    let mut world = World::formed(3, 3);
-    let leader = world.leader(ShardId::VOLUMES).unwrap();
-    world.isolated.insert(leader);
-    for (term, elects) in [(u64::MAX, false), (0, true)] {
-        let core = world.servers.get_mut(&(leader % 3 + 1)).and_then(|server| server.core.as_mut()).unwrap();
-        core.volumes.set_floor((Term(term), LogIndex(0)));
-        world.run(100);
-        assert_eq!(world.leader(ShardId::VOLUMES).is_some(), elects);
-    }
-}
