@@ -7,11 +7,9 @@ use std::collections::BTreeMap;
 /// Folders whose crates are not part of the product.
 const AROUND: &[&str] = &["tests/", "benches/", "xtask/"];
 
-/// Crates that still have import cycles, each with the module that contains them; "" is the whole crate.
-const TANGLED: &[(&str, &str)] = &[("metadata/core/", "volumes")];
-
 /// Types that only route inputs to the modules that own the state, each with its crate.
-const ROUTERS: &[(&str, &str)] = &[("ClientCore", "crates/client-core/"), ("MetadataCore", "metadata/core/")];
+const ROUTERS: &[(&str, &str)] =
+    &[("ClientCore", "crates/client-core/"), ("MetadataCore", "metadata/core/"), ("VolumesContext", "metadata/core/")];
 
 #[test]
 fn modules_have_no_import_cycles() {
@@ -24,11 +22,8 @@ fn modules_have_no_import_cycles() {
         crates += 1;
         let src = format!("{folder}src/");
         let texts = files.iter().filter_map(|(name, text)| Some((name.strip_prefix(&src)?, text.as_str())));
-        let within = TANGLED.iter().find(|(tangled, _)| *tangled == folder).map(|(_, module)| *module);
-        for (modules, edges) in Crate::read(&texts.collect(), "lib.rs").cycles() {
-            if !within.is_some_and(|within| modules.iter().all(|module| module.join("::").starts_with(within))) {
-                offences.push(format!("{src}: move what these modules share to one below them:\n      {edges}"));
-            }
+        for edges in Crate::read(&texts.collect(), "lib.rs").cycles().into_values() {
+            offences.push(format!("{src}: move what these modules share to one below them:\n      {edges}"));
         }
     }
     assert!(crates > 15, "only {crates} crates were found");
@@ -39,9 +34,10 @@ fn modules_have_no_import_cycles() {
 fn each_core_is_implemented_in_one_file() {
     let files = rust_files();
     let mut offences = Vec::new();
-    for (router, folder) in ROUTERS.iter().filter(|(_, folder)| !TANGLED.contains(&(folder, ""))) {
+    for (router, folder) in ROUTERS {
         let extends = |line: &str| {
             let target = line.trim().strip_prefix("impl ").and_then(|rest| rest.strip_suffix(" {"));
+            let target = target.map(|target| target.trim_end_matches("<'_>"));
             target.is_some_and(|target| !target.contains(' ') && target.rsplit("::").next() == Some(router))
         };
         let found = files.iter().filter(|(name, text)| name.starts_with(folder) && text.lines().any(extends));

@@ -23,7 +23,9 @@ use crate::requests::{check_request, is_allowed};
 use crate::room::Room;
 use crate::volumes::Volumes;
 use crate::volumes::context::VolumesContext;
-use crate::volumes::lead::{VolumesLead, Work};
+use crate::volumes::lead::VolumesLead;
+use crate::volumes::liveness::Liveness;
+use crate::volumes::pending::{Pending, Work};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{Instant, MapVersion, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{RebuildStatus, ShardStatus};
@@ -49,6 +51,8 @@ pub struct MetadataCore {
     admission: Admission,
     cluster_lead: ClusterLead,
     volumes_lead: VolumesLead,
+    volumes_pending: Pending,
+    liveness: Liveness,
     /// The last token given to a proposal or read.
     tokens: Token,
     replies: Replies,
@@ -84,6 +88,8 @@ impl MetadataCore {
             admission,
             cluster_lead: ClusterLead::default(),
             volumes_lead: VolumesLead::default(),
+            volumes_pending: Pending::default(),
+            liveness: Liveness::default(),
             tokens: 0,
             replies: Replies::default(),
             peers: Peers::default(),
@@ -148,7 +154,7 @@ impl MetadataCore {
                     self.volumes.tables_persisted(applied, &mut self.out, &mut self.counters);
                 }
             }
-            Input::ChunkDone { job, result } => self.on_volumes(|cx| cx.chunk_done(job, result)),
+            Input::ChunkDone { job, result } => self.on_volumes(|lead, cx| lead.chunk_done(cx, job, result)),
         }
         self.run();
         for (asker, shard) in self.replies.take_redirects() {
@@ -269,7 +275,7 @@ impl MetadataCore {
     fn drive(&mut self) -> bool {
         let before = self.progress();
         self.on_cluster(ClusterLead::drive);
-        self.on_volumes(|cx| cx.drive_volumes());
+        self.on_volumes(VolumesLead::drive_volumes);
         self.monitor.follow(&self.cluster, self.clock, &mut self.out);
         if self.cluster_lead.can_record(&self.cluster)
             && let Some(events) = self.monitor.unrecorded(&self.cluster.machine)
@@ -292,14 +298,14 @@ impl MetadataCore {
         self.cluster.tick(&mut self.out);
         self.volumes.tick(&mut self.out);
         self.on_cluster(ClusterLead::tick);
-        self.on_volumes(|cx| cx.tick_volumes());
+        self.on_volumes(VolumesLead::tick_volumes);
         let shards = (&mut self.cluster, &mut self.volumes);
         peers::drive_membership(&self.config, shards, &mut self.forwards, tick, &mut self.out);
         self.deliver_locally();
         self.on_cluster(ClusterLead::record_servers);
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
         if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
-            self.on_volumes(|cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
+            self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
         let gauge = self.space.gauge(&self.cluster.machine, self.cluster_lead.heard());
         self.space.tick(gauge, me, tick, &mut self.out);
@@ -349,7 +355,7 @@ impl MetadataCore {
         } else {
             match unable(&self.volumes, waiting_max) {
                 Some(error) => self.refuse(waiter.asker, shard, error),
-                None => self.on_volumes(|cx| cx.volumes_request(waiter, envelope)),
+                None => self.on_volumes(|lead, cx| lead.volumes_request(cx, waiter, envelope)),
             }
         }
     }
@@ -426,13 +432,13 @@ impl MetadataCore {
             let changed = matches!(event, Event::Changed);
             self.on_cluster(|lead, cx| lead.event(cx, event));
             if changed {
-                self.on_volumes(|cx| cx.sessions_changed());
+                self.on_volumes(VolumesLead::sessions_changed);
             }
         }
     }
 
     fn volumes_events(&mut self, events: Vec<Event>) {
-        events.into_iter().for_each(|event| self.on_volumes(|cx| cx.volumes_event(event)));
+        events.into_iter().for_each(|event| self.on_volumes(|lead, cx| lead.volumes_event(cx, event)));
     }
 
     /// Calls shard 0's leader.
@@ -456,11 +462,12 @@ impl MetadataCore {
     }
 
     /// Calls shard 1's leader.
-    fn on_volumes(&mut self, call: impl FnOnce(&mut VolumesContext<'_>)) {
-        call(&mut VolumesContext {
+    fn on_volumes(&mut self, call: impl FnOnce(&mut VolumesLead, &mut VolumesContext<'_>)) {
+        let mut cx = VolumesContext {
             config: &self.config,
             volumes: &mut self.volumes,
-            volumes_lead: &mut self.volumes_lead,
+            pending: &mut self.volumes_pending,
+            liveness: &mut self.liveness,
             cluster: &self.cluster,
             pool: self.space.gauge(&self.cluster.machine, self.cluster_lead.heard()),
             now: self.clock.now(),
@@ -471,7 +478,8 @@ impl MetadataCore {
             forwards: &mut self.forwards,
             counters: &mut self.counters,
             out: &mut self.out,
-        });
+        };
+        call(&mut self.volumes_lead, &mut cx);
         self.deliver_locally();
     }
 
@@ -495,7 +503,7 @@ impl MetadataCore {
     fn forward_answered(&mut self, id: u64, answer: &Answer) {
         // The other results become visible when this server's replica of shard 0 applies them.
         if let Some(ShardRequest::Fence(session)) = self.forwards.answered(id, answer) {
-            self.on_volumes(|cx| cx.session_fenced(session));
+            self.on_volumes(|lead, cx| lead.session_fenced(cx, session));
         }
     }
 }

@@ -1,23 +1,34 @@
 //! Everything that shard 1's leader may use during one input, borrowed from the core.
 
 use super::Volumes;
-use super::lead::VolumesLead;
-use crate::api::{Config, Counters, Effect};
+use super::leases::{Change, MutationRequest};
+use super::liveness::Liveness;
+use super::pending::{Pending, Purpose, ReadFor, Work};
+use super::reply_cache::live;
+use crate::api::{Config, Counters, Effect, ticks};
 use crate::cluster::Cluster;
 use crate::cluster::space::PoolGauge;
+use crate::command::{Command, VolumesCommand};
+use crate::error::{Applied, Fail};
 use crate::forwards::{Forwards, ShardRequest};
-use crate::replica::{Replica, Token};
-use crate::replies::{self, Asker, Replies};
-use holdfast_types::{Instant, LogIndex, SessionId, Term, Timestamp};
+use crate::replica::{Replica, Token, describe};
+use crate::replies::{self, Asker, Replies, Waiter};
+use crate::tables::session::SessionRow;
+use crate::txn::Txn;
+use holdfast_store::Batch;
+use holdfast_types::limits::DRIFT_MARGIN;
+use holdfast_types::{InjectedBug, Instant, LogIndex, Sequence, SessionId, Term, Timestamp};
 use holdfast_wire::lease::Leased;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
+use holdfast_wire::namespace::{Mutation, Outcome};
 
 /// The context of shard 1's leader.
 pub(crate) struct VolumesContext<'a> {
     pub(crate) config: &'a Config,
     pub(crate) volumes: &'a mut Replica<Volumes>,
-    pub(crate) volumes_lead: &'a mut VolumesLead,
+    pub(crate) pending: &'a mut Pending,
+    pub(crate) liveness: &'a mut Liveness,
     /// This server's replica of shard 0, which may be stale.
     pub(crate) cluster: &'a Replica<Cluster>,
     pub(crate) pool: PoolGauge<'a>,
@@ -43,7 +54,7 @@ impl VolumesContext<'_> {
     }
 
     /// A new token, which identifies a proposal or read until it completes.
-    pub(super) fn token(&mut self) -> Token {
+    fn token(&mut self) -> Token {
         *self.tokens += 1;
         *self.tokens
     }
@@ -82,5 +93,92 @@ impl VolumesContext<'_> {
     /// Asks shard 0 to tell the storage nodes the term of shard 1's leader. Retries until it succeeds.
     pub(super) fn forward_lead(&mut self, term: Term) {
         self.forwards.ask(ShardRequest::Lead(term), self.cluster, self.ticks, self.out);
+    }
+
+    pub(super) fn volumes_read(&mut self, read: ReadFor) {
+        let token = self.token();
+        self.pending.begin_read(token, read);
+        self.volumes.read(token);
+    }
+
+    pub(super) fn propose_volumes(&mut self, purpose: Purpose, command: VolumesCommand) {
+        let token = self.token();
+        self.pending.begin_command(token, purpose);
+        self.volumes.propose(token, Command::Volumes(command));
+    }
+
+    /// Proposes the leader's own work, unless a command of this kind is in flight.
+    pub(crate) fn propose_own(&mut self, work: Work, command: VolumesCommand) {
+        if !self.pending.is_busy(work) {
+            self.propose_volumes(Purpose::Own(work), command);
+        }
+    }
+
+    /// Proposes a mutation. No other session may still cache what it changes.
+    pub(super) fn propose_mutation(&mut self, request: MutationRequest, change: Option<Change>) {
+        let MutationRequest { session, sequence, command, .. } = request;
+        let may_wait = matches!(command, VolumesCommand::Mutate { mutation: Mutation::Reserve { .. }, .. });
+        if self.config.bugs.has(InjectedBug::ReplyBeforeCommit) {
+            self.answer_too_early((session, sequence), &command);
+        }
+        let again = may_wait.then(|| Box::new(command.clone()));
+        let change = change.map(Box::new);
+        self.propose_volumes(Purpose::Mutation { session, sequence, again, change }, command);
+    }
+
+    /// Injected bug: answers with the predicted result.
+    fn answer_too_early(&mut self, key: (SessionId, Sequence), command: &VolumesCommand) {
+        if let Some(output) = self.volumes.foresee(&Command::Volumes(command.clone()), self.counters) {
+            for waiter in self.pending.waiters(key).to_vec() {
+                self.answer(waiter.asker, Some(output.at), output.result.clone());
+            }
+        }
+    }
+
+    /// Aborts a mutation that has waited for other sessions until its caller's deadline. It must not stay pending: a
+    /// caller such as a recovering mount worker may have to finish it before doing what the other sessions wait for. An
+    /// earlier leader may have proposed it, so the log decides the outcome.
+    pub(super) fn abort(&mut self, command: VolumesCommand) {
+        let VolumesCommand::Mutate { session, sequence, answered_below, .. } = command else { return };
+        self.counters.aborts += 1;
+        let purpose = Purpose::Mutation { session, sequence, again: None, change: None };
+        self.propose_volumes(purpose, VolumesCommand::Abort { session, sequence, answered_below });
+    }
+
+    /// Whether a mutation has no waiter left, or one whose deadline is due.
+    pub(super) fn is_due(&self, key: (SessionId, Sequence)) -> bool {
+        let waiters = self.pending.waiters(key);
+        waiters.is_empty() || waiters.iter().any(|waiter| waiter.is_due(self.now))
+    }
+
+    /// Answers a read with `Done`.
+    pub(super) fn answer_done(&mut self, waiter: Waiter) {
+        self.answer(waiter.asker, None, Ok(Response::Outcome(Outcome::Done)));
+    }
+
+    /// Whether a session is live, as applied here.
+    pub(super) fn session_state(&self, session: SessionId) -> Result<(), MetadataError> {
+        self.look(|txn| live(txn, session).map(|_| ()))
+    }
+
+    /// Reads the table as applied on this server. A read error becomes `Unavailable`.
+    pub(super) fn look<T>(&self, look: impl FnOnce(&Txn<'_>) -> Applied<T>) -> Result<T, MetadataError> {
+        let nothing = Batch::new();
+        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
+        match look(&txn) {
+            Ok(found) => Ok(found),
+            Err(Fail::Refused(error) | Fail::Unkept(error)) => Err(error),
+            Err(fail) => Err(MetadataError::Unavailable { reason: describe(&fail) }),
+        }
+    }
+
+    /// Whether a session was silent for so long that its lease has run out by any clock.
+    pub(super) fn is_session_silent(&self, session: SessionId, row: &SessionRow) -> bool {
+        self.liveness.is_silent(session, row, self.ticks, self.hasty_ticks())
+    }
+
+    /// Injected bug: the ticks missing from the drift margin.
+    pub(super) fn hasty_ticks(&self) -> u64 {
+        if self.config.bugs.has(InjectedBug::MarginForgotten) { ticks(DRIFT_MARGIN) } else { 0 }
     }
 }

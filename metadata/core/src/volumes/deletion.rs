@@ -4,7 +4,7 @@
 //! (in use) ──DropVolume──▶ Rows ──DropStep…──▶ Chunks ──Dropped──▶ Done
 //! ```
 
-use super::rows;
+use super::rows::rows;
 use crate::error::{Applied, Fail};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, DroppedRow};

@@ -5,19 +5,40 @@
 //! mount:        Attach(g) is admitted; a late Attach(below g) is Superseded, even if no session is attached
 //! ```
 
-use super::takeovers::superseded;
-use super::{absences, rows, sessions};
+use super::absences;
+use super::rows::{others, rows};
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
-use crate::tables::session::{self, GenerationRow, Phase};
+use crate::tables::session::{self, GenerationRow, Phase, SessionRow};
 use crate::tables::volume;
 use crate::txn::Txn;
 use holdfast_types::{InstanceGeneration, SessionId, VolumeId};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
+use holdfast_wire::resume::SUPERSEDED;
 
 /// Instances remembered per volume. At the limit, the least recently raised instance without a session is forgotten. An
 /// orchestrator that gives each start of a container a new name never reuses the old names, so they need no record.
 const KEPT: usize = 4096;
+
+/// Selects the sessions of an instance with a lower generation.
+#[derive(Clone, Debug)]
+pub(super) struct Superseded {
+    pub(super) volume: VolumeId,
+    pub(super) instance: String,
+    pub(super) generation: InstanceGeneration,
+}
+
+impl Superseded {
+    /// Whether it selects this session.
+    pub(super) fn is(&self, row: &SessionRow) -> bool {
+        row.volume == self.volume && is_lesser(&row.client, &self.instance, self.generation)
+    }
+}
+
+/// The end reason for a higher generation.
+pub(super) fn superseded(by: InstanceGeneration) -> String {
+    format!("{SUPERSEDED} {by}")
+}
 
 /// An instance's lowest admitted generation.
 fn least(txn: &Txn<'_>, volume: VolumeId, instance: &str) -> Applied<InstanceGeneration> {
@@ -57,7 +78,7 @@ pub(super) fn raise(
 }
 
 /// Whether a client is an earlier generation of an instance.
-pub(super) fn is_lesser(client: &ClientRecord, instance: &str, generation: InstanceGeneration) -> bool {
+fn is_lesser(client: &ClientRecord, instance: &str, generation: InstanceGeneration) -> bool {
     client.instance == instance && client.instance_generation < generation
 }
 
@@ -70,7 +91,7 @@ pub(super) fn raise_and_end(
     generation: InstanceGeneration,
 ) -> Applied<Response> {
     raise(txn, context, volume, instance, generation)?;
-    for (id, mut row) in sessions::others(txn, volume, SessionId::NONE)? {
+    for (id, mut row) in others(txn, volume, SessionId::NONE)? {
         if is_lesser(&row.client, instance, generation) && row.phase == Phase::Attached {
             let reason = superseded(generation);
             absences::ended(txn, context, (id, &row), &reason)?;
@@ -88,7 +109,7 @@ fn forget_one(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<()> {
     if known.len() < KEPT {
         return Ok(());
     }
-    let attached = sessions::others(txn, volume, SessionId::NONE)?;
+    let attached = others(txn, volume, SessionId::NONE)?;
     let is_attached =
         |key: &[u8]| attached.iter().any(|(_, row)| row.client.instance.as_bytes() == &key[prefix.len()..]);
     let oldest = known.into_iter().filter(|(key, _)| !is_attached(key)).min_by_key(|(_, row)| row.raised);

@@ -2,6 +2,9 @@
 //! replicated tables with the leader's in-memory state.
 
 use super::context::VolumesContext;
+use super::leases::LeaseManager;
+use super::locks::LockWaits;
+use super::opens::OpenWaits;
 use crate::api::TICK;
 use crate::error::Applied;
 use crate::ops::{find_inode, policy};
@@ -29,10 +32,18 @@ fn milliseconds(ticks: u64) -> u32 {
     u32::try_from(u128::from(ticks) * TICK.as_millis()).unwrap_or(u32::MAX)
 }
 
-impl VolumesContext<'_> {
+/// What an inspection reads.
+pub(super) struct Inspector<'a> {
+    pub(super) cx: &'a VolumesContext<'a>,
+    pub(super) leases: &'a LeaseManager,
+    pub(super) lock_waits: &'a LockWaits,
+    pub(super) open_waits: &'a OpenWaits,
+}
+
+impl Inspector<'_> {
     /// The holders of the inode at `path`.
     pub(super) fn holders(&self, volume: VolumeId, path: &[FileName]) -> Result<Vec<Holders>, MetadataError> {
-        self.look(|txn| {
+        self.cx.look(|txn| {
             let alone = self.alone(volume);
             let mut inode = InodeId::ROOT;
             if txn.get_raw(&inode::key(volume, inode))?.is_none() {
@@ -56,16 +67,16 @@ impl VolumesContext<'_> {
             let mut holders = self.lockers(txn, volume, inode)?;
             let locks = std::mem::replace(&mut holders.held, self.openers(txn, volume, inode)?);
             holders.held.extend(self.readers(volume, inode).chain(locks).chain(alone));
-            let opens = self.volumes_lead.open_waits.iter().filter_map(|wait| wait.is_for(volume, inode));
+            let opens = self.open_waits.of(volume, inode);
             let opens = opens.map(|(session, access)| (session, Holding::Open(access)));
-            holders.wanted.extend(opens.chain(self.volumes_lead.leases.waiting_on((volume, inode))).take(HOLDERS_MAX));
+            holders.wanted.extend(opens.chain(self.leases.waiting_on((volume, inode))).take(HOLDERS_MAX));
             Ok(vec![holders])
         })
     }
 
     /// The holders of the locked inodes that follow `after`.
     pub(super) fn locks(&self, volume: VolumeId, after: InodeId, limit: u32) -> Result<Vec<Holders>, MetadataError> {
-        self.look(|txn| {
+        self.cx.look(|txn| {
             let mut found: Vec<Holders> = Vec::new();
             let mut after = after;
             if let Some(alone) = self.alone(volume).filter(|_| after < InodeId::ROOT) {
@@ -89,7 +100,10 @@ impl VolumesContext<'_> {
 
     /// Describes something that is held until the session ends.
     fn held(&self, session: SessionId, what: Holding, since: Option<Timestamp>) -> Held {
-        Held { session, what, since, left_ms: milliseconds(self.ticks_left(session)) }
+        let row =
+            self.cx.volumes.machine.sessions().get(&session).filter(|row| !self.cx.is_session_silent(session, row));
+        let left = row.map_or(0, |_| self.cx.liveness.ticks_left(session, self.cx.ticks));
+        Held { session, what, since, left_ms: milliseconds(left) }
     }
 
     /// The sessions that have an inode open, or hold its write lease or delegation.
@@ -110,10 +124,10 @@ impl VolumesContext<'_> {
 
     /// The sessions with a read lease on an inode.
     fn readers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = Held> + '_ {
-        let readers = self.volumes_lead.leases.readers((volume, inode), self.ticks).take(HOLDERS_MAX);
+        let readers = self.leases.readers((volume, inode), self.cx.ticks).take(HOLDERS_MAX);
         let ago = |ticks: u64| {
             let nanos = u128::from(ticks) * TICK.as_nanos();
-            Timestamp::from_nanos(self.stamp().as_nanos() - nanos as i128)
+            Timestamp::from_nanos(self.cx.stamp().as_nanos() - nanos as i128)
         };
         readers.map(move |(session, bytes, [has, left])| Held {
             session,
@@ -125,7 +139,7 @@ impl VolumesContext<'_> {
 
     /// The holder of the volume lease, even if it is silent.
     fn alone(&self, volume: VolumeId) -> Option<Held> {
-        let mut sessions = self.volumes.machine.sessions().iter();
+        let mut sessions = self.cx.volumes.machine.sessions().iter();
         let alone = sessions.find(|(_, row)| row.volume == volume && row.caching).map(|(session, _)| *session);
         alone.map(|session| self.held(session, Holding::Alone, None))
     }
@@ -141,7 +155,7 @@ impl VolumesContext<'_> {
                 held.push(self.held(lock.session, locked(space, &lock), Some(row.since)));
             }
         }
-        let waits = self.volumes_lead.lock_waits.of(volume, inode).take(HOLDERS_MAX);
+        let waits = self.lock_waits.of(volume, inode).take(HOLDERS_MAX);
         let wanted = waits.filter_map(|(session, lock)| Some((session, locked(lock.space, &lock.held_by(session)?))));
         Ok(Holders { inode, open: policy(txn, volume, &row)?, held, wanted: wanted.collect() })
     }

@@ -1,163 +1,280 @@
-//! Passes the leader's inputs to the lease manager, and carries out its decisions.
+//! Passes the leader's inputs to the lease manager, carries out its decisions, and answers renewals.
 //!
 //! Waiting requests go to the manager one at a time, so each sees the effects of the decisions on those before it.
 
+use super::absences;
 use super::context::VolumesContext;
-use super::lead::{ReadFor, VolumesLead};
-use super::leases::{Change, Decision, Decisions, LeaseManager, Place, View, Visibility, WaitingQuery};
+use super::leases::{
+    Change, Decision, Decisions, LeaseManager, MutationRequest, Place, View, Visibility, WaitingQuery,
+};
 use super::locks::LockWaits;
-use super::{Volumes, absences};
+use super::pending::ReadFor;
 use crate::api::Effect;
 use crate::machine::Output;
-use crate::replica::Replica;
 use crate::replies::Waiter;
-use crate::txn::Txn;
-use holdfast_store::Batch;
+use crate::tables::session::{Phase, SessionRow, Told};
 use holdfast_types::{InodeId, LogIndex, SessionId, Term, Timestamp};
 use holdfast_wire::lease::Leased;
-use holdfast_wire::metadata::Response;
+use holdfast_wire::metadata::{Event, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
-impl VolumesContext<'_> {
+/// A renewal that waits for an event.
+#[derive(Debug)]
+struct Renewing {
+    waiter: Waiter,
+    session: SessionId,
+    seen: u64,
+}
+
+/// The lease manager, and the pending renewals whose answers deliver its recalls.
+#[derive(Debug, Default)]
+pub(super) struct Leasing {
+    leases: LeaseManager,
+    renewing: Vec<Renewing>,
+}
+
+impl Leasing {
+    pub(super) fn manager(&self) -> &LeaseManager {
+        &self.leases
+    }
+
+    /// The pending renewals.
+    pub(super) fn renewals(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.renewing.iter().map(|renewing| renewing.waiter)
+    }
+
     /// Calls the lease manager, and then carries out its decisions in order.
     pub(super) fn with_leases<T>(
         &mut self,
+        cx: &mut VolumesContext<'_>,
         call: impl FnOnce(&mut LeaseManager, &View<'_>, &mut Decisions<'_>) -> T,
     ) -> T {
-        let VolumesLead { leases, lock_waits, since, .. } = &mut *self.volumes_lead;
-        let (config, replica, now, ticks) = (self.config, &*self.volumes, self.now, self.ticks);
-        let wall = self.wall;
-        let is_withheld = &|session, place| is_withheld(lock_waits, session, place) || is_spared(replica, place, wall);
-        let view = View { config, replica, now, ticks, is_leading: since.is_some(), is_withheld };
-        let mut decisions = Decisions { list: Vec::new(), counters: self.counters };
-        let result = call(leases, &view, &mut decisions);
-        decisions.list.into_iter().for_each(|decision| self.carry_out(decision));
+        let (config, replica, now, ticks) = (cx.config, &*cx.volumes, cx.now, cx.ticks);
+        let view = View { config, replica, now, ticks, is_leading: cx.liveness.is_leading() };
+        let mut decisions = Decisions { list: Vec::new(), counters: cx.counters };
+        let result = call(&mut self.leases, &view, &mut decisions);
+        decisions.list.into_iter().for_each(|decision| self.carry_out(cx, decision));
         result
     }
 
-    /// Reads the lease manager.
-    pub(super) fn read_leases<T>(&self, read: impl FnOnce(&LeaseManager, &View<'_>) -> T) -> T {
-        let VolumesLead { leases, lock_waits, since, .. } = &*self.volumes_lead;
-        let (config, replica, now, ticks) = (self.config, &*self.volumes, self.now, self.ticks);
-        let wall = self.wall;
-        let is_withheld = &|session, place| is_withheld(lock_waits, session, place) || is_spared(replica, place, wall);
-        read(leases, &View { config, replica, now, ticks, is_leading: since.is_some(), is_withheld })
-    }
-
-    fn carry_out(&mut self, decision: Decision) {
+    fn carry_out(&mut self, cx: &mut VolumesContext<'_>, decision: Decision) {
         match decision {
-            Decision::Propose(request, change) => self.propose_mutation(request, change),
+            Decision::Propose(request, change) => cx.propose_mutation(request, change),
             Decision::Refuse(key, error) => {
-                for waiter in self.volumes_lead.mutations.remove(&key).unwrap_or_default() {
-                    self.refuse(waiter.asker, error.clone());
+                for waiter in cx.pending.end_mutation(key) {
+                    cx.refuse(waiter.asker, error.clone());
                 }
             }
-            Decision::Abort(command) => self.abort(command),
-            Decision::Answer(waiter, session, query) => self.volumes_read(ReadFor::Query(waiter, session, query)),
-            Decision::RefuseQuery(waiter, error) => self.refuse(waiter.asker, error),
-            Decision::WakeRenewals(sessions) => self.ask_for_a_sign(&sessions),
-            Decision::Report(report) => self.out.push(Effect::Report(report)),
+            Decision::Abort(command) => cx.abort(command),
+            Decision::Answer(waiter, session, query) => cx.volumes_read(ReadFor::Query(waiter, session, query)),
+            Decision::RefuseQuery(waiter, error) => cx.refuse(waiter.asker, error),
+            Decision::WakeRenewals(sessions) => self.ask_for_a_sign(cx, &sessions),
+            Decision::Report(report) => cx.out.push(Effect::Report(report)),
         }
     }
 
+    /// Proposes, refuses or queues a new mutation.
+    pub(super) fn submit(&mut self, cx: &mut VolumesContext<'_>, locks: &LockWaits, request: MutationRequest) {
+        let wall = cx.wall;
+        self.with_leases(cx, |leases, view, out| leases.submit(view, request, &withheld(locks, view, wall), out));
+    }
+
     /// Advances the waiting mutations, in order of arrival.
-    pub(super) fn advance_mutations(&mut self) {
-        for waiting in self.volumes_lead.leases.take_mutations() {
-            self.with_leases(|leases, view, out| leases.advance(view, waiting, out));
+    pub(super) fn advance_mutations(&mut self, cx: &mut VolumesContext<'_>, locks: &LockWaits) {
+        let wall = cx.wall;
+        for waiting in self.leases.take_mutations() {
+            self.with_leases(cx, |leases, view, out| leases.advance(view, waiting, &withheld(locks, view, wall), out));
         }
     }
 
     /// Ends the change of a mutation that is applied, or lost if it has no output. Returns the answer's read leases.
-    pub(super) fn end_change(&mut self, change: Option<&Change>, output: Option<&Output>) -> Option<Leased> {
+    pub(super) fn end_change(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        locks: &LockWaits,
+        change: Option<&Change>,
+        output: Option<&Output>,
+    ) -> Option<Leased> {
         let change = change?;
-        self.volumes_lead.leases.end_change(change);
+        self.leases.end_change(change);
         // The mutations that waited go first, so the answer grants nothing that they change.
-        self.advance_mutations();
+        self.advance_mutations(cx, locks);
         let output = output?;
-        self.with_leases(|leases, view, out| leases.grants(view, out).for_change(change, output))
-    }
-
-    /// The index at which the file in an answer was delegated to the session that gets the answer.
-    pub(super) fn delegated_to(&self, session: SessionId, output: &Output) -> Option<LogIndex> {
-        let Ok(Response::Outcome(Outcome::Attributes { attributes } | Outcome::Created { attributes, .. })) =
-            &output.result
-        else {
-            return None;
-        };
-        let volume = self.volumes.machine.sessions().get(&session)?.volume;
-        let (holder, since) = self.volumes.machine.delegated().get(&(volume, attributes.inode))?;
-        // The answer may come from the reply cache, and other sessions may have had the file since.
-        (*holder == session && *since <= output.at).then_some(*since)
+        self.with_leases(cx, |leases, view, out| leases.grants(view, out).for_change(change, output))
     }
 
     /// Whether a session may see the result of its query.
-    pub(super) fn screen(&self, session: SessionId, response: &mut Response) -> Visibility {
-        self.read_leases(|leases, view| leases.screen(view, session, response, |place| self.is_holder_silent(place)))
-    }
-
-    /// Whether the holder of an inode's write lease or delegation is silent or gone.
-    fn is_holder_silent(&self, place: Place) -> bool {
-        self.volumes.machine.exclusive(place).is_some_and(|lease| {
-            let row = self.volumes.machine.sessions().get(&lease.session);
-            row.is_none_or(|row| self.is_session_silent(lease.session, row))
-        })
+    pub(super) fn screen(&self, cx: &VolumesContext<'_>, session: SessionId, response: &mut Response) -> Visibility {
+        self.leases.screen(&view(cx), session, response, |place| is_holder_silent(cx, place))
     }
 
     /// Queues a query until an inode's write lease or delegation is released.
-    pub(super) fn await_release(&mut self, waiter: Waiter, session: SessionId, query: Query, place: Place) {
-        self.with_leases(|leases, view, out| {
+    pub(super) fn await_release(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        session: SessionId,
+        query: Query,
+        place: Place,
+    ) {
+        self.with_leases(cx, |leases, view, out| {
             leases.queue_query(view, WaitingQuery { waiter, session, query, place }, out);
         });
     }
 
     /// Renews a session's read leases. Returns whether the session knows this leader. If not, the leader must answer
     /// at once, so that the session drops the leases of earlier leaders.
-    pub(super) fn renew_leases(&mut self, session: SessionId, term: Term, recalled: u64, unused: &[InodeId]) -> bool {
-        if term != self.volumes.term() || self.volumes_lead.since.is_none() {
+    pub(super) fn renew_leases(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        locks: &LockWaits,
+        session: SessionId,
+        term: Term,
+        recalled: u64,
+        unused: &[InodeId],
+    ) -> bool {
+        if term != cx.volumes.term() || !cx.liveness.is_leading() {
             return false;
         }
-        self.with_leases(|leases, view, _| leases.renew(view, session, recalled, unused));
-        self.advance_mutations();
+        self.with_leases(cx, |leases, view, _| leases.renew(view, session, recalled, unused));
+        self.advance_mutations(cx, locks);
         true
     }
 
     /// Expires read leases, and answers the mutations' requests that have reached their deadline.
-    pub(super) fn tick_waiting_mutations(&mut self) {
-        let (now, ticks) = (self.now, self.ticks + self.hasty_ticks());
-        self.counters.leases_lapsed += self.volumes_lead.leases.tick_read_leases(ticks);
-        self.advance_mutations();
-        let due = self.volumes_lead.leases.waiting_mutations().filter(|key| self.is_due(*key)).collect();
-        self.with_leases(|leases, view, out| leases.expire_mutations(view, &due, out));
+    pub(super) fn tick_waiting_mutations(&mut self, cx: &mut VolumesContext<'_>, locks: &LockWaits) {
+        let (now, ticks) = (cx.now, cx.ticks + cx.hasty_ticks());
+        cx.counters.leases_lapsed += self.leases.tick_read_leases(ticks);
+        self.advance_mutations(cx, locks);
+        let due = self.leases.waiting_mutations().filter(|key| cx.is_due(*key)).collect();
+        self.with_leases(cx, |leases, view, out| leases.expire_mutations(view, &due, out));
         // The remaining mutations stay in the queue, even if no request waits for them.
         let mut refused: Vec<Waiter> = Vec::new();
-        for key in self.volumes_lead.leases.waiting_mutations() {
-            let waiters = self.volumes_lead.mutations.get_mut(&key);
-            refused.extend(waiters.into_iter().flat_map(|waiters| waiters.extract_if(.., |waiter| waiter.is_due(now))));
+        for key in self.leases.waiting_mutations() {
+            refused.extend(cx.pending.take_due(key, now));
         }
         for waiter in refused {
-            self.refuse(waiter.asker, LeaseManager::recall_pending());
+            cx.refuse(waiter.asker, LeaseManager::recall_pending());
         }
     }
 
     /// Answers the queries that can wait no longer, and expires recalls.
-    pub(super) fn tick_waiting_queries(&mut self) {
-        for waiting in self.volumes_lead.leases.take_queries() {
-            if self.is_open(waiting.waiter.asker) {
-                let is_holder_silent = self.is_holder_silent(waiting.place);
-                self.with_leases(|leases, view, out| leases.tick_query(view, waiting, is_holder_silent, out));
+    pub(super) fn tick_waiting_queries(&mut self, cx: &mut VolumesContext<'_>) {
+        for waiting in self.leases.take_queries() {
+            if cx.is_open(waiting.waiter.asker) {
+                let is_holder_silent = is_holder_silent(cx, waiting.place);
+                self.with_leases(cx, |leases, view, out| leases.tick_query(view, waiting, is_holder_silent, out));
             }
         }
-        self.volumes_lead.leases.tick_recalls(self.ticks);
+        self.leases.tick_recalls(cx.ticks);
+    }
+
+    /// Answers a renewal after leadership is confirmed: now if there are events, otherwise when one occurs.
+    pub(super) fn renewal(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        session: SessionId,
+        seen: u64,
+        wait: bool,
+    ) {
+        if let Err(error) = cx.session_state(session) {
+            return cx.refuse(waiter.asker, error);
+        }
+        let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
+        let hold = wait && !self.leases.has_recalls_to_send(&view(cx), session);
+        if hold && events_after(row, seen).is_empty() && !waiter.is_due(cx.now) {
+            self.renewing.push(Renewing { waiter, session, seen });
+        } else {
+            self.answer_renewal(cx, &Renewing { waiter, session, seen });
+        }
+    }
+
+    fn answer_renewal(&mut self, cx: &mut VolumesContext<'_>, renewing: &Renewing) {
+        let asker = renewing.waiter.asker;
+        if let Err(error) = cx.session_state(renewing.session) {
+            return cx.refuse(asker, error);
+        }
+        let (recalls, wanted) = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
+        let Some(row) = cx.volumes.machine.sessions().get(&renewing.session) else { return };
+        let events = events_after(row, renewing.seen);
+        let caching = row.caching && row.told != Told::Stop;
+        let response = Response::Renewed { events, recalls, wanted, caching, now: cx.stamp() };
+        cx.answer(asker, None, Ok(response));
+    }
+
+    /// Probes sessions for liveness by answering their pending renewals, so that they renew.
+    pub(super) fn ask_for_a_sign(&mut self, cx: &mut VolumesContext<'_>, sessions: &[SessionId]) {
+        let (asked, kept): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.renewing).into_iter().partition(|renewing| sessions.contains(&renewing.session));
+        self.renewing = kept;
+        asked.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+    }
+
+    /// Answers the pending renewals that now have a result.
+    pub(super) fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
+        let sessions = cx.volumes.machine.sessions();
+        let nothing = |renewing: &Renewing| {
+            sessions
+                .get(&renewing.session)
+                .is_some_and(|row| row.phase == Phase::Attached && events_after(row, renewing.seen).is_empty())
+        };
+        let (kept, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.renewing).into_iter().partition(nothing);
+        self.renewing = kept;
+        due.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+    }
+
+    /// Answers the pending renewals that have reached their deadline.
+    pub(super) fn tick_renewals(&mut self, cx: &mut VolumesContext<'_>) {
+        let now = cx.now;
+        let (due, kept): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.renewing).into_iter().partition(|renewing| renewing.waiter.is_due(now));
+        self.renewing = kept;
+        due.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
     }
 }
 
-/// Whether a session must not get an inode's write lease, because another session waits for a lock on the inode.
-fn is_withheld(lock_waits: &LockWaits, session: SessionId, (volume, inode): Place) -> bool {
-    lock_waits.of(volume, inode).any(|(waiting, _)| waiting != session)
+/// The index at which the file in an answer was delegated to the session that gets the answer.
+pub(super) fn delegated_to(cx: &VolumesContext<'_>, session: SessionId, output: &Output) -> Option<LogIndex> {
+    let Ok(Response::Outcome(Outcome::Attributes { attributes } | Outcome::Created { attributes, .. })) =
+        &output.result
+    else {
+        return None;
+    };
+    let volume = cx.volumes.machine.sessions().get(&session)?.volume;
+    let (holder, since) = cx.volumes.machine.delegated().get(&(volume, attributes.inode))?;
+    // The answer may come from the reply cache, and other sessions may have had the file since.
+    (*holder == session && *since <= output.at).then_some(*since)
 }
 
-/// Whether an inode's write lease could keep an absent mount out.
-fn is_spared(replica: &Replica<Volumes>, place: Place, now: Timestamp) -> bool {
-    let nothing = Batch::new();
-    absences::is_spared(&Txn::new(&**replica.table(), replica.hot(), &nothing), place, now).unwrap_or(false)
+/// Whether the holder of an inode's write lease or delegation is silent or gone.
+fn is_holder_silent(cx: &VolumesContext<'_>, place: Place) -> bool {
+    cx.volumes.machine.exclusive(place).is_some_and(|lease| {
+        let row = cx.volumes.machine.sessions().get(&lease.session);
+        row.is_none_or(|row| cx.is_session_silent(lease.session, row))
+    })
+}
+
+/// What the lease manager may read.
+pub(super) fn view<'a>(cx: &'a VolumesContext<'_>) -> View<'a> {
+    View { config: cx.config, replica: cx.volumes, now: cx.now, ticks: cx.ticks, is_leading: cx.liveness.is_leading() }
+}
+
+/// Whether a session must not get an inode's write lease: another session waits for a lock on the inode, or the lease
+/// could keep an absent mount out.
+fn withheld<'a>(locks: &'a LockWaits, view: &'a View<'_>, now: Timestamp) -> impl Fn(SessionId, Place) -> bool + 'a {
+    move |session, place| {
+        locks.of(place.0, place.1).any(|(waiting, _)| waiting != session)
+            || view.read(|txn| absences::is_spared(txn, place, now)).unwrap_or(false)
+    }
+}
+
+/// The events that a session has not seen. Only the last one is returned, because it supersedes the earlier ones.
+fn events_after(row: &SessionRow, seen: u64) -> Vec<(u64, Event)> {
+    let event = match row.told {
+        Told::Nothing => return Vec::new(),
+        Told::Stop => Event::StopCaching,
+        Told::Start => Event::StartCaching,
+    };
+    if row.event > seen { vec![(row.event, event)] } else { Vec::new() }
 }

@@ -9,11 +9,8 @@
 //! * Until a file's length is known, no session sees its attributes or changes it. A new session waits a while for that
 //!   before it attaches. After that only the file is busy, so the rest of the volume is usable even if a group is down.
 
-use super::context::VolumesContext;
-use super::purge::groups_of;
-use crate::api::ticks;
 use crate::command::Measured;
-use crate::error::{Applied, Fail};
+use crate::error::Applied;
 use crate::ops::{Op, settle_bounds};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
@@ -21,12 +18,7 @@ use crate::txn::Txn;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::namespace::{NamespaceError, Outcome};
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// How long a new session waits for length recovery. Shorter than the time for which the leader may hold its request.
-pub(super) const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(5));
 
 /// The request for a file's end, and the groups to send it to: those of the reserved chunks above the size.
 pub(super) fn question(
@@ -39,6 +31,12 @@ pub(super) fn question(
     let from = row.size / CHUNK_BYTES;
     let asked = groups_of(volume, inode, from, bound.div_ceil(CHUNK_BYTES), groups);
     (asked, ChunkOp::End { volume, inode, generation, from: ChunkIndex(from), session })
+}
+
+/// Groups of the chunks `[first, end)` of a file.
+pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, groups: u32) -> BTreeSet<GroupId> {
+    let end = end.min(first.saturating_add(u64::from(groups)));
+    (first..end).map(|index| GroupId::of(volume, inode, ChunkIndex(index), groups)).collect()
 }
 
 /// Passes an ended session's reservation to the service if it held a write lease and the length may have grown.
@@ -72,44 +70,4 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         op.put_inode(inode, &row);
     }
     Ok(())
-}
-
-impl VolumesContext<'_> {
-    /// Notes since when each file is in length recovery.
-    pub(super) fn tick_measuring(&mut self) {
-        let before = std::mem::take(&mut self.volumes_lead.measuring);
-        let since = |place: &(VolumeId, InodeId)| (*place, before.get(place).copied().unwrap_or(self.ticks));
-        self.volumes_lead.measuring = self.volumes.machine.unmeasured().keys().map(since).collect();
-    }
-
-    /// Keeps unknown lengths out of an answer. A listing omits those attributes. After a while a lookup fails with `Busy`, because
-    /// the kernel locks the directory during a lookup, which would block its other files. All other queries wait.
-    pub(super) fn hide_unmeasured(&self, volume: VolumeId, outcome: &mut Outcome) -> Applied<()> {
-        if !self.volumes.machine.is_measuring(volume) {
-            return Ok(());
-        }
-        if let Outcome::Directory { entries, .. } = outcome {
-            for entry in
-                entries.iter_mut().filter(|entry| self.volumes.machine.require_length((volume, entry.inode)).is_err())
-            {
-                entry.attributes = None;
-            }
-            return Ok(());
-        }
-        if let Outcome::Usage(usage) = outcome {
-            // Usage is about to grow by an unknown amount, so promise no space.
-            usage.pool_share = 0;
-        }
-        let known = outcome
-            .attributes()
-            .try_for_each(|attributes| self.volumes.machine.require_length((volume, attributes.inode)));
-        let since = |inode| self.volumes_lead.measuring.get(&(volume, inode));
-        let is_overdue = |inode| since(inode).is_some_and(|since| self.ticks + 1 >= since + PATIENCE_TICKS);
-        match outcome {
-            Outcome::Entry { attributes } if known.is_err() && is_overdue(attributes.inode) => {
-                Err(NamespaceError::Busy.into())
-            }
-            _ => known.map_err(Fail::Unkept),
-        }
-    }
 }

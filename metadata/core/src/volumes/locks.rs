@@ -6,7 +6,7 @@
 //!   as on Linux.
 
 use super::context::VolumesContext;
-use super::lead::ReadFor;
+use super::pending::ReadFor;
 use super::takeovers::Claim;
 use crate::api::ticks;
 use crate::error::Applied;
@@ -31,8 +31,8 @@ const COMES_TICKS: u64 = ticks(Duration::from_secs(1));
 
 /// A request waiting for a lock.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LockWait {
-    pub(super) waiter: Waiter,
+struct LockWait {
+    waiter: Waiter,
     session: SessionId,
     volume: VolumeId,
     inode: InodeId,
@@ -47,23 +47,8 @@ pub(super) struct LockWaits {
     /// Scopes in which unblocked waiters are queued behind a woken one. The value is the tick at which to wake them if
     /// the woken one has not taken the lock.
     look_again: BTreeMap<Place, u64>,
-}
-
-impl LockWaits {
-    pub(super) fn all(&self) -> impl Iterator<Item = &LockWait> {
-        self.waits.values().flatten()
-    }
-
-    /// The waits for an inode's locks.
-    pub(super) fn of(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = (SessionId, Lock)> + '_ {
-        let spaces = [LockSpace::Range, LockSpace::Whole].into_iter();
-        let waits = spaces.filter_map(move |space| self.waits.get(&(volume, inode, space))).flatten();
-        waits.map(|wait| (wait.session, wait.lock))
-    }
-
-    fn push(&mut self, wait: LockWait) {
-        self.waits.entry(wait.place()).or_default().push(wait);
-    }
+    /// For each lock holder that caused a refusal: the refused session, and the tick of the last refusal.
+    locks_wanted: BTreeMap<SessionId, (SessionId, u64)>,
 }
 
 impl LockWait {
@@ -81,51 +66,83 @@ impl LockWait {
     }
 }
 
-impl VolumesContext<'_> {
+impl LockWaits {
+    /// All waiting requests.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.all().map(|wait| wait.waiter)
+    }
+
+    /// Records that a session was refused a lock because of `holder`.
+    pub(super) fn refused(&mut self, session: SessionId, holder: SessionId, now: u64) {
+        self.locks_wanted.insert(holder, (session, now));
+    }
+
+    fn all(&self) -> impl Iterator<Item = &LockWait> {
+        self.waits.values().flatten()
+    }
+
+    /// The waits for an inode's locks.
+    pub(super) fn of(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = (SessionId, Lock)> + '_ {
+        let spaces = [LockSpace::Range, LockSpace::Whole].into_iter();
+        let waits = spaces.filter_map(move |space| self.waits.get(&(volume, inode, space))).flatten();
+        waits.map(|wait| (wait.session, wait.lock))
+    }
+
+    fn push(&mut self, wait: LockWait) {
+        self.waits.entry(wait.place()).or_default().push(wait);
+    }
+
     /// Queues a conflicting lock request, unless waiting would deadlock.
-    pub(super) fn await_lock(&mut self, waiter: Waiter, session: SessionId, inode: InodeId, lock: Lock) {
-        let Some(volume) = self.volumes.machine.sessions().get(&session).map(|row| row.volume) else { return };
-        let wait = LockWait { waiter, session, volume, inode, lock, since: self.now };
-        self.forget_lock_waits();
-        match self.would_wait_for_itself(&wait) {
-            Ok(false) => self.volumes_lead.lock_waits.push(wait),
-            Ok(true) => self.refuse(waiter.asker, NamespaceError::Deadlock.into()),
+    pub(super) fn await_lock(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        session: SessionId,
+        inode: InodeId,
+        lock: Lock,
+    ) {
+        let Some(volume) = cx.volumes.machine.sessions().get(&session).map(|row| row.volume) else { return };
+        let wait = LockWait { waiter, session, volume, inode, lock, since: cx.now };
+        self.forget_lock_waits(cx);
+        match self.would_wait_for_itself(cx, &wait) {
+            Ok(false) => self.push(wait),
+            Ok(true) => cx.refuse(waiter.asker, NamespaceError::Deadlock.into()),
             Err(fail) => {
                 let reason = crate::replica::describe(&fail);
-                self.refuse(waiter.asker, MetadataError::Unavailable { reason });
+                cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
             }
         }
     }
 
     /// Whether the owners that block `wait` are themselves waiting for its owner, directly or indirectly.
-    fn would_wait_for_itself(&self, wait: &LockWait) -> Applied<bool> {
+    fn would_wait_for_itself(&self, cx: &VolumesContext<'_>, wait: &LockWait) -> Applied<bool> {
         if wait.lock.space == LockSpace::Whole {
             return Ok(false);
         }
         let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
+        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let in_the_way = |next: &LockWait| owners_in_the_way(&txn, next.place(), next.owner(), &next.lock);
         let waits = |owner| {
             let of_owner = |wait: &&LockWait| wait.owner() == owner && wait.lock.space == LockSpace::Range;
-            self.volumes_lead.lock_waits.all().filter(of_owner).copied().collect()
+            self.all().filter(of_owner).copied().collect()
         };
         closes_circle(*wait, wait.owner(), in_the_way, waits)
     }
 
     /// Wakes the waiters that a lock change in `places` has unblocked. Their reads are repeated, because the first ones
     /// are stale. Among conflicting waiters only the first is woken, since only one could succeed.
-    pub(super) fn wake_lock_waits(&mut self, places: BTreeSet<Place>) {
+    pub(super) fn wake_lock_waits(&mut self, cx: &mut VolumesContext<'_>, places: BTreeSet<Place>) {
         let mut ready: Vec<LockWait> = Vec::new();
         for place in places {
-            let Some(waits) = self.volumes_lead.lock_waits.waits.remove(&place) else { continue };
+            let Some(waits) = self.waits.remove(&place) else { continue };
             let first = ready.len();
-            for wait in waits.into_iter().filter(|wait| self.is_open(wait.waiter.asker)).collect::<Vec<_>>() {
-                if !self.is_free(&wait) {
-                    self.volumes_lead.lock_waits.push(wait);
+            for wait in waits.into_iter().filter(|wait| cx.is_open(wait.waiter.asker)).collect::<Vec<_>>() {
+                if !is_free(cx, &wait) {
+                    self.push(wait);
                 } else if ready[first..].iter().any(|before| before.comes_before(&wait)) {
-                    let at = self.ticks + COMES_TICKS;
-                    self.volumes_lead.lock_waits.look_again.insert(place, at);
-                    self.volumes_lead.lock_waits.push(wait);
+                    let at = cx.ticks + COMES_TICKS;
+                    self.look_again.insert(place, at);
+                    self.push(wait);
                 } else {
                     ready.push(wait);
                 }
@@ -133,23 +150,16 @@ impl VolumesContext<'_> {
         }
         for wait in ready {
             let query = Query::AwaitLock { inode: wait.inode, lock: wait.lock };
-            self.volumes_read(ReadFor::Query(wait.waiter, wait.session, query));
+            cx.volumes_read(ReadFor::Query(wait.waiter, wait.session, query));
         }
     }
 
-    fn is_free(&self, wait: &LockWait) -> bool {
-        let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        // The repeated read reports a table error.
-        first_conflict(&txn, wait.place(), wait.owner(), &wait.lock).map_or(true, |conflict| conflict.is_none())
-    }
-
     /// The sessions that hold locks which another session is waiting for or was recently refused.
-    pub(super) fn holders_wanted(&mut self) -> BTreeMap<SessionId, Claim> {
-        let now = self.ticks;
-        self.volumes_lead.locks_wanted.retain(|_, (_, at)| now < *at + WANTED_TICKS);
+    pub(super) fn holders_wanted(&mut self, cx: &VolumesContext<'_>) -> BTreeMap<SessionId, Claim> {
+        let now = cx.ticks;
+        self.locks_wanted.retain(|_, (_, at)| now < *at + WANTED_TICKS);
         let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
+        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         // Contention between processes of one session is no reason to end it.
         let holders = |wait: &LockWait| {
             let owners = owners_in_the_way(&txn, wait.place(), wait.owner(), &wait.lock).unwrap_or_default();
@@ -160,38 +170,43 @@ impl VolumesContext<'_> {
                 .filter(move |session| *session != claim.0)
                 .map(move |h| (h, claim))
         };
-        let waited_for = self.volumes_lead.lock_waits.all().flat_map(holders);
-        let refused = self.volumes_lead.locks_wanted.iter().map(|(holder, (by, _))| (*holder, (*by, self.now)));
+        let waited_for = self.all().flat_map(holders);
+        let refused = self.locks_wanted.iter().map(|(holder, (by, _))| (*holder, (*by, cx.now)));
         refused.chain(waited_for).collect()
     }
 
     /// Drops the waits whose requests are no longer open.
-    fn forget_lock_waits(&mut self) {
-        let mut all = std::mem::take(&mut self.volumes_lead.lock_waits);
-        all.waits.retain(|_, waits| {
-            waits.retain(|wait| self.is_open(wait.waiter.asker));
+    fn forget_lock_waits(&mut self, cx: &VolumesContext<'_>) {
+        self.waits.retain(|_, waits| {
+            waits.retain(|wait| cx.is_open(wait.waiter.asker));
             !waits.is_empty()
         });
-        self.volumes_lead.lock_waits = all;
     }
 
     /// Tells waiters at their deadline to retry, and refuses those whose session has ended.
-    pub(super) fn tick_lock_waits(&mut self) {
-        self.forget_lock_waits();
-        let LockWaits { waits, look_again } = std::mem::take(&mut self.volumes_lead.lock_waits);
+    pub(super) fn tick_lock_waits(&mut self, cx: &mut VolumesContext<'_>) {
+        self.forget_lock_waits(cx);
+        let (waits, look_again) = (std::mem::take(&mut self.waits), std::mem::take(&mut self.look_again));
         for wait in waits.into_values().flatten() {
-            if let Err(error) = self.session_state(wait.session) {
-                self.refuse(wait.waiter.asker, error);
-            } else if wait.waiter.is_due(self.now) {
+            if let Err(error) = cx.session_state(wait.session) {
+                cx.refuse(wait.waiter.asker, error);
+            } else if wait.waiter.is_due(cx.now) {
                 let reason = "another owner still holds the lock".into();
-                self.refuse(wait.waiter.asker, MetadataError::Unavailable { reason });
+                cx.refuse(wait.waiter.asker, MetadataError::Unavailable { reason });
             } else {
-                self.volumes_lead.lock_waits.push(wait);
+                self.push(wait);
             }
         }
-        let now = self.ticks;
+        let now = cx.ticks;
         let (due, later): (BTreeMap<_, _>, _) = look_again.into_iter().partition(|(_, at)| *at <= now);
-        self.volumes_lead.lock_waits.look_again = later;
-        self.wake_lock_waits(due.into_keys().collect());
+        self.look_again = later;
+        self.wake_lock_waits(cx, due.into_keys().collect());
     }
+}
+
+fn is_free(cx: &VolumesContext<'_>, wait: &LockWait) -> bool {
+    let nothing = Batch::new();
+    let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
+    // The repeated read reports a table error.
+    first_conflict(&txn, wait.place(), wait.owner(), &wait.lock).map_or(true, |conflict| conflict.is_none())
 }

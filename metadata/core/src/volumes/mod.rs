@@ -9,20 +9,24 @@
 
 mod absences;
 pub(crate) mod context;
-pub(crate) mod deletion;
+mod deletion;
 mod generations;
 mod holders;
 pub(crate) mod lead;
 mod leases;
 mod leasing;
 mod lengths;
+pub(crate) mod liveness;
 mod locks;
+mod measuring;
 mod opens;
-pub(crate) mod purge;
-pub(crate) mod reply_cache;
-pub(crate) mod sessions;
+pub(crate) mod pending;
+mod purge;
+mod reply_cache;
+mod rows;
+mod sessions;
 mod takeovers;
-pub(crate) mod waiting;
+mod waiting;
 
 use crate::command::{Command, Trimmed, VolumesCommand};
 use crate::error::{Applied, Fail};
@@ -32,10 +36,10 @@ use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
 use crate::tables::mark;
+use crate::tables::number_at;
 use crate::tables::purge::{self as queue, TrimRow};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
-use crate::tables::{Row, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
 use holdfast_types::{Generation, InjectedBug, InodeId, LogIndex, SessionId, VolumeId};
@@ -336,10 +340,4 @@ fn cleaned(txn: &mut Txn<'_>, purged: &[(VolumeId, InodeId, Generation)], trimme
         txn.put(key, &row);
     }
     Ok(Response::Done)
-}
-
-/// All rows of a type under a prefix, with their keys.
-pub(crate) fn rows<R: Row>(txn: &Txn<'_>, prefix: Vec<u8>, limit: usize) -> Applied<Vec<(Vec<u8>, R)>> {
-    let pairs = txn.prefix(prefix, limit)?;
-    pairs.into_iter().map(|(key, value)| Ok((key.to_vec(), decode(&key, &value)?))).collect()
 }

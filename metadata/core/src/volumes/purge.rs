@@ -14,12 +14,13 @@
 //!   and foreground requests are not delayed. Clients wait for trims, so those are sent at once.
 
 use super::context::VolumesContext;
-use super::lead::{Held, Work};
-use super::lengths;
+use super::lengths::{self, groups_of};
+use super::pending::{Purpose, ReadFor, Work};
 use super::takeovers::Claim;
 use crate::api::{ChunkFailure, Effect, ticks};
 use crate::command::{Measured, Trimmed, VolumesCommand};
 use crate::ops::{in_the_way, reserve_waits};
+use crate::replies::Waiter;
 use crate::tables::Key;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::purge::{self, PurgeRow, TrimRow};
@@ -28,10 +29,12 @@ use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
-    ChunkIndex, ChunkKey, Generation, GroupId, InjectedBug, InodeId, Sequence, SessionId, SnapshotNumber, VolumeId,
+    ChunkIndex, ChunkKey, Generation, GroupId, InjectedBug, InodeId, Instant, Sequence, SessionId, SnapshotNumber,
+    VolumeId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -82,9 +85,18 @@ struct InFlight {
     sent: u64,
 }
 
-/// The leader's state of chunk removal.
+/// A reservation that waits for a trim, or for another session's reservation to end.
+#[derive(Debug)]
+struct Held {
+    session: SessionId,
+    sequence: Sequence,
+    command: VolumesCommand,
+    since: Instant,
+}
+
+/// The leader's state of chunk removal, and the requests that wait for it.
 #[derive(Debug, Default)]
-pub(crate) struct Cleaner {
+pub(super) struct Cleaner {
     jobs: BTreeMap<Target, Job>,
     in_flight: BTreeMap<u64, InFlight>,
     busy: BTreeSet<GroupId>,
@@ -94,11 +106,13 @@ pub(crate) struct Cleaner {
     reported: BTreeSet<Target>,
     sequence: u32,
     /// Whether a tick has passed, so that the next burst of purges may go.
-    pub(super) ticked: bool,
+    ticked: bool,
     /// There may be something to do.
-    pub(super) look: bool,
+    look: bool,
     /// Whether the queues may have rows that have no job yet.
-    pub(super) found_new: bool,
+    found_new: bool,
+    held: Vec<Held>,
+    held_reads: Vec<(Waiter, SessionId, InodeId)>,
 }
 
 impl Cleaner {
@@ -107,55 +121,88 @@ impl Cleaner {
         job.left.keys().all(|group| self.rest_until.contains_key(group))
     }
 
-    /// Resumes the queues when this server becomes leader.
-    pub(super) fn begin(&mut self) {
+    /// Makes the next drive scan the queues.
+    pub(super) fn rescan(&mut self) {
         (self.look, self.found_new) = (true, true);
     }
-}
 
-impl VolumesContext<'_> {
+    /// Lets the next burst of purges go.
+    pub(super) fn tick(&mut self) {
+        (self.look, self.ticked) = (true, true);
+    }
+
+    /// Handles the completion of one of the leader's own commands.
+    pub(super) fn work_done(&mut self, work: Work) {
+        self.look = true;
+        self.found_new |= work == Work::Cleaned;
+    }
+
+    /// Handles an applied mutation, which may have released a reservation that another one waits for.
+    pub(super) fn mutation_applied(&mut self) {
+        self.look |= !self.held.is_empty();
+    }
+
+    /// Queues a reservation that has to wait.
+    pub(super) fn hold(&mut self, (session, sequence): (SessionId, Sequence), command: VolumesCommand, since: Instant) {
+        self.held.push(Held { session, sequence, command, since });
+    }
+
+    /// Queues a read until a file's trim is done.
+    pub(super) fn await_trim(&mut self, waiter: Waiter, session: SessionId, inode: InodeId) {
+        self.held_reads.push((waiter, session, inode));
+    }
+
+    /// The waiting reservations.
+    pub(super) fn waiting_mutations(&self) -> impl Iterator<Item = (SessionId, Sequence)> + '_ {
+        self.held.iter().map(|held| (held.session, held.sequence))
+    }
+
+    /// The waiting reads.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.held_reads.iter().map(|(waiter, ..)| *waiter)
+    }
+
     /// Starts what can be started, and commits what is done.
-    pub(super) fn drive_cleaning(&mut self) {
-        if !std::mem::take(&mut self.volumes_lead.cleaner.look) {
+    pub(super) fn drive_cleaning(&mut self, cx: &mut VolumesContext<'_>) {
+        if !std::mem::take(&mut self.look) {
             return;
         }
-        let ticked = std::mem::take(&mut self.volumes_lead.cleaner.ticked);
-        self.drive_dropping();
-        self.forget_lost();
-        if !self.volumes_lead.is_busy(Work::Cleaned) {
+        let ticked = std::mem::take(&mut self.ticked);
+        drive_dropping(cx);
+        self.forget_lost(cx);
+        if !cx.pending.is_busy(Work::Cleaned) {
             // Clear before scanning the queues: a target that was queued again during its report is new work.
-            self.volumes_lead.cleaner.reported.clear();
+            self.reported.clear();
         }
-        if self.cluster.machine.settings.groups > 0 {
-            self.find_jobs();
-            let term = self.volumes.term();
-            let said = self.cluster.machine.settings.service_term;
+        if cx.cluster.machine.settings.groups > 0 {
+            self.find_jobs(cx);
+            let term = cx.volumes.term();
+            let said = cx.cluster.machine.settings.service_term;
             if said == term {
-                self.send_chunk_requests(ticked);
-            } else if said < term && !self.volumes_lead.cleaner.jobs.is_empty() {
-                self.forward_lead(term);
+                self.send_chunk_requests(cx, ticked);
+            } else if said < term && !self.jobs.is_empty() {
+                cx.forward_lead(term);
             }
         }
-        self.report_done(ticked);
+        self.report_done(cx, ticked);
     }
 
     /// Starts jobs for the queue rows that have none.
-    fn find_jobs(&mut self) {
+    fn find_jobs(&mut self, cx: &VolumesContext<'_>) {
         // Jobs stuck on unresponsive groups do not count towards the limit.
-        let cleaner = &self.volumes_lead.cleaner;
-        let stuck = cleaner.jobs.values().filter(|job| cleaner.is_stuck(job)).count();
-        let room = (JOBS_MAX + stuck).saturating_sub(cleaner.jobs.len());
+        let stuck = self.jobs.values().filter(|job| self.is_stuck(job)).count();
+        let room = (JOBS_MAX + stuck).saturating_sub(self.jobs.len());
         // Refill only when half of the slots are free, because each refill costs a scan.
-        if room < JOBS_MAX / 2 || !std::mem::take(&mut self.volumes_lead.cleaner.found_new) {
+        if room < JOBS_MAX / 2 || !std::mem::take(&mut self.found_new) {
             return;
         }
         let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        let cleaner = &self.volumes_lead.cleaner;
-        let limit = JOBS_MAX + cleaner.jobs.len() + cleaner.done.len() + cleaner.reported.len();
-        let lengths = self.volumes.machine.unmeasured().iter().filter_map(|((volume, inode), session)| {
+        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
+        let groups = cx.cluster.machine.settings.groups;
+        let limit = JOBS_MAX + self.jobs.len() + self.done.len() + self.reported.len();
+        let lengths = cx.volumes.machine.unmeasured().iter().filter_map(|((volume, inode), session)| {
             let row: InodeRow = txn.get(&inode::key(*volume, *inode)).ok()??;
-            let job = length_job((*volume, *inode), &row, *session, self.groups());
+            let job = length_job((*volume, *inode), &row, *session, groups);
             Some((Target::Length(*volume, *inode), job))
         });
         // A table that cannot be read halts the replica at its next command.
@@ -163,78 +210,70 @@ impl VolumesContext<'_> {
         let purges = txn.prefix(Key::of(purge::PURGE).done(), limit).unwrap_or_default();
         let trims = trims.iter().filter_map(|(key, value)| {
             let (volume, inode) = purge::trim_of(key);
-            Some((Target::Trim(volume, inode), trim_job((volume, inode), decode(key, value).ok()?, self.groups())))
+            Some((Target::Trim(volume, inode), trim_job((volume, inode), decode(key, value).ok()?, groups)))
         });
         let purges = purges.iter().filter_map(|(key, value)| {
             let (volume, inode, generation) = purge::purge_of(key);
             let row: PurgeRow = decode(key, value).ok()?;
-            Some((Target::Purge(volume, inode, generation), purge_job((volume, inode, generation), row, self.groups())))
+            Some((Target::Purge(volume, inode, generation), purge_job((volume, inode, generation), row, groups)))
         });
-        let volumes = self.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
-        let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, self.groups())));
+        let volumes = cx.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
+        let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let is_new = |target: &Target| {
-            !cleaner.jobs.contains_key(target)
-                && !cleaner.done.contains_key(target)
-                && !cleaner.reported.contains(target)
+            !self.jobs.contains_key(target) && !self.done.contains_key(target) && !self.reported.contains(target)
         };
         // One stuck job is enough to keep retrying an unresponsive group.
-        let is_due = |(target, job): &(Target, Job)| is_new(target) && !cleaner.is_stuck(job);
+        let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.is_stuck(job);
         let found: Vec<_> = lengths.chain(trims).chain(purges).chain(volumes).filter(is_due).take(room).collect();
         // The scan may have stopped before the end of the queues.
-        self.volumes_lead.cleaner.found_new = found.len() == room;
-        self.volumes_lead.cleaner.jobs.extend(found);
+        self.found_new = found.len() == room;
+        self.jobs.extend(found);
     }
 
-    fn groups(&self) -> u32 {
-        self.cluster.machine.settings.groups
-    }
-
-    fn send_chunk_requests(&mut self, ticked: bool) {
-        let limit = self.config.limits.chunk_requests_in_flight;
-        let cleaner = &self.volumes_lead.cleaner;
-        let resting = |group: &GroupId| cleaner.rest_until.get(group).is_some_and(|until| self.ticks < *until);
+    fn send_chunk_requests(&mut self, cx: &mut VolumesContext<'_>, ticked: bool) {
+        let limit = cx.config.limits.chunk_requests_in_flight;
+        let resting = |group: &GroupId| self.rest_until.get(group).is_some_and(|until| cx.ticks < *until);
         let mut chosen: BTreeMap<GroupId, (Target, ChunkOp)> = BTreeMap::new();
-        for (target, job) in cleaner.jobs.iter().filter(|(target, _)| ticked || target.is_waited_for()) {
-            if cleaner.in_flight.len() + chosen.len() >= limit {
+        for (target, job) in self.jobs.iter().filter(|(target, _)| ticked || target.is_waited_for()) {
+            if self.in_flight.len() + chosen.len() >= limit {
                 break;
             }
             for (group, ops) in &job.left {
-                if !cleaner.busy.contains(group)
+                if !self.busy.contains(group)
                     && !resting(group)
                     && !chosen.contains_key(group)
                     && let Some(op) = ops.front()
-                    && cleaner.in_flight.len() + chosen.len() < limit
+                    && self.in_flight.len() + chosen.len() < limit
                 {
                     chosen.insert(*group, (*target, op.clone()));
                 }
             }
         }
         for (group, (target, op)) in chosen {
-            self.send_chunk(group, target, op);
+            self.send_chunk(cx, group, target, op);
         }
     }
 
-    fn send_chunk(&mut self, group: GroupId, target: Target, op: ChunkOp) {
+    fn send_chunk(&mut self, cx: &mut VolumesContext<'_>, group: GroupId, target: Target, op: ChunkOp) {
         let op = match target {
-            Target::Trim(volume, inode) if self.config.bugs.has(InjectedBug::TrimSkipped) => nothing_of(volume, inode),
+            Target::Trim(volume, inode) if cx.config.bugs.has(InjectedBug::TrimSkipped) => nothing_of(volume, inode),
             _ => op,
         };
-        let Some(row) = self.cluster.machine.groups.get(group.0 as usize) else { return };
+        let Some(row) = cx.cluster.machine.groups.get(group.0 as usize) else { return };
         let member = row.view.primary;
         // Require the current map version, which includes both the view and this leader's term.
-        let (epoch, map_min) = (row.view.epoch, self.cluster.machine.version());
-        let Some(node) = self.cluster.machine.nodes.get(&member.node) else { return };
+        let (epoch, map_min) = (row.view.epoch, cx.cluster.machine.version());
+        let Some(node) = cx.cluster.machine.nodes.get(&member.node) else { return };
         let address = node.record.address.clone();
-        let cleaner = &mut self.volumes_lead.cleaner;
-        cleaner.sequence += 1;
+        self.sequence += 1;
         // Above every sequence of every earlier leader.
-        let sequence = Sequence(self.volumes.term().0 << 32 | u64::from(cleaner.sequence));
+        let sequence = Sequence(cx.volumes.term().0 << 32 | u64::from(self.sequence));
         let request = ChunkRequest {
             session: SessionId::SERVICE,
             sequence,
             floor: sequence,
             map_min,
-            term: self.volumes.term(),
+            term: cx.volumes.term(),
             snapshot: SnapshotNumber(0),
             group,
             epoch,
@@ -244,29 +283,33 @@ impl VolumesContext<'_> {
             op,
         };
         let job = sequence.0;
-        cleaner.busy.insert(group);
-        cleaner.in_flight.insert(job, InFlight { target, group, sent: self.ticks });
-        self.counters.chunk_requests += 1;
-        self.out.push(Effect::Chunk { job, group, member, address, request });
+        self.busy.insert(group);
+        self.in_flight.insert(job, InFlight { target, group, sent: cx.ticks });
+        cx.counters.chunk_requests += 1;
+        cx.out.push(Effect::Chunk { job, group, member, address, request });
     }
 
     /// Handles a storage node's answer, or the request's failure.
-    pub(crate) fn chunk_done(&mut self, job: u64, result: Result<ChunkAnswer, ChunkFailure>) {
-        let rest = self.ticks + RETRY_TICKS;
-        let cleaner = &mut self.volumes_lead.cleaner;
-        let Some(InFlight { target, group, .. }) = cleaner.in_flight.remove(&job) else { return };
-        cleaner.busy.remove(&group);
-        cleaner.look = true;
+    pub(super) fn chunk_done(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        job: u64,
+        result: Result<ChunkAnswer, ChunkFailure>,
+    ) {
+        let rest = cx.ticks + RETRY_TICKS;
+        let Some(InFlight { target, group, .. }) = self.in_flight.remove(&job) else { return };
+        self.busy.remove(&group);
+        self.look = true;
         let end = match result {
             Ok(ChunkAnswer::Done { .. }) => 0,
             Ok(ChunkAnswer::End { end }) => end,
             _ => {
-                cleaner.rest_until.insert(group, rest);
+                self.rest_until.insert(group, rest);
                 return;
             }
         };
-        cleaner.found_new |= cleaner.rest_until.remove(&group).is_some();
-        let Some(work) = cleaner.jobs.get_mut(&target) else { return };
+        self.found_new |= self.rest_until.remove(&group).is_some();
+        let Some(work) = self.jobs.get_mut(&target) else { return };
         if let Some(ops) = work.left.get_mut(&group) {
             ops.pop_front();
             if ops.is_empty() {
@@ -274,24 +317,23 @@ impl VolumesContext<'_> {
             }
             if let Finding::Measured(file) = &mut work.result
                 && end > file.length
-                && !self.config.bugs.has(InjectedBug::LengthNotAsked)
+                && !cx.config.bugs.has(InjectedBug::LengthNotAsked)
             {
-                self.counters.lengths_found += 1;
+                cx.counters.lengths_found += 1;
                 file.length = end;
             }
         }
         if work.left.is_empty()
-            && let Some(work) = cleaner.jobs.remove(&target)
+            && let Some(work) = self.jobs.remove(&target)
         {
-            cleaner.done.insert(target, work.result);
+            self.done.insert(target, work.result);
         }
     }
 
     /// Expires requests in case the shell fails to answer them, which it should never do.
-    fn forget_lost(&mut self) {
-        let now = self.ticks;
-        let cleaner = &mut self.volumes_lead.cleaner;
-        let Cleaner { in_flight, busy, .. } = cleaner;
+    fn forget_lost(&mut self, cx: &VolumesContext<'_>) {
+        let now = cx.ticks;
+        let Self { in_flight, busy, .. } = self;
         in_flight.retain(|_, request| {
             let keep = now < request.sent + LOST_TICKS;
             if !keep {
@@ -301,16 +343,15 @@ impl VolumesContext<'_> {
         });
     }
 
-    fn report_done(&mut self, ticked: bool) {
-        if self.volumes_lead.is_busy(Work::Cleaned) {
+    fn report_done(&mut self, cx: &mut VolumesContext<'_>, ticked: bool) {
+        if cx.pending.is_busy(Work::Cleaned) {
             return;
         }
-        let cleaner = &mut self.volumes_lead.cleaner;
-        if !cleaner.done.keys().any(|target| ticked || target.is_waited_for()) {
-            return self.wake_held();
+        if !self.done.keys().any(|target| ticked || target.is_waited_for()) {
+            return self.wake_held(cx);
         }
-        let done = std::mem::take(&mut cleaner.done);
-        cleaner.reported = done.keys().copied().collect();
+        let done = std::mem::take(&mut self.done);
+        self.reported = done.keys().copied().collect();
         let (mut purged, mut trimmed, mut measured, mut dropped) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (target, finding) in done {
             match (target, finding) {
@@ -324,19 +365,19 @@ impl VolumesContext<'_> {
             }
         }
         for volume in dropped {
-            self.propose_own(Work::Drop(volume), VolumesCommand::Dropped { volume });
+            cx.propose_own(Work::Drop(volume), VolumesCommand::Dropped { volume });
         }
-        self.propose_own(Work::Cleaned, VolumesCommand::Cleaned { purged, trimmed, measured });
+        cx.propose_own(Work::Cleaned, VolumesCommand::Cleaned { purged, trimmed, measured });
     }
 
     /// Retries the requests whose trim has finished or whose conflicting reservation has ended.
-    fn wake_held(&mut self) {
-        if self.volumes_lead.held.is_empty() && self.volumes_lead.held_reads.is_empty() {
+    fn wake_held(&mut self, cx: &mut VolumesContext<'_>) {
+        if self.held.is_empty() && self.held_reads.is_empty() {
             return;
         }
         let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        let sessions = self.volumes.machine.sessions();
+        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
+        let sessions = cx.volumes.machine.sessions();
         let trimming = |session: SessionId, inode: InodeId| {
             let volume = sessions.get(&session).map(|row| row.volume);
             volume.is_some_and(|volume| txn.get_raw(&purge::trim(volume, inode)).is_ok_and(|row| row.is_some()))
@@ -346,67 +387,51 @@ impl VolumesContext<'_> {
             let file: Option<InodeRow> = txn.get(&inode::key(row.volume, inode)).unwrap_or_default();
             file.is_some_and(|file| reserve_waits(&file, session, row.caching))
         };
-        let (kept, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.volumes_lead.held)
+        let (kept, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
             .into_iter()
             .partition(|held| inode_of(&held.command).is_some_and(|inode| waits(held.session, inode)));
-        let (kept_reads, reads): (Vec<_>, Vec<_>) = std::mem::take(&mut self.volumes_lead.held_reads)
+        let (kept_reads, reads): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held_reads)
             .into_iter()
             .partition(|(_, session, inode)| trimming(*session, *inode));
-        self.volumes_lead.held = kept;
-        self.volumes_lead.held_reads = kept_reads;
-        ready.into_iter().for_each(|held| self.propose_held(held));
-        reads.into_iter().for_each(|(waiter, session, inode)| self.read_held(waiter, session, inode));
+        self.held = kept;
+        self.held_reads = kept_reads;
+        for Held { session, sequence, command, .. } in ready {
+            let again = Some(Box::new(command.clone()));
+            cx.propose_volumes(Purpose::Mutation { session, sequence, again, change: None }, command);
+        }
+        for (waiter, session, inode) in reads {
+            cx.volumes_read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));
+        }
     }
 
     /// Refuses held reads and aborts held mutations that have reached their deadline.
-    pub(super) fn tick_held(&mut self) {
-        let now = self.now;
+    pub(super) fn tick_held(&mut self, cx: &mut VolumesContext<'_>) {
+        let now = cx.now;
         let (due, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.volumes_lead.held_reads).into_iter().partition(|(waiter, ..)| waiter.is_due(now));
-        self.volumes_lead.held_reads = kept;
+            std::mem::take(&mut self.held_reads).into_iter().partition(|(waiter, ..)| waiter.is_due(now));
+        self.held_reads = kept;
         for (waiter, ..) in due {
             let reason = "truncated data is still being removed".into();
-            self.refuse(waiter.asker, MetadataError::Unavailable { reason });
+            cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
-        let (late, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.volumes_lead.held)
-            .into_iter()
-            .partition(|held| self.is_due((held.session, held.sequence)));
-        self.volumes_lead.held = kept;
-        late.into_iter().for_each(|held| self.abort(held.command));
+        let (late, kept): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.held).into_iter().partition(|held| cx.is_due((held.session, held.sequence)));
+        self.held = kept;
+        late.into_iter().for_each(|held| cx.abort(held.command));
     }
 
     /// The sessions whose reservations block another session's.
-    pub(super) fn at_ends_of_files(&self) -> BTreeMap<SessionId, Claim> {
+    pub(super) fn at_ends_of_files(&self, cx: &VolumesContext<'_>) -> BTreeMap<SessionId, Claim> {
         let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        let sessions = self.volumes.machine.sessions();
+        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
+        let sessions = cx.volumes.machine.sessions();
         let waited_for = |held: &Held| {
             let (inode, volume) = (inode_of(&held.command)?, sessions.get(&held.session)?.volume);
             let file: Option<InodeRow> = txn.get(&inode::key(volume, inode)).unwrap_or_default();
             let claim = (held.session, held.since);
             Some(in_the_way(&file?, held.session).map(|holder| (holder, claim)).collect::<Vec<_>>())
         };
-        self.volumes_lead.held.iter().filter_map(waited_for).flatten().collect()
-    }
-
-    /// Removes the rows of volumes that shard 0 has deleted.
-    fn drive_dropping(&mut self) {
-        let rows = self.config.limits.rows_per_command as u32;
-        let deleting = self.cluster.machine.volumes.iter().filter(|(_, row)| row.deleting).map(|(volume, _)| *volume);
-        for volume in deleting.collect::<Vec<_>>() {
-            match self.volumes.machine.dropped().get(&volume) {
-                None => {
-                    let in_use = self.volumes.machine.sessions().values().any(|row| row.volume == volume);
-                    if !in_use {
-                        self.propose_own(Work::Drop(volume), VolumesCommand::DropVolume { volume });
-                    }
-                }
-                Some(DroppedRow::Rows) => {
-                    self.propose_own(Work::Drop(volume), VolumesCommand::DropStep { volume, rows })
-                }
-                Some(DroppedRow::Chunks | DroppedRow::Done) => {}
-            }
-        }
+        self.held.iter().filter_map(waited_for).flatten().collect()
     }
 }
 
@@ -418,12 +443,6 @@ fn inode_of(command: &VolumesCommand) -> Option<InodeId> {
         }
         _ => None,
     }
-}
-
-/// Groups of the chunks `[first, end)` of a file.
-pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, groups: u32) -> BTreeSet<GroupId> {
-    let end = end.min(first.saturating_add(u64::from(groups)));
-    (first..end).map(|index| GroupId::of(volume, inode, ChunkIndex(index), groups)).collect()
 }
 
 fn purge_job((volume, inode, generation): (VolumeId, InodeId, Generation), row: PurgeRow, groups: u32) -> Job {
@@ -470,6 +489,24 @@ fn nothing_of(volume: VolumeId, inode: InodeId) -> ChunkOp {
 
 fn volume_job(volume: VolumeId, groups: u32) -> Job {
     ask_each((0..groups).map(GroupId), &ChunkOp::DeleteVolume { volume }, Finding::Nothing)
+}
+
+/// Removes the rows of volumes that shard 0 has deleted.
+fn drive_dropping(cx: &mut VolumesContext<'_>) {
+    let rows = cx.config.limits.rows_per_command as u32;
+    let deleting = cx.cluster.machine.volumes.iter().filter(|(_, row)| row.deleting).map(|(volume, _)| *volume);
+    for volume in deleting.collect::<Vec<_>>() {
+        match cx.volumes.machine.dropped().get(&volume) {
+            None => {
+                let in_use = cx.volumes.machine.sessions().values().any(|row| row.volume == volume);
+                if !in_use {
+                    cx.propose_own(Work::Drop(volume), VolumesCommand::DropVolume { volume });
+                }
+            }
+            Some(DroppedRow::Rows) => cx.propose_own(Work::Drop(volume), VolumesCommand::DropStep { volume, rows }),
+            Some(DroppedRow::Chunks | DroppedRow::Done) => {}
+        }
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Applies session commands: attaching, the volume lease, parking and ending.
 
 use super::reply_cache::live;
-use super::{absences, generations, lengths, rows};
+use super::rows::others;
+use super::{absences, generations, lengths};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
 use crate::ops::{self, Op, settle_bounds};
@@ -23,13 +24,6 @@ use holdfast_wire::resume::{FENCED, Resume};
 
 /// The number of ended sessions recorded individually. The floor covers older ones.
 const ENDED_KEPT: usize = 1024;
-
-/// Attached and ending sessions of a volume.
-pub(super) fn others(txn: &Txn<'_>, volume: VolumeId, but: SessionId) -> Applied<Vec<(SessionId, SessionRow)>> {
-    let all = rows::<SessionRow>(txn, Key::of(session::SESSION).done(), usize::MAX)?;
-    let of_volume = all.into_iter().map(|(key, row)| (SessionId(number_at(&key, 0)), row));
-    Ok(of_volume.filter(|(id, row)| row.volume == volume && *id != but).collect())
-}
 
 pub(super) fn attach(
     txn: &mut Txn<'_>,

@@ -8,7 +8,7 @@ use super::context::VolumesContext;
 use crate::api::{Effect, ticks};
 use crate::report::{Cause, Report, Takeover};
 use crate::tables::session::Phase;
-use holdfast_types::{InstanceGeneration, Instant, SessionId, VolumeId};
+use holdfast_types::{Instant, SessionId, VolumeId};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::resume::{FENCED, SUPERSEDED};
 use std::collections::BTreeMap;
@@ -19,11 +19,6 @@ pub(super) const WANTED: &str = "while another session wanted";
 
 /// How long a takeover request is remembered without being repeated, which allows for a waiter's retries. Not tuned.
 const WISH_TICKS: u64 = ticks(Duration::from_secs(5));
-
-/// The end reason for a higher generation.
-pub(super) fn superseded(by: InstanceGeneration) -> String {
-    format!("{SUPERSEDED} {by}")
-}
 
 /// The cause of a takeover, or `None` if the reason is not a takeover.
 fn cause(reason: &str) -> Option<Cause> {
@@ -65,33 +60,37 @@ pub(super) struct Takeovers {
     ending: BTreeMap<SessionId, Ending>,
 }
 
-impl VolumesContext<'_> {
+impl Takeovers {
     /// Records that a session's resources, or its end, are wanted. `by` is the requesting session, if any.
-    pub(super) fn request_end(&mut self, session: SessionId, by: Option<SessionId>, since: Instant) {
-        let seen = self.ticks;
-        if let Some(end_request) = self.volumes_lead.takeovers.end_requests.get_mut(&session) {
+    pub(super) fn request_end(
+        &mut self,
+        cx: &VolumesContext<'_>,
+        session: SessionId,
+        by: Option<SessionId>,
+        since: Instant,
+    ) {
+        let seen = cx.ticks;
+        if let Some(end_request) = self.end_requests.get_mut(&session) {
             (end_request.since, end_request.seen) = (end_request.since.min(since), seen);
             return;
         }
-        let client =
-            |by: SessionId| self.cluster.machine.live.get(&by).map(|row| row.client.clone()).unwrap_or_default();
+        let client = |by: SessionId| cx.cluster.machine.live.get(&by).map(|row| row.client.clone()).unwrap_or_default();
         let by = by.map(|by| (by, client(by)));
-        self.volumes_lead.takeovers.end_requests.insert(session, EndRequest { by, since, seen });
+        self.end_requests.insert(session, EndRequest { by, since, seen });
     }
 
     /// Drops the takeover requests that were not repeated in time.
-    pub(super) fn expire_end_requests(&mut self) {
-        let now = self.ticks;
-        self.volumes_lead.takeovers.end_requests.retain(|_, end_request| now <= end_request.seen + WISH_TICKS);
+    pub(super) fn expire_end_requests(&mut self, now: u64) {
+        self.end_requests.retain(|_, end_request| now <= end_request.seen + WISH_TICKS);
     }
 
     /// After a session change, tracks the newly ending sessions and reports those that are gone.
-    pub(super) fn follow_takeovers(&mut self) {
-        if self.volumes_lead.since.is_none() {
+    pub(super) fn follow_takeovers(&mut self, cx: &mut VolumesContext<'_>) {
+        if !cx.liveness.is_leading() {
             return;
         }
-        let (rows, now) = (self.volumes.machine.sessions(), self.now);
-        let Takeovers { end_requests, ending } = &mut self.volumes_lead.takeovers;
+        let (rows, now) = (cx.volumes.machine.sessions(), cx.now);
+        let Self { end_requests, ending } = self;
         for (session, row) in rows {
             if let Phase::Ending { reason } = &row.phase
                 && !ending.contains_key(session)
@@ -107,7 +106,7 @@ impl VolumesContext<'_> {
             let Some(Ending { volume, client, reason, by, since }) = ending.remove(&session) else { continue };
             if let Some(cause) = cause(&reason) {
                 let takeover = Takeover { volume, session, client, by, cause, reason, took: now.since(since) };
-                self.out.push(Effect::Report(Report::TakenOver(Box::new(takeover))));
+                cx.out.push(Effect::Report(Report::TakenOver(Box::new(takeover))));
             }
         }
     }
@@ -116,6 +115,8 @@ impl VolumesContext<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volumes::generations::superseded;
+    use holdfast_types::InstanceGeneration;
 
     #[test]
     fn takeover_cause_is_parsed_from_the_reason() {

@@ -32,6 +32,9 @@ use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Whether something other than a lease forbids giving a session the write lease of an inode.
+type Withheld<'a> = &'a dyn Fn(SessionId, Place) -> bool;
+
 /// The leader's state of all leases on inodes.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseManager {
@@ -44,10 +47,16 @@ impl LeaseManager {
     // ---- mutations ----
 
     /// Proposes, refuses or queues a new mutation.
-    pub(crate) fn submit(&mut self, view: &View<'_>, request: MutationRequest, out: &mut Decisions<'_>) {
+    pub(crate) fn submit(
+        &mut self,
+        view: &View<'_>,
+        request: MutationRequest,
+        is_withheld: Withheld<'_>,
+        out: &mut Decisions<'_>,
+    ) {
         let awaited = BTreeMap::new();
         let new = WaitingMutation { request, change: None, awaited, recalled_at: view.now, blocked_on: None };
-        self.advance(view, new, out);
+        self.advance(view, new, is_withheld, out);
     }
 
     /// Takes all waiting mutations. The caller passes each to [`Self::advance`], in order.
@@ -56,7 +65,13 @@ impl LeaseManager {
     }
 
     /// Proposes or refuses a mutation, or puts it at the end of the queue.
-    pub(crate) fn advance(&mut self, view: &View<'_>, mut waiting: WaitingMutation, out: &mut Decisions<'_>) {
+    pub(crate) fn advance(
+        &mut self,
+        view: &View<'_>,
+        mut waiting: WaitingMutation,
+        is_withheld: Withheld<'_>,
+        out: &mut Decisions<'_>,
+    ) {
         if self.is_still_blocked(view, &waiting, out) {
             return self.queue.push_mutation(waiting);
         }
@@ -65,7 +80,7 @@ impl LeaseManager {
             if let Err(error) = require_lengths(view, &waiting.request) {
                 return out.push(Decision::Refuse(waiting.request.key(), error));
             }
-            self.drop_contended(view, &mut waiting.request);
+            self.drop_contended(view, &mut waiting.request, is_withheld);
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
             if waiting.blocked_on.is_some() {
@@ -130,7 +145,7 @@ impl LeaseManager {
     }
 
     /// Removes from a request for write leases all inodes that conflict with what the leader knows of other sessions.
-    fn drop_contended(&self, view: &View<'_>, request: &mut MutationRequest) {
+    fn drop_contended(&self, view: &View<'_>, request: &mut MutationRequest, is_withheld: Withheld<'_>) {
         let session = request.session;
         let VolumesCommand::Mutate { mutation: Mutation::Acquire { inodes }, .. } = &mut request.command else {
             return;
@@ -145,7 +160,7 @@ impl LeaseManager {
             !self.recalls.is_contended(place)
                 && !view.is_held_by_other(session, place)
                 && self.read_leases.is_uncontended(session, place, view.ticks, ticks(view.config.limits.cooldown))
-                && !(view.is_withheld)(session, place)
+                && !is_withheld(session, place)
         });
     }
 

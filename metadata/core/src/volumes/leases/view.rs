@@ -20,8 +20,6 @@ pub(crate) struct View<'a> {
     pub(crate) ticks: u64,
     /// Whether this server leads, and has applied all commands of earlier leaders.
     pub(crate) is_leading: bool,
-    /// Whether something other than a lease forbids giving a session the write lease of an inode.
-    pub(crate) is_withheld: &'a dyn Fn(SessionId, Place) -> bool,
 }
 
 impl View<'_> {
@@ -30,7 +28,7 @@ impl View<'_> {
     }
 
     /// Reads the table.
-    pub(super) fn read<T>(&self, read: impl FnOnce(&Txn<'_>) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Txn<'_>) -> T) -> T {
         read(&Txn::new(&**self.replica.table(), self.replica.hot(), &Batch::new()))
     }
 

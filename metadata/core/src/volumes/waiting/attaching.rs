@@ -8,6 +8,7 @@
 //!
 //! `apply` checks again, so mutual exclusion does not depend on this module.
 
+use super::endings::Endings;
 use crate::api::{Effect, ticks};
 use crate::command::VolumesCommand;
 use crate::error::Fail;
@@ -18,10 +19,10 @@ use crate::tables::session::{Phase, SessionRow, Told, superseding};
 use crate::txn::Txn;
 use crate::volumes::absences;
 use crate::volumes::context::VolumesContext;
-use crate::volumes::generations;
-use crate::volumes::lead::Work;
-use crate::volumes::lengths::PATIENCE_TICKS;
-use crate::volumes::takeovers::{WANTED, superseded};
+use crate::volumes::generations::{self, superseded};
+use crate::volumes::measuring::PATIENCE_TICKS;
+use crate::volumes::pending::{Purpose, Work};
+use crate::volumes::takeovers::{Takeovers, WANTED};
 use holdfast_store::Batch;
 use holdfast_types::{Instant, SessionId, VolumeId};
 use holdfast_wire::level::Level;
@@ -36,10 +37,10 @@ const LEAVING_TICKS: u64 = ticks(Duration::from_secs(3));
 
 /// A session waiting to attach.
 #[derive(Debug)]
-pub(super) struct Attaching {
-    pub(super) waiter: Waiter,
+struct Attaching {
+    waiter: Waiter,
     command: VolumesCommand,
-    pub(super) volume: VolumeId,
+    volume: VolumeId,
     client: ClientRecord,
     /// The tick since which no other session has blocked this one.
     since: u64,
@@ -48,11 +49,37 @@ pub(super) struct Attaching {
     refused_from: u64,
     /// Its claim already had a conflict when it arrived.
     is_refused: bool,
-    pub(super) proposed: bool,
+    proposed: bool,
 }
 
-impl VolumesContext<'_> {
-    pub(in crate::volumes) fn attach_request(&mut self, waiter: Waiter, session: SessionId, command: VolumesCommand) {
+/// The sessions waiting to attach.
+#[derive(Debug, Default)]
+pub(super) struct Newcomers {
+    attaching: BTreeMap<SessionId, Attaching>,
+}
+
+impl Newcomers {
+    /// Each session, with its volume.
+    pub(super) fn all(&self) -> impl Iterator<Item = (SessionId, VolumeId)> + '_ {
+        self.attaching.iter().map(|(session, attaching)| (*session, attaching.volume))
+    }
+
+    pub(super) fn contains(&self, session: SessionId) -> bool {
+        self.attaching.contains_key(&session)
+    }
+
+    /// The requests that are not proposed.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.attaching.values().filter(|attaching| !attaching.proposed).map(|attaching| attaching.waiter)
+    }
+
+    pub(super) fn attach_request(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        session: SessionId,
+        command: VolumesCommand,
+    ) {
         let (volume, client) = match &command {
             VolumesCommand::Attach { volume, client, .. } => (volume.id, client.clone()),
             VolumesCommand::Resume { resume, .. } => (resume.volume.id, resume.client.clone()),
@@ -60,89 +87,83 @@ impl VolumesContext<'_> {
         };
         // A mount that cannot resume must not disturb other sessions. `apply` makes the decision.
         let is_refused = matches!(&command, VolumesCommand::Resume { resume, .. }
-            if self.look(|txn| absences::check(txn, volume, &client, &resume.claim)).is_err());
-        let (since, asked, refused_from) = (self.ticks, self.now, self.ticks + LEAVING_TICKS);
+            if cx.look(|txn| absences::check(txn, volume, &client, &resume.claim)).is_err());
+        let (since, asked, refused_from) = (cx.ticks, cx.now, cx.ticks + LEAVING_TICKS);
         let attaching =
             Attaching { waiter, volume, client, since, asked, refused_from, is_refused, proposed: false, command };
-        self.volumes_lead.waiting.look = true;
-        if let Some(before) = self.volumes_lead.waiting.attaching.insert(session, attaching) {
+        if let Some(before) = self.attaching.insert(session, attaching) {
             let reason = "a newer attach request of the session replaced this one".into();
-            self.refuse(before.waiter.asker, MetadataError::Unavailable { reason });
+            cx.refuse(before.waiter.asker, MetadataError::Unavailable { reason });
         }
     }
 
-    pub(in crate::volumes) fn attach_proposed(&mut self, session: SessionId, outcome: Outcome) {
-        let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
+    pub(super) fn attach_proposed(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        endings: &mut Endings,
+        session: SessionId,
+        outcome: Outcome,
+    ) {
+        let Some(attaching) = self.attaching.get_mut(&session) else { return };
         let asker = attaching.waiter.asker;
         let resumes = matches!(attaching.command, VolumesCommand::Resume { .. });
         match outcome {
             Outcome::Applied(output) => {
                 if resumes && let Err(error) = output.result {
-                    self.volumes_lead.waiting.attaching.remove(&session);
-                    return self.refuse_resume(asker, session, error);
+                    self.attaching.remove(&session);
+                    return refuse_resume(cx, endings, asker, session, error);
                 }
                 if let (VolumesCommand::Resume { resume, .. }, Ok(_), false) =
                     (&attaching.command, &output.result, output.repeated)
                 {
                     let (previous, client) = (resume.claim.previous, attaching.client.clone());
-                    self.out.push(Effect::Report(Report::Resumed { previous, session, client }));
+                    cx.out.push(Effect::Report(Report::Resumed { previous, session, client }));
                 }
-                self.volumes_lead.waiting.attaching.remove(&session);
+                self.attaching.remove(&session);
                 // The session sent nothing while it waited. Mark it as heard, or a newcomer would find it silent.
-                self.volumes_lead.waiting.heard.insert(session, self.ticks);
-                self.answer(asker, Some(output.at), output.result);
+                cx.liveness.hear(session, cx.ticks);
+                cx.answer(asker, Some(output.at), output.result);
             }
             Outcome::Wait => {
                 (attaching.proposed, attaching.is_refused) = (false, false);
-                self.volumes_lead.waiting.look = true;
             }
             Outcome::Lost => {
-                self.volumes_lead.waiting.attaching.remove(&session);
+                self.attaching.remove(&session);
                 let reason = "leadership was lost before the session was attached".into();
-                self.refuse(asker, MetadataError::Unavailable { reason });
+                cx.refuse(asker, MetadataError::Unavailable { reason });
             }
         }
     }
 
-    pub(in crate::volumes) fn resume_request(&mut self, waiter: Waiter, session: SessionId, resume: Box<Resume>) {
-        match self.volumes.machine.level().require(Level::V2, "resuming a mount") {
-            Ok(()) => self.attach_request(waiter, session, VolumesCommand::Resume { session, resume }),
-            Err(error) => self.refuse_resume(waiter.asker, session, error.into()),
+    pub(super) fn resume_request(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        endings: &mut Endings,
+        waiter: Waiter,
+        session: SessionId,
+        resume: Box<Resume>,
+    ) {
+        match cx.volumes.machine.level().require(Level::V2, "resuming a mount") {
+            Ok(()) => self.attach_request(cx, waiter, session, VolumesCommand::Resume { session, resume }),
+            Err(error) => refuse_resume(cx, endings, waiter.asker, session, error.into()),
         }
-    }
-
-    /// Whether a session's volume has absences. A stale answer loses a report of uses, which only keeps a mount out.
-    pub(in crate::volumes) fn is_watched(&self, session: SessionId) -> bool {
-        let volume = self.volumes.machine.sessions().get(&session).map(|row| row.volume);
-        volume.is_some_and(|volume| self.look(|txn| absences::is_watched(txn, volume)) == Ok(true))
-    }
-
-    /// Refuses a resume, and ends the session that was opened for it.
-    fn refuse_resume(&mut self, asker: Asker, session: SessionId, error: MetadataError) {
-        self.volumes_lead.waiting.to_end.insert(session, "its mount could not resume".into());
-        // At once, or administrators would see the zombie as a mount that is attaching.
-        self.forward_fence(session);
-        self.volumes_lead.waiting.look = true;
-        self.refuse(asker, error);
     }
 
     /// Refuses unproposed requests that reached their deadline or lost their connection. Their clients may retry.
-    pub(super) fn tick_attaching(&mut self) {
-        let now = self.now;
+    pub(super) fn tick_attaching(&mut self, cx: &mut VolumesContext<'_>) {
+        let now = cx.now;
         let late: Vec<SessionId> = self
-            .volumes_lead
-            .waiting
             .attaching
             .iter()
             .filter(|(_, attaching)| {
-                !attaching.proposed && (attaching.waiter.is_due(now) || !self.is_open(attaching.waiter.asker))
+                !attaching.proposed && (attaching.waiter.is_due(now) || !cx.is_open(attaching.waiter.asker))
             })
             .map(|(session, _)| *session)
             .collect();
         for session in late {
-            if let Some(attaching) = self.volumes_lead.waiting.attaching.remove(&session) {
+            if let Some(attaching) = self.attaching.remove(&session) {
                 let reason = "another session has not released the volume lease yet".into();
-                self.refuse(attaching.waiter.asker, MetadataError::Unavailable { reason });
+                cx.refuse(attaching.waiter.asker, MetadataError::Unavailable { reason });
             }
         }
     }
@@ -150,10 +171,12 @@ impl VolumesContext<'_> {
     /// Attaches a session, or deals with the sessions that block it.
     pub(super) fn drive_attaching(
         &mut self,
+        cx: &mut VolumesContext<'_>,
+        (endings, takeovers): (&mut Endings, &mut Takeovers),
         session: SessionId,
         volumes: &BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>>,
     ) {
-        let Some(attaching) = self.volumes_lead.waiting.attaching.get(&session) else { return };
+        let Some(attaching) = self.attaching.get(&session) else { return };
         if attaching.proposed {
             return;
         }
@@ -164,82 +187,38 @@ impl VolumesContext<'_> {
         let (volume, since, asked) = (attaching.volume, attaching.since, attaching.asked);
         let mut clear = true;
         // A superseded newcomer must not disturb other sessions: `apply` refuses it.
-        let is_superseded = self.is_superseded(attaching.volume, &client);
+        let is_superseded = is_superseded(cx, attaching.volume, &client);
         let others = if is_attached || is_superseded || attaching.is_refused { &none } else { others };
-        if let Some(error) = others.iter().find_map(|(other, row)| self.excluded_by(*other, row, attaching)) {
+        if let Some(error) = others.iter().find_map(|(other, row)| excluded_by(cx, *other, row, attaching)) {
             let asker = attaching.waiter.asker;
-            self.volumes_lead.waiting.attaching.remove(&session);
-            self.volumes_lead.waiting.to_end.insert(session, error.to_string());
-            return self.refuse(asker, error);
+            self.attaching.remove(&session);
+            endings.end(session, error.to_string());
+            return cx.refuse(asker, error);
         }
         let may_stay =
-            |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !self.is_session_silent(*other, row);
+            |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !cx.is_session_silent(*other, row);
         if others.iter().any(may_stay) {
             // End no session for a newcomer that may still be refused.
-            self.volumes_lead.waiting.attaching.entry(session).and_modify(|attaching| attaching.since = self.ticks);
+            self.attaching.entry(session).and_modify(|attaching| attaching.since = cx.ticks);
             return;
         }
         for (other, row) in others {
             match &row.phase {
                 Phase::Ending { .. } => clear = false,
-                Phase::Attached => clear &= self.make_way(*other, row, (session, &client, asked)),
+                Phase::Attached => clear &= make_way(cx, (endings, takeovers), *other, row, (session, &client, asked)),
             }
         }
-        let now = self.ticks;
+        let now = cx.ticks;
         // Wait only briefly for length recovery. After that, only users of the affected files wait.
-        let measuring = !is_attached && now < since + PATIENCE_TICKS && self.volumes.machine.is_measuring(volume);
-        let Some(attaching) = self.volumes_lead.waiting.attaching.get_mut(&session) else { return };
+        let measuring = !is_attached && now < since + PATIENCE_TICKS && cx.volumes.machine.is_measuring(volume);
+        let Some(attaching) = self.attaching.get_mut(&session) else { return };
         if !clear {
             attaching.since = now;
         } else if !measuring {
             attaching.proposed = true;
             let command = attaching.command.clone();
-            self.propose_attach(session, command);
+            cx.propose_volumes(Purpose::Attach(session), command);
         }
-    }
-
-    /// The error for a newcomer that this session excludes.
-    fn excluded_by(&self, session: SessionId, row: &SessionRow, newcomer: &Attaching) -> Option<MetadataError> {
-        let ClientRecord { host, mount_point, exclusive, .. } = &row.client;
-        let heard = self.volumes_lead.waiting.heard.get(&session).is_some_and(|heard| *heard >= newcomer.refused_from);
-        (heard && excludes(row, &newcomer.client)).then(|| MetadataError::MountedElsewhere {
-            session,
-            at: format!("{host}:{mount_point}"),
-            exclusive: *exclusive,
-        })
-    }
-
-    fn is_superseded(&self, volume: VolumeId, client: &ClientRecord) -> bool {
-        let nothing = Batch::new();
-        let txn = Txn::new(&**self.volumes.table(), self.volumes.hot(), &nothing);
-        matches!(generations::admits(&txn, volume, client), Err(Fail::Unkept(_)))
-    }
-
-    /// Ends `session` or recalls its volume lease if it blocks the newcomer. Returns true if it does not block it.
-    fn make_way(
-        &mut self,
-        session: SessionId,
-        row: &SessionRow,
-        (by, newcomer, asked): (SessionId, &ClientRecord, Instant),
-    ) -> bool {
-        if superseding(&row.client, newcomer).is_some() {
-            // The newcomer is superseded, and `apply` refuses it.
-            return true;
-        }
-        let greater = superseding(newcomer, &row.client);
-        if greater.is_none() && !row.caching && !newcomer.exclusive {
-            return true;
-        }
-        self.request_end(session, Some(by), asked);
-        if let Some(generation) = greater {
-            self.volumes_lead.waiting.to_end.insert(session, superseded(generation));
-        } else if self.is_session_silent(session, row) {
-            let reason = format!("{SILENT} {WANTED} the volume");
-            self.volumes_lead.waiting.to_end_silent.insert(session, reason);
-        } else if row.told != Told::Stop {
-            self.propose_own(Work::Recall(session), VolumesCommand::Recall { session });
-        }
-        false
     }
 }
 
@@ -247,4 +226,68 @@ impl VolumesContext<'_> {
 fn excludes(row: &SessionRow, newcomer: &ClientRecord) -> bool {
     let stays = row.phase == Phase::Attached && superseding(newcomer, &row.client).is_none();
     stays && (row.client.exclusive || newcomer.exclusive)
+}
+
+/// Refuses a resume, and ends the session that was opened for it.
+fn refuse_resume(
+    cx: &mut VolumesContext<'_>,
+    endings: &mut Endings,
+    asker: Asker,
+    session: SessionId,
+    error: MetadataError,
+) {
+    endings.end(session, "its mount could not resume".into());
+    // At once, or administrators would see the zombie as a mount that is attaching.
+    cx.forward_fence(session);
+    cx.refuse(asker, error);
+}
+
+/// The error for a newcomer that this session excludes.
+fn excluded_by(
+    cx: &VolumesContext<'_>,
+    session: SessionId,
+    row: &SessionRow,
+    newcomer: &Attaching,
+) -> Option<MetadataError> {
+    let ClientRecord { host, mount_point, exclusive, .. } = &row.client;
+    let heard = cx.liveness.is_heard_since(session, newcomer.refused_from);
+    (heard && excludes(row, &newcomer.client)).then(|| MetadataError::MountedElsewhere {
+        session,
+        at: format!("{host}:{mount_point}"),
+        exclusive: *exclusive,
+    })
+}
+
+fn is_superseded(cx: &VolumesContext<'_>, volume: VolumeId, client: &ClientRecord) -> bool {
+    let nothing = Batch::new();
+    let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
+    matches!(generations::admits(&txn, volume, client), Err(Fail::Unkept(_)))
+}
+
+/// Ends `session` or recalls its volume lease if it blocks the newcomer. Returns true if it does not block it.
+fn make_way(
+    cx: &mut VolumesContext<'_>,
+    (endings, takeovers): (&mut Endings, &mut Takeovers),
+    session: SessionId,
+    row: &SessionRow,
+    (by, newcomer, asked): (SessionId, &ClientRecord, Instant),
+) -> bool {
+    if superseding(&row.client, newcomer).is_some() {
+        // The newcomer is superseded, and `apply` refuses it.
+        return true;
+    }
+    let greater = superseding(newcomer, &row.client);
+    if greater.is_none() && !row.caching && !newcomer.exclusive {
+        return true;
+    }
+    takeovers.request_end(cx, session, Some(by), asked);
+    if let Some(generation) = greater {
+        endings.end(session, superseded(generation));
+    } else if cx.is_session_silent(session, row) {
+        let reason = format!("{SILENT} {WANTED} the volume");
+        endings.end_if_silent(session, reason);
+    } else if row.told != Told::Stop {
+        cx.propose_own(Work::Recall(session), VolumesCommand::Recall { session });
+    }
+    false
 }

@@ -1,0 +1,64 @@
+//! Keeps the files in length recovery (`lengths.rs`) out of the leader's answers.
+
+use super::context::VolumesContext;
+use crate::api::ticks;
+use crate::error::{Applied, Fail};
+use holdfast_types::{InodeId, VolumeId};
+use holdfast_wire::namespace::{NamespaceError, Outcome};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a new session waits for length recovery. Shorter than the time for which the leader may hold its request.
+pub(super) const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(5));
+
+/// The length recoveries in progress.
+#[derive(Debug, Default)]
+pub(super) struct Measuring {
+    /// The tick at which each was first seen.
+    since: BTreeMap<(VolumeId, InodeId), u64>,
+}
+
+impl Measuring {
+    /// Notes since when each file is in length recovery.
+    pub(super) fn tick(&mut self, cx: &VolumesContext<'_>) {
+        let before = std::mem::take(&mut self.since);
+        let since = |place: &(VolumeId, InodeId)| (*place, before.get(place).copied().unwrap_or(cx.ticks));
+        self.since = cx.volumes.machine.unmeasured().keys().map(since).collect();
+    }
+
+    /// Keeps unknown lengths out of an answer. A listing omits those attributes. After a while a lookup fails with `Busy`, because
+    /// the kernel locks the directory during a lookup, which would block its other files. All other queries wait.
+    pub(super) fn hide_unmeasured(
+        &self,
+        cx: &VolumesContext<'_>,
+        volume: VolumeId,
+        outcome: &mut Outcome,
+    ) -> Applied<()> {
+        if !cx.volumes.machine.is_measuring(volume) {
+            return Ok(());
+        }
+        if let Outcome::Directory { entries, .. } = outcome {
+            for entry in
+                entries.iter_mut().filter(|entry| cx.volumes.machine.require_length((volume, entry.inode)).is_err())
+            {
+                entry.attributes = None;
+            }
+            return Ok(());
+        }
+        if let Outcome::Usage(usage) = outcome {
+            // Usage is about to grow by an unknown amount, so promise no space.
+            usage.pool_share = 0;
+        }
+        let known = outcome
+            .attributes()
+            .try_for_each(|attributes| cx.volumes.machine.require_length((volume, attributes.inode)));
+        let since = |inode| self.since.get(&(volume, inode));
+        let is_overdue = |inode| since(inode).is_some_and(|since| cx.ticks + 1 >= since + PATIENCE_TICKS);
+        match outcome {
+            Outcome::Entry { attributes } if known.is_err() && is_overdue(attributes.inode) => {
+                Err(NamespaceError::Busy.into())
+            }
+            _ => known.map_err(Fail::Unkept),
+        }
+    }
+}
