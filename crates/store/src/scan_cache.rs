@@ -4,7 +4,7 @@
 //! its range. Locks, open records, queues and busy directories have few live rows among many dead ones. This cache
 //! remembers each scanned range with its live rows, including the fact that nothing lies between them, and every commit
 //! updates it. A scan reads the table only where no earlier scan has, so it steps over a dead row at most once while
-//! the range stays cached.
+//! the range stays cached. Ranges in which many rows have died are the last to be evicted.
 //!
 //! The cache is only in memory and has a size limit. A scan returns the same rows with it as without it.
 

@@ -1,8 +1,8 @@
 //! One range scan: it takes known stretches from the cache, and reads and records the others.
 
-use super::segments::Stretch;
+use super::segments::{Stretch, successor};
 use super::state::{State, Version};
-use crate::table::{KEY_BYTES_MAX, KeyRange, Pair, Pairs, StoreError, View};
+use crate::table::{KeyRange, Pair, Pairs, StoreError, View};
 use bytes::Bytes;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -147,12 +147,4 @@ impl DoubleEndedIterator for Scan {
     fn next_back(&mut self) -> Option<Self::Item> {
         self.advance(Side::Back).transpose()
     }
-}
-
-/// The smallest valid key above `key`, if there is one.
-fn successor(key: &[u8]) -> Option<Bytes> {
-    if key.len() < KEY_BYTES_MAX {
-        return Some([key, &[0]].concat().into());
-    }
-    crate::table::prefix_end(&key[..KEY_BYTES_MAX])
 }

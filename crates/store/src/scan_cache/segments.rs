@@ -5,12 +5,22 @@
 //! * In a segment, only the first key can have a row. So every segment is a complete fact, and any may be evicted.
 //! * A segment without a row never follows another directly: they are merged. Removed rows therefore leave nothing.
 
+use crate::table::KEY_BYTES_MAX;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// Memory of a segment besides its keys and value: its slot in a half-full tree node, and three allocations.
 const OVERHEAD_BYTES: usize = 320;
+
+/// A segment with this many dead rows saves much more than it costs, however long ago it was used. By eye.
+const COSTLY_DEAD_ROWS: u32 = 64;
+/// Eviction spares such segments while they take at most one part in this many of the memory.
+const COSTLY_PART: usize = 4;
+
+/// One in this many removals outside the known ranges is recorded, and stands for the others. A prime, so that the
+/// samples do not fall on one table when each operation removes a row from several.
+const SAMPLED_REMOVALS: u32 = 31;
 
 /// A known range. Its first key is its key in the map.
 #[derive(Debug)]
@@ -21,11 +31,18 @@ struct Segment {
     value: Option<Bytes>,
     /// Whether a scan has used it since eviction last passed.
     used: bool,
+    /// The removals and overwrites that it has followed, which a scan of the table would step over.
+    dead: u32,
 }
 
 impl Segment {
     fn bytes(&self, start: &[u8]) -> usize {
         OVERHEAD_BYTES + start.len() + self.end.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// Its memory if it would be costly to read again, or else 0.
+    fn costly_bytes(&self, start: &[u8]) -> usize {
+        if self.dead >= COSTLY_DEAD_ROWS { self.bytes(start) } else { 0 }
     }
 }
 
@@ -43,14 +60,17 @@ pub(super) enum Stretch {
 pub(super) struct Segments {
     map: BTreeMap<Bytes, Segment>,
     bytes: usize,
+    costly_bytes: usize,
     bytes_max: usize,
     /// Where eviction continues. It goes round in key order and spares used segments once (CLOCK).
     hand: Bytes,
+    /// The removals outside the known ranges since the last sample.
+    unsampled: u32,
 }
 
 impl Segments {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { map: BTreeMap::new(), bytes: 0, bytes_max, hand: Bytes::new() }
+        Self { map: BTreeMap::new(), bytes: 0, costly_bytes: 0, bytes_max, hand: Bytes::new(), unsampled: 0 }
     }
 
     /// Forgets everything.
@@ -83,12 +103,15 @@ impl Segments {
         }
         // Copies, because a slice would keep its whole buffer alive.
         let (end, value) = (Bytes::copy_from_slice(end), value.map(Bytes::copy_from_slice));
-        self.insert(Bytes::copy_from_slice(start), Segment { end, value, used: true });
+        self.insert(Bytes::copy_from_slice(start), Segment { end, value, used: true, dead: 0 });
     }
 
-    /// Follows a committed change. A change outside the known ranges is ignored.
+    /// Follows a committed change.
     pub(super) fn change(&mut self, key: &[u8], value: Option<&[u8]>) {
         let Some((start, _)) = self.last_before(Bound::Included(key)).filter(|(_, found)| found.end > key) else {
+            if value.is_none() {
+                self.sample_removal(key);
+            }
             return;
         };
         if start != key && value.is_none() {
@@ -97,11 +120,25 @@ impl Segments {
         let start = start.clone();
         let Some(old) = self.take(&start) else { return };
         let key = Bytes::copy_from_slice(key);
-        let new = Segment { end: old.end, value: value.map(Bytes::copy_from_slice), used: old.used };
-        if start != key {
-            self.put(start, Segment { end: key.clone(), value: old.value, used: old.used });
+        let mut new = Segment { end: old.end, value: value.map(Bytes::copy_from_slice), used: old.used, dead: 0 };
+        if start == key {
+            new.dead = old.dead.saturating_add(u32::from(old.value.is_some()));
+        } else {
+            // Queues and directories grow at their end, so the dead rows lie before the new one.
+            self.put(start, Segment { end: key.clone(), value: old.value, used: old.used, dead: old.dead });
         }
         self.insert(key, new);
+    }
+
+    /// Notes a removal outside the known ranges. A scan that passes the samples merges them into one costly segment.
+    fn sample_removal(&mut self, key: &[u8]) {
+        self.unsampled = (self.unsampled + 1) % SAMPLED_REMOVALS;
+        if self.unsampled == 0
+            && let Some(end) = successor(key)
+            && self.last_before(Bound::Excluded(&end)).is_none_or(|(_, before)| before.end <= key)
+        {
+            self.insert(Bytes::copy_from_slice(key), Segment { end, value: None, used: true, dead: SAMPLED_REMOVALS });
+        }
     }
 
     /// The last segment that starts within `bound`.
@@ -116,6 +153,7 @@ impl Segments {
         {
             segment.end = next.end;
             segment.used |= next.used;
+            segment.dead = segment.dead.saturating_add(next.dead);
         }
         if segment.value.is_none()
             && let Some(key) =
@@ -125,6 +163,7 @@ impl Segments {
             start = key;
             segment.value = before.value;
             segment.used |= before.used;
+            segment.dead = segment.dead.saturating_add(before.dead);
         }
         self.put(start, segment);
         while self.bytes > self.bytes_max {
@@ -135,7 +174,11 @@ impl Segments {
     /// Evicts the next unused segment, or moves the hand back to the first key.
     fn evict_one(&mut self) {
         let mut ahead = self.map.range_mut::<Bytes, _>(&self.hand..);
-        let unused = ahead.find_map(|(key, segment)| (!std::mem::take(&mut segment.used)).then(|| key.clone()));
+        let spares_costly = self.costly_bytes <= self.bytes_max / COSTLY_PART;
+        let unused = ahead.find_map(|(key, segment)| {
+            let is_spared = std::mem::take(&mut segment.used) || (spares_costly && segment.dead >= COSTLY_DEAD_ROWS);
+            (!is_spared).then(|| key.clone())
+        });
         if let Some(key) = &unused {
             self.take(key);
         }
@@ -144,17 +187,22 @@ impl Segments {
 
     fn put(&mut self, start: Bytes, segment: Segment) {
         self.bytes += segment.bytes(&start);
+        self.costly_bytes += segment.costly_bytes(&start);
         self.map.insert(start, segment);
     }
 
     fn take(&mut self, start: &[u8]) -> Option<Segment> {
-        self.map.remove(start).inspect(|segment| self.bytes -= segment.bytes(start))
+        self.map.remove(start).inspect(|segment| {
+            self.bytes -= segment.bytes(start);
+            self.costly_bytes -= segment.costly_bytes(start);
+        })
     }
 
     /// Checks the invariants and the memory limit, and returns the number of segments.
     #[cfg(test)]
     pub(super) fn check(&self) -> usize {
         assert_eq!(self.bytes, self.map.iter().map(|(start, segment)| segment.bytes(start)).sum());
+        assert_eq!(self.costly_bytes, self.map.iter().map(|(start, segment)| segment.costly_bytes(start)).sum());
         assert!(self.bytes <= self.bytes_max);
         assert!(self.map.iter().all(|(start, segment)| *start < segment.end));
         for (before, (start, segment)) in self.map.values().zip(self.map.iter().skip(1)) {
@@ -167,4 +215,12 @@ impl Segments {
 fn hit(start: &Bytes, segment: &mut Segment) -> Stretch {
     segment.used = true;
     Stretch::Known { start: start.clone(), end: segment.end.clone(), value: segment.value.clone() }
+}
+
+/// The smallest valid key above `key`, if there is one.
+pub(super) fn successor(key: &[u8]) -> Option<Bytes> {
+    if key.len() < KEY_BYTES_MAX {
+        return Some([key, &[0]].concat().into());
+    }
+    crate::table::prefix_end(&key[..KEY_BYTES_MAX])
 }

@@ -104,7 +104,7 @@ fn key(table: u8, number: u64) -> Bytes {
 /// One round of a workload.
 type Round = fn(&Counted, u64);
 
-const CHURN: [(&str, Round); 5] = [
+const CHURN: [(&str, Round); 6] = [
     ("one lock", |table, round| {
         table.set(key(1, 0), Some(round));
         assert_eq!(table.scan(1).count(), 1);
@@ -129,6 +129,11 @@ const CHURN: [(&str, Round); 5] = [
             table.set(key(1, round), None);
         }
     }),
+    ("a window of replies", |table, round| {
+        table.set(key(1, round + 8), Some(round));
+        table.set(key(1, round), None);
+        assert!(table.scan(1).count() <= 8);
+    }),
     ("the last row, which is overwritten", |table, round| {
         table.set(key(1, 5), Some(round));
         assert_eq!(table.scan(1).next_back().unwrap().unwrap().1, round.to_be_bytes().to_vec());
@@ -151,6 +156,29 @@ fn scans_of_churning_rows_cost_no_more_with_use() {
         assert!(steps(0, 400) > 150, "{name}: without a cache, each scan steps over all earlier rounds");
         let cached = steps(32 << 10, 4000);
         assert!(cached <= 2, "{name}: {cached} steps in each round");
+    }
+}
+
+/// The directory has more entries than the cache holds, and other scans turn the cache over between its listings.
+#[test]
+fn a_directory_that_is_filled_and_emptied_costs_no_more_with_use() {
+    const ENTRIES: u64 = 500;
+    for lists_when_full in [true, false] {
+        let table = Counted::new(64 << 10);
+        let cycle = |number: u64| {
+            let cookies = number * ENTRIES..(number + 1) * ENTRIES;
+            cookies.clone().for_each(|cookie| table.set(key(1, cookie), Some(0)));
+            if lists_when_full {
+                assert_eq!(table.scan(1).count() as u64, ENTRIES);
+            }
+            cookies.clone().for_each(|cookie| table.set(key(1, cookie), None));
+            assert_eq!(table.scan(1).count(), 0);
+            cookies.for_each(|other| assert_eq!(table.view().range(KeyRange::prefix(key(2, 2 * other))).count(), 0));
+            table.segments();
+            table.work.steps.swap(0, Ordering::Relaxed)
+        };
+        let steps: Vec<u64> = (0..12).map(cycle).collect();
+        assert!(steps[2..].iter().all(|steps| *steps <= 3 * ENTRIES), "{steps:?}");
     }
 }
 
