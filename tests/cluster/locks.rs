@@ -53,6 +53,35 @@ fn locks_of_open_files(a: &mut Told, b: &mut Told) {
     assert_eq!(b.ask("ofd u 0 0"), "ok");
 }
 
+/// Administrators see at once what a mount decides locally: locks, their waiters, and unlocks.
+fn locks_under_a_write_lease(cluster: &mut Cluster, path: &Path) {
+    std::fs::write(path, "x").expect("writes");
+    let (mut holder, mut waiter) = (Told::new(PROGRAM, path), Told::new(PROGRAM, path));
+    let seen = |words: &[&str]| -> Vec<(String, bool)> {
+        let (said, _) = cluster.admin_json(words, LIMIT).expect("told");
+        let rows = said.as_array().into_iter().flatten().filter(|row| row["what"] != "open" && row["what"] != "memory");
+        rows.map(|row| (row["what"].as_str().expect("text").to_owned(), row["waits"] == true)).collect()
+    };
+    let (locks, leases) = (["locks", "--json"], ["leases", "--json", "main:own"]);
+    for _ in 0..50 {
+        assert_eq!([holder.ask("lockf x 0 10"), holder.ask("lockf u 0 0")], ["ok", "ok"]);
+    }
+    assert_eq!(holder.ask("lockf x 0 10"), "ok");
+    assert_eq!(seen(&locks), [("fcntl".into(), false)]);
+    assert_eq!([holder.ask("lockf u 0 0"), holder.ask("flock x 0 0")], ["ok", "ok"]);
+    assert_eq!(seen(&leases), [("delegated".into(), false), ("flock".into(), false)]);
+    waiter.begin("flock x! 0 0");
+    let both = [("flock".to_owned(), false), ("flock".to_owned(), true)];
+    until("the waiter is listed", LIMIT, || {
+        let listed = seen(&locks);
+        anyhow::ensure!(listed == both, "{listed:?}");
+        Ok(())
+    })
+    .expect("told");
+    assert_eq!(holder.ask("flock u 0 0"), "ok");
+    assert_eq!(waiter.answer(), "ok");
+}
+
 #[test]
 fn locks_exclude_other_hosts_and_end_with_their_holders() {
     if !can_mount("locks_exclude_other_hosts_and_end_with_their_holders", &["python3"]) {
@@ -63,6 +92,7 @@ fn locks_exclude_other_hosts_and_end_with_their_holders() {
     let paths = [first, second].map(|number| cluster.mounted(number).path().join("f"));
     std::fs::write(&paths[0], "x").expect("writes");
     let (mut a, mut b) = (Told::new(PROGRAM, &paths[0]), Told::new(PROGRAM, &paths[1]));
+    locks_under_a_write_lease(&mut cluster, &paths[0].with_file_name("own"));
     locks_of_open_files(&mut a, &mut b);
     assert_eq!(a.ask("lockf x 0 10"), "ok");
     assert_eq!(b.ask("lockf s 5 1"), "EAGAIN");

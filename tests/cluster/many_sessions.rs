@@ -1,10 +1,11 @@
-//! Failover of a leader that has granted read leases to many sessions. The sessions are real clients with their own
+//! Failover of a leader that has granted read and write leases to many sessions. The sessions are real clients with their own
 //! connections, but without a kernel mount.
 
-use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice};
+use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice, OpenMode, Reply};
 use holdfast_tests::{Cluster, Options, can_mount, note, report};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
 use holdfast_types::{FileName, InodeId, ShardId};
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::{Labels, Limits, NewNode};
 use holdfast_wire::open::OpenPolicy;
@@ -83,11 +84,45 @@ async fn keep(client: &Client) {
     }
 }
 
+/// Creates files in a session's own directory until that needs no leader. The last one has inherited a write lease,
+/// which the session keeps because the file stays open for writing.
+async fn write(client: &Client, host: usize) -> InodeId {
+    let parent = client.lookup(InodeId::ROOT, name(&format!("d{host}"))).await.expect("found").inode;
+    let open = Some(OpenMode { write: true, ..OpenMode::default() });
+    let begun = Instant::now();
+    for number in (0..).take_while(|_| begun.elapsed() < LIMIT) {
+        let (name, node) = (name(&format!("log{number}")), NewNode::File);
+        // As the kernel does. A mount creates locally only if it knows the directory, and that the name is free.
+        client.attributes(parent).await.expect("found");
+        client.lookup(parent, name.clone()).await.expect_err("absent");
+        let call = Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open };
+        match client.try_now(call) {
+            Ok(Ok(Reply::Created { attributes, .. })) => return attributes.inode,
+            Ok(other) => panic!("not created: {other:?}"),
+            Err(pending) => drop(pending.wait().await.expect("created")),
+        }
+    }
+    panic!("no write lease is granted")
+}
+
+/// Whether a session locks its file without the leader.
+fn locks_locally(client: &Client, inode: InodeId) -> bool {
+    let kind = Some(LockKind::Exclusive);
+    let lock = Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind };
+    matches!(client.try_now(Call::SetLock { inode, lock, wait: false }), Ok(Ok(Reply::Locked { granted: true })))
+}
+
+/// The sessions of a volume, each with the file on which it has a write lease.
+type Sessions = Vec<(Client, InodeId)>;
+
 /// Creates a volume with its files and sessions.
-async fn fill(file: ClusterFile, of: usize) -> (usize, Vec<Client>) {
+async fn fill(file: ClusterFile, of: usize) -> (usize, Sessions) {
     let first = connect(&file, of, 0).await;
     for number in 0..FILES {
         first.make(InodeId::ROOT, name(&format!("f{number}")), NewNode::File, 0o644).await.expect("made");
+    }
+    for host in 0..SESSIONS {
+        first.make(InodeId::ROOT, name(&format!("d{host}")), NewNode::Directory, 0o755).await.expect("made");
     }
     let mut others = JoinSet::new();
     for host in 1..SESSIONS {
@@ -96,14 +131,20 @@ async fn fill(file: ClusterFile, of: usize) -> (usize, Vec<Client>) {
     }
     let mut clients = others.join_all().await;
     clients.push(first);
-    for client in &clients {
+    let mut sessions = Vec::new();
+    for (host, client) in clients.into_iter().enumerate() {
+        let inode = write(&client, host).await;
+        sessions.push((client, inode));
+    }
+    // Only now: the leader grants no write lease on what another session has just listed.
+    for (client, _) in &sessions {
         keep(client).await;
     }
-    (of, clients)
+    (of, sessions)
 }
 
 /// Creates all volumes in order, each with its sessions.
-async fn fill_all(file: &ClusterFile, volumes: usize) -> Vec<Vec<Client>> {
+async fn fill_all(file: &ClusterFile, volumes: usize) -> Vec<Sessions> {
     let cluster = holdfast_client::Cluster::connect(file).expect("a certificate");
     for number in 0..volumes {
         let (limits, open, labels) = (Limits::default(), OpenPolicy::default(), Labels::new());
@@ -121,9 +162,9 @@ async fn fill_all(file: &ClusterFile, volumes: usize) -> Vec<Vec<Client>> {
 
 /// In each volume, one session creates a file, which recalls the leases of all others. Returns the completion times,
 /// measured from `begun`.
-async fn change_all(sessions: &[Vec<Client>], begun: Instant) -> Vec<Duration> {
-    let make = |(number, clients): (usize, &Vec<Client>)| {
-        let client = clients[0].clone();
+async fn change_all(sessions: &[Sessions], begun: Instant) -> Vec<Duration> {
+    let make = |(number, clients): (usize, &Sessions)| {
+        let client = clients[0].0.clone();
         async move {
             client.make(InodeId::ROOT, name("after"), NewNode::File, 0o644).await.expect("made");
             (number, begun.elapsed())
@@ -150,14 +191,21 @@ fn failover_is_fast_and_a_dead_client_stalls_only_its_volume() {
     // An extra session on the first volume.
     dies.block_on(async { keep(&connect(&file, 0, SESSIONS).await).await });
     let count = volumes * SESSIONS + 1;
-    note(&format!("{count} sessions with {} leases began in {:.1} s", count * FILES, begun.elapsed().as_secs_f64()));
+    note(&format!(
+        "{count} sessions with {} read leases began in {:.1} s",
+        count * FILES,
+        begun.elapsed().as_secs_f64()
+    ));
 
     let leader = cluster.leader_of(1).expect("a leader exists");
+    let writers = sessions.iter().flatten().filter(|(client, inode)| locks_locally(client, *inode)).count();
+    // A session whose renewal is late at this moment has to ask.
+    assert!(writers >= count * 9 / 10, "only {writers} sessions use a write lease");
     let begun = Instant::now();
     dies.shutdown_background();
     cluster.server(&leader).expect("there").kill().expect("killed");
     let (looked, changed) = lives.block_on(async {
-        let looks = sessions[0][1].clone();
+        let looks = sessions[0][1].0.clone();
         let look = tokio::spawn(async move {
             // No session caches this.
             looks.usage().await.expect("told");
@@ -178,7 +226,7 @@ fn failover_is_fast_and_a_dead_client_stalls_only_its_volume() {
         (LEASE_TTL..looked + SESSION_TTL + DRIFT_MARGIN).contains(&held_up),
         "a dead client stalled its volume for {held_up:?}"
     );
-    assert!(sessions.iter().flatten().all(Client::is_attached), "all other sessions survive");
+    assert!(sessions.iter().flatten().all(|(client, _)| client.is_attached()), "all other sessions survive");
     lives.shutdown_background();
 }
 

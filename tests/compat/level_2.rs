@@ -13,7 +13,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports, Finding, GroupState, Health, Severity, VolumeUse};
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query, RenameMode};
 use holdfast_wire::open::Access;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
@@ -176,6 +176,8 @@ fn level_2_messages_keep_their_encoding() {
     let inodes = vec![(InodeId(7), None), (InodeId(8), Some(Access::Write))];
     fixtures.check("mutation.release", &Mutation::Release { inodes });
     fixtures.check("query.list-leases", &Query::ListLeases);
+    fixtures.check("query.locks-recorded", &Query::LocksRecorded { number: 5 });
+    fixtures.check("event.record-locks", &Event::RecordLocks);
     fixtures.check("outcome.leases", &Outcome::Leases(vec![InodeId(7)]));
     fixtures.check("admin.noted", &AdminAnswer::Noted);
     fixtures.check("extensions.disks", &disks());

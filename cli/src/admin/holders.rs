@@ -59,6 +59,7 @@ impl Report<'_> {
             ("memory", "bytes") => "cached names, attributes and data".into(),
             ("memory", _) if self.waits => "to read its attributes".into(),
             ("memory", _) => "cached names and attributes".into(),
+            ("delegated", _) if self.inode == 0 => "write leases: only its host knows what is open or locked".into(),
             ("delegated", _) => "write delegation or lease: other mounts wait until its changes are committed".into(),
             ("change", _) => "to change it or its name".into(),
             ("volume", _) => "volume lease: only its host knows what is open or locked".into(),

@@ -2,6 +2,7 @@
 //! does.
 
 mod handover;
+mod inspection;
 mod manager;
 mod table;
 

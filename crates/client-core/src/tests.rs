@@ -7,6 +7,7 @@ mod early;
 mod fake;
 mod files;
 mod herd;
+mod lease_memory;
 mod leases;
 mod locks;
 mod losses;

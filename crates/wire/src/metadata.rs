@@ -388,6 +388,10 @@ pub enum Event {
         /// Why, for the user.
         reason: String,
     },
+    // ---- protocol level 2 ----
+    /// An administrator is listing locks: record those that were granted under write leases, then send
+    /// [`Query::LocksRecorded`]. Its number is not part of the sequence of the other events, and only grows.
+    RecordLocks,
 }
 
 /// The result of a successful request.

@@ -248,6 +248,11 @@ pub enum Query {
     // ---- protocol level 2 ----
     /// Lists the session's write leases, for a worker that takes over from another. Answer: `Leases`.
     ListLeases,
+    /// Tells the leader that the session has done what `Event::RecordLocks` asks for. Answer: `Done`.
+    LocksRecorded {
+        /// The event's number.
+        number: u64,
+    },
 }
 
 impl Query {
@@ -264,7 +269,7 @@ impl Query {
             | Self::AwaitOpen { inode, .. }
             | Self::TestLock { inode, .. }
             | Self::AwaitLock { inode, .. } => Some(*inode),
-            Self::StatVolume | Self::ListLeases => None,
+            Self::StatVolume | Self::ListLeases | Self::LocksRecorded { .. } => None,
         }
     }
 }

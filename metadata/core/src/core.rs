@@ -249,6 +249,12 @@ impl MetadataCore {
         self.counters
     }
 
+    /// The number of entries in memory that describe leases.
+    #[cfg(test)]
+    pub(crate) fn lease_records(&self) -> usize {
+        self.volumes_lead.lease_records() + self.volumes.machine.lease_records()
+    }
+
     /// The pool's space, as far as this server knows.
     #[cfg(test)]
     pub(crate) fn pool(&self) -> crate::cluster::space::PoolGauge<'_> {

@@ -1158,7 +1158,7 @@ impl Names {
                 find(inode)?.xattrs.get(name).cloned().map(Outcome::Bytes).ok_or(NamespaceError::NoAttribute)
             }
             Query::ListXattrs { inode } => Ok(Outcome::Names(find(inode)?.xattrs.keys().cloned().collect())),
-            Query::StatVolume => Ok(Outcome::Done),
+            Query::StatVolume | Query::LocksRecorded { .. } => Ok(Outcome::Done),
         }
     }
 }

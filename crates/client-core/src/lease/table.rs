@@ -182,6 +182,12 @@ impl LeaseTable {
         self.released_floor = oldest.into_values().fold(self.released_floor, LogIndex::max);
     }
 
+    /// The number of releases that are remembered.
+    #[cfg(test)]
+    pub fn release_count(&self) -> usize {
+        self.released.iter().map(BTreeMap::len).sum()
+    }
+
     /// Whether `age` has nothing to do, and no lease can become idle.
     pub(super) fn is_at_rest(&self) -> bool {
         self.inodes.is_empty() && self.released.iter().all(BTreeMap::is_empty)

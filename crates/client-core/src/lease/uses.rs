@@ -41,11 +41,6 @@ impl Uses {
         }
     }
 
-    /// Whether uses are missing, or a report has yet to be answered.
-    pub fn is_unsettled(&self) -> bool {
-        self.incomplete || matches!(self.report, Report::InFlight(_))
-    }
-
     /// Whether the service has the report for an event.
     pub fn is_reported(&self, event: u64) -> bool {
         self.report == Report::Done(event)

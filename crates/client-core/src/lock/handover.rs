@@ -1,4 +1,4 @@
-//! Reports locally granted locks to the service before their lease is released.
+//! Reports locally granted locks to the service before their lease is released, or for an administrator.
 //!
 //! A hand-over first unlocks and then locks, because one owner may now hold what another has released.
 

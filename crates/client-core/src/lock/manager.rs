@@ -12,6 +12,7 @@
 //!   could undo what the owner was told since.
 
 use super::handover::HandOvers;
+use super::inspection::Inspection;
 use super::table::{Asking, Owner, Table, owners_of, unlock_all};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
@@ -79,6 +80,7 @@ pub(crate) struct Locks {
     local_waits: Vec<LockCall>,
     /// A lock was released since those were last checked.
     was_released: bool,
+    inspection: Inspection,
     bugs: InjectedBugs,
 }
 
@@ -282,7 +284,33 @@ impl Locks {
             false => leases.table.draining().collect(),
         };
         let owed = inodes.into_iter().filter(|inode| self.owes_hand_over(*inode, leases));
-        for owner in owed.flat_map(|inode| self.changed.range(owners_of(inode))).copied().collect::<Vec<_>>() {
+        self.hand_over(owed.collect());
+    }
+
+    /// Records the locks that were granted under write leases, for an administrator. The leases stay, and other lock
+    /// calls on those files wait meanwhile. Returns the files on which calls wait: the service sees those only once it
+    /// decides, so their leases must go.
+    pub fn begin_inspection(&mut self, number: u64, leases: &Leases) -> Vec<InodeId> {
+        let is_leased = |inode: &InodeId| leases.is_shared() && leases.rights(*inode).has(Rights::LOCK);
+        let waits = self.local_waits.iter().filter(|call| is_leased(&call.inode));
+        if !self.inspection.begin(number, waits.clone().map(|call| call.id)) {
+            return Vec::new();
+        }
+        let awaited = waits.map(|call| call.inode).collect();
+        let changed = self.changed.iter().map(|owner| owner.0);
+        self.hand_over(changed.filter(|inode| is_leased(inode) && self.has_unrecorded(*inode)).collect());
+        awaited
+    }
+
+    /// The number of the inspection that the service now has everything for.
+    pub fn finish_inspection(&mut self, calls: &Calls) -> Option<u64> {
+        let is_hidden = |id| calls.is_pending(id) && !self.remote_waits.contains_key(&id);
+        self.inspection.finish(self.hand_overs.is_empty(), is_hidden)
+    }
+
+    fn hand_over(&mut self, inodes: BTreeSet<InodeId>) {
+        let owners = inodes.into_iter().flat_map(|inode| self.changed.range(owners_of(inode)));
+        for owner in owners.copied().collect::<Vec<_>>() {
             self.changed.remove(&owner);
             let all = unlock_all(owner);
             let held = self.table.of(owner).iter();

@@ -423,6 +423,13 @@ impl NameCache {
         }
     }
 
+    /// The number of entries in all tables, counted anew.
+    #[cfg(test)]
+    pub fn records(&self) -> usize {
+        let cached: usize = self.nodes.values().map(Node::weight).sum();
+        cached.max(self.by_use.len()) + self.floors.len().max(self.floor_order.len()) + self.evicted.len()
+    }
+
     /// Inodes whose read leases can be returned, once they are enough to be worth a round trip.
     pub fn take_unused(&mut self) -> Vec<InodeId> {
         if self.evicted.len() < UNUSED_MAX.min(self.limit / 8) {

@@ -55,6 +55,10 @@ fn of_session(
                 request::send_chunks(cx);
                 cx.sink.calls.wake(&WaitFor::Map);
             }
+            if cx.resume.is_some() && cx.metadata.cluster.lacks_level_2() {
+                // A new worker began to resume before it had the map. Servers of release 0.1.0 would never answer.
+                return Err(End::Refused("that needs feature level 2".into()));
+            }
             if is_subscription {
                 request::subscribe_map(cx);
             }
@@ -70,6 +74,7 @@ fn of_session(
         SessionPurpose::Replay(origin) => recover::on_replayed(cx, &request, sequence, origin, &answer),
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, answer),
         SessionPurpose::ListLeases => cx.recovery.on_leases(listed().collect()),
+        SessionPurpose::LocksRecorded => {}
     }
     Ok(())
 }

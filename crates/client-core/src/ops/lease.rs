@@ -223,8 +223,7 @@ fn release(cx: &mut Mount, inodes: &[InodeId]) {
         delegations.extend((lease.rights != Rights::WRITE).then_some((inode, lease.seq)));
     }
     cx.sink.expire_with_entries(expired);
-    // A new worker may hold write leases before it has the map.
-    let mutations = match cx.metadata.cluster.has_level_2() || delegations.len() < released.len() {
+    let mutations = match cx.metadata.cluster.has_level_2() {
         true => vec![Mutation::Release { inodes: released }],
         false => delegations.into_iter().map(|(inode, seq)| compat::release_inode(inode, seq)).collect(),
     };

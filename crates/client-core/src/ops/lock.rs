@@ -2,13 +2,14 @@
 //! however long it takes, the reply cache need not keep the answers of later mutations.
 
 use super::mount::Mount;
-use super::purpose::Purpose;
+use super::purpose::{Purpose, SessionPurpose};
 use super::{lease, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::lease::Scope;
 use crate::lock::{Decider, LockCall, Next};
 use crate::sink::WaitFor;
+use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
 
 /// Starts `Call::SetLock` or `Call::TestLock`. `kind`: of the inode, if the service was asked for it.
@@ -57,6 +58,14 @@ pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, 
     cx.locks.next_request(&cx.sink.calls, call).into_iter().for_each(|next| send(cx, next));
 }
 
+/// An administrator is listing locks.
+pub(super) fn on_inspection(cx: &mut Mount, number: u64) {
+    // Each renewal repeats the request.
+    if !cx.is_recovering() {
+        cx.locks.begin_inspection(number, &cx.leases).into_iter().for_each(|inode| _ = lease::recall(cx, inode, 0));
+    }
+}
+
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
 pub(super) fn settle(cx: &mut Mount) {
     for query in cx.locks.move_waits_here(&cx.leases, cx.sink.now()) {
@@ -73,5 +82,8 @@ pub(super) fn settle(cx: &mut Mount) {
     }
     for call in cx.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
         start(cx, call.id, call.call(), None);
+    }
+    if let Some(number) = cx.locks.finish_inspection(&cx.sink.calls) {
+        request::session(cx, Request::Query(Query::LocksRecorded { number }), SessionPurpose::LocksRecorded);
     }
 }

@@ -85,6 +85,7 @@ pub(crate) enum SessionPurpose {
     /// A renewal while those are unanswered.
     RecoveryRenew,
     ListLeases,
+    LocksRecorded,
 }
 
 /// Of a request for which the release of a file's lease waits.

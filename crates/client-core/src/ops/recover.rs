@@ -82,12 +82,17 @@ pub(super) fn advance(cx: &mut Mount) {
     if cx.recovery.is_settled() && cx.log.is_empty() {
         cx.recovery.begin_attaching().into_iter().for_each(|renewal| cx.metadata.cancel(&mut cx.sink, renewal));
         session::attach(cx);
-        if cx.metadata.cluster.lacks_level_2() {
-            cx.recovery.on_leases(Vec::new());
-        } else {
+    }
+    // Only the map tells whether the servers know write leases. Those of release 0.1.0 refuse a request that they
+    // cannot decode in the same way as when they stop, so it would be retried for ever.
+    if cx.metadata.cluster.level().is_some() && cx.recovery.begin_listing() {
+        if cx.metadata.cluster.has_level_2() {
             request::session(cx, Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
+        } else {
+            cx.recovery.on_leases(Vec::new());
         }
-    } else if cx.recovery.may_finish() && cx.session.is_attached() {
+    }
+    if cx.recovery.may_finish() && cx.session.is_attached() {
         // These were granted to callers that had given up, or that will ask again.
         for (inode, lock) in restore(cx) {
             let owner = (inode, lock.space, lock.owner);

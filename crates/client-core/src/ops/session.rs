@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{atime, lease, open, request};
+use super::{atime, lease, lock, open, request};
 use crate::effect::{Expired, Notice};
 use crate::error::End;
 use crate::file::{File, Record};
@@ -110,6 +110,7 @@ pub(super) fn on_renewed(cx: &mut Mount, sent_at: Instant, answer: Answer) -> Re
     cx.session.clock.set(time, sent_at, now);
     for (number, event) in events {
         match event {
+            Event::RecordLocks => lock::on_inspection(cx, number),
             _ if !cx.session.see_event(number) => {}
             Event::StopCaching => recall_volume(cx, number),
             Event::StartCaching => grant_volume(cx),
@@ -259,9 +260,7 @@ pub(super) fn settle(cx: &mut Mount) {
 /// Reports the uses of the volume lease, which is about to end. Returns whether that is done.
 fn report_uses(cx: &mut Mount) -> bool {
     let (cluster, event) = (&cx.metadata.cluster, cx.session.event_seen());
-    // A new worker that has no map yet must still correct a report of its predecessor.
-    let is_wanted = cluster.has_level_2() || (cluster.level().is_none() && cx.leases.uses.is_unsettled());
-    if cx.leases.is_shared() || !is_wanted || cx.leases.uses.is_reported(event) {
+    if cx.leases.is_shared() || !cluster.has_level_2() || cx.leases.uses.is_reported(event) {
         return true;
     }
     if let Some(report) = cx.leases.uses.begin_report(event) {

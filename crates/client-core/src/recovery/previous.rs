@@ -60,6 +60,7 @@ pub(crate) struct Recovery {
     unanswered: usize,
     /// The renewal in flight while requests are unanswered.
     renewal: Option<u64>,
+    is_listing: bool,
     is_all_called: bool,
     answers: BTreeMap<Origin, (LogIndex, Result<Outcome, NamespaceError>)>,
     failed: BTreeMap<Origin, Loss>,
@@ -218,6 +219,11 @@ impl Recovery {
     pub fn begin_attaching(&mut self) -> Option<u64> {
         self.stage = Stage::Attaching;
         self.renewal.take()
+    }
+
+    /// Returns true once, when the write leases are to be listed.
+    pub fn begin_listing(&mut self) -> bool {
+        self.stage == Stage::Attaching && !std::mem::replace(&mut self.is_listing, true)
     }
 
     pub fn on_leases(&mut self, leases: Vec<InodeId>) {

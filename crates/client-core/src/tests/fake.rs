@@ -57,6 +57,12 @@ pub struct Service {
     pub delegated: BTreeMap<InodeId, LogIndex>,
     /// Others wait for all of them.
     pub wants_back: bool,
+    /// Write leases are granted, and who holds them makes changes early.
+    pub write_leases: Option<BTreeSet<InodeId>>,
+    /// The newest inspection of locks, and the newest that the session has confirmed.
+    pub inspection: (u64, u64),
+    /// Requests for the map get no answer.
+    pub holds_map: bool,
     pub term: u64,
     /// What is to be forgotten, and up to which number it is.
     pub recalls: Vec<Recall>,
@@ -141,6 +147,9 @@ impl Service {
             delegates: false,
             delegated: BTreeMap::new(),
             wants_back: false,
+            write_leases: None,
+            inspection: (0, 0),
+            holds_map: false,
             term: 1,
             recalls: Vec::new(),
             recalled: 0,
@@ -298,6 +307,12 @@ impl Service {
         };
         if server != self.leader {
             return answer(0, Err(MetadataError::NotLeader { hint: Some(self.leader) }));
+        }
+        // Release 0.1.0 refuses what it cannot decode like a server that is stopping.
+        let is_new = matches!(envelope.request, Request::Query(Query::ListLeases) | Request::Resume(_));
+        let is_map = matches!(envelope.request, Request::GetMap { .. });
+        if (is_new && self.map.feature_level < 2) || (is_map && self.holds_map) {
+            return answer(0, Err(MetadataError::Unavailable { reason: "not handled".into() }));
         }
         if envelope.shard == ShardId::VOLUMES {
             assert_eq!(envelope.session, SESSION, "requests to the volumes are a session's");
@@ -463,7 +478,9 @@ impl Service {
             },
             Request::Renew { seen, wait, recalled, unused } => {
                 self.call_back(unused);
-                let events: Vec<_> = self.events.iter().filter(|(number, _)| number > seen).cloned().collect();
+                let mut events: Vec<_> = self.events.iter().filter(|(number, _)| number > seen).cloned().collect();
+                let (asked, confirmed) = self.inspection;
+                events.extend((asked > confirmed).then_some((asked, Event::RecordLocks)));
                 if term == Term(self.term) {
                     self.forgotten(*recalled);
                     if *wait && events.is_empty() && self.recalls.is_empty() && self.wanted().is_empty() {
@@ -503,6 +520,10 @@ impl Service {
                 }
                 Response::Outcome(Outcome::Done)
             }
+            Request::Query(Query::LocksRecorded { number }) => {
+                self.inspection.1 = *number;
+                Response::Outcome(Outcome::Done)
+            }
             Request::Query(query) => {
                 self.queries += 1;
                 return Some(self.query(query).map(Response::Outcome).map_err(MetadataError::from));
@@ -531,8 +552,9 @@ impl Service {
             Query::ReadDirectory { inode, after, limit, plus } => {
                 let mut entries: Vec<DirectoryEntry> = self
                     .entries
-                    .iter()
-                    .filter(|((parent, _), (_, cookie))| parent == inode && cookie > after)
+                    .range((*inode, FileName::new(&[1]).expect("the lowest name"))..)
+                    .take_while(|((parent, _), _)| parent == inode)
+                    .filter(|(_, (_, cookie))| cookie > after)
                     .map(|((_, name), (inode, cookie))| DirectoryEntry {
                         name: name.clone(),
                         inode: *inode,
@@ -736,14 +758,24 @@ impl Service {
                 Ok(Outcome::Done)
             }
             Mutation::ReturnDelegation { .. } => Ok(Outcome::Done),
-            Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(Outcome::Leases(Vec::new())),
+            Mutation::Acquire { inodes } => {
+                let granted = self.write_leases.as_mut().map(|held| held.extend(inodes)).map(|()| inodes.clone());
+                Ok(Outcome::Leases(granted.unwrap_or_default()))
+            }
+            Mutation::Release { inodes } => {
+                let released = inodes.iter().map(|(inode, _)| *inode);
+                let was_held = |inode: &InodeId| self.write_leases.as_mut().is_some_and(|held| held.remove(inode));
+                Ok(Outcome::Leases(released.filter(was_held).collect()))
+            }
             Mutation::Early { first, changes } => {
-                assert!(self.caching, "only who is alone makes changes early");
+                assert!(self.caching || self.write_leases.is_some(), "early changes need a lease");
                 let (now, mut refused) = (self.now, Vec::new());
                 for (place, early) in (0..).zip(changes) {
                     self.early.push(first + u64::from(place));
                     self.now = early.stamp;
                     self.making = Some(early.clone());
+                    let new = Some(early.inode).filter(|inode| *inode != InodeId(0));
+                    self.write_leases.iter_mut().for_each(|held| held.extend(new));
                     refused.extend(self.mutate(&early.mutation).err().map(|error| (place, error)));
                 }
                 (self.now, self.making) = (now, None);

@@ -7,6 +7,7 @@ use holdfast_types::InodeId;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{FileKind, NamespaceError};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 fn call(inode: InodeId, wait: bool) -> Call {
@@ -295,4 +296,55 @@ fn a_circle_that_closes_while_one_waits_is_found_when_something_is_given_back() 
     assert_eq!(world.completed.remove(&second), Some(Err(ClientError::Namespace(NamespaceError::Deadlock))));
     assert_eq!(world.at_once(ask(other, 2, ALL, None, false)), yes);
     assert_eq!(world.completed.remove(&third), Some(yes));
+}
+
+/// A file under a write lease, whose first ten bytes were locked locally.
+fn locked_locally() -> (World, InodeId) {
+    let (mut world, inode) = world(false);
+    (world.service.leases, world.service.write_leases) = (true, Some(BTreeSet::new()));
+    let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
+    for _ in 0..3 {
+        world.ask(call(inode, false)).expect("locked");
+        world.ask(Call::SetLock { inode, lock: Lock { kind: None, ..lock }, wait: false }).expect("unlocked");
+        world.run_for(Duration::from_millis(100));
+    }
+    world.service.locks.clear();
+    assert_eq!(world.at_once(call(inode, false)), Ok(Reply::Locked { granted: true }));
+    (world, inode)
+}
+
+/// Returns what the mount has recorded for the inspection: true for a lock, false for an unlock.
+fn inspect(world: &mut World) -> Vec<bool> {
+    world.service.locks.clear();
+    world.service.inspection.0 += 1;
+    let begun = world.now;
+    world.run_until("it confirms", |world| world.service.inspection.0 == world.service.inspection.1);
+    assert!(world.now.since(begun) < Duration::from_millis(100), "{:?}", world.now.since(begun));
+    granted(world)
+}
+
+#[test]
+fn an_inspection_records_local_locks_and_unlocks_and_keeps_the_lease() {
+    let (mut world, inode) = locked_locally();
+    assert_eq!(inspect(&mut world), [true]);
+    assert_eq!(inspect(&mut world), [], "nothing has changed");
+    let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
+    let other = Call::SetLock { inode, lock: Lock { owner: 8, ..lock }, wait: false };
+    assert_eq!(world.at_once(other), Ok(Reply::Locked { granted: false }));
+    world.at_once(Call::SetLock { inode, lock: Lock { kind: None, ..lock }, wait: false }).expect("unlocked");
+    assert_eq!(inspect(&mut world), [false]);
+    assert_eq!(world.service.write_leases, Some(BTreeSet::from([inode])));
+}
+
+#[test]
+fn an_inspection_moves_local_waits_to_the_service() {
+    let (mut world, inode) = locked_locally();
+    let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
+    let waiting = world.start(Call::SetLock { inode, lock: Lock { owner: 8, ..lock }, wait: true });
+    world.service.inspection.0 = 1;
+    world.run_until("the lock is recorded", |world| granted(world) == [true]);
+    world.service.locked_elsewhere = true;
+    world.run_until("it confirms", |world| world.service.inspection.1 == 1);
+    world.run_for(Duration::from_millis(1));
+    assert!(world.service.lock_waits > 0 && !world.completed.contains_key(&waiting));
 }

@@ -6,8 +6,8 @@ use crate::command::{Trimmed, VolumesCommand};
 use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
 use holdfast_types::size::MIB;
 use holdfast_types::{
-    DiskId, Epoch, Generation, GroupId, InodeId, LogIndex, MapVersion, MemberId, NodeId, OpCount, OpNumber, SessionId,
-    ShardId, Term, Timestamp,
+    DiskId, Epoch, Generation, GroupId, InodeId, MapVersion, MemberId, NodeId, OpCount, OpNumber, SessionId, ShardId,
+    Term, Timestamp,
 };
 use holdfast_wire::evidence::{DiskEvidence, NodeEvidence};
 use holdfast_wire::extensions::Extensions;

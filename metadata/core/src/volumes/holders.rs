@@ -20,6 +20,7 @@ use holdfast_wire::lock::{HeldLock, LockSpace};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::NamespaceError;
 use holdfast_wire::open::OpenPolicy;
+use std::collections::BTreeSet;
 
 /// Maximum locked inodes in one answer.
 const INODES_MAX: usize = 100;
@@ -74,15 +75,27 @@ impl Inspector<'_> {
         })
     }
 
-    /// The holders of the locked inodes that follow `after`.
-    pub(super) fn locks(&self, volume: VolumeId, after: InodeId, limit: u32) -> Result<Vec<Holders>, MetadataError> {
+    /// The holders of the locked inodes that follow `after`. The `unreported` sessions come first, under inode 0.
+    pub(super) fn locks(
+        &self,
+        volume: VolumeId,
+        (after, limit): (InodeId, u32),
+        unreported: &BTreeSet<SessionId>,
+    ) -> Result<Vec<Holders>, MetadataError> {
         self.cx.look(|txn| {
             let mut found: Vec<Holders> = Vec::new();
             let mut after = after;
-            if let Some(alone) = self.alone(volume).filter(|_| after < InodeId::ROOT) {
+            if !unreported.is_empty() {
+                let held = unreported.iter().map(|session| self.held(*session, Holding::Delegated, None));
+                let (held, wanted) = (held.take(HOLDERS_MAX).collect(), Vec::new());
+                found.push(Holders { inode: InodeId(0), open: OpenPolicy::default(), held, wanted });
+            }
+            // The next request continues after the last entry, which therefore must not be inode 0.
+            let alone = self.alone(volume).filter(|_| after < InodeId::ROOT);
+            if alone.is_some() || !found.is_empty() {
                 after = InodeId::ROOT;
                 let mut root = self.lockers(txn, volume, after)?;
-                root.held.push(alone);
+                root.held.extend(alone);
                 found.push(root);
             }
             let told = |found: &[Holders]| found.iter().map(|one| one.held.len() + one.wanted.len()).sum::<usize>();

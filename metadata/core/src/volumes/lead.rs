@@ -6,6 +6,7 @@ use super::absences::{self, DETACHED};
 use super::context::VolumesContext;
 use super::generations::Superseded;
 use super::holders::Inspector;
+use super::inspections::Inspection;
 use super::leases::{LeaseManager, MutationRequest, Visibility};
 use super::leasing::{Leasing, delegated_to, view};
 use super::liveness::Liveness;
@@ -274,6 +275,11 @@ impl VolumesLead {
             return self.leasing.await_release(cx, waiter, session, query.clone(), place);
         }
         match read {
+            ReadFor::Query(_, _, Query::LocksRecorded { number }) => {
+                self.leasing.locks_recorded(session, number);
+                cx.answer_done(waiter);
+                self.answer_inspections(cx);
+            }
             ReadFor::Query(_, _, query) => match self.query(cx, session, &query) {
                 Ok(mut response) => match self.leasing.screen(cx, session, &mut response) {
                     Visibility::Current => self.answer_query(cx, waiter, session, &query, Ok(response)),
@@ -306,21 +312,29 @@ impl VolumesLead {
                 self.leasing.renewal(cx, waiter, session, seen, wait);
             }
             ReadFor::Inspection(_, request) => {
-                let (lock_waits, open_waits) = (&self.lock_waits, &self.open_waits);
-                let inspector = Inspector { cx, leases: self.leasing.manager(), lock_waits, open_waits };
-                let result = match request {
-                    Request::InspectInodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
-                        .map(Response::Inodes)
-                        .map_err(|reason| MetadataError::Unavailable { reason }),
-                    Request::ListHolders { volume, path } => inspector.holders(volume, &path).map(Response::Holders),
-                    Request::ListLocks { volume, after, limit } => {
-                        inspector.locks(volume, after, limit).map(Response::Holders)
-                    }
-                    Request::ListResumable => cx.look(absences::resumable).map(Response::Resumable),
-                    _ => unreachable!("no other request is an inspection"),
-                };
-                cx.answer(waiter.asker, None, result);
+                self.leasing.inspect(cx, waiter, request);
+                self.answer_inspections(cx);
             }
+        }
+    }
+
+    /// Answers the inspections that need not wait any longer.
+    fn answer_inspections(&mut self, cx: &mut VolumesContext<'_>) {
+        for Inspection { waiter, request, unreported } in self.leasing.take_inspections(cx) {
+            let (lock_waits, open_waits) = (&self.lock_waits, &self.open_waits);
+            let inspector = Inspector { cx, leases: self.leasing.manager(), lock_waits, open_waits };
+            let result = match request {
+                Request::InspectInodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
+                    .map(Response::Inodes)
+                    .map_err(|reason| MetadataError::Unavailable { reason }),
+                Request::ListHolders { volume, path } => inspector.holders(volume, &path).map(Response::Holders),
+                Request::ListLocks { volume, after, limit } => {
+                    inspector.locks(volume, (after, limit), &unreported).map(Response::Holders)
+                }
+                Request::ListResumable => cx.look(absences::resumable).map(Response::Resumable),
+                _ => unreachable!("no other request is an inspection"),
+            };
+            cx.answer(waiter.asker, None, result);
         }
     }
 
@@ -362,7 +376,7 @@ impl VolumesLead {
         let unproposed: BTreeSet<_> = lead.cleaner.waiting_mutations().chain(leases.waiting_mutations()).collect();
         let held: Vec<Waiter> = unproposed.into_iter().flat_map(|key| cx.pending.end_mutation(key)).collect();
         let reads = lead.cleaner.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
-        let sessions = lead.waiting.waiters().chain(lead.leasing.renewals());
+        let sessions = lead.waiting.waiters().chain(lead.leasing.waiters());
         for waiter in held.into_iter().chain(reads).chain(leases.waiting_queries()).chain(sessions) {
             cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
@@ -378,6 +392,7 @@ impl VolumesLead {
         self.lock_waits.tick_lock_waits(cx);
         self.open_waits.tick_open_waits(cx);
         self.leasing.tick_waiting_queries(cx);
+        self.answer_inspections(cx);
         self.measuring.tick(cx);
         self.tick_limits(cx);
         self.leasing.tick_renewals(cx);
@@ -449,6 +464,12 @@ impl VolumesLead {
         result: Result<ChunkAnswer, ChunkFailure>,
     ) {
         self.cleaner.chunk_done(cx, job, result);
+    }
+
+    /// The number of entries in the lease manager.
+    #[cfg(test)]
+    pub(crate) fn lease_records(&self) -> usize {
+        self.leasing.manager().records()
     }
 
     /// Handles a change in shard 0.

@@ -4,6 +4,7 @@
 
 use super::absences;
 use super::context::VolumesContext;
+use super::inspections::{Inspection, Inspections};
 use super::leases::{
     Change, Decision, Decisions, LeaseManager, MutationRequest, Place, View, Visibility, WaitingQuery,
 };
@@ -15,8 +16,9 @@ use crate::replies::Waiter;
 use crate::tables::session::{Phase, SessionRow, Told};
 use holdfast_types::{InodeId, LogIndex, SessionId, Term, Timestamp};
 use holdfast_wire::lease::Leased;
-use holdfast_wire::metadata::{Event, Response};
+use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
+use std::collections::BTreeSet;
 
 /// A renewal that waits for an event.
 #[derive(Debug)]
@@ -26,11 +28,12 @@ struct Renewing {
     seen: u64,
 }
 
-/// The lease manager, and the pending renewals whose answers deliver its recalls.
+/// The lease manager, and the pending renewals whose answers deliver its recalls and the requests of inspections.
 #[derive(Debug, Default)]
 pub(super) struct Leasing {
     leases: LeaseManager,
     renewing: Vec<Renewing>,
+    inspections: Inspections,
 }
 
 impl Leasing {
@@ -38,9 +41,39 @@ impl Leasing {
         &self.leases
     }
 
-    /// The pending renewals.
-    pub(super) fn renewals(&self) -> impl Iterator<Item = Waiter> + '_ {
-        self.renewing.iter().map(|renewing| renewing.waiter)
+    /// The pending renewals and inspections.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.renewing.iter().map(|renewing| renewing.waiter).chain(self.inspections.waiters())
+    }
+
+    /// Queues an administrator's request. If it lists locks, asks the holders of write leases to record theirs.
+    pub(super) fn inspect(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: Request) {
+        let machine = &cx.volumes.machine;
+        let mut unreported = match request {
+            Request::ListHolders { volume, .. } | Request::ListLocks { volume, after: InodeId(0), .. } => {
+                machine.write_lease_holders(volume)
+            }
+            _ => BTreeSet::new(),
+        };
+        // The answer names the holder of the volume lease in any case.
+        unreported.retain(|session| machine.sessions().get(session).is_some_and(|row| !row.caching));
+        let is_heard = |session: &SessionId| {
+            let row = machine.sessions().get(session);
+            row.is_some_and(|row| row.phase == Phase::Attached && !cx.is_session_silent(*session, row))
+        };
+        let awaited: Vec<SessionId> = unreported.iter().copied().filter(is_heard).collect();
+        self.inspections.push(Inspection { waiter, request, unreported }, &awaited, (cx.volumes.term(), cx.ticks));
+        self.ask_for_a_sign(cx, &awaited);
+    }
+
+    /// A session has recorded its locks for the inspections up to a number.
+    pub(super) fn locks_recorded(&mut self, session: SessionId, number: u64) {
+        self.inspections.recorded(session, number);
+    }
+
+    /// Takes the inspections that can be answered.
+    pub(super) fn take_inspections(&mut self, cx: &VolumesContext<'_>) -> Vec<Inspection> {
+        self.inspections.take_ready(cx.now, cx.ticks)
     }
 
     /// Calls the lease manager, and then carries out its decisions in order.
@@ -182,7 +215,8 @@ impl Leasing {
             return cx.refuse(waiter.asker, error);
         }
         let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
-        let hold = wait && !self.leases.has_recalls_to_send(&view(cx), session);
+        let hold =
+            wait && !self.leases.has_recalls_to_send(&view(cx), session) && !self.inspections.has_unsent(session);
         if hold && events_after(row, seen).is_empty() && !waiter.is_due(cx.now) {
             self.renewing.push(Renewing { waiter, session, seen });
         } else {
@@ -197,7 +231,8 @@ impl Leasing {
         }
         let (recalls, wanted) = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
         let Some(row) = cx.volumes.machine.sessions().get(&renewing.session) else { return };
-        let events = events_after(row, renewing.seen);
+        let mut events = events_after(row, renewing.seen);
+        events.extend(self.inspections.send(renewing.session));
         let caching = row.caching && row.told != Told::Stop;
         let response = Response::Renewed { events, recalls, wanted, caching, now: cx.stamp() };
         cx.answer(asker, None, Ok(response));

@@ -12,6 +12,7 @@ pub(crate) mod context;
 mod deletion;
 mod generations;
 mod holders;
+mod inspections;
 pub(crate) mod lead;
 mod leases;
 mod leasing;
@@ -139,6 +140,18 @@ impl Volumes {
             |rights| move |(session, seq): &(SessionId, LogIndex)| Exclusive { session: *session, rights, seq: *seq };
         let write = self.write_leases.get(&place).map(lease(Rights::WRITE));
         write.or_else(|| self.delegated.get(&place).map(lease(Rights::DELEGATION)))
+    }
+
+    /// The sessions that hold write leases on inodes of a volume.
+    pub(crate) fn write_lease_holders(&self, volume: VolumeId) -> BTreeSet<SessionId> {
+        let all = (volume, InodeId(0))..=(volume, InodeId(u64::MAX));
+        self.write_leases.range(all).map(|(_, (session, _))| *session).collect()
+    }
+
+    /// The number of write leases, delegations and writers in memory.
+    #[cfg(test)]
+    pub(crate) fn lease_records(&self) -> usize {
+        self.write_leases.len() + self.delegated.len() + self.writers.len()
     }
 
     /// Whether any inode has a write lease or a delegation.

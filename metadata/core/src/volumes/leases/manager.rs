@@ -441,6 +441,12 @@ impl LeaseManager {
         self.recalls.blocking_holders(view)
     }
 
+    /// The number of entries in all tables.
+    #[cfg(test)]
+    pub(crate) fn records(&self) -> usize {
+        self.read_leases.records() + self.recalls.records()
+    }
+
     /// The waiting mutations, in order.
     pub(crate) fn waiting_mutations(&self) -> impl Iterator<Item = (SessionId, Sequence)> + '_ {
         self.queue.mutations().map(|waiting| waiting.request.key())

@@ -148,6 +148,14 @@ impl ReadLeases {
         *self = Self { term, began: now, unrenewed: sessions.collect(), ..Self::default() };
     }
 
+    /// The number of entries in all tables.
+    #[cfg(test)]
+    pub(super) fn records(&self) -> usize {
+        let recalls: usize = self.sessions.values().map(|holder| 1 + holder.recalls.len()).sum();
+        let changes = self.changing.len() + self.granting.len() + self.names.len() + self.cooldowns.len();
+        self.held.len() + recalls + self.unrenewed.len() + changes
+    }
+
     /// An empty change for the caller to fill in.
     pub(super) fn new_change(&self, by: SessionId, volume: VolumeId, aside: Vec<InodeId>) -> Change {
         let (inodes, names, written) = (BTreeSet::new(), Vec::new(), Vec::new());
@@ -454,7 +462,7 @@ impl ReadLeases {
         let key = (place.0, place.1, session);
         let known = self.held.get(&key).copied();
         if known.is_none() && self.held.len() >= limits.leases {
-            self.make_room(now);
+            self.make_room(now, limits.leases);
             return false;
         }
         if known.is_none() && self.held_at(place).take(HOLDERS_MAX).count() == HOLDERS_MAX {
@@ -506,9 +514,11 @@ impl ReadLeases {
     }
 
     /// Recalls all leases of the session that has the most, one session at a time.
-    fn make_room(&mut self, now: u64) {
+    fn make_room(&mut self, now: u64, limit: usize) {
         let sessions = || self.sessions.iter().filter(|(_, holder)| !holder.expired);
-        if sessions().any(|(_, holder)| holder.is_clearing()) {
+        // If a tenth of the records is void, the sweep is about to make enough room.
+        let is_sweeping = sessions().map(|(_, holder)| holder.count).sum::<usize>() <= limit - limit.div_ceil(10);
+        if is_sweeping || sessions().any(|(_, holder)| holder.is_clearing()) {
             return;
         }
         if let Some(largest) = sessions().max_by_key(|(_, holder)| holder.count).map(|(session, _)| *session) {

@@ -71,6 +71,12 @@ impl WriteRecalls {
         }
     }
 
+    /// The number of entries in all tables.
+    #[cfg(test)]
+    pub(super) fn records(&self) -> usize {
+        self.outstanding.len() + self.contended.len()
+    }
+
     pub(super) fn is_contended(&self, place: Place) -> bool {
         self.contended.contains_key(&place)
     }
