@@ -446,8 +446,8 @@ impl Service {
         }
     }
 
-    fn plain(&mut self, term: Term, request: &Request) -> Option<Result<Response, MetadataError>> {
-        let volume = VolumeRecord {
+    fn volume(&self) -> VolumeRecord {
+        VolumeRecord {
             id: VolumeId(3),
             name: "main".into(),
             groups: GROUPS,
@@ -459,7 +459,11 @@ impl Service {
             open: OpenPolicy::default(),
             limits_version: 0,
             shard: ShardId::VOLUMES,
-        };
+        }
+    }
+
+    fn plain(&mut self, term: Term, request: &Request) -> Option<Result<Response, MetadataError>> {
+        let volume = self.volume();
         Some(Ok(match request {
             Request::OpenSession { volume: name, .. } if name != "main" => {
                 return Some(Err(MetadataError::NoVolume { name: name.clone() }));
