@@ -5,6 +5,7 @@
 
 use std::io::ErrorKind;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// A caller that was never found asleep is assumed to have run after this long. An estimate that covers two periods of
@@ -13,19 +14,37 @@ pub const APPLY_TIME_MAX: Duration = Duration::from_millis(250);
 /// How often a waiting thread looks at the caller.
 pub const POLL: Duration = Duration::from_micros(500);
 
-/// The kernel gives the initial PID namespace this fixed number (`PROC_PID_INIT_INO`).
-const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// The bit of `CAP_SYS_PTRACE` in a capability set.
 const TRACE_CAPABILITY: u64 = 1 << 19;
 
-/// Whether this process may read the stack and the system call of every caller. That takes root in the host's PID
-/// namespace.
-pub fn can_inspect() -> bool {
+/// Whether the mount can read the stack and the system call of its callers.
+#[derive(Default)]
+pub struct Callers {
+    /// One was outside this process's PID namespace.
+    any_hidden: AtomicBool,
+}
+
+impl Callers {
+    /// Records the caller of a path walk.
+    pub fn saw(&self, thread: u32) {
+        if thread == 0 {
+            self.any_hidden.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether all callers so far could be inspected.
+    pub fn are_visible(&self) -> bool {
+        !self.any_hidden.load(Ordering::Relaxed) && can_inspect()
+    }
+}
+
+/// Whether this process is root, and `/proc` shows its own PID namespace.
+fn can_inspect() -> bool {
     static CAN: LazyLock<bool> = LazyLock::new(|| {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap_or_default();
         u64::from_str_radix(effective.trim(), 16).is_ok_and(|set| set & TRACE_CAPABILITY != 0)
-            && std::fs::read_link("/proc/self/ns/pid").is_ok_and(|link| link.as_os_str() == HOST_PID_NAMESPACE)
+            && std::fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == &*std::process::id().to_string())
             && std::fs::read("/proc/thread-self/stack").is_ok()
     });
     *CAN

@@ -29,14 +29,14 @@ use crate::device::{KernelCache, OpenHints};
 use crate::journal::Store;
 use crate::sync::{read, write};
 use crate::volume::Volume;
-use callers::{Delivery, POLL, can_inspect};
+use callers::{Callers, Delivery, POLL};
 use directories::Directories;
 use holdfast_client::{Expired, PageLease};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use invalidate::UNEXPIRABLE_NAME_TIMEOUT;
-use names::{GRACE, Names, Under};
+use names::{BLIND_TIMEOUT, GRACE, Names, Under};
 use pages::Pages;
 use readers::Readers;
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, mpsc};
@@ -51,6 +51,7 @@ const EAGER_DIRECTORIES_MAX: usize = 8;
 pub struct Cache {
     /// Whether the volume lease was recalled. Replies hold this lock for reading.
     stopped: RwLock<bool>,
+    callers: Callers,
     known: Known,
     names: Names,
     directories: Directories,
@@ -305,6 +306,7 @@ impl Cache {
 
     /// Runs a request for an inode's attributes, once no stale name is cached in that inode.
     pub fn after_names(self: &Arc<Self>, inode: InodeId, thread: u32, request: impl FnOnce() + Send + 'static) {
+        self.callers.saw(thread);
         match self.names.hold(inode, thread, request) {
             Some(request) => request(),
             None => self.expire_names(inode),
@@ -475,7 +477,8 @@ impl Pass<'_> {
     /// Records attributes that are about to be sent, and returns their timeout. That is 0 unless `may_cache`.
     /// `looked_up_by` is the caller of a reply that counts as a lookup.
     pub fn attributes(&self, attributes: &Attributes, may_cache: bool, looked_up_by: Option<u32>) -> Duration {
-        let Cache { known, names, pages, readers, .. } = &**self.cache;
+        let Cache { callers, known, names, pages, readers, .. } = &**self.cache;
+        looked_up_by.into_iter().for_each(|thread| callers.saw(thread));
         // The kernel must ask again before each read of stale pages, and before each path walk past stale names.
         let guards_stale = match attributes.kind {
             FileKind::Directory => names.has_stale(attributes.inode),
@@ -502,9 +505,11 @@ impl Pass<'_> {
         let (valid, under) = match (self.is_alone(), self.cache.kernel().map(|kernel| kernel.expires_names())) {
             (true, Some(false)) => (self.alone.min(UNEXPIRABLE_NAME_TIMEOUT), Under::Volume),
             (true, _) => (self.alone, Under::Volume),
-            // The barrier would stall a caller that holds the directory's lock, unless we can recognize it.
-            (false, Some(true)) if can_inspect() => match self.volume.leased_name(parent, name) {
-                Some((known, left)) if known == inode => (left.min(LEASE_TTL), Under::Directory),
+            (false, Some(true)) => match self.volume.leased_name(parent, name) {
+                Some((known, left)) if known == inode => {
+                    let most = if self.cache.callers.are_visible() { LEASE_TTL } else { BLIND_TIMEOUT };
+                    (left.min(most), Under::Directory)
+                }
                 _ => return Duration::ZERO,
             },
             (false, _) => return Duration::ZERO,
@@ -539,7 +544,7 @@ impl Pass<'_> {
     /// and an open file cannot switch to direct I/O later. So appends bypass the cache on every mount that another host
     /// can join, and on a shared volume all descriptors that can write do: `fcntl` can make any of them append.
     pub fn open(&self, handle: u64, file: &Attributes, flags: u32, keep: bool) -> OpenHints {
-        let Cache { pages, readers, .. } = &**self.cache;
+        let Cache { callers, pages, readers, .. } = &**self.cache;
         let (access, writes_back) = (flags.cast_signed() & libc::O_ACCMODE, self.cache.writes_back());
         let appends = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
         let (direct, keep_pages) = if writes_back || self.is_alone() {
@@ -556,7 +561,8 @@ impl Pass<'_> {
             let may_bypass =
                 access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
             // After a remote truncation, `readers` must tell `lseek` from `read`.
-            let may_cache = is_unshared && access == libc::O_RDONLY && (can_inspect() || file.mode & 0o222 == 0);
+            let may_cache =
+                is_unshared && access == libc::O_RDONLY && (callers.are_visible() || file.mode & 0o222 == 0);
             let direct = appends || (may_bypass && !may_cache);
             (direct, is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode))
         };

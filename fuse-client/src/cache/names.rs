@@ -36,6 +36,8 @@ const NAMES_SWEPT_MIN: usize = 4096;
 /// How long a recall waits for the expiry before it relies on the barrier. Calls that hold the directory's lock get
 /// past their permission checks meanwhile. A few times the 4 ms after which the kernel hands a lock to a waiter.
 pub const GRACE: Duration = Duration::from_millis(20);
+/// The timeout of names if the mount cannot inspect its callers. It bounds the stall of one that holds the lock.
+pub const BLIND_TIMEOUT: Duration = Duration::from_millis(250);
 /// For this long after another host changed one of its cached names, the kernel caches no names of a directory. By eye.
 const CONTENDED: Duration = Duration::from_secs(5);
 

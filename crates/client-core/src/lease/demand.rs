@@ -17,10 +17,10 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(2);
 pub(crate) enum Wait {
     /// The inode had no write lease.
     Unleased,
-    /// A child of this directory had none.
-    Child,
     /// The cache did not know a name in this directory.
     Unlisted,
+    /// The removal of this inode lacked a lease. Under the root, those of all inodes count.
+    Removal,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct Streak {
 pub(crate) struct Demand {
     streaks: BTreeMap<(InodeId, Wait), Streak>,
     wanted: BTreeSet<InodeId>,
-    in_flight: bool,
+    in_flight: BTreeSet<InodeId>,
 }
 
 impl Demand {
@@ -47,9 +47,15 @@ impl Demand {
         if now < streak.paused_until { 0 } else { streak.count }
     }
 
+    /// How many waits there have been in a row, or 0 during a pause.
+    pub fn streak(&self, inode: InodeId, wait: Wait, now: Instant) -> u32 {
+        let lasts = |streak: &&Streak| now.since(streak.last) <= STREAK_GAP && now >= streak.paused_until;
+        self.streaks.get(&(inode, wait)).filter(lasts).map_or(0, |streak| streak.count)
+    }
+
     /// Acting on these waits was of no use, or needs no repeating.
     pub fn pause(&mut self, inode: InodeId, wait: Wait, now: Instant) {
-        self.streaks.entry((inode, wait)).or_default().paused_until = now + REFUSED_PAUSE;
+        self.streaks.insert((inode, wait), Streak { paused_until: now + REFUSED_PAUSE, ..Streak::default() });
     }
 
     /// Adds leases to the next request, as far as it has space.
@@ -60,26 +66,35 @@ impl Demand {
 
     /// The next request, unless one is in flight or nothing that `is_needed` is wanted.
     pub fn next_request(&mut self, is_needed: impl Fn(&InodeId) -> bool) -> Option<Vec<InodeId>> {
-        if self.in_flight || self.wanted.is_empty() {
+        if !self.in_flight.is_empty() {
             return None;
         }
-        let inodes: Vec<InodeId> = std::mem::take(&mut self.wanted).into_iter().filter(is_needed).collect();
-        self.in_flight = !inodes.is_empty();
-        self.in_flight.then_some(inodes)
+        self.in_flight = std::mem::take(&mut self.wanted).into_iter().filter(is_needed).collect();
+        (!self.in_flight.is_empty()).then(|| self.in_flight.iter().copied().collect())
+    }
+
+    /// Whether a request is in flight.
+    pub fn is_asking(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Whether a request for an inode's lease is in flight or about to be sent.
+    pub fn is_pending(&self, inode: InodeId) -> bool {
+        self.wanted.contains(&inode) || self.in_flight.contains(&inode)
     }
 
     /// The request is answered.
     pub fn answered(&mut self, refused: impl Iterator<Item = InodeId>, now: Instant) {
-        self.in_flight = false;
+        self.in_flight.clear();
         for inode in refused {
             self.wanted.remove(&inode);
             self.pause(inode, Wait::Unleased, now);
         }
     }
 
-    /// Whether asking for an inode's lease is paused.
-    pub fn is_paused(&self, inode: InodeId, now: Instant) -> bool {
-        self.streaks.get(&(inode, Wait::Unleased)).is_some_and(|streak| now < streak.paused_until)
+    /// Whether acting on these waits is paused.
+    pub fn is_paused(&self, inode: InodeId, wait: Wait, now: Instant) -> bool {
+        self.streaks.get(&(inode, wait)).is_some_and(|streak| now < streak.paused_until)
     }
 
     /// Forgets the streaks that are over.

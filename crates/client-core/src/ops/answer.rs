@@ -137,6 +137,7 @@ fn continue_with(
 ) -> Result<(), End> {
     match (tag.purpose, result) {
         (Purpose::Session(_) | Purpose::Prefetch, _) => {}
+        (Purpose::PrefetchFor(id, call), _) => cx.sink.calls.restart(id, *call),
         (Purpose::File(inode, purpose), result) => of_file(cx, inode, purpose, result),
         (Purpose::Reply(id), result) => lookup::reply(cx, id, result),
         (Purpose::Done(id), result) => cx.sink.complete(id, result.map(|_| Reply::Done)),

@@ -8,12 +8,13 @@
 //! * An idle lease is released, so that other hosts neither wait for a recall nor depend on this host's liveness.
 
 use super::mount::Mount;
-use super::purpose::{Purpose, SessionPurpose};
+use super::purpose::SessionPurpose;
 use super::{cache, request};
 use crate::effect::Expired;
 use crate::file::{File, Record};
 use crate::lease::{Phase, Scope, State, Wait, compat};
 use crate::namespace::Found;
+use crate::sink::WaitFor;
 use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex};
 use holdfast_wire::lease::{BATCH_MAX, Leased, Rights};
 use holdfast_wire::metadata::Request;
@@ -27,6 +28,8 @@ const LISTED_MIN: u64 = 32;
 const LISTED_MAX: u64 = 4096;
 /// A listing of this many entries costs about as much as one lookup. By eye.
 const ENTRIES_PER_LOOKUP: u64 = 128;
+/// The first removal in a row that waits for leases. A lease costs a release too, so it does not pay for fewer.
+const REMOVALS_MIN: u32 = 3;
 
 fn may_acquire(cx: &Mount) -> bool {
     let is_live = cx.session.is_live() && !cx.config.read_only && !cx.is_recovering();
@@ -43,7 +46,10 @@ pub(super) fn missed(cx: &mut Mount, inode: InodeId) {
 /// The service has answered a request. Asks for what would have let the mount answer it.
 pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&Outcome>) {
     match (request, outcome) {
-        (Request::Query(Query::Lookup { parent, name }), _) => missed_listing(cx, *parent, name),
+        // An answer that was not cached shows that other hosts change the directory.
+        (Request::Query(Query::Lookup { parent, name }), _) if cx.names.entry(*parent, name) != Found::Unknown => {
+            cx.leases.demand.waited(*parent, Wait::Unlisted, cx.sink.now());
+        }
         _ if !may_acquire(cx) => {}
         (Request::Mutate(Mutation::Open { inode, access: Access::Write }), Some(_)) => missed(cx, *inode),
         _ if cx.config.early_changes == 0 => {}
@@ -51,14 +57,11 @@ pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&
             missed(cx, *parent);
             cx.leases.demand.want((attributes.kind == FileKind::Directory).then_some(attributes.inode));
         }
-        (
-            Request::Mutate(Mutation::Unlink { parent, name, .. } | Mutation::RemoveDirectory { parent, name }),
-            Some(_),
-        ) => {
-            missed_child(cx, *parent, name);
+        (Request::Mutate(Mutation::Unlink { parent, .. } | Mutation::RemoveDirectory { parent, .. }), Some(_)) => {
+            missed(cx, *parent)
         }
-        (Request::Mutate(Mutation::Rename { from_parent, from_name, to_parent, .. }), Some(_)) => {
-            missed_child(cx, *from_parent, from_name);
+        (Request::Mutate(Mutation::Rename { from_parent, to_parent, .. }), Some(_)) => {
+            missed(cx, *from_parent);
             if to_parent != from_parent {
                 missed(cx, *to_parent);
             }
@@ -67,36 +70,44 @@ pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&
     }
 }
 
-/// A name was removed synchronously. Asks for its directory and, after a few more, for ever more of its siblings.
-fn missed_child(cx: &mut Mount, directory: InodeId, name: &FileName) {
-    missed(cx, directory);
+/// A call is about to remove or move a name. After a few in a row that lacked a lease, asks for the directory, the
+/// inode and ever more of its siblings. Returns whether the call should wait for them, which costs one commit for all.
+pub(super) fn awaits_for_removal(cx: &mut Mount, directory: InodeId, name: &FileName) -> bool {
+    let is_able = may_acquire(cx) && cx.config.early_changes > 0;
+    let Some(inode) = is_able.then(|| cx.names.entry(directory, name).inode()).flatten() else { return false };
     let (now, leases) = (cx.sink.now(), &mut cx.leases);
-    let streak = leases.demand.waited(directory, Wait::Child, now);
-    if streak >= 2 && !leases.demand.is_paused(directory, now) {
-        let children = cx.names.children(directory, Some(name)).take(4 * BATCH_MAX).map(|(inode, _)| inode);
-        let is_new =
-            |inode: &_| leases.table.get(Scope::Inode(*inode)).is_none() && !leases.demand.is_paused(*inode, now);
-        let children: Vec<InodeId> = children.filter(is_new).take(1 << (2 * streak.min(5))).collect();
-        leases.demand.want(children);
+    let lacking: Vec<_> = [directory, inode].into_iter().filter(|of| !leases.rights(*of).has(Rights::CHANGE)).collect();
+    if lacking.is_empty() || lacking.iter().any(|of| leases.demand.is_paused(*of, Wait::Unleased, now)) {
+        return false;
     }
+    if !leases.demand.is_paused(inode, Wait::Removal, now) {
+        let streak = leases.demand.waited(InodeId::ROOT, Wait::Removal, now);
+        if streak < REMOVALS_MIN {
+            return false;
+        }
+        // A call asks once, because the leases may be recalled before it can use them.
+        leases.demand.pause(inode, Wait::Removal, now);
+        let siblings = cx.names.children(directory, Some(name)).take(4 * BATCH_MAX).map(|(inode, _)| inode);
+        let is_new = |inode: &_| {
+            leases.table.get(Scope::Inode(*inode)).is_none() && !leases.demand.is_paused(*inode, Wait::Unleased, now)
+        };
+        let siblings: Vec<InodeId> = siblings.filter(is_new).take(1 << (2 * (streak - 1).min(5))).collect();
+        leases.demand.want(lacking.iter().copied().chain(siblings));
+    }
+    lacking.iter().all(|of| leases.demand.is_pending(*of))
 }
 
-/// The service has answered a lookup. After enough of them in a row to outweigh a listing, lists the directory.
-fn missed_listing(cx: &mut Mount, inode: InodeId, name: &FileName) {
-    let found = cx.names.entry(inode, name);
-    let Some(size) = cx.names.peek(inode).map(|known| known.size) else { return };
+/// The listing to ask for in place of a lookup, after enough lookups in a row to outweigh it. The lookup waits for it,
+/// because a change that followed its reply would outdate the listing.
+pub(super) fn listing_instead(cx: &mut Mount, inode: InodeId) -> Option<Query> {
+    let (size, now) = (cx.names.peek(inode)?.size, cx.now());
     // Creates need to know the free names of a leased directory, however small it is.
     let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
-    // An answer that was not cached shows that other hosts change the directory.
-    if found == Found::Unknown || !is_worth || size > LISTED_MAX {
-        return;
-    }
-    let now = cx.now();
-    if u64::from(cx.leases.demand.waited(inode, Wait::Unlisted, now)) >= 3 + size / ENTRIES_PER_LOOKUP {
+    let streak = u64::from(cx.leases.demand.streak(inode, Wait::Unlisted, now));
+    (is_worth && size <= LISTED_MAX && streak >= 3 + size / ENTRIES_PER_LOOKUP).then(|| {
         cx.leases.demand.pause(inode, Wait::Unlisted, now);
-        let (limit, plus) = (2 * size as u32 + LISTED_MIN as u32, found != Found::Absent);
-        request::query(cx, Query::ReadDirectory { inode, after: 0, limit, plus }, Purpose::Prefetch);
-    }
+        Query::ReadDirectory { inode, after: 0, limit: (2 * size + LISTED_MIN) as u32, plus: true }
+    })
 }
 
 /// An open that was applied at `at` has brought a delegation.
@@ -109,6 +120,7 @@ pub(super) fn on_delegated(cx: &mut Mount, inode: InodeId, seq: LogIndex, at: Lo
 }
 
 pub(super) fn on_acquired(cx: &mut Mount, asked: &[InodeId], granted: BTreeSet<InodeId>, at: LogIndex) {
+    cx.sink.calls.wake(&WaitFor::Leases);
     cx.leases.demand.answered(asked.iter().copied().filter(|inode| !granted.contains(inode)), cx.sink.now());
     for inode in granted {
         if !accept(cx, inode, Rights::WRITE, at, at) {
@@ -204,6 +216,8 @@ pub(super) fn settle(cx: &mut Mount) {
     drained.chunks(BATCH_MAX).for_each(|inodes| release(cx, inodes));
     if let Some(inodes) = cx.leases.next_request(may_acquire(cx)) {
         request::session(cx, Request::Mutate(Mutation::Acquire { inodes }), SessionPurpose::Acquire);
+    } else if !cx.leases.demand.is_asking() {
+        cx.sink.calls.wake(&WaitFor::Leases);
     }
     cx.leases.schedule_sweep(&mut cx.sink);
 }

@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{cache, request};
+use super::{cache, lease, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::lease::{Cover, State};
@@ -37,6 +37,13 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     {
         cx.leases.hits.names += u64::from(cover == Cover::Read);
         return reply(cx, id, result);
+    }
+    if let Query::Lookup { parent, name } = &query
+        && let Some(listing) = lease::listing_instead(cx, *parent)
+    {
+        let call = Call::Lookup { parent: *parent, name: name.clone() };
+        request::query(cx, listing, Purpose::PrefetchFor(id, Box::new(call)));
+        return;
     }
     if let Query::ReadDirectory { limit, plus, .. } = &mut query {
         if cx.leases.has_volume() || cover == Cover::Read {

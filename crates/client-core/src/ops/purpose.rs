@@ -26,6 +26,8 @@ pub(crate) enum Purpose {
     Done(CallId),
     /// The answer only fills the cache.
     Prefetch,
+    /// The answer fills the cache, and then the call starts again.
+    PrefetchFor(CallId, Box<Call>),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.

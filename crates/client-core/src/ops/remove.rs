@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose};
-use super::{async_ops, cache, lookup, request};
+use super::{async_ops, cache, lease, lookup, request};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
 use crate::file::{File, Record, Then};
@@ -57,6 +57,13 @@ pub(super) fn on_source(cx: &mut Mount, id: CallId, call: Call, source: Option<I
 }
 
 pub(super) fn remove(cx: &mut Mount, id: CallId, call: Call) {
+    if let Call::Unlink { parent, name }
+    | Call::RemoveDirectory { parent, name }
+    | Call::Rename { from_parent: parent, from_name: name, .. } = &call
+        && lease::awaits_for_removal(cx, *parent, name)
+    {
+        return cx.sink.calls.park(WaitFor::Leases, id, call);
+    }
     let Some(call) = cx.changes.lock_names(&mut cx.sink.calls, id, call) else { return };
     let Some((parent, name)) = target_of(&call) else { return };
     let is_leased = cx.leases.rights(parent).has(Rights::CHANGE);

@@ -22,6 +22,8 @@ pub(crate) enum WaitFor {
     Map,
     /// The release of the volume lease is in flight.
     VolumeRelease,
+    /// A request for write leases is in flight, or about to be sent.
+    Leases,
     /// Another call is changing this name.
     Name(InodeId, FileName),
     /// A name of this inode is being removed.
