@@ -384,7 +384,10 @@ impl Sim {
                 let delay = Latency::between(Duration::from_millis(1), Duration::from_millis(50));
                 self.world.after(actor, delay.sample(&mut self.prng), Local::Invalidated { event });
             }
-            Notice::SessionOver { unmounted, lost_bytes, lost_changes, .. } => {
+            Notice::SessionOver { unmounted, lost_bytes, lost_changes, reason, .. } => {
+                if self.setup.directed && self.clients[at].script.state == State::Mounting {
+                    return self.fail(format!("client {at} could not mount: {reason}"));
+                }
                 if let Some(session) = self.session_of(at).filter(|session| !unmounted && !self.was_ended(*session))
                     && self.clients[at].script.state == State::Live
                 {

@@ -24,6 +24,8 @@ pub(crate) fn metadata(cx: &mut Mount, ticket: Ticket, result: Result<Answer, Fa
     let MetadataRequest { request, tag, sequence, sent_at, .. } = done;
     cx.changes.end(&tag.changed);
     let leased = cx.leases.cacheable((&request, tag.cache_epoch, sent_at), &answer, cx.now());
+    let may_change = || cx.leases.is_shared() && cx.metadata.requests().any(|pending| pending.tag.is_unannounced);
+    let leased = leased.filter(|_| !may_change());
     match tag.purpose {
         Purpose::Session(purpose) => of_session(cx, purpose, (request, sequence, sent_at), answer, leased),
         _ => of_namespace(cx, request, tag, answer, leased),

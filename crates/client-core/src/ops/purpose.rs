@@ -154,6 +154,8 @@ pub(crate) struct Tagged {
     pub changed: Changed,
     /// The volume is shared, and the mount serves nothing of `changed` until the answer. That spares it a recall.
     pub is_aside: bool,
+    /// It began under the volume lease, which has ended. The leader may apply it without recalling leases granted since.
+    pub is_unannounced: bool,
     /// It has waited for the asynchronous operations before it.
     pub has_waited: bool,
 }

@@ -82,7 +82,8 @@ pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged
     // A poll for recalls renews too, but confirms nothing.
     let confirms = matches!(purpose, Purpose::Session(SessionPurpose::Renew { .. } | SessionPurpose::RecoveryRenew));
     let term = if confirms { cx.leases.read.term() } else { Term(0) };
-    Tagged { purpose, cache_epoch: cx.leases.cache_epoch(), term, changed, is_aside, has_waited: false }
+    let cache_epoch = cx.leases.cache_epoch();
+    Tagged { purpose, cache_epoch, term, changed, is_aside, is_unannounced: false, has_waited: false }
 }
 
 pub(super) fn subscribe_map(cx: &mut Mount) {

@@ -278,7 +278,9 @@ pub(super) fn on_volume_released(cx: &mut Mount, seq: u64, answer: &Answer) {
         return cx.sink.calls.wake(&WaitFor::VolumeRelease);
     }
     let is_regranted = cx.leases.on_volume_released(answer.applied, cx.sink.now());
-    cx.metadata.tags_mut().for_each(|tag| tag.is_aside = true);
+    for tag in cx.metadata.tags_mut() {
+        (tag.is_aside, tag.is_unannounced) = (true, tag.changed.all().next().is_some());
+    }
     restart_reads(cx);
     for file in cx.files.touch_all() {
         file.open.note(if file.open.is_open() { Record::Yes } else { Record::No }, false);
