@@ -2,10 +2,12 @@
 //! and clears after the repair. Several failures share each cluster.
 
 use anyhow::{Context, Result, ensure};
+use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{holdfast, quote, repository, shell};
 use holdfast_tests::process::Process;
 use holdfast_tests::prometheus::Prometheus;
 use holdfast_tests::{Cluster, Options, can_inject_faults, can_mount, note, until};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -14,6 +16,8 @@ use std::time::{Duration, Instant};
 const WITHIN: Duration = Duration::from_secs(20);
 const LIMIT: Duration = Duration::from_secs(60);
 const DISK_BYTES: u64 = 512 << 20;
+/// The findings that last until their server restarts. Each is a single event.
+const UNTIL_RESTART: [&str; 2] = ["metadata_server_halted", "setting_ignored"];
 
 /// A finding's code and subject.
 type Named<'a> = (&'a str, &'a str);
@@ -31,6 +35,15 @@ fn entries(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
 
 fn find<'a>(list: &'a Value, (code, subject): Named<'_>) -> Option<&'a Value> {
     entries(list).rfind(|entry| entry["code"] == code && entry["subject"] == subject)
+}
+
+/// The phase of a finding's last event.
+fn last_phase((code, _): Named<'_>, is_on: bool) -> &'static str {
+    match is_on {
+        _ if UNTIL_RESTART.contains(&code) => "once",
+        true => "started",
+        false => "ended",
+    }
 }
 
 fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -76,7 +89,7 @@ impl Watched {
             for (named, is_on) in all() {
                 ensure!(find(&status["findings"], named).is_some() == is_on, "{named:?}: {status}");
                 let phase = find(&events, named).map(|event| &event["phase"]);
-                ensure!(phase == Some(&json!(if is_on { "started" } else { "ended" })), "{named:?}: {events}");
+                ensure!(phase == Some(&json!(last_phase(named, is_on))), "{named:?}: {events}");
             }
             Ok(status)
         });
@@ -87,7 +100,7 @@ impl Watched {
         for named in started {
             let finding = find(&status["findings"], *named).context("found above")?;
             ensure!(["since", "effect", "action"].iter().all(|key| finding[key].is_string()), "{finding}");
-            ensure!(self.logged(named.0, "started") > 0, "{named:?} is not in the log");
+            ensure!(self.logged(named.0, last_phase(*named, true)) > 0, "{named:?} is not in the log");
         }
         Ok(status)
     }
@@ -249,7 +262,8 @@ fn break_disks(watched: &mut Watched) -> Result<()> {
     watched.expect("degraded", &[failed], &[slow])?;
     std::fs::create_dir(&data)?;
     ensure!(watched.cluster.restart("storage-3").is_err(), "it started on an empty directory");
-    watched.expect("degraded", &[empty], &[failed])?;
+    let status = watched.expect("degraded", &[empty], &[failed])?;
+    ensure!(status["reasons"].to_string().contains("about its disk first"), "{status}");
     std::fs::rename(data.with_file_name("unmounted"), &data)?;
     watched.cluster.restart("storage-3")?;
     ensure!(watched.json(&["storage", "wait"])?["storage"][2]["in_sync_of"] == 8);
@@ -279,5 +293,88 @@ fn bad_disks_and_a_full_pool_are_reported_everywhere() {
         watched.expect("healthy", &[], &[]).expect("a single metadata server is only a notice");
         break_disks(&mut watched).expect("disks");
         fill_pool(&mut watched).expect("the pool");
+    }
+}
+
+/// Another program fills the disks of two metadata servers.
+fn fill_metadata_disks(watched: &Watched) -> Result<()> {
+    let filler = |id| watched.cluster.folder().join(format!("cluster/metadata-{id}/filler"));
+    for id in [1, 2] {
+        let space = rustix::fs::statvfs(filler(id).with_file_name("data"))?;
+        shell(&format!("fallocate -l {} {}", space.f_bavail * space.f_frsize - (100 << 20), quote(filler(id))), LIMIT)?;
+    }
+    watched.expect("unavailable", &SHORT_OF_SPACE, &[])?;
+    Ok([1, 2].into_iter().try_for_each(|id| std::fs::remove_file(filler(id)))?)
+}
+
+const SHORT_OF_SPACE: [Named<'static>; 3] = [
+    ("metadata_disk_low", "metadata server 1"),
+    ("metadata_disk_low", "metadata server 2"),
+    ("metadata_full", "cluster"),
+];
+const COPY_REFUSED: Named<'static> = ("node_refused", "storage node 1");
+
+/// A service manager keeps starting a copy of node 1's directory at another address.
+fn run_a_copy(watched: &mut Watched) -> Result<()> {
+    let folder = watched.cluster.folder().to_path_buf();
+    watched.cluster.server("storage-1")?.suspend()?;
+    shell(&format!("cd {} && cp -a --sparse=always cluster/storage-1 copy", quote(&folder)), LIMIT)?;
+    watched.cluster.server("storage-1")?.signal(Signal::CONT)?;
+    watched.cluster.wait_healthy(LIMIT)?;
+    let config = folder.join("copy/config.toml");
+    configure(&config, "address", free_address()?)?;
+    configure(&config, "telemetry-address", "off")?;
+    let line = format!("while sleep 0.5; do {} storage --config {}; done", quote(holdfast()?), quote(&config));
+    let words = vec!["sh".into(), "-c".into(), line];
+    let mut copy = Process::new("copy", words, &folder.join("copy.log"), watched.cluster.janitor());
+    copy.start()?;
+    watched.expect("degraded", &[COPY_REFUSED], &SHORT_OF_SPACE)?;
+    copy.kill()
+}
+
+fn configure(path: &Path, key: &str, value: impl Into<toml::Value>) -> Result<()> {
+    let mut table: toml::Table = std::fs::read_to_string(path)?.parse()?;
+    table.insert(key.into(), value.into());
+    Ok(write(path, table.to_string().as_bytes())?)
+}
+
+/// All servers crash and return a few at a time. One returns with an edited setting, and then loses its disk.
+fn crash_and_halt(watched: &mut Watched) -> Result<()> {
+    let (waiting, recovery) =
+        (("metadata_server_waiting", "metadata server 2"), ("groups_need_recovery", "unconfirmed groups"));
+    let (setting, halted) = (("setting_ignored", "metadata server 1"), ("metadata_server_halted", "metadata server 1"));
+    let config = watched.cluster.folder().join("cluster/metadata-1/config.toml");
+    watched.cluster.servers().iter().try_for_each(Process::suspend)?;
+    watched.cluster.servers().iter_mut().try_for_each(Process::kill)?;
+    configure(&config, "groups", 16)?;
+    ["metadata-1", "metadata-2"].into_iter().try_for_each(|name| watched.cluster.restart(name))?;
+    watched.expect("unavailable", &[waiting], &[])?;
+    ["metadata-3", "storage-2"].into_iter().try_for_each(|name| watched.cluster.restart(name))?;
+    watched.expect("unavailable", &[recovery, setting], &[waiting, COPY_REFUSED])?;
+    watched.cluster.start_all()?;
+
+    configure(&config, "groups", 8)?;
+    watched.cluster.shut_down_disk_of("metadata-1")?;
+    // The server halts at its next write. If it leads, the command sends its request a second time.
+    watched.json(&["volume", "limit", "main", "--inodes", "1000"])?;
+    watched.expect("degraded", &[halted], &[])?;
+    watched.kill("metadata-1")?;
+    watched.cluster.restore_power_of("metadata-1")?;
+    watched.expect("healthy", &[], &[recovery, setting, halted])?;
+    let events = watched.json(&["events"])?;
+    ensure!(find(&events, halted).is_some_and(|event| event["sequence"].is_u64()), "not replicated: {events}");
+    Ok(())
+}
+
+#[test]
+fn metadata_faults_a_copied_node_and_a_crash_are_reported_everywhere() {
+    let name = "metadata_faults_a_copied_node_and_a_crash_are_reported_everywhere";
+    if can_mount(name, &["prometheus", "losetup", "mkfs.ext4"]) {
+        let small_disks = Some((vec!["metadata-1".into(), "metadata-2".into()], DISK_BYTES));
+        let mut watched = Watched::start(&Options { small_disks, ..Options::default() }, "none").expect("healthy");
+        write(&watched.at.join("file"), b"data").expect("written");
+        fill_metadata_disks(&watched).expect("metadata disks");
+        run_a_copy(&mut watched).expect("a copy");
+        crash_and_halt(&mut watched).expect("a crash");
     }
 }

@@ -22,17 +22,19 @@ tests:
       - { <<: *down, eval_time: 18s }
       - { eval_time: 34s, alertname: HoldfastNodeDown }
 
-  - name: one server that is cut off is not a lost quorum, and clusters are judged apart
+  - name: one server that is cut off is not a lost quorum, one that waits is not cut off, and clusters are judged apart
     interval: 2s
     input_series:
       - { series: 'holdfast_cluster_findings{job="a",instance="m1",code="no_quorum"}', values: 1x30 }
       - { series: 'holdfast_cluster_findings{job="a",instance="m2",code="no_quorum"}', values: 0x30 }
+      - { series: 'holdfast_cluster_findings{job="a",instance="m3",code="no_quorum"}', values: 1x30 }
+      - { series: 'holdfast_cluster_findings{job="a",instance="m3",code="metadata_server_waiting"}', values: 1x30 }
       - { series: 'holdfast_cluster_findings{job="b",instance="m4",code="no_quorum"}', values: 1x30 }
     promql_expr_test:
       - expr: group by (alertname, job, instance) (ALERTS{alertstate="firing"})
         eval_time: 40s
         exp_samples:
-          - { labels: '{alertname="HoldfastMetadataServerWaiting",job="a",instance="m1"}', value: 1 }
+          - { labels: '{alertname="HoldfastMetadataServerCutOff",job="a",instance="m1"}', value: 1 }
           - { labels: '{alertname="HoldfastNoQuorum",job="b"}', value: 1 }
 
   - name: a halted server does not hide a lost quorum

@@ -47,7 +47,7 @@ impl EventReport {
     fn line(&self) -> String {
         let Self { time, code, message, cause, actor, .. } = self;
         let level: &str = if self.phase == Phase::Ended { "ended" } else { self.severity.into() };
-        escape::line(&format!("{time}  {level:<11}  {code:<24}  {message} ({cause}; by {actor})")).into_owned()
+        escape::line(&format!("{time}  {level:<11}  {code:<26}  {message} ({cause}; by {actor})")).into_owned()
     }
 }
 

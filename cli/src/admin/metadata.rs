@@ -61,7 +61,7 @@ pub async fn run(
             }
             update_local_files(&directory, (path, file), &records(cluster).await?)?;
             let text = format!(
-                "metadata server {id} was removed permanently; its process exits, and you can delete its directory"
+                "metadata server {id} was removed permanently; if it still runs, it exits. You can delete its directory"
             );
             output.print(&json!({ "id": id, "place": "gone" }), text)?;
             Ok(ExitCode::SUCCESS)

@@ -293,8 +293,9 @@ impl StorageReport {
 
     /// The node's line in `admin status`.
     pub fn line(&self) -> String {
-        let free =
-            self.disks.iter().map(|disk| disk.free).sum::<Option<u64>>().map_or("unknown".into(), readable::bytes);
+        // The last report of a node that is down is outdated.
+        let free = self.disks.iter().map(|disk| disk.free).sum::<Option<u64>>().filter(|_| self.state == "up");
+        let free = free.map_or("unknown".into(), readable::bytes);
         let capacity = readable::bytes(self.disks.iter().map(|disk| disk.capacity).sum());
         let pid = if self.pid == 0 { "-".into() } else { self.pid.to_string() };
         let state = if self.place == "in" { self.state.to_owned() } else { format!("{}, {}", self.state, self.place) };

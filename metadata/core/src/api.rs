@@ -313,6 +313,11 @@ pub enum Input {
         /// Whether space is now low.
         low: bool,
     },
+    /// Settings in this server's configuration have no effect.
+    SettingsIgnored {
+        /// One sentence for each.
+        notices: Vec<String>,
+    },
     /// The records of a `Persist` effect, and of all before it, are durable.
     Persisted {
         /// The shard.

@@ -15,7 +15,7 @@ use crate::handover::Handover;
 use crate::health::Overview;
 use crate::history::History;
 use crate::machine::Machine;
-use crate::monitor::{self, Monitor, Sources};
+use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
@@ -133,6 +133,7 @@ impl MetadataCore {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
             }
             Input::Room { low } => self.room.set_low(low),
+            Input::SettingsIgnored { notices } => self.monitor.ignore_settings(&notices, self.clock, &mut self.out),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {
                     self.cluster.persisted(ticket, &mut self.out);
@@ -325,9 +326,12 @@ impl MetadataCore {
     }
 
     fn tick_monitor(&mut self) {
+        let has_leaders = self.cluster.leader().is_some() && self.volumes.leader().is_some();
+        let running = || Condition::Running { has_leaders, waiting: self.waiting() };
+        let condition = self.halted().map_or_else(running, Condition::Halted);
         let sources = Sources { cluster: &self.cluster, volumes: &self.volumes, room: &self.room, clock: self.clock };
         let mut seen = None;
-        if self.monitor.tick(sources, &mut self.out) {
+        if self.monitor.tick(condition, sources, &mut self.out) {
             self.on_cluster(|lead, cx| seen = Some(lead.observe(cx)));
         }
         if let Some(seen) = seen {

@@ -1,7 +1,7 @@
 //! The metrics of the whole cluster, encoded from the leader's last assessment when they are scraped.
 //!
 //! Only shard 0's leader exports them, so an unknown value is a missing series and never a zero. Every server exports
-//! whether it lacks a quorum.
+//! its findings about itself.
 
 use holdfast_metadata_core::health::{Code, Observation, Overview};
 use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Registry, label};
@@ -13,9 +13,6 @@ use strum::VariantArray;
 
 /// The most volumes that get series, by ascending id. Each has up to five.
 const VOLUMES_MAX: usize = 5000;
-
-/// The findings that only `admin status` makes, by asking each server. The leader does not know their number.
-const PROBED: [Code; 3] = [Code::MetadataServerHalted, Code::MetadataServerWaiting, Code::SettingIgnored];
 
 /// The labels and the value of one series.
 type Sample = (Vec<(&'static str, String)>, u64);
@@ -55,10 +52,9 @@ impl Collector for ClusterMetrics {
                 let states = State::VARIANTS.iter().filter(|other| **other != State::Unknown);
                 let states = by_state(states.map(|other| (<&str>::from(other), usize::from(*other == state))));
                 let state = ("state", "1 for the state that the cluster is in, and 0 for the others", states);
-                let codes: Vec<Code> = Code::ALL.iter().copied().filter(|code| !PROBED.contains(code)).collect();
-                [vec![state], of_findings(findings, &codes), members(seen), disks(seen), space(seen)].concat()
+                [vec![state], of_findings(findings, Code::ALL), members(seen), disks(seen), space(seen)].concat()
             }
-            None => of_findings(&own, &[Code::NoQuorum]),
+            None => of_findings(&own, &Code::OWN),
         };
         for (name, help, samples) in all {
             let name = format!("holdfast_cluster_{name}");

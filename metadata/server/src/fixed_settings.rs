@@ -3,16 +3,16 @@
 //! The server starts anyway: refusing would turn one edit, copied to every server, into an outage.
 
 use crate::config::Config;
-use crate::node::Node;
-use holdfast_wire::upgrade::IgnoredSettings;
-use std::sync::{Arc, OnceLock, Weak};
+use crate::node::{Arrival, Inlet, Node};
+use holdfast_metadata_core::Input;
+use std::sync::Weak;
 use std::time::Duration;
 
 /// How often a server that does not know the pool yet looks again.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Waits until the pool is formed. Logs each setting that differs from it, and stores them for `admin status`.
-pub async fn compare(config: Config, node: Weak<Node>, ignored: Arc<OnceLock<IgnoredSettings>>) {
+/// Waits until the pool is formed. Tells the core which settings differ from it.
+pub async fn compare(config: Config, node: Weak<Node>, inlet: Inlet) {
     let map = loop {
         match node.upgrade().map(|node| node.map()) {
             None => return,
@@ -30,8 +30,7 @@ pub async fn compare(config: Config, node: Weak<Node>, ignored: Arc<OnceLock<Ign
         })
     };
     let notices: Vec<String> = settings.into_iter().filter_map(notice).collect();
-    notices.iter().for_each(|notice| tracing::warn!("{notice}"));
     if !notices.is_empty() {
-        ignored.get_or_init(|| IgnoredSettings { notices });
+        inlet.send(Arrival::Input(Input::SettingsIgnored { notices }));
     }
 }

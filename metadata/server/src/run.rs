@@ -222,15 +222,13 @@ async fn run_once(
     let snapshots = Snapshots::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
     let (node, inlet, threads) = assemble(&config, &identity, (&birth, shards), &metrics)?;
     let address: Address = config.listens_on().parse()?;
-    let ignored = Arc::default();
-    tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), Arc::clone(&ignored)));
+    tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
     let handler = Arc::new(Service {
         inlet: inlet.clone(),
         checks,
         snapshots,
         mounts: Default::default(),
         level: node.level(),
-        ignored,
         metrics: Arc::clone(&metrics),
     });
     let options = ServerOptions { local: true, ..ServerOptions::default() };

@@ -14,8 +14,8 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Envelope, Request};
-use holdfast_wire::upgrade::{IgnoredSettings, ServerUpgrade};
-use std::sync::{Arc, OnceLock};
+use holdfast_wire::upgrade::ServerUpgrade;
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Gives requests and peers' messages to the node.
@@ -30,8 +30,6 @@ pub struct Service {
     pub mounts: Mounts,
     /// The feature level that this server has applied.
     pub level: watch::Receiver<Level>,
-    /// Set once a setting is found to have no effect.
-    pub ignored: Arc<OnceLock<IgnoredSettings>>,
     /// What this server has counted.
     pub metrics: Arc<Metrics>,
 }
@@ -56,8 +54,7 @@ impl Service {
         let answer = match request {
             AdminRequest::UpgradeStatus => {
                 let (level, mounts) = (*self.level.borrow(), self.mounts.list());
-                let extensions = self.ignored.get().into_iter().fold(Extensions::default(), Extensions::with);
-                AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions })
+                AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions: Extensions::default() })
             }
             AdminRequest::ReportMount(report) => {
                 self.mounts.reported(respond.link().id(), &report);

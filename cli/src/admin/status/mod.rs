@@ -15,7 +15,7 @@ use holdfast_metadata_server::health::{self, Code, Observation, Probe};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::health::{Finding, Health};
 use holdfast_wire::level::Level;
-use holdfast_wire::upgrade::{ClusterStatusV2, IgnoredSettings};
+use holdfast_wire::upgrade::ClusterStatusV2;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -75,7 +75,7 @@ async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<Ser
     };
     // The leader has answered, so a server without one is cut off, which the probes report.
     let own = own.into_iter().filter(|finding| !Code::NoQuorum.matches(finding));
-    let seen_here = health::of_probes(&probes, None).into_iter().chain(own).chain(survey.notices()).collect();
+    let seen_here = own.chain(health::of_probes(&probes, None)).chain(survey.notices()).collect();
     health.findings = health::merge(health.findings, seen_here);
     Ok(Report::new(&probes, &status.status, health, survey))
 }
@@ -99,20 +99,12 @@ async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) 
     if !cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await.is_some_and(|build| build.speaks(Level::V2)) {
         return (probe, findings);
     }
-    let answers =
-        tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings), ask(AdminRequest::UpgradeStatus));
+    let answers = tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings));
     if let Some(AdminAnswer::Admission { waiting }) = answers.0 {
         probe.waiting = waiting;
     }
     if let Some(AdminAnswer::Findings(own)) = answers.1 {
         findings = own;
-    }
-    if let Some(AdminAnswer::Upgrade(server)) = answers.2
-        && let Ok(Some(IgnoredSettings { notices })) = server.extensions.get()
-    {
-        let subject = format!("metadata server {}", id.0);
-        let summary = format!("{subject}: {}", notices.join("; "));
-        findings.push(Code::SettingIgnored.finding(subject, summary, "Correct its config.toml, and restart it."));
     }
     (probe, findings)
 }

@@ -33,23 +33,31 @@ groups:
           description: "Its log gives the reason."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-damaged-or-lost
       - alert: HoldfastMetadataServerWaiting
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_server_waiting"})
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} does not vote yet"
+          description: "holdfast admin status names the servers that it waits for."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-waits-for-its-peers
+      - alert: HoldfastMetadataServerCutOff
         expr: >-
           holdfast_cluster_findings{code="no_quorum"} > 0
           and on (namespace, job) ((holdfast_cluster_findings{code="no_quorum"} == 0)
           unless on (namespace, job, instance) (holdfast_metadata_halted > 0))
+          unless on (namespace, job, instance) (holdfast_cluster_findings{code="metadata_server_waiting"} > 0)
         for: 30s
         labels: { severity: warning, code: metadata_server_waiting }
         annotations:
           summary: "The metadata server at {{ $labels.instance }} has no leader, but others have one"
-          description: "It is cut off, or waits for its peers. Run: holdfast admin status"
-          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-waits-for-its-peers
+          description: "Check the network between it and the other metadata servers."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
       - alert: HoldfastMetadataServerDown
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_server_down"})
         keep_firing_for: 6s
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.subject }} is down"
-          description: "Start it, or replace it if its data is lost."
+          description: "Read the end of its log. Start it, or replace it if its data is damaged or lost."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
       - alert: HoldfastNoSpareMetadataServer
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="no_spare_metadata_server"})
@@ -83,6 +91,13 @@ groups:
           summary: "Too few metadata servers have disk space"
           description: "New files fail with ENOSPC. Free or add space."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-disk-is-full
+      - alert: HoldfastSettingIgnored
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="setting_ignored"})
+        labels: { severity: info }
+        annotations:
+          summary: "A setting of {{ $labels.subject }} has no effect"
+          description: "holdfast admin status names it. Set it back, and restart the server."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-setting-has-no-effect
       - alert: HoldfastPoolNotFormed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="pool_not_formed"})
         keep_firing_for: 6s

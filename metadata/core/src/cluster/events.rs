@@ -86,9 +86,9 @@ impl EventList {
     }
 }
 
-/// Whether an event opens or closes a finding of the leader. Each server tracks its own lack of a quorum.
+/// Whether an event opens or closes a finding of the leader. Each server tracks its own findings.
 pub(crate) fn is_transition(event: &ClusterEvent) -> bool {
-    event.phase != Phase::Once && event.code != Code::NoQuorum.name()
+    event.phase != Phase::Once && Code::OWN.iter().all(|own| event.code != own.name())
 }
 
 fn key_of(event: &ClusterEvent) -> FindingKey {

@@ -59,10 +59,14 @@ codes! {
     VolumeFull "volume_full" Warning "Calls that would grow this volume fail with EDQUOT. Other volumes are not affected.";
     MixedBuilds "mixed_builds" Notice "None.";
     UpgradeNotFinalized "upgrade_not_finalized" Notice "Features of the new release are off, and a rollback is possible.";
-    SettingIgnored "setting_ignored" Notice "The cluster keeps the value that it was formed with.";
+    SettingIgnored "setting_ignored" Warning "The cluster keeps the value that it was formed with.";
 }
 
 impl Code {
+    /// The findings that each metadata server makes about itself. The leader makes the others.
+    pub const OWN: [Self; 4] =
+        [Self::NoQuorum, Self::MetadataServerHalted, Self::MetadataServerWaiting, Self::SettingIgnored];
+
     /// A finding of this kind, without a start time.
     pub fn finding(self, subject: impl Into<String>, summary: impl Into<String>, action: impl Into<String>) -> Finding {
         Finding {

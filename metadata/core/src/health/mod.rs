@@ -1,6 +1,7 @@
 //! The health model: what is wrong with the cluster, what users notice, and what the operator does next.
 //!
 //! [`assess`] is a function of an [`Observation`]. Shard 0's leader calls it for status, metrics, logs and events.
+//! Each server adds its findings about itself ([`Code::OWN`]).
 //! `holdfast admin status` adds what only a caller can see ([`of_probes`]), and assesses a leader of release 0.1.0.
 //!
 //! Invariant: no two findings of an assessment have the same code and subject.
@@ -15,6 +16,7 @@ pub use code::Code;
 pub use observation::{Absence, DiskFacts, Observation};
 pub(crate) use observation::{node_subject, server_subject};
 pub use servers::{Probe, of_probes};
+pub(crate) use servers::{halted, waiting};
 pub use storage::{of_blocked, rebuild_summary};
 
 use holdfast_wire::health::Finding;

@@ -56,15 +56,12 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
     let servers: Vec<&ServerRecord> = probes.iter().map(|probe| &probe.record).collect();
     let unreachable = |id| probes.iter().any(|probe| probe.record.id == id && probe.status.is_none());
     let mut findings = availability(&servers, &unreachable);
-    for Probe { record, status, waiting } in probes {
+    for Probe { record, status, waiting: awaited } in probes {
         let (Some(status), subject) = (status, server_subject(record.id)) else { continue };
         if let Some(reason) = &status.halted {
-            let summary = format!("{} is halted: {reason}", named(record));
-            let action = format!("Read its log. If its files are damaged, run: {}", replacement(record.id));
-            findings.push(Code::MetadataServerHalted.finding(subject, summary, action));
-        } else if let Some(reason) = waiting {
-            let action = "Start the metadata servers that it waits for.";
-            findings.push(Code::MetadataServerWaiting.finding(subject, reason, action));
+            findings.push(halted(record.id, &named(record), reason));
+        } else if let Some(reason) = awaited {
+            findings.push(waiting(record.id, reason));
         } else if no_leader.is_none() && status.shards.iter().any(|shard| shard.leader.is_none()) {
             // A server that has just started answers before it has rejoined. A rolling restart must not continue yet.
             let summary = format!("{subject} has no leader");
@@ -82,6 +79,17 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
         findings.push(without_leader(probes, error));
     }
     findings
+}
+
+/// The finding for a server that has halted. The summary calls it `name`.
+pub(crate) fn halted(id: ServerId, name: &str, reason: &str) -> Finding {
+    let action = format!("Read its log. If its files are damaged, run: {}", replacement(id));
+    Code::MetadataServerHalted.finding(server_subject(id), format!("{name} is halted: {reason}"), action)
+}
+
+/// The finding for a server that does not vote yet.
+pub(crate) fn waiting(id: ServerId, reason: &str) -> Finding {
+    Code::MetadataServerWaiting.finding(server_subject(id), reason, "Start the metadata servers that it waits for.")
 }
 
 fn without_leader(probes: &[Probe], error: &str) -> Finding {
@@ -103,7 +111,8 @@ fn availability(servers: &[&ServerRecord], is_down: &dyn Fn(ServerId) -> bool) -
     for server in servers.iter().filter(|server| is_down(server.id)) {
         let summary = format!("{} is unreachable", named(server));
         let action = format!(
-            "Start it on its host: holdfast metadata --config FILE. If its data is lost, run: {}",
+            "Read the end of its log, and start it: holdfast metadata --config FILE. If its data is damaged or lost, \
+             run: {}",
             replacement(server.id)
         );
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));

@@ -41,7 +41,7 @@ fn pool(seen: &Observation) -> Option<Finding> {
             action,
         ));
     }
-    let summary = || format!("the pool is nearly full: {}", some_of(&nearly));
+    let summary = || format!("the pool is nearly full: {}, not counting the reserve", some_of(&nearly));
     (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(CLUSTER, summary(), action))
 }
 

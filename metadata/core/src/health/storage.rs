@@ -38,9 +38,15 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     }
     let (subject, id) = (node_subject(node.id), node.id.0);
     let cause = seen.absences.get(&node.id).copied().unwrap_or(Absence::Silent).cause();
+    let has_empty_disk = seen.reports.get(&node.id).is_some_and(|reports| !reports.empty.is_empty());
+    let first = if has_empty_disk || node.disks.iter().any(|disk| disk.failed) {
+        "Follow the finding about its disk first, then start it"
+    } else {
+        "Read the end of its log, and start it"
+    };
     let action = format!(
-        "Start it on its host: holdfast storage --config FILE. If it is lost for good, run: holdfast admin storage \
-         replace {id} NEW-ID HOST:PORT"
+        "{first}: holdfast storage --config FILE. If it is lost for good, run: holdfast admin storage replace {id} \
+         NEW-ID HOST:PORT"
     );
     let finding = Code::NodeDown.finding(&subject, format!("{subject} ({}) is down: {cause}", node.address), action);
     if !(node.given_up && node.home_of == 0 && node.leaving_of == 0) {
@@ -75,7 +81,7 @@ fn disk_fault(seen: &Observation, node: &StorageStatus, disk: &DiskStatus) -> Op
     let check = "Check the disk and the load and network of its host. It returns by itself once it is fast.";
     if seen.reports.get(&node.id).is_some_and(|reports| reports.empty.contains(&disk.id)) {
         let action = "Mount the disk, and restart the node. If it is a new disk, first create the file `new-disk` in its \
-                      directory.";
+                      directory, which the node's log names.";
         finding(Code::DiskEmpty, "is empty: its directory holds no data", action)
     } else if disk.failed {
         let action = "Read the reason in the node's log. Repair or replace the disk, then restart the node.";

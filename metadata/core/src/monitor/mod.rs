@@ -10,11 +10,12 @@ mod changes;
 mod disks;
 mod draft;
 mod outbox;
-mod quorum;
+mod own;
 mod roster;
 mod tracker;
 mod usage;
 
+pub(crate) use own::Condition;
 pub(crate) use usage::usage;
 
 use crate::api::{Caller, Effect, ticks};
@@ -29,6 +30,7 @@ use changes::Changes;
 use disks::Disks;
 use draft::Draft;
 use holdfast_types::{LogIndex, NodeId, ServerId, Term};
+use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::health::{CLUSTER, DiskReports, Finding, Health, Severity};
@@ -36,7 +38,7 @@ use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::peer::PeerMessage;
 use outbox::Outbox;
-use quorum::Quorum;
+use own::Own;
 use roster::Roster;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,10 +79,10 @@ struct Leading {
 #[derive(Debug)]
 pub(crate) struct Monitor {
     me: ServerId,
+    own: Own,
     outbox: Outbox,
     changes: Changes,
     disks: Disks,
-    quorum: Quorum,
     /// The members at the last look. Followers keep it too, so that an election hides no change.
     roster: Option<Roster>,
     leading: Option<Leading>,
@@ -93,10 +95,10 @@ impl Monitor {
     pub(crate) fn new(me: ServerId, seed: u64) -> Self {
         Self {
             me,
+            own: Own::new(me),
             outbox: Outbox::new(me, seed),
             changes: Changes::default(),
             disks: Disks::default(),
-            quorum: Quorum::default(),
             roster: None,
             leading: None,
             next_look: 0,
@@ -111,7 +113,7 @@ impl Monitor {
 
     /// What this server finds without a leader.
     pub(crate) fn own_findings(&self) -> Vec<Finding> {
-        self.quorum.finding().into_iter().cloned().collect()
+        self.own.findings()
     }
 
     /// The recorded events after a position, and those that wait here.
@@ -171,6 +173,12 @@ impl Monitor {
         }
     }
 
+    /// Notes the settings of this server that have no effect.
+    pub(crate) fn ignore_settings(&mut self, notices: &[String], clock: Clock, out: &mut Vec<Effect>) {
+        let event = self.own.ignore_settings(notices, clock);
+        self.note([event], clock, out);
+    }
+
     /// Notes that an administrator has told this server to continue without others.
     pub(crate) fn proceeded(&mut self, without: &[ServerId], clock: Clock, out: &mut Vec<Effect>) {
         let (subject, lost) = (server_subject(self.me), without.iter().map(|id| id.0.to_string()).collect::<Vec<_>>());
@@ -206,18 +214,20 @@ impl Monitor {
     }
 
     /// Does the periodic work of every server. Returns whether this server leads, and `look` is due.
-    pub(crate) fn tick(&mut self, sources: Sources<'_>, out: &mut Vec<Effect>) -> bool {
-        let Sources { cluster, volumes, clock, .. } = sources;
-        // A halted replica learns of no leader, whatever the others do.
-        if cluster.halted().is_none() && volumes.halted().is_none() {
-            let event = self.quorum.tick(self.me, cluster.leader().is_some() && volumes.leader().is_some(), clock);
-            self.note(event, clock, out);
-        }
+    pub(crate) fn tick(&mut self, condition: Condition, sources: Sources<'_>, out: &mut Vec<Effect>) -> bool {
+        let Sources { cluster, clock, .. } = sources;
+        let events = self.own.tick(condition, clock);
+        self.note(events, clock, out);
         self.follow_leadership(cluster, clock, out);
-        if let Some(to) = cluster.other_leader().filter(|_| clock.ticks().is_multiple_of(RESEND_TICKS))
+        if clock.ticks().is_multiple_of(RESEND_TICKS)
             && let Some(events) = self.unrecorded(&cluster.machine)
         {
-            out.push(Effect::Send { to, message: PeerMessage::Events(events) });
+            // A halted replica knows no leader, so it tells every server.
+            let is_told = |id, place| cluster.halted().is_some() && id != self.me && place != ServerPlace::Gone;
+            let others = cluster.machine.servers.iter().filter(|(id, row)| is_told(**id, row.place)).map(|(id, _)| *id);
+            for to in cluster.other_leader().into_iter().chain(others) {
+                out.push(Effect::Send { to, message: PeerMessage::Events(events.clone()) });
+            }
         }
         if clock.ticks() < self.next_look {
             return false;
@@ -262,7 +272,7 @@ impl Monitor {
             drafts = now.since(before, |node| tracker.is_announced(Code::NodeDown, node));
         }
         drafts.extend(tracker.update(&findings, &seen, clock));
-        findings.extend(self.quorum.finding().cloned());
+        findings.extend(self.own.findings());
         *overview = Some(Arc::new(Overview { seen, findings }));
         self.note(drafts, clock, out);
     }

@@ -7,7 +7,7 @@ use crate::report::Report;
 use holdfast_types::{InstanceGeneration, SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::events::{ClusterEvent, Phase};
-use holdfast_wire::health::{Finding, Health, State};
+use holdfast_wire::health::{DiskReports, Finding, Health, State};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits};
@@ -94,6 +94,29 @@ fn a_server_without_a_quorum_says_so_and_records_it_afterwards() {
     world.run(7 * SECOND);
     assert_eq!((world.phases("no_quorum"), world.logged("no_quorum")), (vec![Phase::Started, Phase::Ended], 2));
     assert_eq!((world.findings(), world.core(3).events(0).pending), (Vec::new(), Vec::new()));
+}
+
+#[test]
+fn a_halted_server_says_so_and_the_leader_records_it_once() {
+    let mut world = World::formed(3, 3);
+    world.run(2 * SECOND);
+    let leader = world.leader(CLUSTER).unwrap();
+    world.step(leader, Input::PersistFailed { shard: CLUSTER, reason: "cannot sync".into() });
+    world.run(7 * SECOND);
+    let [finding] = &world.core(leader).own_findings()[..] else { panic!("not one finding") };
+    assert!(finding.code == "metadata_server_halted" && finding.since.is_some(), "{finding:?}");
+    assert_eq!((world.phases(&finding.code), world.logged(&finding.code)), (vec![Phase::Once], 1));
+}
+
+#[test]
+fn a_node_that_is_down_with_an_empty_disk_is_not_just_to_be_started() {
+    let mut world = World::formed(1, 3);
+    world.storage.get_mut(&3).unwrap().alive = false;
+    world.run(5 * SECOND);
+    assert!(world.finding("node_down").unwrap().action.starts_with("Read the end of its log"));
+    let reports = DiskReports { empty: vec![holdfast_types::DiskId(0)], ..DiskReports::default() };
+    world.step(1, Input::Disks { from: holdfast_types::NodeId(3), reports });
+    assert!(world.finding("node_down").unwrap().action.starts_with("Follow the finding about its disk"));
 }
 
 #[test]
