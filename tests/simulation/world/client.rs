@@ -395,7 +395,7 @@ impl Sim {
                 }
                 if let Some(mount) = &self.clients[at].mount {
                     let record = &mut self.record.mounts[mount.number];
-                    record.over = true;
+                    (record.over, record.clean) = (true, unmounted);
                     self.stats.lost_bytes += lost_bytes;
                     self.stats.early_lost += lost_changes as u64;
                     self.world.after(actor, Duration::ZERO, Local::MountOver { number: mount.number });

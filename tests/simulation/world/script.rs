@@ -453,10 +453,7 @@ impl Sim {
                 }
                 return;
             }
-            (Call::Unmount, Ok(_)) => {
-                self.record.mounts[number].clean = true;
-                return;
-            }
+            (Call::Unmount, Ok(_)) => return,
             (_, Err(ClientError::SessionOver { .. } | ClientError::Refused { .. })) => return,
             (_, Err(ClientError::Damaged)) => {
                 if let Err(reason) = self.stands_still(format!("client {at}: {call:?} met a damaged block")) {
