@@ -85,7 +85,7 @@ pub(super) fn advance(cx: &mut Mount) {
     }
     // Only the map tells whether the servers know write leases. Those of release 0.1.0 refuse a request that they
     // cannot decode in the same way as when they stop, so it would be retried for ever.
-    if cx.metadata.cluster.level().is_some() && cx.recovery.begin_listing() {
+    if cx.session.is_attached() && cx.metadata.cluster.level().is_some() && cx.recovery.begin_listing() {
         if cx.metadata.cluster.has_level_2() {
             request::session(cx, Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
         } else {
