@@ -170,7 +170,12 @@ fn names_stay_text_in_every_view(console: &mut Console, cluster: &Cluster, mount
     assert_eq!(std::fs::read(mounts[1].join(MARKUP)).expect("read").len(), FILE_BYTES);
     let encoded: String = MARKUP.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let [first, second] = [0, 1].map(|at| mounts[at].display().to_string());
-    let views: [(String, &str, &[&str]); 7] = [
+    let gone = format!("{MARKUP}2");
+    for verb in ["create", "delete"] {
+        cluster.admin(&["volume", verb, &gone]).expect(verb);
+    }
+    let views: [(String, &str, &[&str]); 8] = [
+        ("volumes".into(), "deleted", &[&gone, "Purged in"]),
         ("volumes".into(), "volumes", &[MARKUP, "8 MiB", "12 % of 64 MiB"]),
         ("mounts".into(), "mounts", &[MARKUP, &first, &second, "shared"]),
         (

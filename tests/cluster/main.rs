@@ -47,6 +47,7 @@ mod top;
 mod traces;
 mod two_hosts;
 mod two_mounts;
+mod undelete;
 mod up;
 mod upgrade;
 mod write_back;

@@ -7,6 +7,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
+use holdfast_wire::deletion::{DeletedPage, DeletedVolume, Reclaimable};
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage, Phase};
 use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, DiskFaults, IncarnationRecord, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
@@ -70,6 +71,10 @@ fn requests() -> Vec<(&'static str, Request)> {
         ("status-v2", Request::StatusV2),
         ("raise-level", Request::RaiseLevel { to: Level(6) }),
         ("recover-groups", Request::RecoverGroups { risk: Risk::DataLoss }),
+        ("list-deleted", Request::ListDeleted { after: VolumeId(7) }),
+        ("undelete-volume", Request::UndeleteVolume { volume: VolumeId(7), name: "name".into() }),
+        ("purge-volume", Request::PurgeVolume { volume: VolumeId(7) }),
+        ("set-retention", Request::SetRetention { seconds: 7 }),
     ]
 }
 
@@ -88,7 +93,9 @@ fn responses() -> Vec<(&'static str, Response)> {
     let now = Timestamp { seconds: 8, nanos: 9 };
     let (root, unapplied_from, gone) = (samples::attributes(), Sequence(2), vec![InodeId(3)]);
     let resumable = Resumable { session: SessionId(4), volume: VolumeId(5), client: samples::client() };
+    let deleted = DeletedVolume { record: samples::volume(), order: 1, at: now, seconds_left: 2, bytes: 3, inodes: 4 };
     vec![
+        ("deleted", Response::Deleted(DeletedPage { retention_seconds: 5, volumes: vec![deleted] })),
         ("resumed", Response::Resumed(Box::new(Resumed { root, caching: true, now, event: 1, unapplied_from, gone }))),
         ("resumable", Response::Resumable(vec![resumable])),
         ("heard-v2", Response::HeardV2 { version: MapVersion(7), now, level: Level(6), extensions: extensions() }),
@@ -145,6 +152,7 @@ fn check_health(fixtures: &mut Fixtures) {
     let volumes = vec![VolumeUse { record: record.expect("a sample"), bytes: 7, inodes: 8, sessions: 9 }];
     let page = EventPage { recorded: vec![(6, event.clone())], pending: vec![event.clone()], complete: true };
     fixtures.check("extensions.health", &Extensions::default().with(&health).with(&reports));
+    fixtures.check("extensions.reclaimable", &Extensions::default().with(&Reclaimable));
     fixtures.check("admin.findings", &AdminRequest::Findings);
     fixtures.check("admin.findings-answer", &AdminAnswer::Findings(findings));
     fixtures.check("admin.events", &AdminRequest::Events { after: 7 });

@@ -122,10 +122,16 @@ async fn many_concurrent_volumes_leak_nothing() {
         })
         .expect("no leak in a driver");
     }
-    // The volumes' data is deleted in the background.
+    // The volumes' data is purged in the background.
+    let (deleted, _) = world.cluster.admin_json(&["volume", "list", "--deleted", "--json"], LIMIT).expect("listed");
+    let deleted = deleted.as_array().expect("a list");
+    assert_eq!(deleted.len(), count, "each can be undeleted");
+    for volume in deleted {
+        world.cluster.admin(&["volume", "purge", volume["name"].as_str().expect("a name")]).expect("purged");
+    }
     until("the volumes' data to be deleted", LIMIT, || {
         let (report, clean) = world.cluster.admin_json(&["fsck", "--json"], LIMIT)?;
-        anyhow::ensure!(clean, "{report}");
+        anyhow::ensure!(clean && report["chunks"] == 0, "{report}");
         Ok(())
     })
     .expect("no chunk is left without a file");

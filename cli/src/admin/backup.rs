@@ -333,6 +333,7 @@ async fn run_restore(
         "volumes": volumes,
         "inodes": inodes,
         "server": config.id,
+        "volumes_deleted": outcome.deleted,
         "sessions_ended": outcome.sessions,
         "groups_compared": outcome.compared.len(),
         "groups_unknown": outcome.unknown.len(),
@@ -359,6 +360,12 @@ fn next_steps(outcome: &restore::Outcome, id: u64, at: &Path) -> Vec<String> {
         lines.push(format!(
             "in {} of these groups that replica may be incomplete: check with `holdfast admin fsck`",
             outcome.unknown.len()
+        ));
+    }
+    if outcome.deleted > 0 {
+        lines.push(format!(
+            "{} volumes are deleted, and their retention starts again: see `holdfast admin volume list --deleted`",
+            outcome.deleted
         ));
     }
     lines.push(format!("{} earlier sessions were ended: mount their volumes again", outcome.sessions));

@@ -5,7 +5,9 @@ mod backup;
 mod clock;
 mod common;
 mod compat;
+mod confirm;
 pub mod console;
+mod deleted;
 mod events;
 mod fsck;
 mod holders;
@@ -24,6 +26,7 @@ use crate::args::{Admin, AdminCommand, MetadataCommand};
 use crate::error::format_chain;
 use crate::setup::layout;
 use anyhow::{Context, Result};
+use confirm::Prompt;
 use holdfast_client::{Cluster, ClusterFile};
 use output::Output;
 use std::process::ExitCode;
@@ -50,6 +53,8 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let mut file = ClusterFile::load(&path)?;
     layout::prefer_admin_certificate(&mut file);
     let cluster = Cluster::connect(&file)?;
+    let prompt = Prompt::new(admin.yes);
+    prompt.before(&cluster, &admin.command).await?;
     match admin.command {
         AdminCommand::Status => status::run(&file, &cluster, output).await,
         AdminCommand::Events(options) => events::run(&cluster, options, output).await,
@@ -59,13 +64,13 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Sessions { which } => sessions::list(&cluster, &which, json).await,
         AdminCommand::Leases { path } => holders::of_path(&cluster, &path, json).await,
         AdminCommand::Locks { volume } => holders::locks(&cluster, volume.as_deref(), json).await,
-        AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, output).await,
-        AdminCommand::Volume(command) => volume::run(&cluster, command, output).await,
+        AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, prompt, output).await,
+        AdminCommand::Volume(command) => volume::run(&cluster, command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
             admission::proceed(&cluster, &without, output).await
         }
         AdminCommand::Metadata(command) => metadata::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,
-        AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, output).await,
+        AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, prompt, output).await,
     }
 }

@@ -2,6 +2,7 @@
 
 use super::clock::now;
 use super::common::{ask_map, ask_status, print_table, unexpected_response, volumes};
+use super::confirm::Prompt;
 use super::output::Output;
 use super::upgrade::mount_builds;
 use crate::args::SessionFilter;
@@ -168,7 +169,13 @@ pub async fn describe(cluster: &Cluster) -> Result<serde_json::Value> {
 }
 
 /// Fences sessions concurrently.
-pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter, output: Output) -> Result<ExitCode> {
+pub async fn fence(
+    cluster: &Cluster,
+    ids: &[u64],
+    which: &SessionFilter,
+    prompt: Prompt,
+    output: Output,
+) -> Result<ExitCode> {
     let has_filter = which.volume.is_some() || which.host.is_some() || which.instance.is_some();
     if ids.is_empty() && !has_filter {
         bail!("no sessions selected; give session ids (see `holdfast admin sessions`), --volume, --host or --instance");
@@ -194,6 +201,8 @@ pub async fn fence(cluster: &Cluster, ids: &[u64], which: &SessionFilter, output
         output.print(&json!([]), "")?;
         return Ok(ExitCode::from(1));
     }
+    let listed = selected.iter().map(|(session, _)| session.0.to_string()).collect::<Vec<_>>().join(", ");
+    prompt.ask(&format!("This ends these sessions, whose mounts then fail and lose unsynced writes: {listed}."))?;
     let started = Instant::now();
     let mut fences = JoinSet::new();
     for (session, status) in selected {

@@ -1,6 +1,8 @@
 //! `holdfast admin volume`: creates, lists, describes, changes and deletes volumes.
 
 use super::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
+use super::confirm::Prompt;
+use super::deleted;
 use super::output::Output;
 use super::sessions::SessionReport;
 use super::status::{FindingReport, finding_lines};
@@ -37,7 +39,7 @@ pub struct VolumeReport {
 }
 
 /// Runs a volume subcommand.
-pub async fn run(cluster: &Cluster, command: VolumeCommand, output: Output) -> Result<ExitCode> {
+pub async fn run(cluster: &Cluster, command: VolumeCommand, prompt: Prompt, output: Output) -> Result<ExitCode> {
     let ask = async |request| cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await;
     let change = async |request| match ask(request).await? {
         Response::Volume(volume) if output.json => Ok(described(cluster, &volume).await),
@@ -61,8 +63,12 @@ pub async fn run(cluster: &Cluster, command: VolumeCommand, output: Output) -> R
             let volume = change(Request::SetOpenPolicy { name, open }).await?;
             output.print(&volume, volume.settings())?;
         }
-        VolumeCommand::List { long, usage } if usage || output.json || std::io::stdout().is_terminal() => {
+        VolumeCommand::List { deleted: true, .. } => deleted::print_list(cluster, output).await?,
+        VolumeCommand::List { long, usage, .. } if usage || output.json || std::io::stdout().is_terminal() => {
             print_usage(&list(cluster).await?, long, output)?;
+            if !long && !output.json {
+                note_deleted(cluster).await;
+            }
         }
         // Scripts read these lines.
         VolumeCommand::List { long, .. } => {
@@ -72,11 +78,13 @@ pub async fn run(cluster: &Cluster, command: VolumeCommand, output: Output) -> R
             output.print(&(), volumes(cluster).await?.iter().map(line).collect::<Vec<_>>().join("\n"))?;
         }
         VolumeCommand::Info { name } => info(cluster, &name, output).await?,
-        VolumeCommand::Delete { name } => {
-            let answer = ask(Request::DeleteVolume { name: name.clone(), seen: None }).await?;
-            let Response::Done = answer else { return unexpected_response(&answer) };
-            output.print(&json!({ "name": name, "deleted": true }), "deleted; its space is freed in the background")?;
+        VolumeCommand::Delete { name, now } => deleted::delete(cluster, &name, now, prompt, output).await?,
+        VolumeCommand::Undelete { name, id, new_name } => {
+            let volume = described(cluster, &deleted::undelete(cluster, &name, id, new_name).await?).await;
+            output.print(&volume, format!("undeleted volume {} (id {})", escape::name(&volume.name), volume.id))?;
         }
+        VolumeCommand::Purge { name, id } => deleted::purge(cluster, &name, id, prompt, output).await?,
+        VolumeCommand::Retention { seconds } => deleted::retention(cluster, seconds, output).await?,
         VolumeCommand::Prune { node } => return prune(cluster, &node, output).await,
     }
     Ok(ExitCode::SUCCESS)
@@ -123,6 +131,15 @@ fn print_usage(volumes: &[VolumeReport], long: bool, output: Output) -> Result<(
     let row = |volume: &VolumeReport| [volume.name.clone(), volume.bytes(), volume.inodes(), known(volume.sessions)];
     let head = ["NAME", "USED", "INODES", "MOUNTS"].map(str::to_owned);
     print_table(&std::iter::once(head).chain(volumes.iter().map(row)).collect::<Vec<_>>())
+}
+
+/// Mentions the space that the list of volumes does not explain.
+async fn note_deleted(cluster: &Cluster) {
+    let volumes = deleted::list(cluster).await.unwrap_or_default();
+    if !volumes.is_empty() {
+        let bytes = readable::bytes(volumes.iter().fold(0, |sum, volume| volume.bytes_used.saturating_add(sum)));
+        eprintln!("deleted volumes: {}, with {bytes}; see `holdfast admin volume list --deleted`", volumes.len());
+    }
 }
 
 async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {

@@ -14,6 +14,9 @@ pub struct Admin {
     /// Print the result as JSON. Errors and progress go to standard error as text.
     #[arg(long, global = true)]
     pub json: bool,
+    /// Do not ask before a destructive command. Without a terminal, only `upgrade finalize` needs this.
+    #[arg(long, short, global = true)]
+    pub yes: bool,
     /// The command to run.
     #[command(subcommand)]
     pub command: AdminCommand,
@@ -73,7 +76,7 @@ pub enum AdminCommand {
         #[command(flatten)]
         which: SessionFilter,
     },
-    /// Create, list, change and delete volumes.
+    /// Create, list, change, delete and undelete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
     /// Add, remove, replace, back up and restore metadata servers.
@@ -244,9 +247,5 @@ pub enum UpgradeCommand {
     ///
     /// Afterwards no server can go back to the previous release, but mounts of that release keep working. Exits with 1
     /// while a server is older or unreachable.
-    Finalize {
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
-    },
+    Finalize,
 }

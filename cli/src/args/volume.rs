@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
+use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
 use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
 use std::str::FromStr;
 
@@ -39,6 +40,12 @@ pub struct OpenArguments {
 fn open_wait(text: &str) -> Result<u16, String> {
     let wait = text.parse::<Span>().map_err(|error| error.to_string())?;
     wait.whole_seconds(OPEN_WAIT_MAX).ok_or_else(|| format!("use whole seconds, from 0 to {OPEN_WAIT_MAX}"))
+}
+
+fn retention(text: &str) -> Result<u64, String> {
+    let Span(span) = text.parse::<Span>().map_err(|error| error.to_string())?;
+    let is_valid = span.subsec_nanos() == 0 && span.as_secs() <= RETENTION_SECONDS_MAX;
+    is_valid.then_some(span.as_secs()).ok_or_else(|| "use whole seconds, from 0 to 365 days".into())
 }
 
 impl OpenArguments {
@@ -85,16 +92,47 @@ pub enum VolumeCommand {
         /// Also show each volume's usage. This is the default on a terminal.
         #[arg(long)]
         usage: bool,
+        /// List the deleted volumes that can be undeleted instead, oldest first.
+        #[arg(long, conflicts_with = "long")]
+        deleted: bool,
     },
     /// Show a volume's usage, limits, open policy, mounts and health.
     Info {
         /// Name of the volume.
         name: String,
     },
-    /// Delete a volume and everything in it.
+    /// Delete a volume. Its name is free at once, and its data is kept for `undelete`: by default for a day.
     Delete {
         /// Name of the volume.
         name: String,
+        /// Purge its data at once. That cannot be undone.
+        #[arg(long)]
+        now: bool,
+    },
+    /// Put a deleted volume back into use, with its files, limits and open policy.
+    Undelete {
+        /// The name that the volume had.
+        name: String,
+        /// Its id in `volume list --deleted`, if several have that name. By default the one that was deleted last.
+        #[arg(long)]
+        id: Option<u64>,
+        /// Give it this name instead.
+        #[arg(long = "as", value_name = "NEW-NAME")]
+        new_name: Option<String>,
+    },
+    /// Free the space of a deleted volume now. That cannot be undone.
+    Purge {
+        /// The name that the volume had.
+        name: String,
+        /// Its id in `volume list --deleted`. Required if several have that name.
+        #[arg(long)]
+        id: Option<u64>,
+    },
+    /// Show or set how long deleted volumes are kept. A change applies to later deletions.
+    Retention {
+        /// Such as `12h` or `7d`, up to 365 days. `0` purges volumes when they are deleted.
+        #[arg(value_name = "DURATION", value_parser = retention)]
+        seconds: Option<u64>,
     },
     /// Delete the inline volumes, with their data, of a Kubernetes node that is permanently gone.
     ///

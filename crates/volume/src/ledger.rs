@@ -14,13 +14,12 @@
 use crate::attachment::Attachment;
 use crate::error::VolumeError;
 use crate::spec::VolumeSpec;
+use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
 use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, VolumeFacts, labels_bytes};
 use std::collections::BTreeMap;
 
 const DRIVER: &str = "holdfast.io/driver";
-const NAME: &str = "holdfast.io/name";
 const PARAMETERS: &str = "holdfast.io/parameters";
-const EPHEMERAL: &str = "holdfast.io/ephemeral";
 const GENERATION: &str = "holdfast.io/generation";
 const NODE: &str = "holdfast.io/node.";
 /// Hexadecimal digits of a digest: enough to avoid collisions between the nodes of any cluster.
@@ -54,10 +53,10 @@ impl Ledger {
     pub(crate) fn new(name: &str, driver: &str, spec: &VolumeSpec) -> Self {
         let mut labels = Labels::new();
         labels.insert(DRIVER.into(), driver.into());
-        labels.insert(NAME.into(), spec.name.clone());
+        labels.insert(NAME_LABEL.into(), spec.name.clone());
         labels.insert(PARAMETERS.into(), parameters_text(&spec.parameters));
         if let Some(node) = &spec.ephemeral_on {
-            labels.insert(EPHEMERAL.into(), node.clone());
+            labels.insert(INLINE_LABEL.into(), node.clone());
         }
         Self { name: name.into(), labels }
     }
@@ -76,11 +75,11 @@ impl Ledger {
 
     /// The orchestrator's name for the volume; for an unmanaged volume, its name in the cluster.
     pub(crate) fn asked(&self) -> &str {
-        self.word(NAME).unwrap_or(&self.name)
+        self.word(NAME_LABEL).unwrap_or(&self.name)
     }
 
     pub(crate) fn ephemeral_on(&self) -> Option<&str> {
-        self.word(EPHEMERAL)
+        self.word(INLINE_LABEL)
     }
 
     pub(crate) fn parameters(&self) -> Result<BTreeMap<String, String>, VolumeError> {

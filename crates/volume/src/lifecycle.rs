@@ -175,7 +175,7 @@ impl<C: Cluster> Volumes<C> {
         Ok(None)
     }
 
-    /// Atomically deletes a volume and its contents. Succeeds if there is none.
+    /// Atomically deletes a volume. Succeeds if there is none. An administrator can undelete any but an inline volume.
     ///
     /// The attachments in `lost` belong to silent nodes, and do not block the deletion. A mount does, and so does a
     /// newer attachment.

@@ -28,6 +28,8 @@ pub mod tag {
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]
     pub const DISK_REPORTS: u16 = 81;
+    /// [`crate::deletion::Reclaimable`]
+    pub const RECLAIMABLE: u16 = 150;
 }
 
 /// A value that travels or is stored under a tag.

@@ -14,6 +14,7 @@ pub mod chunk;
 mod client;
 pub mod codec;
 pub mod compat;
+pub mod deletion;
 pub mod early;
 pub mod events;
 pub mod evidence;

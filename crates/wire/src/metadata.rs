@@ -213,8 +213,8 @@ pub enum Request {
         /// The policy.
         open: OpenPolicy,
     },
-    /// Deletes an unmounted volume, and its contents in the background. Answer: `Done`. If `seen` does not match,
-    /// nothing changes and the answer is the current `VolumeFacts`.
+    /// Deletes an unmounted volume; from feature level 2 on it can be undeleted. Answer: `Done`. If `seen` does not
+    /// match, nothing changes and the answer is the current `VolumeFacts`.
     DeleteVolume {
         /// Its name.
         name: String,
@@ -327,6 +327,30 @@ pub enum Request {
     ReportUses(crate::resume::UseReport),
     /// Lists the ended sessions whose mounts may resume; needs no session. Answer: `Resumable`.
     ListResumable,
+
+    // ---- protocol level 2, shard 0: deleted volumes ----
+    /// Lists the volumes that can be undeleted. Answer: `Deleted`.
+    ListDeleted {
+        /// Start after this id; 0 for the first page.
+        after: VolumeId,
+    },
+    /// Puts a deleted volume back into use. Idempotent. Answer: `Volume`.
+    UndeleteVolume {
+        /// Its id.
+        volume: VolumeId,
+        /// Its former name, or another.
+        name: String,
+    },
+    /// Removes a deleted volume's contents in the background, irreversibly. Idempotent. Answer: `Done`.
+    PurgeVolume {
+        /// Its id.
+        volume: VolumeId,
+    },
+    /// Sets how long the volumes that are deleted from now on are kept. Answer: `Done`.
+    SetRetention {
+        /// The retention; 0 purges them at once.
+        seconds: u64,
+    },
 }
 
 /// A storage node's heartbeat.
@@ -485,6 +509,8 @@ pub enum Response {
     Resumed(Box<crate::resume::Resumed>),
     /// The ended sessions whose mounts may resume.
     Resumable(Vec<crate::resume::Resumable>),
+    /// Deleted volumes.
+    Deleted(crate::deletion::DeletedPage),
 }
 
 /// Why a request failed.

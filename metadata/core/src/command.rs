@@ -4,8 +4,8 @@
 //! leader's local state. `apply` revalidates each command, because the state may have changed since it was proposed.
 
 use holdfast_types::{
-    DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, MemberId, NodeId, Sequence, ServerId, SessionId,
-    Term, Timestamp, VolumeId,
+    DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence, ServerId,
+    SessionId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::events::ClusterEvent;
@@ -145,6 +145,27 @@ pub(crate) enum ClusterCommand {
     RaiseLevel { to: Level, checked: u64 },
     /// Appends events to the list.
     Record { events: Vec<ClusterEvent> },
+    /// Like `DeleteVolume`, but keeps the data for the retention, from the reading `clock_ms` of its clock on.
+    RetainVolume { name: String, seen: Option<(VolumeId, u64)>, clock_ms: u64 },
+    /// Puts a deleted volume back into use.
+    UndeleteVolume { volume: VolumeId, name: String },
+    /// Purges a deleted volume on request.
+    PurgeVolume { volume: VolumeId },
+    /// Purges the deleted volumes that the leader has chosen.
+    PurgeVolumes { volumes: Vec<Purge> },
+    /// Sets the retention of later deletions.
+    SetRetention { seconds: u64 },
+    /// Records the leader's reading of the retention clock.
+    AdvanceRetention { clock_ms: u64 },
+}
+
+/// A purge with its event: both take effect or neither.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Purge {
+    pub(crate) volume: VolumeId,
+    /// The deletion that the leader saw. A volume that was undeleted and deleted again since then stays.
+    pub(crate) order: LogIndex,
+    pub(crate) event: ClusterEvent,
 }
 
 /// Moves one home of a group to another disk. Refused if `from` is no longer a home or `to` may not be one.

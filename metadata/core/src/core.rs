@@ -37,6 +37,8 @@ use std::time::Duration;
 
 /// How long a request from another server is worked on before that server must retry.
 const FORWARD_PATIENCE: Duration = Duration::from_secs(10);
+/// The ticks between two summations of the deleted volumes' bytes.
+const DELETED_TICKS: u64 = 10;
 
 /// The metadata service on one server. Owns both shards' raft nodes and state machines.
 pub struct MetadataCore {
@@ -301,6 +303,9 @@ impl MetadataCore {
         if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
             self.on_volumes(|cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
+        if tick.is_multiple_of(DELETED_TICKS) {
+            self.space.set_deleted(monitor::deleted(&self.cluster.machine, &self.volumes).bytes);
+        }
         let gauge = self.space.gauge(&self.cluster.machine, self.cluster_lead.heard());
         self.space.tick(gauge, me, tick, &mut self.out);
         self.tick_monitor();
@@ -440,6 +445,7 @@ impl MetadataCore {
         let (monitor, volumes, room, clock) = (&self.monitor, &self.volumes, &self.room, self.clock);
         let mut cx = ClusterContext {
             assess: &|cluster, seen| monitor.health(seen, Sources { cluster, volumes, room, clock }),
+            used: &|volume| monitor::used(volumes, volume).unwrap_or_default(),
             config: &self.config,
             builds: &self.builds,
             replica: &mut self.cluster,

@@ -19,6 +19,7 @@ use crate::command::home;
 use crate::error::{Applied, Fail};
 use crate::replica::describe;
 use crate::tables::cluster as cluster_rows;
+use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease::{self, LeaseRow};
@@ -104,6 +105,12 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
         let session = SessionId(number_at(key, 0));
         if session > settings.session_newest || row.opened > settings.version {
             wrong.push(format!("session {session} is above the highest allocated session id"));
+        }
+    }
+    for (_, row) in all::<DeletedRow>(view, deleted::DELETED)? {
+        let id = row.entry.record.id;
+        if view.get(&cluster_rows::volume(id))?.is_some() || live.iter().any(|(_, live)| live.grant.volume == id) {
+            wrong.push(format!("volume {id} is deleted, but also listed or mounted"));
         }
     }
     Ok(wrong)

@@ -37,6 +37,10 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::DescribeVolumes { .. }
         | Request::LimitVolume { .. }
         | Request::DeleteVolume { .. }
+        | Request::ListDeleted { .. }
+        | Request::UndeleteVolume { .. }
+        | Request::PurgeVolume { .. }
+        | Request::SetRetention { .. }
         | Request::ListVolumes
         | Request::Status
         | Request::HeartbeatV2 { .. }
@@ -88,6 +92,10 @@ pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
         | Request::DescribeVolumes { .. }
         | Request::RaiseLevel { .. }
         | Request::ListResumable
+        | Request::ListDeleted { .. }
+        | Request::UndeleteVolume { .. }
+        | Request::PurgeVolume { .. }
+        | Request::SetRetention { .. }
         | Request::LimitVolume { .. } => from == Caller::Admin,
         Request::LeadVolumes { .. } | Request::ServerArrived { .. } => matches!(from, Caller::Server(_)),
         Request::CreateVolume { .. } | Request::DeleteVolume { .. } => matches!(from, Caller::Client | Caller::Admin),

@@ -158,6 +158,8 @@ fn space(seen: &Observation) -> Vec<Gauges> {
             "File data that fits until the first disk is full",
             pool(seen.pool.map(|pool| pool.available)),
         ),
+        ("deleted_volumes", "Deleted volumes that can be undeleted", vec![(Vec::new(), seen.deleted.volumes)]),
+        ("deleted_bytes", "Sum of the file sizes in those volumes", vec![(Vec::new(), seen.deleted.bytes)]),
         ("volume_used_bytes", "Sum of each volume's file sizes", volumes(|volume| Some(volume.bytes))),
         ("volume_limit_bytes", "Size limit of each volume that has one", volumes(|volume| volume.record.bytes_max)),
         ("volume_used_inodes", "Files, directories and links in each volume", volumes(|volume| Some(volume.inodes))),

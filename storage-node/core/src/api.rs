@@ -219,6 +219,8 @@ pub enum Input {
         /// The disk is nearly full, so writes are refused.
         low: bool,
     },
+    /// Whether the metadata leader can free space by purging deleted volumes. Writes to a nearly full disk then wait.
+    Reclaimable(bool),
 }
 
 /// An action for the shell. Effects must start in the order given.

@@ -157,6 +157,7 @@ impl StorageCore {
             Input::LeaderHeard { sent_at } => {
                 self.node_state.leader_heard = self.node_state.leader_heard.max(Some(sent_at));
             }
+            Input::Reclaimable(is) => self.node_state.reclaimable = is,
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
             Input::Space { disk, low } => {
                 let news = if low { self.node_state.low.insert(disk) } else { self.node_state.low.remove(&disk) };

@@ -41,6 +41,8 @@ pub(crate) struct NodeState {
     pub(crate) scrubs: Scrubs,
     /// Disks that are nearly full.
     pub(crate) low: BTreeSet<DiskId>,
+    /// Whether the leader will make room on them.
+    pub(crate) reclaimable: bool,
     /// Nodes whose stream is gone, and since when.
     pub(crate) lost: BTreeMap<NodeId, Instant>,
     /// Nodes that refused a connection, and when that was last reported to the leader.

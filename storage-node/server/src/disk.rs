@@ -331,7 +331,7 @@ struct Writer {
 
 impl Writer {
     fn run(mut self, queue: &Receiver<Job>) {
-        let mut chores_at = now();
+        let (mut chores_at, mut unmeasured) = (now(), 0);
         loop {
             let mut stop = false;
             let (mut tickets, mut ops, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -360,9 +360,14 @@ impl Writer {
                 return self.stop();
             }
             let due = now() >= chores_at;
+            // A fast writer could use up a small disk's reserve between two rounds of chores.
+            unmeasured += bytes as u64;
+            if due || unmeasured > self.vitals.reserve.load(Ordering::Relaxed) / 8 {
+                unmeasured = 0;
+                self.look_at_space();
+            }
             if due {
                 chores_at = now() + CHORES;
-                self.look_at_space();
                 self.count_damage();
                 self.probe();
             }

@@ -10,6 +10,7 @@ use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::{Input, StorageCore};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Incarnation, MapVersion, NodeId};
+use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
@@ -143,14 +144,15 @@ impl Beat {
         let extensions = Extensions::default().with(&evidence).with(&self.disk_reports());
         let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions };
         match self.control.ask(request, NODE_TTL, PATIENCE).await {
-            Ok(Response::HeardV2 { version, .. }) => {
+            Ok(Response::HeardV2 { version, extensions, .. }) => {
                 self.metrics.leader_heard();
                 let now = now();
                 self.round_trip().add(now, now.since(sent_at));
                 *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = Failing::default();
                 self.contact.send_if_modified(|contact| std::mem::replace(contact, Contact::Heard) != Contact::Heard);
                 if let Some(owner) = self.owner.upgrade() {
-                    owner.submit([Input::LeaderHeard { sent_at }]);
+                    let reclaimable = matches!(extensions.get(), Ok(Some(Reclaimable)));
+                    owner.submit([Input::LeaderHeard { sent_at }, Input::Reclaimable(reclaimable)]);
                 }
                 if version.0 > self.shared_status.map_version.load(Ordering::Relaxed) {
                     let runtime = tokio::runtime::Handle::current();

@@ -7,7 +7,7 @@ use super::feed::{Feed, Reading};
 use super::placement::Placement;
 use super::traffic::History;
 use crate::admin::common::ask_map;
-use crate::admin::{holders, sessions, status, volume};
+use crate::admin::{deleted, holders, sessions, status, volume};
 use holdfast_client::{Cluster, ClusterFile};
 use std::collections::VecDeque;
 use std::path::Path;
@@ -32,6 +32,7 @@ struct Feeds {
     status: Feed,
     placement: Feed,
     volumes: Feed,
+    deleted: Feed,
     mounts: Feed,
     events: Feed,
     latest_events: Feed,
@@ -56,6 +57,7 @@ impl Api {
             "status" => feeds.status.read(async move { brief(status::gather(&file, &cluster).await?) }).await,
             "placement" => feeds.placement.read(async move { Ok(Placement::of(&ask_map(&cluster).await?)) }).await,
             "volumes" => feeds.volumes.read(async move { volume::list(&cluster).await }).await,
+            "deleted" => feeds.deleted.read(async move { deleted::list(&cluster).await }).await,
             "mounts" => feeds.mounts.read(async move { sessions::describe(&cluster).await }).await,
             "events" => feeds.events.read(self.events.clone().last(cluster, EVENTS_MAX)).await,
             "latest-events" => feeds.latest_events.read(self.events.clone().last(cluster, LATEST_EVENTS)).await,

@@ -5,18 +5,18 @@ mod survey;
 pub use survey::{Survey, mount_builds};
 
 use crate::admin::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
+use crate::admin::confirm::Prompt;
 use crate::admin::output::Output;
 use crate::args::UpgradeCommand;
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use std::io::IsTerminal;
 use std::process::ExitCode;
 use survey::Probe;
 
 /// Runs an upgrade subcommand.
-pub async fn run(cluster: &Cluster, command: UpgradeCommand, output: Output) -> Result<ExitCode> {
+pub async fn run(cluster: &Cluster, command: UpgradeCommand, prompt: Prompt, output: Output) -> Result<ExitCode> {
     let status = ask_status_v2(cluster).await?;
     let survey = Survey::take(cluster, &status, Probe::All).await;
     match command {
@@ -25,8 +25,8 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand, output: Output) -> 
             println!("feature level {}: {}", survey.feature_level, survey.next_step());
             print_table(&survey.table())?;
         }
-        UpgradeCommand::Finalize { yes } => {
-            let text = finalize(cluster, &survey, yes).await?;
+        UpgradeCommand::Finalize => {
+            let text = finalize(cluster, &survey, prompt).await?;
             let level = survey.feature_level.max(survey.newest_level);
             output.print(&serde_json::json!({ "feature_level": level, "changed": !survey.finalized }), text)?;
         }
@@ -35,7 +35,7 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand, output: Output) -> 
 }
 
 /// Raises the feature level, and returns the result as text.
-async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<String> {
+async fn finalize(cluster: &Cluster, survey: &Survey, prompt: Prompt) -> Result<String> {
     let (from, to) = (survey.feature_level, survey.newest_level);
     if survey.finalized {
         return Ok(format!("the cluster is already at feature level {from}"));
@@ -43,11 +43,13 @@ async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<Strin
     if !survey.obstacles.is_empty() {
         bail!("cannot finalize: {}. Upgrade, start or remove these servers first", survey.obstacles.join(", "));
     }
-    if !yes {
-        confirm(&format!(
-            "This raises the feature level from {from} to {to}. No server can go back to the previous release afterwards."
-        ))?;
+    let consequence = format!(
+        "This raises the feature level from {from} to {to}. No server can go back to the previous release afterwards."
+    );
+    if prompt == Prompt::Script {
+        bail!("not finalized. {consequence} Run the command again with --yes to confirm");
     }
+    prompt.ask(&consequence).context("not finalized")?;
     // The leader checks the servers again and makes the final decision.
     match cluster.request(ShardId::CLUSTER, Request::RaiseLevel { to }, LEADER_TIMEOUT).await {
         Ok(Response::Done) => Ok(format!("finalized: the cluster is at feature level {to}")),
@@ -55,17 +57,4 @@ async fn finalize(cluster: &Cluster, survey: &Survey, yes: bool) -> Result<Strin
         Err(RequestError::Refused(MetadataError::Invalid { reason })) => bail!("cannot finalize: {reason}"),
         Err(error) => Err(error).context("the upgrade may not be finalized; see `holdfast admin upgrade status`"),
     }
-}
-
-fn confirm(consequence: &str) -> Result<()> {
-    if !std::io::stdin().is_terminal() {
-        bail!("not finalized. {consequence} Run the command again with --yes to confirm");
-    }
-    eprint!("{consequence}\nFinalize? [y/N] ");
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer)?;
-    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-        bail!("not finalized");
-    }
-    Ok(())
 }

@@ -23,6 +23,8 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) sessions: &'a BTreeMap<SessionId, SessionRow>,
     /// The deleted volumes in that replica.
     pub(crate) dropped: &'a BTreeMap<VolumeId, DroppedRow>,
+    /// The bytes and inodes of a volume in that replica.
+    pub(crate) used: &'a dyn Fn(VolumeId) -> (u64, u64),
     /// Completes the leader's observation with what the rest of the server knows, and assesses it.
     pub(crate) assess: &'a dyn Fn(&Replica<Cluster>, Observation) -> Health,
     pub(crate) clock: Clock,

@@ -8,6 +8,7 @@ use super::fences::Fences;
 use super::heard::Heard;
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
 use super::nodes::Nodes;
+use super::retention::Retention;
 use super::status::with_sessions;
 use super::steps::blocked_groups;
 use super::subscribers::Subscribers;
@@ -18,14 +19,16 @@ use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
 use crate::tables::volume::DroppedRow;
 use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{Epoch, GroupId, MapVersion, NodeId, ServerId};
+use holdfast_types::{Epoch, GroupId, MapVersion, NodeId, ServerId, VolumeId};
 use holdfast_wire::admin::RebuildStatus;
+use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::evidence::{NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
+use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::reach::PathReport;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +52,7 @@ enum Work {
     VolumeGone,
     Servers,
     Events,
+    Retention,
 }
 
 /// What a read is for.
@@ -67,6 +71,7 @@ enum ReadFor {
     Volumes(Asker),
     Volume(Asker, String),
     VolumesAfter(Asker, String, u32),
+    Deleted(Asker, VolumeId),
     Status(Asker),
     StatusV2(Asker),
 }
@@ -81,6 +86,7 @@ pub(crate) struct ClusterLead {
     subscribers: Subscribers,
     nodes: Nodes,
     membership: Membership,
+    retention: Retention,
 }
 
 impl ClusterLead {
@@ -141,8 +147,27 @@ impl ClusterLead {
             Request::LimitVolume { name, limits } => {
                 self.propose_for(cx, asker, ClusterCommand::LimitVolume { name, limits });
             }
-            Request::DeleteVolume { name, seen } => {
+            Request::DeleteVolume { name, seen } if cx.replica.machine.level() < Level::V2 => {
                 self.propose_for(cx, asker, ClusterCommand::DeleteVolume { name, seen });
+            }
+            Request::DeleteVolume { name, seen } => {
+                let clock_ms = self.retention.clock_ms(cx);
+                self.propose_for(cx, asker, ClusterCommand::RetainVolume { name, seen, clock_ms });
+            }
+            Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
+            Request::UndeleteVolume { volume, name } => {
+                // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
+                let was = cx.replica.machine.deleted.rows().get(&volume).map(|row| &row.entry.record.name);
+                match check_new_volume_name(&name) {
+                    Err(reason) if was != Some(&name) => cx.refuse(asker, MetadataError::Invalid { reason }),
+                    _ => self.propose_on_deleted(cx, asker, ClusterCommand::UndeleteVolume { volume, name }),
+                }
+            }
+            Request::PurgeVolume { volume } => {
+                self.propose_on_deleted(cx, asker, ClusterCommand::PurgeVolume { volume })
+            }
+            Request::SetRetention { seconds } => {
+                self.propose_on_deleted(cx, asker, ClusterCommand::SetRetention { seconds });
             }
             Request::FenceSession { session } => {
                 if let Err(error) = self.fences.add(cx.replica, waiter, session) {
@@ -303,6 +328,13 @@ impl ClusterLead {
         self.propose(cx, Purpose::Answer(asker), command);
     }
 
+    fn propose_on_deleted(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, command: ClusterCommand) {
+        match cx.replica.machine.level().require(Level::V2, "keeping deleted volumes") {
+            Ok(()) => self.propose_for(cx, asker, command),
+            Err(error) => cx.refuse(asker, error.into()),
+        }
+    }
+
     /// Proposes the leader's own work. The caller has checked that none of this kind is in flight.
     fn propose_work(&mut self, cx: &mut ClusterContext<'_>, work: Work, command: ClusterCommand) {
         let fresh = self.in_flight.insert(work);
@@ -337,7 +369,10 @@ impl ClusterLead {
                     self.read_ready(cx, read, leads);
                 }
             }
-            Event::Leading => self.nodes.begin(cx.clock.ticks()),
+            Event::Leading => {
+                self.nodes.begin(cx.clock.ticks());
+                self.retention.begin(cx);
+            }
             Event::Deposed => self.deposed(cx),
             Event::Changed => self.subscribers.publish(cx),
         }
@@ -354,6 +389,9 @@ impl ClusterLead {
                 cx.refuse(asker, MetadataError::Unavailable { reason });
             }
             (Purpose::Own(work), _) => {
+                if work == Work::Retention {
+                    self.retention.log_purges(cx);
+                }
                 self.in_flight.remove(&work);
                 self.nodes.check_all();
             }
@@ -371,6 +409,7 @@ impl ClusterLead {
             | ReadFor::Volumes(asker)
             | ReadFor::Volume(asker, _)
             | ReadFor::VolumesAfter(asker, ..)
+            | ReadFor::Deleted(asker, _)
             | ReadFor::Status(asker) => *asker,
         };
         if !leads {
@@ -382,7 +421,10 @@ impl ClusterLead {
             ReadFor::Map { waiter, have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: cx.clock.stamp() },
             ReadFor::HeardV2(_) => {
-                let extensions = Extensions::default();
+                let mut extensions = Extensions::default();
+                if self.retention.is_reclaimable() {
+                    extensions.set(&Reclaimable);
+                }
                 Response::HeardV2 {
                     version: machine.version(),
                     now: cx.clock.stamp(),
@@ -408,6 +450,7 @@ impl ClusterLead {
                 None => return cx.refuse(asker, MetadataError::NoVolume { name }),
             },
             ReadFor::VolumesAfter(_, after, limit) => Response::VolumeFacts(machine.described_after(&after, limit)),
+            ReadFor::Deleted(_, after) => Response::Deleted(self.retention.page(cx, after)),
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
         cx.answer(asker, None, Ok(response));
@@ -448,6 +491,7 @@ impl ClusterLead {
         self.in_flight.clear();
         self.nodes = Nodes::default();
         self.membership = Membership::default();
+        self.retention = Retention::default();
     }
 
     /// Answers the requests that have reached their deadline, and counts the nodes' silence.
@@ -457,6 +501,12 @@ impl ClusterLead {
             cx.refuse(asker, MetadataError::Unavailable { reason });
         }
         self.nodes.tick(cx);
+        if self.is_ready(cx)
+            && !self.in_flight.contains(&Work::Retention)
+            && let Some(command) = self.nodes.heard().and_then(|heard| self.retention.tick(cx, heard))
+        {
+            self.propose_work(cx, Work::Retention, command);
+        }
     }
 
     /// Records what the leader has learned about the metadata servers.

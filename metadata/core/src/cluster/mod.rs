@@ -9,6 +9,7 @@
 
 mod admission;
 pub(crate) mod context;
+mod deleted;
 mod deltas;
 pub(crate) mod events;
 mod fences;
@@ -27,6 +28,7 @@ mod paths;
 pub(crate) mod placement;
 mod progress;
 mod rebuild;
+mod retention;
 pub(crate) mod servers;
 mod slow;
 mod source;
@@ -48,6 +50,7 @@ use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::tables::session::superseding;
 use crate::txn::{Txn, decode};
+use deleted::DeletedVolumes;
 use deltas::{Change, Deltas};
 use events::EventList;
 use groups::Groups;
@@ -69,6 +72,7 @@ pub(crate) struct Cluster {
     pub(crate) groups: Groups,
     pub(crate) live: BTreeMap<SessionId, LiveRow>,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeEntryRow>,
+    pub(crate) deleted: DeletedVolumes,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
     pub(crate) events: EventList,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
@@ -78,6 +82,7 @@ pub(crate) struct Cluster {
 impl Machine for Cluster {
     fn load(view: &dyn TableView) -> Applied<Self> {
         let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
+        machine.deleted = DeletedVolumes::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -111,6 +116,7 @@ impl Machine for Cluster {
         Ok(machine)
     }
 
+    // tidy: long because it has one arm for each command.
     fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
         let Command::Cluster(command) = command else {
             return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));
@@ -162,7 +168,21 @@ impl Machine for Cluster {
                 self.label_volume(txn, *volume, *version, labels)?
             }
             ClusterCommand::LimitVolume { name, limits } => self.limit_volume(txn, name, *limits)?,
-            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, name, *seen)?,
+            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, (name, *seen), None)?,
+            ClusterCommand::RetainVolume { name, seen, clock_ms } => {
+                self.delete_volume(txn, context, (name, *seen), Some(*clock_ms))?
+            }
+            ClusterCommand::UndeleteVolume { volume, name } => self.undelete_volume(txn, *volume, name)?,
+            ClusterCommand::PurgeVolume { volume } => self.purge_volume(txn, *volume)?,
+            ClusterCommand::PurgeVolumes { volumes } => self.purge_volumes(txn, volumes)?,
+            ClusterCommand::SetRetention { seconds } => {
+                self.deleted.set_retention(txn, *seconds)?;
+                Response::Done
+            }
+            ClusterCommand::AdvanceRetention { clock_ms } => {
+                self.deleted.advance(txn, *clock_ms);
+                Response::Done
+            }
             ClusterCommand::VolumeGone { volume } => {
                 self.volumes.remove(volume);
                 txn.remove(rows::volume(*volume));

@@ -5,6 +5,7 @@
 //! * Each byte is stored on `replicas` disks. A disk receives writes in proportion to the groups placed on it, so the
 //!   available space is what can be written until the first disk is full.
 //! * A dead node has no free space and receives no writes.
+//! * Mounts see the space of deleted volumes as free, because the leader purges those for a writer that needs it.
 
 use super::Cluster;
 use super::heard::Heard;
@@ -17,6 +18,8 @@ use std::time::Duration;
 
 /// Ticks between two broadcasts.
 const SAY_TICKS: u64 = ticks(Duration::from_secs(1));
+/// A disk is about to refuse writes when less than this percentage of it is free above its reserve.
+const SHORT_PERCENT: u64 = 2;
 
 /// This server's knowledge of the pool's space.
 #[derive(Debug, Default)]
@@ -24,12 +27,19 @@ pub(crate) struct Space {
     /// The last value computed or received.
     known: Option<PoolSpace>,
     said: u64,
+    /// The bytes in deleted volumes.
+    deleted: u64,
 }
 
 impl Space {
     /// Answers questions about space. `heard` is each node's last heartbeat, if this server leads shard 0.
     pub(crate) fn gauge<'a>(&self, machine: &'a Cluster, heard: Option<&'a BTreeMap<NodeId, Heard>>) -> PoolGauge<'a> {
-        PoolGauge { machine, heard, known: self.known }
+        PoolGauge { machine, heard, known: self.known, deleted: self.deleted }
+    }
+
+    /// Stores the bytes in deleted volumes.
+    pub(crate) fn set_deleted(&mut self, bytes: u64) {
+        self.deleted = bytes;
     }
 
     /// Stores the value sent by shard 0's leader.
@@ -57,16 +67,19 @@ pub(crate) struct PoolGauge<'a> {
     machine: &'a Cluster,
     heard: Option<&'a BTreeMap<NodeId, Heard>>,
     known: Option<PoolSpace>,
+    deleted: u64,
 }
 
 impl PoolGauge<'_> {
     /// The pool's space, as far as this server knows.
     pub(crate) fn space(&self) -> PoolSpace {
-        self.measure().or(self.known).unwrap_or_else(|| {
+        let PoolSpace { total, free, available } = self.measure().or(self.known).unwrap_or_else(|| {
             // The leader is new and no value has arrived yet.
             let total = self.machine.pool_bytes();
             PoolSpace { total, free: total, available: total }
-        })
+        });
+        let more = self.deleted.min(total.saturating_sub(free));
+        PoolSpace { total, free: free + more, available: available + more }
     }
 
     /// The space that each of so many sessions may count on, or 0 while the pool's space is unknown. Half is held back
@@ -101,6 +114,19 @@ pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> Optio
     let total = machine.pool_bytes();
     let free = (free / u64::from(machine.settings.replicas.max(1))).min(total);
     Some(PoolSpace { total, free, available: available.min(free) })
+}
+
+/// The bytes of file data to remove so that no disk in use is about to refuse writes. 0 if none is.
+pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> u64 {
+    let (kept, groups) = (machine.groups.kept(), machine.groups.len() as u128);
+    let alive = machine.present().filter(|(_, row)| row.record.alive);
+    let disks = alive.filter_map(|(node, _)| Some(heard.get(node)?.disks.iter().map(move |disk| (*node, disk))));
+    let missing = disks.flatten().filter(|(_, disk)| !disk.failed).filter_map(|(node, disk)| {
+        let kept = kept.get(&(node, disk.id))?;
+        let missing = (disk.reserve + disk.capacity / 100 * SHORT_PERCENT).saturating_sub(disk.free);
+        (u128::from(missing) * groups).checked_div(u128::from(kept.homes + kept.leaving))
+    });
+    missing.max().map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
 /// The bytes that the pool can take before this disk is full. The disk holds `here` of the pool's `groups` groups.

@@ -1,10 +1,14 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
 
 use super::Cluster;
+use crate::command::Purge;
 use crate::error::{Applied, Fail};
+use crate::machine::Context;
 use crate::tables::cluster::{self as rows, VolumeEntryRow};
 use crate::txn::Txn;
 use holdfast_types::{ShardId, SnapshotNumber, VolumeId};
+use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{
     Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name, labels_bytes,
@@ -29,7 +33,7 @@ impl Cluster {
         self.named(name).map(|row| &row.record)
     }
 
-    fn named(&self, name: &str) -> Option<&VolumeEntryRow> {
+    pub(crate) fn named(&self, name: &str) -> Option<&VolumeEntryRow> {
         self.volumes.values().find(|row| !row.deleting && row.record.name == name)
     }
 
@@ -95,8 +99,7 @@ impl Cluster {
         self.settings.volume_newest = id;
         txn.put(rows::settings(), &self.settings);
         let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels: labels.clone() };
-        txn.put(rows::volume(id), &row);
-        self.volumes.insert(id, row);
+        self.put_volume(txn, row);
         Ok(Response::Volume(record))
     }
 
@@ -140,11 +143,13 @@ impl Cluster {
         Ok(Response::Volume(row.record.clone()))
     }
 
+    /// Deletes a volume. With a reading of the retention clock, it keeps the data of any but an inline volume.
     pub(super) fn delete_volume(
         &mut self,
         txn: &mut Txn<'_>,
-        name: &str,
-        seen: Option<(VolumeId, u64)>,
+        context: &Context<'_>,
+        (name, seen): (&str, Option<(VolumeId, u64)>),
+        clock_ms: Option<u64>,
     ) -> Applied<Response> {
         // A volume that was recreated under the same name is not the one that the caller saw.
         let meant = |row: &&VolumeEntryRow| seen.is_none_or(|(id, _)| row.record.id == id);
@@ -159,11 +164,69 @@ impl Cluster {
         if sessions > 0 {
             return Err(Fail::Refused(MetadataError::Busy { name: name.into(), sessions }));
         }
-        if let Some(row) = self.volumes.get_mut(&id) {
-            row.deleting = true;
-            txn.put(rows::volume(id), row);
+        let entry = row.clone();
+        match clock_ms.filter(|_| self.is_retained(&entry)) {
+            Some(clock_ms) => {
+                self.volumes.remove(&id);
+                txn.remove(rows::volume(id));
+                self.deleted.keep(txn, context, entry, clock_ms);
+            }
+            None => self.put_volume(txn, VolumeEntryRow { deleting: true, ..entry }),
         }
         Ok(Response::Done)
+    }
+
+    /// Whether a volume would keep its data if it were deleted now.
+    pub(crate) fn is_retained(&self, entry: &VolumeEntryRow) -> bool {
+        self.level() >= Level::V2 && self.deleted.retention().seconds > 0 && !entry.labels.contains_key(INLINE_LABEL)
+    }
+
+    pub(super) fn undelete_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId, name: &str) -> Applied<Response> {
+        sound(check_volume_name(name))?;
+        match self.volume_named(name) {
+            Some(record) if record.id == volume => return Ok(Response::Volume(record.clone())),
+            Some(_) => return Err(Fail::Refused(MetadataError::VolumeExists { name: name.into() })),
+            None => {}
+        }
+        let Some(mut entry) = self.deleted.take(txn, volume) else {
+            let reason = format!("volume {} is not among the deleted volumes: it was purged or undeleted", volume.0);
+            return Err(Fail::Refused(MetadataError::Invalid { reason }));
+        };
+        if entry.record.name != name {
+            entry.record.name = name.into();
+            entry.labels.remove(NAME_LABEL);
+        }
+        // A delayed retry of the conditional deletion must not delete it again.
+        entry.labels_version += 1;
+        let record = entry.record.clone();
+        self.put_volume(txn, entry);
+        Ok(Response::Volume(record))
+    }
+
+    pub(super) fn purge_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Response> {
+        if let Some(row) = self.volumes.get(&volume).filter(|row| !row.deleting) {
+            let reason = format!("volume {:?} is not deleted; delete it first", row.record.name);
+            return Err(Fail::Refused(MetadataError::Invalid { reason }));
+        }
+        if let Some(entry) = self.deleted.take(txn, volume) {
+            self.put_volume(txn, VolumeEntryRow { deleting: true, ..entry });
+        }
+        Ok(Response::Done)
+    }
+
+    pub(super) fn purge_volumes(&mut self, txn: &mut Txn<'_>, purges: &[Purge]) -> Applied<Response> {
+        for Purge { volume, order, event } in purges {
+            if self.deleted.rows().get(volume).is_some_and(|row| row.order == *order) {
+                self.purge_volume(txn, *volume)?;
+                self.events.record(txn, std::slice::from_ref(event));
+            }
+        }
+        Ok(Response::Done)
+    }
+
+    fn put_volume(&mut self, txn: &mut Txn<'_>, row: VolumeEntryRow) {
+        txn.put(rows::volume(row.record.id), &row);
+        self.volumes.insert(row.record.id, row);
     }
 }
 

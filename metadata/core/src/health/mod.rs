@@ -12,7 +12,7 @@ mod space;
 mod storage;
 
 pub use code::Code;
-pub use observation::{Absence, DiskFacts, Observation};
+pub use observation::{Absence, DeletedUse, DiskFacts, Observation};
 pub(crate) use observation::{node_subject, server_subject};
 pub use servers::{Probe, of_probes};
 pub use storage::{of_blocked, rebuild_summary};

@@ -34,6 +34,8 @@ pub struct Observation {
     pub metadata_full: bool,
     /// The volumes.
     pub volumes: Vec<VolumeUse>,
+    /// The deleted volumes that are not purged yet.
+    pub deleted: DeletedUse,
     /// The builds of the servers and nodes.
     pub builds: BTreeSet<Build>,
     /// The feature level.
@@ -55,10 +57,20 @@ impl Observation {
             low_on_space: BTreeSet::new(),
             metadata_full: false,
             volumes: Vec::new(),
+            deleted: DeletedUse::default(),
             builds: BTreeSet::new(),
             level: Level::V1,
         }
     }
+}
+
+/// The totals of the deleted volumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeletedUse {
+    /// Their number.
+    pub volumes: u64,
+    /// The sum of their file sizes.
+    pub bytes: u64,
 }
 
 /// What a heartbeat says about a disk beyond its status.

@@ -25,7 +25,8 @@ fn pool(seen: &Observation) -> Option<Finding> {
         for disk in node.disks.iter().filter(|disk| !disk.failed && disk.capacity > 0) {
             let Some(facts) = seen.disks.get(&(node.id, disk.id)) else { continue };
             let (room, size) = (disk.free.saturating_sub(facts.reserve), disk.capacity.saturating_sub(facts.reserve));
-            if room < CHUNK_BYTES {
+            // Writes wait while deleted volumes are purged.
+            if room < CHUNK_BYTES && seen.deleted.bytes == 0 {
                 full.push(disk_subject(node.id, disk.id));
             } else if room < size / 100 * DISK_FREE_PERCENT {
                 nearly.push(format!("{} has {} left", disk_subject(node.id, disk.id), readable::bytes(room)));
@@ -41,6 +42,13 @@ fn pool(seen: &Observation) -> Option<Finding> {
             action,
         ));
     }
+    let action = match seen.deleted.bytes {
+        0 => action.to_owned(),
+        bytes => format!(
+            "Deleted volumes hold {} and will be purged early (holdfast admin volume list --deleted). {action}",
+            readable::bytes(bytes)
+        ),
+    };
     let summary = || format!("the pool is nearly full: {}", some_of(&nearly));
     (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(CLUSTER, summary(), action))
 }

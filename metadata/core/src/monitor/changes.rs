@@ -7,6 +7,7 @@ use super::draft::Draft;
 use crate::api::{Caller, ticks};
 use crate::cluster::Cluster;
 use crate::health::{node_subject, server_subject};
+use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::metadata::Request;
@@ -67,6 +68,11 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
     match request {
         Request::CreateVolume { name, .. } => cluster.volume_named(name).is_some(),
         Request::DeleteVolume { name, .. } => cluster.volume_named(name).is_none(),
+        Request::UndeleteVolume { volume, name } => cluster.volume_named(name).is_some_and(|now| now.id == *volume),
+        Request::PurgeVolume { volume } => {
+            !cluster.deleted.rows().contains_key(volume) && cluster.volumes.get(volume).is_none_or(|row| row.deleting)
+        }
+        Request::SetRetention { seconds } => cluster.deleted.retention().seconds == *seconds,
         Request::LimitVolume { name, limits } => cluster.volume_named(name).is_some_and(|now| now.limits() == *limits),
         Request::SetOpenPolicy { name, open } => cluster.volume_named(name).is_some_and(|now| now.open == *open),
         Request::FenceSession { session } => !cluster.live.contains_key(session),
@@ -85,11 +91,24 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
 /// The event of a request, or `None` if it is about something that does not exist.
 fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
     let volume = |name: &str| cluster.volume_named(name).map(|_| volume_subject(name));
+    let deleted = |id| cluster.deleted.rows().get(id).map(|row| volume_subject(&row.entry.record.name));
     let (code, subject, what) = match request {
         Request::CreateVolume { name, limits, .. } => {
             ("volume_created", volume_subject(name), format!("was created with {}", shown(*limits)))
         }
-        Request::DeleteVolume { name, .. } => ("volume_deleted", volume(name)?, "was deleted".into()),
+        Request::DeleteVolume { name, .. } => {
+            let entry = cluster.named(name)?;
+            let kept = format!("is kept for {}", readable::seconds(cluster.deleted.retention().seconds));
+            let fate = if cluster.is_retained(entry) { &kept } else { "purged" };
+            ("volume_deleted", volume_subject(name), format!("(id {}) was deleted and {fate}", entry.record.id.0))
+        }
+        Request::UndeleteVolume { volume, name } => {
+            ("volume_undeleted", deleted(volume)?, format!("(id {}) was undeleted as {name}", volume.0))
+        }
+        Request::PurgeVolume { volume } => ("volume_purged", deleted(volume)?, format!("(id {}) was purged", volume.0)),
+        Request::SetRetention { seconds } => {
+            ("retention_set", CLUSTER.into(), format!("now keeps deleted volumes for {seconds} s"))
+        }
         Request::LimitVolume { name, limits } => {
             ("volume_limited", volume(name)?, format!("now has {}", shown(*limits)))
         }

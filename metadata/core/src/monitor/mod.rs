@@ -15,7 +15,7 @@ mod roster;
 mod tracker;
 mod usage;
 
-pub(crate) use usage::usage;
+pub(crate) use usage::{deleted, usage, used};
 
 use crate::api::{Caller, Effect, ticks};
 use crate::clock::Clock;
@@ -288,6 +288,7 @@ impl Monitor {
         seen.metadata_full = volumes.machine.is_short_of_room();
         seen.reports = self.disks.current(machine);
         seen.volumes = usage(machine, volumes, None);
+        seen.deleted = deleted(machine, volumes);
         let mut findings = health::assess(seen);
         if seen.pool.is_none() {
             findings = health::merge(machine.events.open().values().filter_map(unconfirmed).collect(), findings);

@@ -1,6 +1,7 @@
 //! Reads the volumes' usage from this server's replicas. It touches no disk, because the rows are hot.
 
 use crate::cluster::Cluster;
+use crate::health::DeletedUse;
 use crate::replica::Replica;
 use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
@@ -14,19 +15,29 @@ use std::collections::BTreeMap;
 pub(crate) fn usage(cluster: &Cluster, volumes: &Replica<Volumes>, name: Option<&str>) -> Vec<VolumeUse> {
     let mut sessions: BTreeMap<VolumeId, u32> = BTreeMap::new();
     cluster.live.values().for_each(|row| *sessions.entry(row.grant.volume).or_default() += 1);
-    let nothing = Batch::new();
-    let txn = Txn::new(&**volumes.table(), volumes.hot(), &nothing);
     let wanted =
         cluster.volumes.values().filter(|row| !row.deleting && name.is_none_or(|name| name == row.record.name));
-    let used = wanted.filter_map(|entry| {
-        // A volume has no row until it is first mounted.
-        let row: Option<VolumeRow> = txn.get(&volume::key(entry.record.id)).ok()?;
-        Some(VolumeUse {
-            record: entry.record.clone(),
-            bytes: row.as_ref().map_or(0, |row| u64::try_from(row.bytes_used).unwrap_or(u64::MAX)),
-            inodes: row.map_or(0, |row| row.inodes_used),
-            sessions: sessions.get(&entry.record.id).copied().unwrap_or(0),
-        })
+    let described = wanted.filter_map(|entry| {
+        let (bytes, inodes) = used(volumes, entry.record.id)?;
+        let sessions = sessions.get(&entry.record.id).copied().unwrap_or(0);
+        Some(VolumeUse { record: entry.record.clone(), bytes, inodes, sessions })
     });
-    used.collect()
+    described.collect()
+}
+
+/// The number of deleted volumes, and the bytes in them.
+pub(crate) fn deleted(cluster: &Cluster, volumes: &Replica<Volumes>) -> DeletedUse {
+    let rows = cluster.deleted.rows();
+    let bytes =
+        rows.keys().filter_map(|id| used(volumes, *id)).fold(0, |sum: u64, (bytes, _)| sum.saturating_add(bytes));
+    DeletedUse { volumes: rows.len() as u64, bytes }
+}
+
+/// A volume's bytes and inodes, or `None` if its row is unreadable.
+pub(crate) fn used(volumes: &Replica<Volumes>, id: VolumeId) -> Option<(u64, u64)> {
+    let nothing = Batch::new();
+    let txn = Txn::new(&**volumes.table(), volumes.hot(), &nothing);
+    // A volume has no row until it is first mounted.
+    let row: Option<VolumeRow> = txn.get(&volume::key(id)).ok()?;
+    Some(row.map_or((0, 0), |row| (u64::try_from(row.bytes_used).unwrap_or(u64::MAX), row.inodes_used)))
 }

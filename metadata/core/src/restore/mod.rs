@@ -26,6 +26,7 @@ use crate::replica::describe;
 use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::cluster::{self as rows, NodeRow, ServerRow, VolumeEntryRow};
+use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::members::{self, MembersRow};
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
@@ -40,7 +41,7 @@ use holdfast_wire::admin::{HeldByNode, ServerPlace, StoragePlace};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
 use leap::Leap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The end reason shown to the users of earlier sessions.
 const ENDED: &str = "the metadata service was restored from a backup";
@@ -117,6 +118,8 @@ pub struct Survey {
     /// Sessions that are attached.
     attached: u64,
     volumes: BTreeMap<VolumeId, VolumeRecord>,
+    /// The volumes that shard 1 has begun to remove.
+    purged: BTreeSet<VolumeId>,
     inodes: u64,
 }
 
@@ -128,6 +131,7 @@ impl Default for Survey {
             session_newest: SessionId(0),
             attached: 0,
             volumes: BTreeMap::new(),
+            purged: BTreeSet::new(),
             inodes: 0,
         }
     }
@@ -191,6 +195,8 @@ pub struct Outcome {
     pub unknown: Vec<GroupId>,
     /// The number of sessions ended.
     pub sessions: u64,
+    /// The number of deleted volumes that can be undeleted.
+    pub deleted: u64,
 }
 
 impl Survey {
@@ -215,6 +221,9 @@ impl Survey {
             (ShardId::VOLUMES, session::ENDED) => self.session_newest = self.session_newest.max(session()?),
             (ShardId::VOLUMES, session::ENDED_FLOOR) => {
                 self.session_newest = self.session_newest.max(decode::<EndedFloorRow>(key, value)?.floor);
+            }
+            (ShardId::VOLUMES, volume::DROPPED) if key.len() == 9 => {
+                self.purged.insert(VolumeId(number_at(key, 0)));
             }
             (ShardId::VOLUMES, volume::VOLUME) => {
                 let row: VolumeRow = decode(key, value)?;
@@ -385,6 +394,7 @@ impl Restoration {
             rows::LIVE,
             rows::VOLUME,
             rows::SERVER,
+            deleted::DELETED,
             // Left out: the views that these rows belong to are replaced.
             rows::LAST_WRITABLE,
         ];
@@ -426,6 +436,17 @@ impl Restoration {
         for (id, row) in volumes(&machine, survey) {
             batch.put(rows::volume(id), row.encode());
         }
+        for (id, row) in machine.deleted.rows() {
+            if survey.purged.contains(id) {
+                // Shard 0 lagged shard 1 in a backup that no leader confirmed.
+                batch.put(rows::volume(*id), VolumeEntryRow { deleting: true, ..row.entry.clone() }.encode());
+            } else {
+                // The retention starts again, because the volume may have been undeleted and used after the backup.
+                let since_ms = machine.deleted.retention().clock_ms;
+                batch.put(deleted::key(*id), DeletedRow { since_ms, ..row.clone() }.encode());
+                self.outcome.deleted += 1;
+            }
+        }
         for (id, row) in servers(&machine, plan) {
             batch.put(rows::server(id), row.encode());
         }
@@ -455,7 +476,7 @@ fn nodes(machine: &Cluster, newest: Option<&ClusterMap>) -> BTreeMap<NodeId, Nod
 /// volume that shard 0 had not applied yet: in a backup that no leader confirmed, shard 0 may lag shard 1.
 fn volumes(machine: &Cluster, survey: &Survey) -> BTreeMap<VolumeId, VolumeEntryRow> {
     let mut entries = machine.volumes.clone();
-    for (id, record) in &survey.volumes {
+    for (id, record) in survey.volumes.iter().filter(|(id, _)| !machine.deleted.rows().contains_key(id)) {
         let deleting = *id <= machine.settings.volume_newest;
         entries.entry(*id).or_insert_with(|| VolumeEntryRow {
             record: record.clone(),

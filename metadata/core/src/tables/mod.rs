@@ -43,11 +43,14 @@
 //! | 0x26 | 0 | group | `cluster::LastWritableRow` |
 //! | 0x27 | 0 | position | [`event::EventRow`] |
 //! | 0x28 | 0 | code, NUL, subject | [`event::EventRow`]: the start of an open finding |
+//! | 0x38 | 0 | volume | [`deleted::DeletedRow`] |
+//! | 0x39 | 0 | – | [`deleted::RetentionRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
 pub(crate) mod applied;
 pub(crate) mod cluster;
+pub(crate) mod deleted;
 pub(crate) mod entry;
 pub(crate) mod event;
 pub(crate) mod hot;

@@ -45,7 +45,7 @@ fn reserve(
     }
 }
 
-fn publish(world: &mut World, session: SessionId, inode: InodeId, size: u64, release: bool) {
+pub(super) fn publish(world: &mut World, session: SessionId, inode: InodeId, size: u64, release: bool) {
     let mtime = Timestamp { seconds: 9, nanos: 9 };
     let publish = Mutation::Publish {
         inode,

@@ -3,6 +3,7 @@
 mod acls;
 mod chaos;
 mod delegations;
+mod deleted;
 mod disk;
 mod early;
 mod exactly_once;
@@ -125,6 +126,8 @@ pub(crate) struct World {
     /// Servers cut off from the others.
     pub(crate) isolated: BTreeSet<u64>,
     pub(crate) now: Instant,
+    /// How far the wall clocks are ahead.
+    pub(crate) wall_ahead: Duration,
     ticks: u64,
     requests: u64,
     answers: BTreeMap<u64, Answer>,
@@ -165,6 +168,7 @@ impl World {
             messages: VecDeque::new(),
             isolated: BTreeSet::new(),
             now: Instant(1_000_000_000),
+            wall_ahead: Duration::ZERO,
             ticks: 0,
             requests: 0,
             answers: BTreeMap::new(),
@@ -321,7 +325,7 @@ impl World {
         if self.ticks.is_multiple_of(10) {
             self.heartbeats();
         }
-        let wall = Timestamp::from_nanos(1_700_000_000_000_000_000 + i128::from(self.now.0));
+        let wall = Timestamp::from_nanos(1_700_000_000_000_000_000 + i128::from((self.now + self.wall_ahead).0));
         for id in self.servers.keys().copied().collect::<Vec<_>>() {
             self.step(id, Input::Tick { wall });
         }

@@ -4,11 +4,11 @@
 //! sample has a different number in each field, so that exchanged fields are noticed.
 
 use crate::command::{
-    ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Trimmed, ViewChange, ViewStep, VolumesCommand,
+    ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Purge, Trimmed, ViewChange, ViewStep, VolumesCommand,
 };
 use crate::tables::session::{self, Phase, Told};
 use crate::tables::{
-    Row, absence, answer, applied, cluster, entry, event, inode, level, lock, mark, members, purge, volume,
+    Row, absence, answer, applied, cluster, deleted, entry, event, inode, level, lock, mark, members, purge, volume,
 };
 use holdfast_types::{
     DiskId, Epoch, FileName, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion,
@@ -311,9 +311,26 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     };
     lines.command(Command::Cluster(ClusterCommand::Record { events: vec![sample.clone()] }));
     lines.row("event", event::key(11), event::EventRow(sample.clone()));
-    lines.row("finding", event::finding("code", "subject"), event::EventRow(sample));
+    lines.row("finding", event::finding("code", "subject"), event::EventRow(sample.clone()));
     resumes(&mut lines);
+    deletions(&mut lines, sample);
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
+}
+
+fn deletions(lines: &mut Lines, event: ClusterEvent) {
+    let commands = [
+        ClusterCommand::RetainVolume { name: "main".into(), seen: Some((VOLUME, 11)), clock_ms: 12 },
+        ClusterCommand::UndeleteVolume { volume: VOLUME, name: "main".into() },
+        ClusterCommand::PurgeVolume { volume: VOLUME },
+        ClusterCommand::PurgeVolumes { volumes: vec![Purge { volume: VOLUME, order: LogIndex(9), event }] },
+        ClusterCommand::SetRetention { seconds: 13 },
+        ClusterCommand::AdvanceRetention { clock_ms: 12 },
+    ];
+    commands.into_iter().for_each(|command| lines.command(Command::Cluster(command)));
+    let entry = cluster::VolumeEntryRow { record: record(), deleting: false, labels_version: 11, labels: labels() };
+    let row = deleted::DeletedRow { entry, order: LogIndex(9), at: time(1), since_ms: 12, retention_seconds: 13 };
+    lines.row("deleted", deleted::key(VOLUME), row);
+    lines.row("retention", deleted::retention(), deleted::RetentionRow { seconds: 13, clock_ms: 12 });
 }
 
 fn resumes(lines: &mut Lines) {

@@ -280,3 +280,19 @@ fn restore_reconciles_volumes_between_shards() {
     let deleting: Vec<_> = entries.values().map(|row| (row.record.name.as_str(), row.deleting)).collect();
     assert_eq!(deleting, [("main", false), ("forgotten", true), ("late", false)]);
 }
+
+#[test]
+fn restore_keeps_a_deleted_volume_and_starts_its_retention_again() {
+    let mut world = World::formed(1, 3);
+    super::deleted::fill_and_delete(&mut world, 4096);
+    world.run(500);
+    let left = |world: &mut World| super::deleted::listed(world)[0].seconds_left;
+    assert!(left(&mut world) < 86_380);
+    let mut new = restored(&backup(&world, 1), &plan(), &world);
+    assert!(left(&mut new) > 86_395);
+    new.run(100);
+    super::deleted::undelete(&mut new, 1, "main").unwrap();
+    let (session, _) = new.attach();
+    new.query(session, Query::Lookup { parent: ROOT, name: name("file") }).expect("its file is there");
+    new.check();
+}

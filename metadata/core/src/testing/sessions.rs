@@ -491,7 +491,7 @@ fn opening_a_session_is_idempotent() {
 }
 
 #[test]
-fn a_deleted_volume_leaves_nothing_behind() {
+fn a_purged_volume_leaves_nothing_behind() {
     let mut world = World::formed(3, 3);
     let (s, _) = world.attach();
     for n in 0..20 {
@@ -502,6 +502,8 @@ fn a_deleted_volume_leaves_nothing_behind() {
     assert_eq!(busy, Err(MetadataError::Busy { name: "main".into(), sessions: 1 }));
     world.call(VOLUMES, s, Request::Detach).unwrap();
     world.call(ShardId::CLUSTER, SessionId::NONE, delete()).unwrap();
+    let purge = super::envelope(ShardId::CLUSTER, SessionId::NONE, Request::PurgeVolume { volume: 1.into() });
+    world.call_as(crate::api::Caller::Admin, purge).result.unwrap();
     let create = Request::CreateVolume {
         name: "main".into(),
         limits: Limits::default(),

@@ -290,7 +290,12 @@ impl Admission {
             if grows && pipeline.is_low(base, ctx) {
                 pipeline.streams.values_mut().for_each(|stream| stream.ask_whether_low(base, ctx));
                 ctx.node_state.bytes -= change.bytes();
-                ctx.refuse(id, Refusal::NoSpace);
+                let refusal = if ctx.node_state.reclaimable {
+                    Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() }
+                } else {
+                    Refusal::NoSpace
+                };
+                ctx.refuse(id, refusal);
             } else {
                 pipeline.sequence(base, ctx, origin, change, Some(id));
             }

@@ -309,6 +309,9 @@ fn a_nearly_full_disk_refuses_writes_but_deletes_and_truncates() {
     let (op, payload) = write(0, b"x");
     let effects = ask(&mut core, 1, request(op), payload);
     assert_eq!(refusal(&effects), Refusal::NoSpace);
+    step(&mut core, Input::Reclaimable(true));
+    let (op, payload) = write(0, b"x");
+    assert!(matches!(refusal(&ask(&mut core, 3, request(op), payload)), Refusal::NotServing { .. }), "it retries");
     let mut asked = request(ChunkOp::Cut { chunk: chunk(), length: 0 });
     asked.sequence = Sequence(2);
     let effects = ask(&mut core, 2, asked, Bytes::new());

@@ -37,7 +37,19 @@ export function volumesView() {
     { title: "Holders", cell: (volume) => h("a", { href: linkTo("holders", { volume: volume.name }) }, "locks") },
   ];
   const body = (volumes) => listing("volumes", columns, volumes, (volume) => volume.name);
-  return [panel("volumes", "Volumes", read("volumes"), body, filterBox("Filter volumes"))];
+  return [panel("volumes", "Volumes", read("volumes"), body, filterBox("Filter volumes")), deletedPanel()];
+}
+
+function deletedPanel() {
+  const columns = [
+    names("Volume", (volume) => volume.name),
+    numbers("Id", (volume) => volume.id, String),
+    numbers("Used", (volume) => volume.bytes_used, bytes),
+    { title: "Deleted", cell: (volume) => time(Date.parse(volume.deleted_at)) },
+    numbers("Purged in", (volume) => volume.seconds_left, duration),
+  ];
+  const body = (volumes) => listing("deleted volumes", columns, volumes, (volume) => volume.name);
+  return panel("deleted", "Deleted volumes", read("deleted"), body);
 }
 
 function sessionState(session) {

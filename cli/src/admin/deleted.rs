@@ -1,0 +1,195 @@
+//! `holdfast admin volume delete`, `undelete`, `purge`, `retention` and `list --deleted`.
+
+use super::clock::date;
+use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
+use super::confirm::Prompt;
+use super::output::Output;
+use anyhow::{Result, bail, ensure};
+use holdfast_client::{Cluster, RequestError};
+use holdfast_config::Span;
+use holdfast_types::{ShardId, VolumeId, escape, readable};
+use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
+use serde::Serialize;
+use serde_json::json;
+use std::time::Duration;
+
+const LIST: &str = "`holdfast admin volume list --deleted`";
+
+/// A deleted volume in JSON, documented in docs/monitoring.md. Fields may only be added.
+#[derive(Serialize)]
+pub struct DeletedReport {
+    id: u64,
+    name: String,
+    pub bytes_used: u64,
+    inodes_used: u64,
+    deleted_at: String,
+    seconds_left: u64,
+}
+
+async fn ask(cluster: &Cluster, request: Request) -> Result<Response, RequestError> {
+    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await
+}
+
+/// A page of deleted volumes. A leader of release 0.1.0 keeps none.
+async fn page(cluster: &Cluster, after: VolumeId) -> Result<DeletedPage> {
+    match ask(cluster, Request::ListDeleted { after }).await {
+        Ok(Response::Deleted(page)) => Ok(page),
+        Ok(other) => unexpected_response(&other),
+        Err(RequestError::Unsupported { .. }) => Ok(DeletedPage { retention_seconds: 0, volumes: Vec::new() }),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn retention_seconds(cluster: &Cluster) -> Result<u64> {
+    Ok(page(cluster, VolumeId(u64::MAX)).await?.retention_seconds)
+}
+
+/// All deleted volumes, oldest first.
+async fn all(cluster: &Cluster) -> Result<Vec<DeletedVolume>> {
+    let mut all = page(cluster, VolumeId(0)).await?.volumes;
+    while let Some(last) = all.last() {
+        let more = page(cluster, last.record.id).await?.volumes;
+        if more.is_empty() {
+            break;
+        }
+        all.extend(more);
+    }
+    all.sort_unstable_by_key(|volume| volume.order);
+    Ok(all)
+}
+
+/// The deleted volumes of a name, oldest first, or the one with this id. Never empty.
+async fn named(cluster: &Cluster, name: &str, id: Option<u64>) -> Result<Vec<DeletedVolume>> {
+    let mut found = all(cluster).await?;
+    found.retain(|volume| volume.record.name == name && id.is_none_or(|id| volume.record.id.0 == id));
+    let with = id.map(|id| format!(" with id {id}")).unwrap_or_default();
+    ensure!(!found.is_empty(), "there is no deleted volume {name:?}{with}; see {LIST} and `holdfast admin events`");
+    Ok(found)
+}
+
+/// The value of `volume list --deleted --json`.
+pub async fn list(cluster: &Cluster) -> Result<Vec<DeletedReport>> {
+    let report = |DeletedVolume { record, at, seconds_left, bytes, inodes, .. }| DeletedReport {
+        id: record.id.0,
+        name: record.name,
+        bytes_used: bytes,
+        inodes_used: inodes,
+        deleted_at: date(at),
+        seconds_left,
+    };
+    Ok(all(cluster).await?.into_iter().map(report).collect())
+}
+
+/// Prints the deleted volumes.
+pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
+    let volumes = list(cluster).await?;
+    if output.json {
+        return output.print(&volumes, "");
+    }
+    let row = |volume: DeletedReport| {
+        let (used, left) = (readable::bytes(volume.bytes_used), readable::seconds(volume.seconds_left));
+        [volume.name, volume.id.to_string(), used, volume.inodes_used.to_string(), volume.deleted_at, left]
+    };
+    let head = ["NAME", "ID", "USED", "INODES", "DELETED", "PURGED IN"].map(str::to_owned);
+    print_table(&std::iter::once(head).chain(volumes.into_iter().map(row)).collect::<Vec<_>>())
+}
+
+/// Deletes a volume. `now` also purges it, even if it was deleted before.
+pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
+    let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
+        Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
+        Ok(other) => return unexpected_response(&other),
+        Err(RequestError::Refused(MetadataError::NoVolume { .. }))
+            if now && named(cluster, name, None).await.is_ok() =>
+        {
+            return purge(cluster, name, None, prompt, output).await;
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let (id, retention) = (facts.record.id, retention_seconds(cluster).await?);
+    let kept = if now || facts.labels.contains_key(INLINE_LABEL) { 0 } else { retention };
+    let period = Span(Duration::from_secs(kept));
+    prompt.ask(&match kept {
+        0 => format!("This deletes volume {name:?} and purges all its files at once. It cannot be undeleted."),
+        _ => format!("This deletes volume {name:?}. It can be undeleted for {period}, unless the pool fills up."),
+    })?;
+    delete_seen(cluster, facts).await?;
+    if now && retention > 0 {
+        ask(cluster, Request::PurgeVolume { volume: id }).await?;
+    }
+    if !now && retention == 0 {
+        eprintln!("holdfast: this deletion cannot be undone; see `holdfast admin volume retention`");
+    }
+    let text = match kept {
+        0 => "deleted; its space is freed in the background".into(),
+        _ => format!("deleted; `holdfast admin volume undelete` restores it within {period}, unless the pool fills up"),
+    };
+    output.print(&json!({ "name": name, "deleted": true, "id": id, "kept_seconds": kept }), text)
+}
+
+/// Deletes the volume that was described, and no later one of its name.
+async fn delete_seen(cluster: &Cluster, mut facts: VolumeFacts) -> Result<()> {
+    loop {
+        let (name, seen) = (facts.record.name, Some((facts.record.id, facts.labels_version)));
+        match ask(cluster, Request::DeleteVolume { name, seen }).await {
+            // It is also gone if the answer to an earlier attempt was lost.
+            Ok(Response::Done) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return Ok(()),
+            Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => facts = one.swap_remove(0),
+            Ok(other) => return unexpected_response(&other),
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Undeletes the volume with this id, or else the last one that was deleted under this name.
+pub async fn undelete(cluster: &Cluster, name: &str, id: Option<u64>, new: Option<String>) -> Result<VolumeRecord> {
+    let mut found = named(cluster, name, id).await?;
+    let volume = found.swap_remove(found.len() - 1).record.id;
+    let record = match ask(cluster, Request::UndeleteVolume { volume, name: new.unwrap_or_else(|| name.into()) }).await
+    {
+        Ok(Response::Volume(record)) => record,
+        Ok(other) => return unexpected_response(&other),
+        Err(RequestError::Refused(MetadataError::VolumeExists { name })) => {
+            bail!("cannot undelete: a volume {name:?} exists; choose another name with --as NEW-NAME")
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if !found.is_empty() {
+        eprintln!("holdfast: {} more of that name stay deleted, from earlier deletions; see {LIST}", found.len());
+    }
+    Ok(record)
+}
+
+/// Purges a deleted volume. Unlike `undelete`, it never chooses among several.
+pub async fn purge(cluster: &Cluster, name: &str, id: Option<u64>, prompt: Prompt, output: Output) -> Result<()> {
+    let found = named(cluster, name, id).await?;
+    let [DeletedVolume { record, bytes, .. }] = found.as_slice() else {
+        bail!(
+            "{} deleted volumes have the name {name:?}; choose one from {LIST}, and give `volume purge` its --id",
+            found.len()
+        );
+    };
+    let (volume, bytes) = (record.id, readable::bytes(*bytes));
+    prompt.ask(&format!("This purges the deleted volume {name:?} (id {}, {bytes}). It cannot be undone.", volume.0))?;
+    ask(cluster, Request::PurgeVolume { volume }).await?;
+    let text = format!("purged {}; its space is freed in the background", escape::name(name));
+    output.print(&json!({ "name": name, "deleted": true, "id": volume, "kept_seconds": 0 }), text)
+}
+
+/// Shows the retention, after setting it if `new` is given.
+pub async fn retention(cluster: &Cluster, new: Option<u64>, output: Output) -> Result<()> {
+    if let Some(seconds) = new {
+        ask(cluster, Request::SetRetention { seconds }).await?;
+    }
+    let seconds = retention_seconds(cluster).await?;
+    let text = match seconds {
+        0 if new.is_none() => {
+            "deleted volumes are purged at once: the retention is 0, or the upgrade is not finalized".into()
+        }
+        0 => "deleted volumes are purged at once".into(),
+        _ => format!("deleted volumes are kept for {}", Span(Duration::from_secs(seconds))),
+    };
+    output.print(&json!({ "retention_seconds": seconds }), text)
+}

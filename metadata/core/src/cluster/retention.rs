@@ -1,0 +1,229 @@
+//! Decides when the leader purges deleted volumes: when their retention ends, or earlier if the pool needs the space.
+//!
+//! * The leader continues the replicated retention clock with its own ticks, and records it now and then. An election
+//!   or a restart loses the ticks since the last record, so it can only lengthen a retention.
+//! * While purging can still free space, the leader says so in its answers to heartbeats. Writers to a full disk then
+//!   wait. So the leader purges only when a disk is about to be full, and no writer is too fast for it.
+//! * It purges the oldest volumes that should suffice, and sees their effect before it purges more.
+
+use super::Cluster;
+use super::context::ClusterContext;
+use super::heard::Heard;
+use super::space::shortfall;
+use crate::api::{Effect, TICK, ticks};
+use crate::command::{ClusterCommand, Purge};
+use crate::report::Report;
+use crate::tables::deleted::DeletedRow;
+use holdfast_types::{NodeId, VolumeId, prng, readable};
+use holdfast_wire::deletion::{DeletedPage, DeletedVolume};
+use holdfast_wire::events::{Actor, ClusterEvent, Phase};
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::health::{Severity, volume_subject};
+use holdfast_wire::level::Level;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The most deleted volumes. Each stays in the memory of every server, with its labels.
+const DELETED_MAX: usize = 10_000;
+/// The time between two decisions: that between two heartbeats of a node.
+const LOOK_TICKS: u64 = ticks(Duration::from_millis(500));
+/// How long freed space takes to show in heartbeats, and at the primaries of the groups.
+const SETTLE_TICKS: u64 = ticks(Duration::from_secs(3));
+/// The clock is recorded after 1 % of the shortest retention that is left, within these bounds.
+const RECORD_MS: (u64, u64) = (1_000, 10_000);
+/// The most volumes in one command, each with its event.
+const PURGED_AT_ONCE: usize = 64;
+/// The most volumes in one answer.
+const LISTED_MAX: usize = 1000;
+
+/// Why the leader purges a volume.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    Expired,
+    PoolFull,
+    TooMany,
+}
+
+/// The purges whose space has not shown yet.
+#[derive(Debug)]
+struct Freeing {
+    volumes: BTreeSet<VolumeId>,
+    /// The tick from which heartbeats show all of their space, unless one is still being removed.
+    until: u64,
+}
+
+/// The leader's in-memory state of the deleted volumes.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    /// The retention clock and the tick at which this server became leader.
+    began: Option<(u64, u64)>,
+    freeing: Option<Freeing>,
+    /// Whether the pool was short of space at the last decision.
+    was_short: bool,
+    /// Whether a deleted volume held data at the last decision.
+    holds_data: bool,
+    /// The events of the command in flight.
+    unlogged: Vec<ClusterEvent>,
+}
+
+impl Retention {
+    /// Starts when this server becomes leader. Its predecessor may have purged volumes for writers that still wait.
+    pub(super) fn begin(&mut self, cx: &ClusterContext<'_>) {
+        let machine = &cx.replica.machine;
+        let began = Some((machine.deleted.retention().clock_ms, cx.clock.ticks()));
+        let holds_data = !machine.deleted.rows().is_empty();
+        *self = Self { began, holds_data, ..Self::default() };
+        self.await_purges(cx);
+    }
+
+    /// The reading of the retention clock.
+    pub(super) fn clock_ms(&self, cx: &ClusterContext<'_>) -> u64 {
+        let counted = |(clock_ms, tick)| clock_ms + (cx.clock.ticks() - tick) * TICK.as_millis() as u64;
+        self.began.map_or(cx.replica.machine.deleted.retention().clock_ms, counted)
+    }
+
+    /// Whether a writer to a full disk should wait for space.
+    pub(super) fn is_reclaimable(&self) -> bool {
+        self.holds_data || self.freeing.is_some()
+    }
+
+    /// The deleted volumes with ids above `after`.
+    pub(super) fn page(&self, cx: &ClusterContext<'_>, after: VolumeId) -> DeletedPage {
+        let (machine, clock_ms) = (&cx.replica.machine, self.clock_ms(cx));
+        let describe = |(id, row): (&VolumeId, &DeletedRow)| {
+            let (bytes, inodes) = (cx.used)(*id);
+            let (record, seconds_left) = (row.entry.record.clone(), row.left_ms(clock_ms).div_ceil(1000));
+            DeletedVolume { record, order: row.order.0, at: row.at, seconds_left, bytes, inodes }
+        };
+        let later = machine.deleted.rows().range(after..).filter(|(id, _)| **id > after);
+        DeletedPage {
+            retention_seconds: if machine.level() >= Level::V2 { machine.deleted.retention().seconds } else { 0 },
+            volumes: later.take(LISTED_MAX).map(describe).collect(),
+        }
+    }
+
+    /// The next command, if one is due. Called at each tick at which none is in flight.
+    pub(super) fn tick(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Option<ClusterCommand> {
+        let command = cx.clock.ticks().is_multiple_of(LOOK_TICKS).then(|| self.decide(cx, heard))??;
+        if let ClusterCommand::PurgeVolumes { volumes } = &command {
+            self.unlogged = volumes.iter().map(|purge| purge.event.clone()).collect();
+        }
+        Some(command)
+    }
+
+    /// Logs the purges that the last command has made.
+    pub(super) fn log_purges(&mut self, cx: &mut ClusterContext<'_>) {
+        let recorded = self.unlogged.drain(..).filter(|event| cx.replica.machine.events.has(event.id));
+        cx.out.extend(recorded.map(|event| Effect::Report(Report::Event(Box::new(event)))));
+    }
+
+    fn decide(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Option<ClusterCommand> {
+        let (machine, clock_ms) = (&cx.replica.machine, self.clock_ms(cx));
+        let rows = machine.deleted.rows();
+        self.follow_purges(machine, cx.clock.ticks());
+        self.holds_data = rows.keys().any(|id| (cx.used)(*id).0 > 0);
+        let expired = rows.values().filter(|row| row.left_ms(clock_ms) == 0);
+        let purge = |rows: Vec<&DeletedRow>, cause| {
+            let volumes: Vec<Purge> = rows.into_iter().take(PURGED_AT_ONCE).map(|row| purge(cx, row, cause)).collect();
+            (!volumes.is_empty()).then_some(ClusterCommand::PurgeVolumes { volumes })
+        };
+        if let Some(command) = purge(expired.collect(), Cause::Expired) {
+            // Their space may end a shortage, without an early purge.
+            if self.freeing.is_none() && shortfall(machine, heard) > 0 {
+                let volumes = rows.iter().filter(|(_, row)| row.left_ms(clock_ms) == 0);
+                self.await_volumes(cx, volumes.map(|(id, _)| *id).collect());
+            }
+            return Some(command);
+        }
+        let early = purge(self.for_space(cx, heard), Cause::PoolFull).or_else(|| purge(surplus(cx), Cause::TooMany));
+        early.or_else(|| {
+            let shortest = rows.values().map(|row| row.left_ms(clock_ms)).min()?;
+            let unrecorded = clock_ms.saturating_sub(machine.deleted.retention().clock_ms);
+            let is_due = unrecorded >= (shortest / 100).clamp(RECORD_MS.0, RECORD_MS.1);
+            is_due.then_some(ClusterCommand::AdvanceRetention { clock_ms })
+        })
+    }
+
+    /// The oldest volumes whose data should end a shortage of space.
+    fn for_space<'a>(&mut self, cx: &'a ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Vec<&'a DeletedRow> {
+        let machine = &cx.replica.machine;
+        let mut missing = if self.holds_data { shortfall(machine, heard) } else { 0 };
+        // Volumes that are being removed when a shortage begins may end it. Later ones do not delay the purge, because
+        // short-lived volumes could do that for ever.
+        if !std::mem::replace(&mut self.was_short, missing > 0) && missing > 0 {
+            self.await_purges(cx);
+        }
+        if missing == 0 || self.freeing.is_some() {
+            return Vec::new();
+        }
+        let mut oldest: Vec<&DeletedRow> = machine.deleted.rows().values().collect();
+        oldest.sort_unstable_by_key(|row| row.order);
+        oldest.retain(|row| {
+            let bytes = (cx.used)(row.entry.record.id).0;
+            let is_needed = missing > 0 && bytes > 0;
+            missing = missing.saturating_sub(bytes);
+            is_needed
+        });
+        self.await_volumes(cx, oldest.iter().map(|row| row.entry.record.id).collect());
+        oldest
+    }
+
+    /// Waits for the volumes that are being removed now.
+    fn await_purges(&mut self, cx: &ClusterContext<'_>) {
+        let deleting = cx.replica.machine.volumes.iter().filter(|(_, row)| row.deleting);
+        self.await_volumes(cx, deleting.map(|(id, _)| *id).collect());
+    }
+
+    fn await_volumes(&mut self, cx: &ClusterContext<'_>, mut volumes: BTreeSet<VolumeId>) {
+        if !volumes.is_empty() {
+            let earlier = self.freeing.take().into_iter().flat_map(|freeing| freeing.volumes);
+            volumes.extend(earlier.filter(|id| cx.replica.machine.volumes.contains_key(id)));
+            self.freeing = Some(Freeing { volumes, until: cx.clock.ticks() + SETTLE_TICKS });
+        }
+    }
+
+    fn follow_purges(&mut self, machine: &Cluster, tick: u64) {
+        let Some(Freeing { volumes, until }) = &mut self.freeing else { return };
+        if volumes.iter().any(|id| machine.volumes.get(id).is_some_and(|row| row.deleting)) {
+            *until = tick + SETTLE_TICKS;
+        }
+        self.freeing.take_if(|freeing| tick >= freeing.until);
+    }
+}
+
+/// The volumes beyond the limit: the oldest of those that never had a file, and then of the others.
+fn surplus<'a>(cx: &'a ClusterContext<'_>) -> Vec<&'a DeletedRow> {
+    let rows = cx.replica.machine.deleted.rows();
+    if rows.len() <= DELETED_MAX {
+        return Vec::new();
+    }
+    let mut first: Vec<&DeletedRow> = rows.values().collect();
+    first.sort_by_cached_key(|row| ((cx.used)(row.entry.record.id).1 > 1, row.order));
+    first.truncate(rows.len() - DELETED_MAX);
+    first
+}
+
+fn purge(cx: &ClusterContext<'_>, row: &DeletedRow, cause: Cause) -> Purge {
+    let (volume, subject) = (row.entry.record.id, volume_subject(&row.entry.record.name));
+    let early = |cause: String| ("volume_purged_early", Severity::Warning, " before its retention ended", cause);
+    let (code, severity, when, cause) = match cause {
+        Cause::Expired => ("volume_purged", Severity::Notice, "", "its retention has ended".into()),
+        Cause::PoolFull => early("the pool needs its space".into()),
+        Cause::TooMany => early(format!("the cluster keeps at most {DELETED_MAX} deleted volumes")),
+    };
+    let bytes = readable::bytes((cx.used)(volume).0);
+    let event = ClusterEvent {
+        // A deletion is purged once.
+        id: prng::mix(prng::mix(row.order.0) ^ volume.0),
+        at: cx.clock.stamp(),
+        code: code.into(),
+        message: format!("deleted {subject} (id {}, {bytes}) was purged{when}", volume.0),
+        subject,
+        phase: Phase::Once,
+        severity,
+        cause,
+        actor: Actor { role: "metadata".into(), name: Some(cx.config.id.0.to_string()) },
+        extensions: Extensions::default(),
+    };
+    Purge { volume, order: row.order, event }
+}
