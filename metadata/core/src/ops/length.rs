@@ -96,7 +96,8 @@ impl Op<'_, '_> {
 
     /// Reserves the file for the session up to `bound`.
     pub(super) fn bind(&mut self, inode: InodeId, row: &mut InodeRow, bound: u64) {
-        if row.bind(self.session, bound) {
+        // An empty reservation is none: `release` and the end of the session rely on that.
+        if bound > 0 && row.bind(self.session, bound) {
             self.txn.put_raw(mark::bound(self.session, self.volume, inode), bytes::Bytes::new());
         }
     }
