@@ -6,6 +6,7 @@
 //! | 1, the volumes | attaching, renewals, events, names and attributes |
 //!
 //! A client sends a request to the presumed leader. Any other server answers [`MetadataError::NotLeader`] with a hint.
+// tidy: long because it is a list: every request and answer of the metadata service
 
 use crate::admin::{ServerPlace, StoragePlace};
 use crate::extensions::Extensions;
