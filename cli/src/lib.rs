@@ -53,6 +53,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             runtime::start(Some("up"))?.block_on(up::run(up))
         }
         Command::Init(init) => setup::init::run(&init),
+        Command::Join(join) => runtime::start(None)?.block_on(setup::join::run(join)),
         Command::Secrets(secrets) => {
             println!("{:#}", setup::secrets::pack(&secrets.directory)?);
             Ok(ExitCode::SUCCESS)

@@ -798,14 +798,17 @@ spec:
               - { key: holdfast-metadata-1.ca.pem, path: holdfast-metadata-1/ca.pem }
               - { key: holdfast-metadata-1.cert.pem, path: holdfast-metadata-1/cert.pem }
               - { key: holdfast-metadata-1.key.pem, path: holdfast-metadata-1/key.pem }
+              - { key: holdfast-metadata-1.ca.key, path: holdfast-metadata-1/ca.key }
               - { key: holdfast-metadata-2.config.toml, path: holdfast-metadata-2/config.toml }
               - { key: holdfast-metadata-2.ca.pem, path: holdfast-metadata-2/ca.pem }
               - { key: holdfast-metadata-2.cert.pem, path: holdfast-metadata-2/cert.pem }
               - { key: holdfast-metadata-2.key.pem, path: holdfast-metadata-2/key.pem }
+              - { key: holdfast-metadata-2.ca.key, path: holdfast-metadata-2/ca.key }
               - { key: holdfast-metadata-3.config.toml, path: holdfast-metadata-3/config.toml }
               - { key: holdfast-metadata-3.ca.pem, path: holdfast-metadata-3/ca.pem }
               - { key: holdfast-metadata-3.cert.pem, path: holdfast-metadata-3/cert.pem }
               - { key: holdfast-metadata-3.key.pem, path: holdfast-metadata-3/key.pem }
+              - { key: holdfast-metadata-3.ca.key, path: holdfast-metadata-3/ca.key }
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

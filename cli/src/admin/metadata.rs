@@ -4,9 +4,10 @@ use super::backup;
 use super::common::{LEADER_TIMEOUT, ask_status};
 use super::output::Output;
 use crate::args::MetadataCommand;
-use crate::setup::layout;
-use anyhow::{Context, Result, bail};
+use crate::setup::{layout, signing};
+use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
+use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, ServerRecord};
 use holdfast_wire::metadata::Request;
@@ -37,8 +38,7 @@ pub async fn run(
     if let Some(done) = backup::run(file, cluster, &command, output).await {
         return done;
     }
-    let directory =
-        std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf();
+    let directory = layout::directory_of(path)?;
     update_local_files(&directory, (path, file), &records(cluster).await?)?;
     match command {
         MetadataCommand::Add { id, address } => {
@@ -89,6 +89,36 @@ fn update_local_files(directory: &Path, (path, file): (&Path, &ClusterFile), kno
     gone.into_iter().try_for_each(|record| layout::retire(directory, "metadata", record.id.0))
 }
 
+/// The cluster file with the metadata servers that the cluster has now.
+pub async fn current(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFile> {
+    let metadata = records(cluster).await?.iter().filter(|r| r.place != ServerPlace::Gone).map(place_of).collect();
+    Ok(ClusterFile { metadata, ..file.clone() })
+}
+
+/// Refuses an id that a new server cannot have.
+pub async fn check_new(cluster: &Cluster, id: u64) -> Result<()> {
+    if records(cluster).await?.iter().any(|r| r.id.0 == id && !matches!(r.place, ServerPlace::Joining { .. })) {
+        bail!("cannot add metadata server {id}: this cluster uses or has used that id; choose a new one");
+    }
+    Ok(())
+}
+
+/// Asks the leader to add a server, and lists it in the cluster file.
+pub async fn add(
+    path: &Path,
+    (here, cluster): (ClusterFile, &Cluster),
+    (id, address): (u64, &str),
+    replaces: Option<u64>,
+) -> Result<()> {
+    let request =
+        Request::AddServer { server: ServerId(id), address: address.to_owned(), replaces: replaces.map(ServerId) };
+    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await?;
+    // The replaced server stays listed until it is removed: it still votes, and clients may need to reach it.
+    let mut servers: Vec<MetadataAddress> = here.metadata.into_iter().filter(|s| s.id != id).collect();
+    servers.push(MetadataAddress { id, address: address.to_owned() });
+    layout::rewrite(path, &servers)
+}
+
 /// Prepares a new server's directory and asks the leader to add the server.
 async fn join(
     directory: &Path,
@@ -98,22 +128,11 @@ async fn join(
     replaces: Option<u64>,
     output: Output,
 ) -> Result<ExitCode> {
-    let known = records(cluster).await?;
-    if known.iter().any(|r| r.id.0 == id && !matches!(r.place, ServerPlace::Joining { .. })) {
-        bail!("cannot add metadata server {id}: this cluster uses or has used that id; choose a new one");
-    }
-    let here = ClusterFile {
-        metadata: known.iter().filter(|r| r.place != ServerPlace::Gone).map(place_of).collect(),
-        ..file.clone()
-    };
-    let config = layout::add_metadata(directory, &here, id, address)?;
-    let request =
-        Request::AddServer { server: ServerId(id), address: address.to_owned(), replaces: replaces.map(ServerId) };
-    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await?;
-    // The replaced server stays listed until it is removed: it still votes, and clients may need to reach it.
-    let mut servers: Vec<MetadataAddress> = here.metadata.into_iter().filter(|s| s.id != id).collect();
-    servers.push(MetadataAddress { id, address: address.to_owned() });
-    layout::rewrite(path, &servers)?;
+    check_new(cluster, id).await?;
+    let here = current(file, cluster).await?;
+    let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Metadata, id }).await?;
+    let config = layout::add_metadata(directory, &here, (id, address), &issued)?;
+    add(path, (here, cluster), (id, address), replaces).await?;
     let config = config.display().to_string();
     let mut text = format!(
         "metadata server {id} can now join; copy its directory to its host, then start it:\nholdfast metadata --config {config}"

@@ -2,6 +2,7 @@
 
 mod admission;
 mod backup;
+mod ca;
 mod clock;
 mod common;
 mod compat;
@@ -19,6 +20,7 @@ mod scrub;
 mod sessions;
 mod status;
 mod storage;
+mod token;
 mod upgrade;
 mod volume;
 
@@ -72,5 +74,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Metadata(command) => metadata::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, prompt, output).await,
+        AdminCommand::Token(command) => token::run(&path, &file, &cluster, command, output).await,
+        AdminCommand::Ca(command) => ca::run(&path, &file, &cluster, command, output).await,
     }
 }

@@ -5,10 +5,11 @@ use super::output::Output;
 use super::progress::Progress;
 use super::recover;
 use crate::args::StorageCommand;
-use crate::setup::layout;
-use anyhow::{Context, Result, bail};
+use crate::setup::{layout, signing};
+use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::health;
+use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{NodeId, ShardId, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::evidence::Risk;
@@ -32,8 +33,7 @@ pub async fn run(
     command: StorageCommand,
     output: Output,
 ) -> Result<ExitCode> {
-    let directory =
-        std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf();
+    let directory = layout::directory_of(path)?;
     let placed = |id: u64, place: &str, text: String| (json!({ "id": id, "place": place }), text);
     let (value, text) = match command {
         StorageCommand::List => list(&ask_status(cluster).await?),
@@ -109,13 +109,8 @@ async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
     Ok(())
 }
 
-/// Writes a new node's directory. Returns how to start the node, as JSON and as text.
-async fn prepare(
-    directory: &Path,
-    (file, cluster): (&ClusterFile, &Cluster),
-    id: u64,
-    address: &str,
-) -> Result<(Value, String)> {
+/// Refuses an id or address that a new node cannot have.
+pub async fn check_new(cluster: &Cluster, id: u64, address: &str) -> Result<()> {
     let known = ask_status(cluster).await?;
     if known.storage.iter().any(|node| node.id.0 == id) || known.storage_gone.contains(&NodeId(id)) || id == 0 {
         bail!("cannot add storage node {id}: the id is 0, or this cluster uses or has used it; choose a new one");
@@ -123,7 +118,19 @@ async fn prepare(
     if let Some(other) = known.storage.iter().find(|node| node.address == address) {
         bail!("cannot add storage node {id}: {address} is the address of storage node {}; choose another", other.id);
     }
-    let config = layout::add_storage(directory, file, id, address)?.display().to_string();
+    Ok(())
+}
+
+/// Writes a new node's directory. Returns how to start the node, as JSON and as text.
+async fn prepare(
+    directory: &Path,
+    (file, cluster): (&ClusterFile, &Cluster),
+    id: u64,
+    address: &str,
+) -> Result<(Value, String)> {
+    check_new(cluster, id, address).await?;
+    let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Storage, id }).await?;
+    let config = layout::add_storage(directory, file, (id, address), &issued)?.display().to_string();
     let text = format!(
         "storage node {id} can now join; copy its directory to its host, set its labels and disks in config.toml, then \
          start it:\nholdfast storage --config {config}"

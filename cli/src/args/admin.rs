@@ -1,5 +1,6 @@
 //! The arguments of `holdfast admin`.
 
+use super::certificates::{CaCommand, TokenCommand};
 use super::console::Loopback;
 use super::volume::VolumeCommand;
 use clap::{Args, Subcommand};
@@ -85,6 +86,12 @@ pub enum AdminCommand {
     /// List, add, drain, remove and replace storage nodes.
     #[command(subcommand)]
     Storage(StorageCommand),
+    /// Let a new host join without copying a key to it.
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Show, renew and rotate certificates and their authority.
+    #[command(subcommand)]
+    Ca(CaCommand),
     /// Show the progress of an upgrade, or finalize it.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),

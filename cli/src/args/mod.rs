@@ -1,6 +1,7 @@
 //! The command line, which the README and scripts rely on. The doc comments here are the `--help` texts.
 
 mod admin;
+mod certificates;
 mod cluster;
 mod console;
 mod kubernetes;
@@ -10,6 +11,7 @@ mod top;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
+pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Up};
 pub use console::{ConsoleAddress, Loopback};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
@@ -41,6 +43,8 @@ pub enum Command {
     Up(Up),
     /// Write the configuration and certificates of a new cluster into a directory.
     Init(Init),
+    /// Join a cluster with a token: make this host's key, and fetch its certificate and configuration.
+    Join(Join),
     /// Print a cluster's configuration and certificates as Kubernetes Secrets, for `kubectl apply -f -`.
     Secrets(Secrets),
     /// Run a metadata server in the foreground.

@@ -6,11 +6,12 @@
 
 use crate::args::{HelmServers, Sizes};
 use crate::setup::pods::Pods;
-use crate::setup::{layout, secrets};
+use crate::setup::{layout, secrets, signing};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::ClusterFile;
 use holdfast_config::Span;
 use holdfast_kubernetes::hooks::{Files, Kubernetes};
+use holdfast_metadata_server::SEED;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -57,7 +58,19 @@ impl<'a> Directory<'a> {
         let authority = kubernetes.secret(&format!("{release}-authority")).await?;
         found.extend(authority.map(|files| ("authority", files)));
         found.iter().try_for_each(|(kind, files)| unpack(&directory.path, kind, files))?;
+        directory.share_key().await?;
         Ok(Some(directory))
+    }
+
+    /// Gives the signing key to the metadata servers of a cluster that release 0.1.0 created.
+    async fn share_key(&self) -> Result<()> {
+        let servers: Vec<PathBuf> = layout::servers(&self.path, "metadata")?;
+        if !self.has_authority() || servers.iter().any(|config| config.with_file_name(SEED).exists()) {
+            return Ok(());
+        }
+        let authority = signing::local_authority(&self.path, self.cluster_file()?.cluster)?;
+        servers.iter().filter_map(|config| config.parent()).try_for_each(|server| signing::seed(server, &authority))?;
+        self.save().await
     }
 
     async fn create(&self, wanted: &HelmServers) -> Result<()> {
@@ -148,7 +161,12 @@ mod tests {
         let plan = layout::Plan { sizes: &sizes, groups: 8, out_after: OUT_AFTER, places: layout::Places::Pods(&pods) };
         layout::create(first.path(), &plan).expect("create the cluster");
         let file = ClusterFile::load(&first.path().join(layout::CLUSTER_FILE)).expect("a cluster file");
-        layout::add_storage(first.path(), &file, 102, &pods.address("storage", 2)).expect("added");
+        let add = |directory: &Path, id, ordinal| {
+            let who = holdfast_rpc::PeerIdentity { role: holdfast_rpc::Role::Storage, id };
+            let issued = signing::or_local(None, directory, file.cluster, who).expect("the authority signs");
+            layout::add_storage(directory, &file, (id, &pods.address("storage", ordinal)), &issued).expect("added");
+        };
+        add(first.path(), 102, 2);
         let packed = secrets::pack(first.path()).expect("packed");
         let config = packed["items"][1]["stringData"]["holdfast-storage-2.config.toml"].as_str().expect("a file");
         assert!(config.contains("id = 102") && config.contains("/data-102"), "{config}");
@@ -161,6 +179,6 @@ mod tests {
             unpack(second.path(), kind, &files).expect("unpacked");
         }
         assert_eq!(secrets::pack(second.path()).expect("packed"), packed);
-        layout::add_storage(second.path(), &file, 4, &pods.address("storage", 4)).expect("the authority signs");
+        add(second.path(), 4, 4);
     }
 }

@@ -8,11 +8,12 @@
 use super::directory::Directory;
 use super::plan::{Change, Servers, State};
 use crate::args::HelmServers;
-use crate::setup::layout;
 use crate::setup::pods::Pods;
+use crate::setup::{layout, signing};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_client::{Cluster, MetadataAddress};
 use holdfast_kubernetes::hooks::Kubernetes;
+use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, StoragePlace};
 use holdfast_wire::metadata::Request;
@@ -151,7 +152,7 @@ impl Release<'_> {
             );
             match change {
                 Change::Add { ordinal, id } => {
-                    self.configure(kind, ordinal, id)?;
+                    self.configure(kind, ordinal, id).await?;
                     self.directory.save().await?;
                     // A pod is left only if its former node was removed and Helm then did not scale down.
                     self.kubernetes.delete_pod(&self.directory.pods().name(kind, ordinal)).await?;
@@ -165,7 +166,7 @@ impl Release<'_> {
     }
 
     /// Gives a pod the configuration and certificate of a new server, in the unpacked directory only.
-    fn configure(&self, kind: &str, ordinal: u64, id: u64) -> Result<()> {
+    async fn configure(&self, kind: &str, ordinal: u64, id: u64) -> Result<()> {
         let (path, address) = (self.directory.path(), self.directory.pods().address(kind, ordinal));
         let mut file = self.directory.cluster_file()?;
         let former = self.directory.configured(kind)?.remove(&ordinal);
@@ -176,7 +177,8 @@ impl Release<'_> {
         }
         if former != Some(id) {
             let add = if kind == "metadata" { layout::add_metadata } else { layout::add_storage };
-            add(path, &file, id, &address)?;
+            let who = PeerIdentity { role: if kind == "metadata" { Role::Metadata } else { Role::Storage }, id };
+            add(path, &file, (id, &address), &signing::obtain(&self.cluster, path, file.cluster, who).await?)?;
             former.map_or(Ok(()), |former| layout::retire(path, kind, former))?;
         }
         println!("pod {} is {kind} server {id}", self.directory.pods().name(kind, ordinal));
@@ -206,7 +208,7 @@ impl Release<'_> {
         let claim = pods.claim(kind, ordinal);
         let is_resumed = self.directory.configured(kind)?.get(&ordinal) == Some(&new);
         // This may fail, and so comes before the step that cannot be undone.
-        self.configure(kind, ordinal, new)?;
+        self.configure(kind, ordinal, new).await?;
         if !is_resumed {
             self.kubernetes.delete_claim(&claim).await?;
         }

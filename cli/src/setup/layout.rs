@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! DIR/cluster.toml            the cluster file for mounts and admin commands; its certificate is in DIR/client
-//! DIR/ca/{ca.pem,ca.key}      the certificate authority; the key (0600) signs new members and never leaves DIR
+//! DIR/ca/{ca.pem,ca.key}      the certificate authority; each founding metadata server has a copy of the key
 //! DIR/client/                 cert.pem, key.pem and ca.pem for mounts
 //! DIR/admin/                  the same for administrators
 //! DIR/metadata-1/ ...         a server's config.toml, certificate, key and data: copy the directory to its host
@@ -14,20 +14,21 @@
 //! `init` can be repeated.
 
 use super::pods::{self, Pods};
-use super::{ports, random};
+use super::{ports, random, signing};
 use crate::args::Sizes;
 use crate::hosts::{self, Addresses, Host};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_client::{ClusterFile, MetadataAddress, TlsFiles};
 use holdfast_config::{Checked as _, Size, Span};
 use holdfast_metadata_server::disk;
-use holdfast_rpc::ca::Authority;
+use holdfast_rpc::ca::{self, Authority, Issued};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_storage_server::config as storage;
 use holdfast_types::ClusterId;
+use holdfast_wire::authority::{Holder, Invitation, LIFETIME_DEFAULT, Validity};
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -155,10 +156,11 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
         .collect();
     for server in &servers {
         let at = directory.join(format!("metadata-{}", server.id));
+        issue(&at, &authority, PeerIdentity { role: Role::Metadata, id: server.id })?;
+        signing::seed(&at, &authority)?;
         if let Places::Hosts(_) = plan.places {
             disk::prepare(&at.join("data"), disk::Start::Form)?;
         }
-        issue(&at, &authority, PeerIdentity { role: Role::Metadata, id: server.id })?;
         let telemetry = ports.telemetry[server.id as usize - 1].1;
         let mut config = metadata_config(cluster, server, telemetry, (&servers, plan));
         if let Places::Pods(_) = plan.places {
@@ -257,19 +259,37 @@ fn telemetry(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
+/// Issues one of a new cluster's first certificates.
 fn issue(directory: &Path, authority: &Authority, identity: PeerIdentity) -> Result<()> {
-    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
-    authority.issue(identity)?.write(directory)?;
-    Ok(())
+    let validity = Validity { issued: 0, lifetime: LIFETIME_DEFAULT, wall: ca::wall_clock() };
+    write_certificate(
+        directory,
+        &authority.issue_for(identity, Holder::from(identity).is_server().then_some(validity))?,
+    )
+}
+
+/// Writes a certificate with its key and authorities. A new directory is private.
+pub fn write_certificate(directory: &Path, issued: &Issued) -> Result<()> {
+    create_private(directory)?;
+    Ok(issued.write(directory)?)
+}
+
+/// Creates a directory for its owner alone, unless it exists. Missing parents get the usual mode.
+pub fn create_private(directory: &Path) -> Result<()> {
+    let parents = directory.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let created = parents.and_then(|()| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory));
+    created.with_context(|| format!("cannot create {}", directory.display()))
+}
+
+/// The directory of a cluster file.
+pub fn directory_of(path: &Path) -> Result<PathBuf> {
+    Ok(std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf())
 }
 
 fn write_authority(directory: &Path, authority: &Authority) -> Result<()> {
     let at = directory.join("ca");
-    std::fs::create_dir_all(&at)?;
-    let mut file =
-        std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(at.join("ca.key"))?;
-    file.write_all(authority.key().as_bytes())?;
-    file.sync_all()?;
+    create_private(&at)?;
+    signing::seed(&at, authority)?;
     write(&at.join("ca.pem"), authority.certificate())
 }
 
@@ -336,14 +356,58 @@ impl Ports {
 
 /// Writes the directory of a metadata server that joins an existing cluster, and returns its configuration's path.
 /// Overwrites a directory that was prepared earlier if its server has never started.
-pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<PathBuf> {
+pub fn add_metadata(
+    directory: &Path,
+    file: &ClusterFile,
+    (id, address): (u64, &str),
+    issued: &Issued,
+) -> Result<PathBuf> {
     let at = directory.join(format!("metadata-{id}"));
-    let path = at.join("config.toml");
     ensure!(
         !at.join("data").join("IDENTITY").exists(),
         "{} belongs to a server that has already run; choose another id",
         at.display()
     );
+    write_metadata(&at, toml::from_str(&joining_metadata(directory, file, id, address)?)?, issued)
+}
+
+fn write_metadata(at: &Path, mut config: holdfast_metadata_server::config::Config, issued: &Issued) -> Result<PathBuf> {
+    write_certificate(at, issued)?;
+    if Pods::of_address(&config.address).is_none() {
+        choose_port(&mut config.telemetry_address)?;
+        disk::prepare(&at.join("data"), disk::Start::Join)?;
+    }
+    write(&at.join("config.toml"), &toml::to_string(&config)?).map(|()| at.join("config.toml"))
+}
+
+/// Moves telemetry to a port that is free on this host, because the template's may be in use.
+fn choose_port(telemetry_address: &mut String) -> Result<()> {
+    if telemetry_address != "off" {
+        *telemetry_address = telemetry(ports::free_tcp().context("no free port for telemetry")?.1);
+    }
+    Ok(())
+}
+
+/// Writes the directory of a host that has joined with a token, and returns the command that uses it.
+pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issued: &Issued) -> Result<String> {
+    Ok(match holder {
+        Holder::Metadata(_) => {
+            format!("holdfast metadata --config {}", write_metadata(at, toml::from_str(config)?, issued)?.display())
+        }
+        Holder::Storage(_) => {
+            format!("holdfast storage --config {}", write_storage(at, toml::from_str(config)?, issued)?.display())
+        }
+        Holder::Client(_) | Holder::Admin(_) => {
+            write_certificate(at, issued)?;
+            write(&at.join(CLUSTER_FILE), config)?;
+            format!("export HOLDFAST_CLUSTER={}", at.join(CLUSTER_FILE).display())
+        }
+    })
+}
+
+/// The config.toml of a metadata server that joins, modelled on another server's.
+pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<String> {
+    let path = directory.join(format!("metadata-{id}/config.toml"));
     let template = servers(directory, "metadata")?;
     let template = template
         .iter()
@@ -354,14 +418,8 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(&text)?;
     (config.id, config.address, config.data) = (id, address.to_owned(), "data".into());
     (config.authority, config.certificate, config.key) = ("ca.pem".into(), "cert.pem".into(), "key.pem".into());
-    if config.telemetry_address != "off" {
-        // The template's port may be in use, here or on the new server's host.
-        let (_held, port) = ports::free_tcp().context("no free port for telemetry")?;
-        config.telemetry_address = telemetry(port);
-    }
     (config.listen_address, config.first_start) = (None, None);
-    let in_pod = Pods::of_address(address).is_some();
-    if in_pod {
+    if Pods::of_address(address).is_some() {
         pods::adapt_metadata(&mut config, disk::Start::Join)?;
     }
     let server = |id, address: &str| holdfast_metadata_server::config::Server { id, address: address.to_owned() };
@@ -371,21 +429,33 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str
     if let Err(invalid) = config.validate() {
         bail!("{}: {}: {}", template.display(), invalid.key, invalid.reason);
     }
-    let authority = read_authority(directory, file.cluster)?;
-    issue(&at, &authority, PeerIdentity { role: Role::Metadata, id })?;
-    if !in_pod {
-        disk::prepare(&at.join("data"), disk::Start::Join)?;
-    }
-    write(&path, &toml::to_string(&config)?)?;
-    Ok(path)
+    Ok(toml::to_string(&config)?)
 }
 
 /// Writes the directory of a storage node that joins an existing cluster, and returns its configuration's path.
 /// Overwrites a directory that was prepared earlier if its node has never started.
-pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<PathBuf> {
+pub fn add_storage(
+    directory: &Path,
+    file: &ClusterFile,
+    (id, address): (u64, &str),
+    issued: &Issued,
+) -> Result<PathBuf> {
     let at = directory.join(format!("storage-{id}"));
-    let path = at.join("config.toml");
     ensure!(!at.join("data").exists(), "{} belongs to a server that has already run; choose another id", at.display());
+    write_storage(&at, toml::from_str(&joining_storage(directory, file, id, address)?)?, issued)
+}
+
+fn write_storage(at: &Path, mut config: storage::Config, issued: &Issued) -> Result<PathBuf> {
+    write_certificate(at, issued)?;
+    if Pods::of_address(&config.address).is_none() {
+        choose_port(&mut config.telemetry_address)?;
+    }
+    write(&at.join("config.toml"), &toml::to_string(&config)?).map(|()| at.join("config.toml"))
+}
+
+/// The config.toml of a storage node that joins, modelled on another node's.
+pub fn joining_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<String> {
+    let path = directory.join(format!("storage-{id}/config.toml"));
     let template = servers(directory, "storage")?;
     let template = template
         .iter()
@@ -398,10 +468,6 @@ pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str)
     // The template's labels and disks do not apply to the new node. The operator sets them in this file.
     config.labels = Vec::new();
     config.disks = vec![storage::DiskConfig { id: 1, path: "data".into(), io: storage::IoChoice::Auto }];
-    if config.telemetry_address != "off" {
-        let (_held, port) = ports::free_tcp().context("no free port for telemetry")?;
-        config.telemetry_address = telemetry(port);
-    }
     config.listen_address = None;
     if Pods::of_address(address).is_some() {
         pods::adapt_storage(&mut config);
@@ -411,10 +477,7 @@ pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str)
     if let Err(invalid) = config.validate() {
         bail!("{}: {}: {}", template.display(), invalid.key, invalid.reason);
     }
-    let authority = read_authority(directory, file.cluster)?;
-    issue(&at, &authority, PeerIdentity { role: Role::Storage, id })?;
-    write(&path, &toml::to_string(&config)?)?;
-    Ok(path)
+    Ok(toml::to_string(&config)?)
 }
 
 /// Renames a removed server's config.toml, so that its directory is kept but the server is no longer started.
@@ -436,19 +499,6 @@ pub fn rewrite(path: &Path, metadata: &[MetadataAddress]) -> Result<()> {
     write(&partial, &format!("{first}{}", toml::to_string(&table)?))?;
     std::fs::rename(&partial, path)?;
     Ok(())
-}
-
-fn read_authority(directory: &Path, cluster: ClusterId) -> Result<Authority> {
-    let read = |name: &str| {
-        let path = directory.join("ca").join(name);
-        std::fs::read_to_string(&path).with_context(|| {
-            format!(
-                "cannot read {}: a new server's certificate must be signed by the cluster's certificate authority; run this where `init` was run",
-                path.display()
-            )
-        })
-    };
-    Ok(Authority::open(cluster, read("ca.pem")?, &read("ca.key")?)?)
 }
 
 /// The config.toml paths of the servers of one kind, ordered by id.

@@ -1,8 +1,10 @@
 //! Creates and updates a cluster's directory: configuration, certificates and Kubernetes Secrets.
 
 pub mod init;
+pub mod join;
 pub mod layout;
 pub mod pods;
 mod ports;
 mod random;
 pub mod secrets;
+pub mod signing;

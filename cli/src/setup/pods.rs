@@ -6,7 +6,7 @@
 //!
 //! * A StatefulSet with a headless service gives each server a stable name that follows its pod:
 //!   `RELEASE-metadata-1.RELEASE-metadata.NAMESPACE.svc`. The id of a pod's first server is its ordinal.
-//! * No pod mounts the certificate authority's key. It stays where the cluster was created.
+//! * Only the metadata servers mount the certificate authority's key.
 //! * `deploy/kubernetes` uses the same names, ports and paths; `tests/deploy` compares them.
 
 use anyhow::{Result, ensure};

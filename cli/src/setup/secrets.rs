@@ -4,6 +4,7 @@ use super::layout;
 use super::pods::Pods;
 use anyhow::{Context, Result, ensure};
 use holdfast_client::ClusterFile;
+use holdfast_metadata_server::SEED;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -35,6 +36,9 @@ pub fn pack(directory: &Path) -> Result<Value> {
             let pod = pods.name(kind, ordinal.unwrap_or(id));
             for file in FILES {
                 put(&mut data, format!("{pod}.{file}"), &at.join(file))?;
+            }
+            if at.join(SEED).is_file() {
+                put(&mut data, format!("{pod}.{SEED}"), &at.join(SEED))?;
             }
         }
         items.push(secret(&pods, kind, data)?);
@@ -103,7 +107,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn secrets_contain_server_files_but_not_the_ca_key() {
+    fn secrets_contain_server_files_and_only_metadata_servers_get_the_ca_key() {
         let folder = tempfile::tempdir().expect("a folder");
         let pods = Pods::new("holdfast", "files").expect("valid names");
         let sizes = Sizes { metadata: 3, storage: 3, replicas: 3 };
@@ -111,12 +115,15 @@ mod tests {
         let plan = layout::Plan { sizes: &sizes, groups: 8, out_after: Span(Duration::from_secs(600)), places };
         layout::create(folder.path(), &plan).expect("create the cluster");
         let file = ClusterFile::load(&folder.path().join(layout::CLUSTER_FILE)).expect("a valid cluster file");
-        layout::add_storage(folder.path(), &file, 4, &pods.address("storage", 4)).expect("added");
-        layout::add_metadata(folder.path(), &file, 4, &pods.address("metadata", 4)).expect("added");
+        let authority = crate::setup::signing::local_authority(folder.path(), file.cluster).expect("opened");
+        let issued = |role| authority.issue(holdfast_rpc::PeerIdentity { role, id: 4 }).expect("issued");
+        let (node, server) = (issued(holdfast_rpc::Role::Storage), issued(holdfast_rpc::Role::Metadata));
+        layout::add_storage(folder.path(), &file, (4, &pods.address("storage", 4)), &node).expect("added");
+        layout::add_metadata(folder.path(), &file, (4, &pods.address("metadata", 4)), &server).expect("added");
         let list = pack(folder.path()).expect("pack the Secrets");
-        let text = list.to_string();
         let key = std::fs::read_to_string(folder.path().join("ca/ca.key")).expect("the file exists");
-        assert!(!text.contains(key.lines().nth(1).expect("a key")), "a Secret contains the authority's key");
+        let has_key = |n: usize| list["items"][n].to_string().contains(key.lines().nth(1).expect("a key"));
+        assert_eq!([0, 1, 2].map(has_key), [true, false, false]);
         let names: Vec<&str> = (0..3).map(|n| list["items"][n]["metadata"]["name"].as_str().expect("a name")).collect();
         assert_eq!(names, ["holdfast-metadata", "holdfast-storage", "holdfast-csi"]);
         for (number, how) in [(1, metadata::Start::Form), (4, metadata::Start::Join)] {

@@ -3,8 +3,11 @@
 use crate::cluster_file::ClusterFile;
 use crate::transport::{Member, Transport};
 use holdfast_client_core::Failure;
+use holdfast_rpc::PeerIdentity;
+use holdfast_rpc::ca::{Applicant, Issued};
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::authority::{Application, AuthorityAnswer, AuthorityRequest, Certified, Holder};
 use holdfast_wire::build::{Build, Incompatible};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +18,9 @@ use std::time::Duration;
 
 /// How long to wait for one server before trying the next.
 const ATTEMPT: Duration = Duration::from_secs(5);
+
+/// The pause before the next server is asked about certificates.
+const AUTHORITY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A connection to the metadata service as a whole. Cheap to clone.
 #[derive(Clone)]
@@ -156,6 +162,66 @@ impl Cluster {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(Duration::from_millis(500));
         }
+    }
+
+    /// Sends a request about certificates to one server after another, until one can answer it. A server of release
+    /// 0.1.0 counts as having no signing key.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for a refusal.
+    pub async fn ask_authority(
+        &self,
+        request: AuthorityRequest,
+        timeout: Duration,
+    ) -> Result<(ServerId, AuthorityAnswer), RequestError> {
+        let (started, servers) = (tokio::time::Instant::now(), self.servers());
+        let mut at = self.favourite.load(Ordering::Relaxed);
+        loop {
+            let server = servers[at % servers.len()];
+            let asked = self.transport.admin(server, AdminRequest::Authority(request.clone()), timeout.min(ATTEMPT));
+            let detail = match asked.await {
+                Ok(AdminAnswer::Authority(AuthorityAnswer::Refused(reason)) | AdminAnswer::Refused(reason)) => {
+                    return Err(RequestError::Refused(MetadataError::Invalid { reason }));
+                }
+                Ok(AdminAnswer::Authority(AuthorityAnswer::Unavailable)) => format!("{server} has no quorum"),
+                Ok(AdminAnswer::Authority(answer)) => return Ok((server, answer)),
+                Ok(_) => return Err(RequestError::Malformed(format!("{server} sent an answer of another kind"))),
+                Err(Failure::Unsupported) => return Ok((server, AuthorityAnswer::NoKey)),
+                Err(failure) => format!("{server}: {failure}"),
+            };
+            if started.elapsed() >= timeout {
+                return Err(RequestError::Unavailable { waited: started.elapsed(), detail });
+            }
+            at += 1;
+            tokio::time::sleep(AUTHORITY_PAUSE).await;
+        }
+    }
+
+    /// Has the metadata servers sign another's public key. A server's certificate expires; a client's lasts as long as
+    /// its credential. `None`: they have no signing key.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn certify(
+        &self,
+        holder: Holder,
+        application: Application,
+        timeout: Duration,
+    ) -> Result<Option<Certified>, RequestError> {
+        match self.ask_authority(AuthorityRequest::Issue { holder, application }, timeout).await? {
+            (_, AuthorityAnswer::Certified(certified)) => Ok(Some(certified)),
+            _ => Ok(None),
+        }
+    }
+
+    /// Like [`Self::certify`], for a new key.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn issue(&self, who: PeerIdentity, timeout: Duration) -> Result<Option<Issued>, RequestError> {
+        let applicant = Applicant::new().map_err(|error| RequestError::Identity(error.to_string()))?;
+        let certified = self.certify(who.into(), applicant.application(), timeout).await?;
+        Ok(certified.map(|certified| applicant.complete(certified)))
     }
 
     /// Asks one server about itself. `None`: it does not answer.

@@ -5,6 +5,8 @@ use crate::message::Trouble;
 use crate::paths::PathWatch;
 use bytes::{Bytes, BytesMut};
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
+use holdfast_rpc::files::Files;
+use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{
     Address, Delay, Expect, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Request, Response, Role, RpcError,
     TraceContext,
@@ -165,13 +167,15 @@ fn join(mut pieces: Vec<Bytes>) -> Bytes {
     }
 }
 
-/// Prepares connections to a cluster without opening any. Must be called within a tokio runtime.
+/// Prepares connections to a cluster, and follows its certificate authority until the transport is dropped. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// A description of the problem with the certificate, key or addresses.
 pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, String> {
     let tls = &cluster.tls;
-    let identity = Identity::load(&tls.certificate, &tls.key, &tls.authority).map_err(|e| e.to_string())?;
+    let renewal =
+        Renewal::of_client(Files::new(&tls.certificate, &tls.key, &tls.authority)).map_err(|e| e.to_string())?;
+    let identity = renewal.identity().clone();
     if identity.cluster() != cluster.cluster {
         return Err(format!(
             "the certificate is for cluster {}, but the cluster file is for {}",
@@ -185,6 +189,10 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
     let paths = PathWatch::new(identity.clone(), Box::new(move |report| report_paths(&servers, report)));
     let sockets = Sockets { identity, metadata, paths, storage: Mutex::default(), runtime };
     cluster.metadata.iter().try_for_each(|server| sockets.add(server.server(), &server.address))?;
+    let servers = Arc::downgrade(&sockets.metadata);
+    let peers =
+        move || Some(servers.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect());
+    sockets.runtime.spawn(renewal.run(peers));
     Ok(Box::new(sockets))
 }
 

@@ -1,19 +1,26 @@
-//! The cluster's certificate authority. `init` creates it, only operators can read it, and it signs the certificate of
-//! every process.
+//! The cluster's certificate authority, which signs the certificate of every process, and the keys that it signs.
 //!
 //! Signing needs only the cluster id and the key, because the authority's parameters are derived from them.
 
 use crate::error::IdentityError;
+use crate::files::{self, Files, PRIVATE, PUBLIC};
 use crate::identity::Identity;
-use crate::role::PeerIdentity;
+use crate::keyring;
+use crate::role::{self, PeerIdentity, Role};
 use holdfast_types::ClusterId;
+use holdfast_wire::authority::{Application, Certified, Trust, Validity};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PublicKeyData, SerialNumber,
 };
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::ops::RangeInclusive;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+/// The Unix times from which an X.509 end date may be counted: the years 2020 to about 3900.
+const WALL: RangeInclusive<u64> = 1_577_836_800..=61_000_000_000;
+/// The length of an uncompressed point on the curve P-256.
+const PUBLIC_KEY_BYTES: usize = 65;
 
 /// A cluster's authority, with its key.
 pub struct Authority {
@@ -23,14 +30,83 @@ pub struct Authority {
 }
 
 /// A certificate chain and its key, as PEM text.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Issued {
     /// The certificate.
     pub certificate: String,
     /// Its private key.
     pub key: String,
-    /// The authority that signed it.
+    /// The authorities to trust, one of which signed it.
     pub authority: String,
+}
+
+/// A private key that waits for its certificate.
+pub struct Applicant {
+    key: String,
+    application: Application,
+}
+
+impl Applicant {
+    /// Makes a new key.
+    ///
+    /// # Errors
+    /// [`IdentityError::Issue`] when the system has no randomness.
+    pub fn new() -> Result<Self, IdentityError> {
+        Self::with_key(KeyPair::generate()?.serialize_pem(), wall_clock())
+    }
+
+    pub(crate) fn with_key(key: String, wall: u64) -> Result<Self, IdentityError> {
+        let public_key = KeyPair::from_pem(&key)?.der_bytes().to_vec();
+        Ok(Self { key, application: Application { public_key, wall } })
+    }
+
+    /// The public part, for the authority.
+    pub fn application(&self) -> Application {
+        self.application.clone()
+    }
+
+    /// Joins the key with the certificate that the authority has returned.
+    pub fn complete(self, certified: Certified) -> Issued {
+        Issued { certificate: certified.certificate, key: self.key, authority: certified.roots }
+    }
+}
+
+/// An applicant's key, as rcgen needs it.
+struct PublicKey<'a>(&'a [u8]);
+
+impl PublicKeyData for PublicKey<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        &rcgen::PKCS_ECDSA_P256_SHA256
+    }
+}
+
+/// The Unix time, within the range that certificates can state.
+pub fn wall_clock() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    since.as_secs().clamp(*WALL.start(), *WALL.end())
+}
+
+/// Unpredictable bits.
+///
+/// # Errors
+/// [`IdentityError::Issue`] when the system has no randomness.
+pub fn random() -> Result<u128, IdentityError> {
+    let mut bytes = [0; 16];
+    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| rcgen::Error::RingUnspecified)?;
+    Ok(u128::from_le_bytes(bytes))
+}
+
+/// The SHA-256 of the first certificate in a PEM text, in hexadecimal.
+///
+/// # Errors
+/// [`IdentityError::Pem`].
+pub fn fingerprint(pem: &str) -> Result<String, IdentityError> {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &keyring::certificates("certificate", pem)?[0]);
+    Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
 }
 
 impl Authority {
@@ -48,10 +124,14 @@ impl Authority {
     /// Loads an authority that [`Self::create`] made, from its certificate and key in PEM.
     ///
     /// # Errors
-    /// [`IdentityError`] when the key is damaged.
+    /// [`IdentityError`] when the key is damaged, or is not that of a certificate in `certificate`.
     pub fn open(cluster: ClusterId, certificate: String, key: &str) -> Result<Self, IdentityError> {
         let key = KeyPair::from_pem(key)?;
-        Ok(Self { cluster, certificate, issuer: Issuer::new(authority_params(cluster), key) })
+        let authority = Self { cluster, certificate, issuer: Issuer::new(authority_params(cluster), key) };
+        let sample = authority.issue(PeerIdentity { role: Role::Client, id: 0 })?;
+        keyring::check(&sample.certificate, &authority.certificate)
+            .map_err(|_| IdentityError::Unfit("the key is not that of the cluster's certificate authority".into()))?;
+        Ok(authority)
     }
 
     /// Returns the authority's certificate in PEM. Every process trusts it.
@@ -64,31 +144,67 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// Signs a certificate for one process, with a new key.
+    /// Signs a certificate that does not expire, with a new key.
     ///
     /// # Errors
     /// [`IdentityError::Issue`].
     pub fn issue(&self, who: PeerIdentity) -> Result<Issued, IdentityError> {
-        self.sign(who, CertificateParams::new(who.names(self.cluster))?)
+        self.issue_for(who, None)
     }
 
-    /// Issues an expired certificate.
+    /// Signs a certificate with a new key.
+    ///
+    /// # Errors
+    /// [`IdentityError::Issue`].
+    pub fn issue_for(&self, who: PeerIdentity, validity: Option<Validity>) -> Result<Issued, IdentityError> {
+        let applicant = Applicant::new()?;
+        let certificate = self.sign(who, &applicant.application.public_key, validity)?;
+        Ok(applicant.complete(Certified { certificate, roots: self.certificate.clone() }))
+    }
+
+    /// The same key, signing for another cluster.
+    #[cfg(test)]
+    pub(crate) fn misused_for(&self, cluster: ClusterId) -> Self {
+        let key = KeyPair::from_pem(&self.key()).expect("our own key");
+        Self { cluster, certificate: self.certificate.clone(), issuer: Issuer::new(authority_params(cluster), key) }
+    }
+
+    /// Issues a certificate as another tool would have done long ago.
     #[cfg(test)]
     pub(crate) fn issue_expired(&self, who: PeerIdentity) -> Result<Issued, IdentityError> {
-        let mut params = CertificateParams::new(who.names(self.cluster))?;
+        let (mut params, key) = (CertificateParams::new(who.names(self.cluster))?, KeyPair::generate()?);
         (params.not_before, params.not_after) = (rcgen::date_time_ymd(2001, 1, 1), rcgen::date_time_ymd(2002, 1, 1));
-        self.sign(who, params)
+        let certificate = params.signed_by(&key, &self.issuer)?.pem();
+        Ok(Issued { certificate, key: key.serialize_pem(), authority: self.certificate.clone() })
     }
 
-    fn sign(&self, who: PeerIdentity, mut params: CertificateParams) -> Result<Issued, IdentityError> {
+    /// Signs a certificate for an applicant's key, and returns it in PEM. It begins in 1975, so that no clock is behind it.
+    ///
+    /// # Errors
+    /// [`IdentityError::Unfit`] for a key of another kind.
+    pub fn sign(
+        &self,
+        who: PeerIdentity,
+        public_key: &[u8],
+        validity: Option<Validity>,
+    ) -> Result<String, IdentityError> {
+        if public_key.len() != PUBLIC_KEY_BYTES {
+            return Err(IdentityError::Unfit("the key is not an ECDSA key on the curve P-256".into()));
+        }
+        let validity = validity.map(|given| Validity { wall: given.wall.clamp(*WALL.start(), *WALL.end()), ..given });
+        let names: Vec<String> = who.names(self.cluster).into_iter().chain(validity.map(role::validity_name)).collect();
+        let mut params = CertificateParams::new(names)?;
+        if let Some(Validity { wall, lifetime, .. }) = validity {
+            params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(wall + lifetime);
+        }
+        // rcgen would derive it from the key, which a client keeps when it gets another certificate.
+        params.serial_number = Some(SerialNumber::from_slice(&random()?.to_be_bytes()));
         params.distinguished_name = name(&who.to_string());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // A process can be both client and server. The role in its name decides what it may request.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
-        let certificate = params.signed_by(&key, &self.issuer)?.pem();
-        Ok(Issued { certificate, key: key.serialize_pem(), authority: self.certificate.clone() })
+        Ok(params.signed_by(&PublicKey(public_key), &self.issuer)?.pem())
     }
 }
 
@@ -106,10 +222,30 @@ impl Issued {
     /// # Errors
     /// [`IdentityError::File`].
     pub fn write(&self, directory: &Path) -> Result<(), IdentityError> {
-        write_durably(&directory.join("key.pem"), &self.key, 0o600)?;
-        write_durably(&directory.join("ca.pem"), &self.authority, 0o644)?;
-        write_durably(&directory.join("cert.pem"), &self.certificate, 0o644)?;
-        sync_directory(directory)
+        let Files { certificate, key, authority } = Files::within(directory);
+        files::replace(&key, self.key.as_bytes(), PRIVATE)?;
+        files::replace(&authority, self.authority.as_bytes(), PUBLIC)?;
+        files::replace(&certificate, self.certificate.as_bytes(), PUBLIC)
+    }
+
+    pub(crate) fn read(from: &Files) -> Result<Self, IdentityError> {
+        let (certificate, authority) = (files::read(&from.certificate)?, files::read(&from.authority)?);
+        Ok(Self { certificate, key: files::read(&from.key)?, authority })
+    }
+
+    /// The generation of its authorities.
+    pub fn generation(&self) -> u64 {
+        Trust::parse_roots(&self.authority).0
+    }
+
+    /// When the certificate expires. `None` if it never does.
+    pub fn validity(&self) -> Option<Validity> {
+        role::validity(&keyring::certificates("certificate", &self.certificate).ok()?[0])
+    }
+
+    /// Whether an authority in this PEM text has signed the certificate.
+    pub fn is_signed_by(&self, authority: &str) -> bool {
+        keyring::check(&self.certificate, authority).is_ok()
     }
 
     /// Loads an identity from the files that [`Self::write`] wrote.
@@ -119,21 +255,6 @@ impl Issued {
     pub fn load(directory: &Path) -> Result<Identity, IdentityError> {
         Identity::load(&directory.join("cert.pem"), &directory.join("key.pem"), &directory.join("ca.pem"))
     }
-}
-
-fn write_durably(path: &Path, text: &str, mode: u32) -> Result<(), IdentityError> {
-    let write = || {
-        let mut file = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    };
-    write().map_err(|source| IdentityError::File { path: path.into(), source })
-}
-
-fn sync_directory(path: &Path) -> Result<(), IdentityError> {
-    std::fs::File::open(path)
-        .and_then(|directory| directory.sync_all())
-        .map_err(|source| IdentityError::File { path: path.into(), source })
 }
 
 fn authority_params(cluster: ClusterId) -> CertificateParams {
@@ -153,7 +274,20 @@ fn name(common: &str) -> DistinguishedName {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::role::Role;
+
+    #[test]
+    fn a_certificate_states_its_validity_and_loads_after_its_end_date() {
+        let (authority, me) =
+            (Authority::create(ClusterId(1)).expect("made"), PeerIdentity { role: Role::Storage, id: 1 });
+        let validity = Validity { issued: 7, lifetime: 60, wall: *WALL.start() };
+        let issued = authority.issue_for(me, Some(validity)).expect("issued");
+        assert_eq!((issued.validity(), authority.issue(me).expect("issued").validity()), (Some(validity), None));
+        assert!(issued.is_signed_by(authority.certificate()));
+        let other = Authority::create(ClusterId(1)).expect("made");
+        assert!(!issued.is_signed_by(other.certificate()));
+        assert!(issued.is_signed_by(&format!("Generation: 1\n{}{}", other.certificate(), authority.certificate())));
+        assert!(Authority::open(ClusterId(1), other.certificate().into(), &authority.key()).is_err());
+    }
 
     #[test]
     fn invalid_certificate_fails_to_load_with_its_path() {

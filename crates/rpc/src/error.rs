@@ -30,10 +30,10 @@ pub enum IdentityError {
     /// The certificate does not identify a process of a Holdfast cluster.
     #[error("the certificate names no role and id of a Holdfast cluster")]
     Nameless,
-    /// The certificate has expired, is not valid yet, or was signed by another authority.
+    /// The certificate was signed by another authority, or by another tool for another time.
     #[error(
-        "the certificate {path} is not valid for the authority {authority}: {reason}. Check this host's clock, then have \
-         the cluster's authority issue a new one"
+        "the certificate {path} is not valid for the authority {authority}: {reason}. Get new files with `holdfast \
+         admin ca issue` or `holdfast admin credential create`"
     )]
     Refused {
         /// The certificate's path.
@@ -43,6 +43,9 @@ pub enum IdentityError {
         /// The verifier's message.
         reason: String,
     },
+    /// A certificate, key or token does not belong to the others, or has the wrong form.
+    #[error("{0}")]
+    Unfit(String),
     /// TLS does not accept the key or certificates.
     #[error("TLS refuses the identity: {0}")]
     Tls(#[from] rustls::Error),

@@ -163,6 +163,11 @@ impl Link {
         self.shared.peer().expect("a link is handed out after the hello")
     }
 
+    /// The address of the other end, for messages.
+    pub fn remote(&self) -> String {
+        self.shared.name().to_string()
+    }
+
     /// The build at the other end.
     pub fn build(&self) -> Build {
         self.shared.peer_build().expect("a link is handed out after the hello")

@@ -3,11 +3,12 @@
 use crate::build::this_build;
 use crate::directory::Directory;
 use crate::error::IdentityError;
+use crate::files;
+use crate::keyring::{self, Keys, certificates, private_key};
 use crate::role::PeerIdentity;
 use crate::tls;
 use holdfast_types::ClusterId;
 use holdfast_wire::build::Build;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::path::Path;
@@ -40,21 +41,14 @@ impl Identity {
     ///
     /// # Errors
     /// [`IdentityError`] if a file is missing, malformed or does not match the others. Also if the certificate has
-    /// expired or has another issuer: every peer would refuse it, and only their logs would say why.
+    /// another issuer: every peer would refuse it, and only their logs would say why.
     pub fn load(certificate: &Path, key: &Path, authority: &Path) -> Result<Self, IdentityError> {
-        let read = |path: &Path| {
-            std::fs::read_to_string(path).map_err(|source| IdentityError::File { path: path.into(), source })
-        };
-        let (certificate_text, authority_text) = (read(certificate)?, read(authority)?);
-        let identity = Self::from_pem(&certificate_text, &read(key)?, &authority_text)?;
-        let roots = certificates("authority", &authority_text)?;
-        tls::check(&certificates("certificate", &certificate_text)?, roots).map_err(|error| {
-            let reason = match error {
-                // rustls's message would blame a peer, but this certificate is ours.
-                rustls::Error::InvalidCertificate(reason) => reason.to_string(),
-                other => other.to_string(),
-            };
-            IdentityError::Refused { path: certificate.into(), authority: authority.into(), reason }
+        let (certificate_text, authority_text) = (files::read(certificate)?, files::read(authority)?);
+        let identity = Self::from_pem(&certificate_text, &files::read(key)?, &authority_text)?;
+        keyring::check(&certificate_text, &authority_text).map_err(|reason| IdentityError::Refused {
+            path: certificate.into(),
+            authority: authority.into(),
+            reason,
         })?;
         Ok(identity)
     }
@@ -64,10 +58,16 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`].
     pub fn from_pem(certificate: &str, key: &str, authority: &str) -> Result<Self, IdentityError> {
-        let chain = certificates("certificate", certificate)?;
-        let roots = certificates("authority", authority)?;
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-            .map_err(|error| IdentityError::Pem { what: "key", reason: error.to_string() })?;
+        let (chain, roots) = (certificates("certificate", certificate)?, certificates("authority", authority)?);
+        Self::from_der(chain, private_key(key)?, roots)
+    }
+
+    /// `chain` must not be empty.
+    pub(crate) fn from_der(
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+        roots: Vec<CertificateDer<'static>>,
+    ) -> Result<Self, IdentityError> {
         let (me, cluster) = PeerIdentity::from_certificate(&chain[0]).ok_or(IdentityError::Nameless)?;
         let tls = tls::Configs::new(chain, key, roots)?;
         Ok(Self {
@@ -79,6 +79,24 @@ impl Identity {
                 directory: Directory::default(),
             }),
         })
+    }
+
+    /// Uses another certificate with the same name, and these authorities, for later connections.
+    pub(crate) fn replace(&self, certificate: &str, key: &str, authority: &str) -> Result<(), IdentityError> {
+        let chain = certificates("certificate", certificate)?;
+        if PeerIdentity::from_certificate(&chain[0]) != Some((self.me(), self.cluster())) {
+            return Err(IdentityError::Unfit(format!("it does not name {} of {}", self.me(), self.cluster())));
+        }
+        keyring::check(certificate, authority).map_err(IdentityError::Unfit)?;
+        self.tls()?.keyring.replace(Keys::new(chain, private_key(key)?, certificates("authority", authority)?)?);
+        Ok(())
+    }
+
+    /// Sets the cluster's age, by which the certificates of peers expire.
+    pub(crate) fn set_age(&self, age: u64) {
+        if let Some(tls) = &self.inner.tls {
+            tls.keyring.set_age(age);
+        }
     }
 
     /// Creates an identity without credentials. Only [`crate::Transport::Plain`] accepts it.
@@ -130,14 +148,4 @@ impl Identity {
     pub(crate) fn tls(&self) -> Result<&tls::Configs, IdentityError> {
         self.inner.tls.as_deref().ok_or(IdentityError::Nameless)
     }
-}
-
-fn certificates(what: &'static str, pem: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let bad = |reason: String| IdentityError::Pem { what, reason };
-    let list: Vec<_> =
-        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().map_err(|e| bad(e.to_string()))?;
-    if list.is_empty() {
-        return Err(bad("it holds no certificate".into()));
-    }
-    Ok(list)
 }

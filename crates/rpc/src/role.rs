@@ -2,9 +2,11 @@
 //!
 //! A certificate has three DNS names: `metadata-1.<cluster>.holdfast` identifies the process,
 //! `metadata.<cluster>.holdfast` its role, and `peer.<cluster>.holdfast` only its cluster. A caller asks TLS to verify
-//! the most specific name that it knows, so we never replace TLS's own verification.
+//! the most specific name that it knows. A certificate that expires has a fourth name with its [`Validity`]:
+//! `life-<issued>-<lifetime>-<wall>.holdfast`.
 
-use holdfast_types::ClusterId;
+use holdfast_types::{ClusterId, NodeId, ServerId};
+use holdfast_wire::authority::{Holder, Validity};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::fmt;
 
@@ -77,6 +79,41 @@ impl PeerIdentity {
         let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
         parsed.valid_dns_names().find_map(Self::from_name)
     }
+}
+
+impl From<PeerIdentity> for Holder {
+    fn from(peer: PeerIdentity) -> Self {
+        match peer.role {
+            Role::Metadata => Self::Metadata(ServerId(peer.id)),
+            Role::Storage => Self::Storage(NodeId(peer.id)),
+            Role::Client => Self::Client(peer.id),
+            Role::Admin => Self::Admin(peer.id),
+        }
+    }
+}
+
+impl From<Holder> for PeerIdentity {
+    fn from(holder: Holder) -> Self {
+        match holder {
+            Holder::Metadata(ServerId(id)) => Self { role: Role::Metadata, id },
+            Holder::Storage(NodeId(id)) => Self { role: Role::Storage, id },
+            Holder::Client(id) => Self { role: Role::Client, id },
+            Holder::Admin(id) => Self { role: Role::Admin, id },
+        }
+    }
+}
+
+/// The DNS name that states a certificate's validity.
+pub(crate) fn validity_name(Validity { issued, lifetime, wall }: Validity) -> String {
+    format!("life-{issued}-{lifetime}-{wall}.holdfast")
+}
+
+/// Reads the validity from a certificate, without verifying it. `None`: it does not expire.
+pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
+    webpki::EndEntityCert::try_from(certificate).ok()?.valid_dns_names().find_map(|name| {
+        let mut numbers = name.strip_prefix("life-")?.strip_suffix(".holdfast")?.split('-').map(|n| n.parse().ok());
+        Some(Validity { issued: numbers.next()??, lifetime: numbers.next()??, wall: numbers.next()?? })
+    })
 }
 
 /// The peers that a caller accepts.

@@ -1,12 +1,13 @@
 //! Mutual TLS 1.3 with the cluster's own authority, for TCP and QUIC.
 
 use crate::error::IdentityError;
-use ::aws_lc_rs::hmac;
+use crate::keyring::{Keyring, Keys, provider};
+use aws_lc_rs::hmac;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::NoServerSessionStorage;
+use rustls::{ClientConfig, ServerConfig};
 use std::sync::Arc;
 
 /// The ALPN protocol name. It makes a connection to an unrelated service fail in the handshake.
@@ -23,6 +24,7 @@ pub(crate) struct Configs {
     pub local_server: Arc<ServerConfig>,
     pub quic_client: Arc<QuicClientConfig>,
     pub quic_server: Arc<QuicServerConfig>,
+    pub keyring: Arc<Keyring>,
     secret: hmac::Key,
 }
 
@@ -32,34 +34,32 @@ impl Configs {
         key: PrivateKeyDer<'static>,
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, IdentityError> {
-        let mut roots = RootCertStore::empty();
-        for authority in authorities {
-            roots.add(authority)?;
-        }
         let secret = hmac::Key::new(hmac::HMAC_SHA256, key.secret_der());
-        let (roots, provider) = (Arc::new(roots), Arc::new(provider()));
+        let (keyring, provider) = (Arc::new(Keyring::new(Keys::new(chain, key, authorities)?)), Arc::new(provider()));
         let versions = &[&rustls::version::TLS13];
 
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)?
-            .with_root_certificates(roots.clone())
-            .with_client_auth_cert(chain.clone(), key.clone_key())?;
+            .dangerous()
+            .with_custom_certificate_verifier(keyring.clone())
+            .with_client_cert_resolver(keyring.clone());
         client.alpn_protocols = vec![ALPN.to_vec()];
 
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
-            .build()
-            .map_err(|error| IdentityError::Pem { what: "authority", reason: error.to_string() })?;
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, key)?;
+            .with_client_cert_verifier(keyring.clone())
+            .with_cert_resolver(keyring.clone());
         server.alpn_protocols = vec![ALPN.to_vec()];
+
+        // A resumed session would skip the verifier, and so outlive its certificate or its authority. On the local
+        // socket, a ticket could also arrive after the switch to clear text.
+        client.resumption = Resumption::disabled();
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
 
         let (mut local_client, mut local_server) = (client.clone(), server.clone());
         local_client.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
         local_server.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
-        // Clear text follows the handshake, so no TLS message may arrive late.
-        local_server.send_tls13_tickets = 0;
 
         // Both fail only without the cipher suite for initial packets, which `provider` includes.
         let suite = |_| IdentityError::Tls(rustls::Error::General("no cipher suite for QUIC".into()));
@@ -67,12 +67,12 @@ impl Configs {
         let quic_server = Arc::new(QuicServerConfig::try_from(server.clone()).map_err(suite)?);
         let (client, server) = (Arc::new(client), Arc::new(server));
         let (local_client, local_server) = (Arc::new(local_client), Arc::new(local_server));
-        Ok(Self { client, server, local_client, local_server, quic_client, quic_server, secret })
+        Ok(Self { client, server, local_client, local_server, quic_client, quic_server, keyring, secret })
     }
 
     /// Returns a QUIC endpoint configuration whose stateless reset key survives restarts.
     ///
-    /// The key is derived from the identity's key, so a restarted server can reset its predecessor's connections. With
+    /// The key is derived from the configured key, which no renewal changes, so a restarted server can reset its predecessor's connections. With
     /// a random key, their clients would wait for the idle timeout.
     pub fn quic_endpoint(&self) -> quinn::EndpointConfig {
         let reset = hmac::sign(&self.secret, b"holdfast quic reset");
@@ -80,22 +80,6 @@ impl Configs {
         config.cid_generator(|| Box::new(RandomIds));
         config
     }
-}
-
-/// Checks that peers who trust `authorities` would accept this certificate now.
-pub fn check(
-    chain: &[CertificateDer<'static>],
-    authorities: Vec<CertificateDer<'static>>,
-) -> Result<(), rustls::Error> {
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority)?;
-    }
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(provider()))
-        .build()
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
-    let (own, between) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-    verifier.verify_client_cert(own, between, UnixTime::now()).map(drop)
 }
 
 /// Generates random QUIC connection ids. quinn's default ids carry a per-process tag, and packets without that tag get
@@ -108,7 +92,7 @@ const ID_BYTES: usize = 8;
 impl quinn::ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> quinn::ConnectionId {
         let mut bytes = [0; ID_BYTES];
-        ::aws_lc_rs::rand::fill(&mut bytes).expect("the system has randomness");
+        aws_lc_rs::rand::fill(&mut bytes).expect("the system has randomness");
         quinn::ConnectionId::new(&bytes)
     }
 
@@ -118,14 +102,5 @@ impl quinn::ConnectionIdGenerator for RandomIds {
 
     fn cid_lifetime(&self) -> Option<std::time::Duration> {
         None
-    }
-}
-
-/// aws-lc-rs, preferring AES-128: it is cheaper than the default AES-256, and strong enough for a per-connection key.
-fn provider() -> CryptoProvider {
-    use aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
-    CryptoProvider {
-        cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],
-        ..aws_lc_rs::default_provider()
     }
 }

@@ -108,6 +108,8 @@ pub enum AdminRequest {
     ReportDisks(crate::health::DiskReports),
     /// What a metadata server or a storage node has served since it started. Answer: `Traffic`.
     Traffic,
+    /// A request to a metadata server about certificates. Answer: `Authority`.
+    Authority(crate::authority::AuthorityRequest),
 }
 
 /// Answers to [`AdminRequest`].
@@ -170,6 +172,8 @@ pub enum AdminAnswer {
     },
     /// What a server has served since it started.
     Traffic(Box<crate::traffic::Traffic>),
+    /// An answer about certificates.
+    Authority(crate::authority::AuthorityAnswer),
 }
 
 /// The scrub status of a group, from its primary.

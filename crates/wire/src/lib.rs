@@ -9,6 +9,7 @@
 
 pub mod acl;
 pub mod admin;
+pub mod authority;
 pub mod build;
 pub mod chunk;
 mod client;

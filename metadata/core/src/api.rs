@@ -355,6 +355,8 @@ pub enum Input {
         /// The report.
         reports: holdfast_wire::health::DiskReports,
     },
+    /// What the shell knows about the servers' certificates, for the health model.
+    Certificates(Box<crate::health::Certificates>),
     /// A `Chunk` effect is done.
     ChunkDone {
         /// The effect's job id.

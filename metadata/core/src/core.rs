@@ -128,6 +128,7 @@ impl MetadataCore {
             Input::Disks { from, reports } => {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
             }
+            Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
             Input::Room { low } => self.room.set_low(low),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {

@@ -16,6 +16,7 @@
 
 mod admission;
 pub mod api;
+pub mod authority;
 mod builds;
 mod clock;
 mod cluster;

@@ -3,7 +3,8 @@
 //! Only shard 0's leader exports them, so an unknown value is a missing series and never a zero. Every server exports
 //! whether it lacks a quorum.
 
-use holdfast_metadata_core::health::{Code, Observation, Overview};
+use holdfast_metadata_core::health::{Code, Expiry, Observation, Overview, expiries};
+use holdfast_rpc::PeerIdentity;
 use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Registry, label};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::health::{Finding, State, VolumeUse};
@@ -115,6 +116,7 @@ fn members(seen: &Observation) -> Vec<Gauges> {
             .count()
     };
     let sessions = seen.volumes.iter().map(|volume| u64::from(volume.sessions)).sum();
+    let left = |expiry: Expiry| (vec![("server", PeerIdentity::from(expiry.holder).to_string())], expiry.left);
     vec![
         ("groups", "Groups with all replicas, with too few, or whose writes wait", by_state(groups)),
         ("nodes", "Storage nodes that are up, silent, or away for so long that their data moves", by_state(nodes)),
@@ -122,6 +124,11 @@ fn members(seen: &Observation) -> Vec<Gauges> {
             "metadata_servers",
             "Metadata servers as the leader sees them",
             by_state([("up", servers(false)), ("unreachable", servers(true))]),
+        ),
+        (
+            "certificate_remaining_seconds",
+            "Running time until each server's certificate expires",
+            expiries(seen).into_iter().map(left).collect(),
         ),
         ("sessions", "Live sessions: one for each mount", vec![(Vec::new(), sessions)]),
     ]

@@ -6,6 +6,7 @@
 //! * Effects start in the order in which the core emitted them.
 //! * A log write failure halts only that shard on this server. The other servers continue.
 
+mod authority;
 pub mod backup;
 mod check;
 mod cluster_metrics;
@@ -30,6 +31,8 @@ mod service;
 mod snapshots;
 mod timings;
 
+pub use authority::SEED;
 pub use holdfast_journal::private::create_files_private;
+pub use holdfast_metadata_core::authority::obstacles;
 pub use holdfast_metadata_core::health;
 pub use run::{Error, Listening, run};

@@ -17,7 +17,7 @@ use crate::peers::Peers;
 use crate::rebuild_log::RebuildLog;
 use crate::timings::{Answered, RequestTimings, Trigger};
 use holdfast_metadata_core::{Effect, History, Input, MetadataCore};
-use holdfast_rpc::{Responder, TraceContext};
+use holdfast_rpc::{Peer, Responder, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, ServerStatus};
 use holdfast_wire::codec;
@@ -284,6 +284,16 @@ impl Node {
         self.submit(Arrival::Input(Input::Leave));
         // The channel ends with the node.
         let _ = follows.wait_for(|follows| *follows).await;
+    }
+
+    /// Shard 0's leader, as far as this server knows.
+    pub fn leader(&self) -> Option<ServerId> {
+        self.machine().core.shards()[0].leader
+    }
+
+    /// The connections to the other metadata servers.
+    pub fn members(&self) -> Vec<(ServerId, Peer)> {
+        self.machine().workers.as_ref().map(|workers| workers.peers.members()).unwrap_or_default()
     }
 
     /// The cluster map that the core has applied.

@@ -77,6 +77,12 @@ impl Peers {
         Ok(())
     }
 
+    /// The connections to the other members.
+    pub fn members(&self) -> Vec<(ServerId, Peer)> {
+        let is_member = |id: &ServerId| self.gone.iter().all(|(gone, _)| gone != id);
+        self.servers.iter().filter(|(id, _)| is_member(id)).map(|(id, peer)| (*id, peer.clone())).collect()
+    }
+
     /// Sends a message to another server. If it is lost, the core resends it or sends a newer one.
     pub fn send(&mut self, to: ServerId, message: &PeerMessage, header: TraceContext) {
         // A removed server may not know it yet. Connect to tell it, but do not keep the connection up.

@@ -1,5 +1,6 @@
 //! A metadata server from its start to its stop.
 
+use crate::authority::{Keeper, RENEWED};
 use crate::check::Checks;
 use crate::config::Config;
 use crate::disk::{self, DiskError, Shard};
@@ -16,6 +17,8 @@ use crate::snapshots::Snapshots;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_metadata_core::api::TICK;
 use holdfast_metadata_core::{Config as CoreConfig, Input, MetadataCore, Recovered, RecoveredShard, StartError};
+use holdfast_rpc::files::Files;
+use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{Address, ConnectError, Identity, IdentityError, Server, ServerOptions, Transport};
 use holdfast_store::Table;
 use holdfast_telemetry::http::{self, ListenError};
@@ -208,7 +211,8 @@ async fn run_once(
     mut shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(Listening) + Send,
 ) -> Result<Ended, Error> {
-    let identity = identity(&config)?;
+    let renewal = certificate(&config)?;
+    let identity = renewal.identity().clone();
     let opened = {
         let config = config.clone();
         // Opening replays the logs and may take a while, so it must not block the runtime's threads.
@@ -224,7 +228,9 @@ async fn run_once(
     let address: Address = config.listens_on().parse()?;
     let ignored = Arc::default();
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), Arc::clone(&ignored)));
+    let keeper = Keeper::new(&config, &renewal, &node);
     let handler = Arc::new(Service {
+        keeper: Arc::clone(&keeper),
         inlet: inlet.clone(),
         checks,
         snapshots,
@@ -243,8 +249,10 @@ async fn run_once(
     };
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
     ready(Listening { address: server.local_address().to_string(), telemetry });
-    let ticks = tokio::spawn(tick(inlet.clone()));
-    let migration = tokio::spawn(crate::format::follow(config.data.clone(), node.level()));
+    let (mut tasks, health) = (tokio::task::JoinSet::new(), inlet.clone());
+    tasks.spawn(tick(inlet.clone()));
+    tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
+    tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
     let mut dead = node.dead();
     let (mut died, mut verdict) = (false, None);
     tokio::select! {
@@ -257,8 +265,7 @@ async fn run_once(
         // election.
         let _ = tokio::time::timeout(LEAVE, node.leave()).await;
     }
-    ticks.abort();
-    migration.abort();
+    tasks.abort_all();
     let ended = end(&node, threads).await;
     server.shutdown(GRACE).await;
     match node.expelled() {
@@ -306,14 +313,16 @@ async fn tick(inlet: Inlet) {
     }
 }
 
-fn identity(config: &Config) -> Result<Identity, Error> {
-    let identity = Identity::load(&config.certificate, &config.key, &config.authority)?;
+fn certificate(config: &Config) -> Result<Renewal, Error> {
+    let files = Files::new(&config.certificate, &config.key, &config.authority);
+    let renewal = Renewal::of_server(files, vec![config.data.join(RENEWED)])?;
+    let identity = renewal.identity();
     let me = identity.me();
     if me.role != holdfast_rpc::Role::Metadata || me.id != config.id || identity.cluster() != config.cluster_id() {
         let found = format!("{me} of {}", identity.cluster());
         return Err(Error::WrongCertificate { found, expected: config.id });
     }
-    Ok(identity)
+    Ok(renewal)
 }
 
 /// The node, its inlet and its worker threads.

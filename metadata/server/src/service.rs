@@ -1,5 +1,6 @@
 //! Turns each message on the control transport into an [`Arrival`] for the node. Runs on the connections' tasks.
 
+use crate::authority::Keeper;
 use crate::check::Checks;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
@@ -22,6 +23,8 @@ use tokio::sync::watch;
 pub struct Service {
     /// The node's inbox.
     pub inlet: Inlet,
+    /// The certificate authority.
+    pub keeper: Arc<Keeper>,
     /// Checks of this server's tables.
     pub checks: Checks,
     /// Tables held for backups.
@@ -82,6 +85,15 @@ impl Service {
                     current: core.leads(ShardId::VOLUMES),
                 });
             }
+            AdminRequest::Authority(request) if from.role == Role::Admin || request.is_for_anyone() => {
+                let keeper = Arc::clone(&self.keeper);
+                return drop(tokio::spawn(async move {
+                    let (answer, audit) = keeper.answer(&respond.link(), request).await;
+                    audit.into_iter().for_each(|(code, _, message)| tracing::info!(code, "{message}"));
+                    respond.send(codec::encode(&AdminAnswer::Authority(answer)), bytes::Bytes::new());
+                }));
+            }
+            AdminRequest::Authority(_) => AdminAnswer::Refused("this needs the administrator's certificate".into()),
             _ if from.role != Role::Admin => {
                 AdminAnswer::Refused("this needs the administrator's certificate (admin/cert.pem)".into())
             }
@@ -130,6 +142,7 @@ fn in_the_background(respond: Responder, answer: impl FnOnce() -> AdminAnswer + 
 
 impl Handler for Service {
     fn connected(&self, from: &PeerIdentity, link: &Link) {
+        self.keeper.connected(link);
         if matches!(from.role, Role::Metadata | Role::Storage) {
             let (build, level) = (link.build(), *self.level.borrow());
             if !build.speaks(level) {
@@ -162,6 +175,10 @@ impl Handler for Service {
             }
         };
         self.inlet.send(arrival);
+    }
+
+    fn disconnected(&self, _: &PeerIdentity, link: &Link) {
+        self.keeper.disconnected(link);
     }
 
     fn one_way(&self, from: &PeerIdentity, message: Incoming) {

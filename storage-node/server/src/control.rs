@@ -72,6 +72,11 @@ impl Control {
         self.servers.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// The connections to the metadata servers.
+    pub fn peers(&self) -> Vec<Peer> {
+        self.known().into_iter().map(|(_, peer)| peer).collect()
+    }
+
     /// Retries until the leader answers or `deadline` passes, giving each server at most `patience`. The request must
     /// be idempotent, as all of a storage node's are.
     pub async fn ask(

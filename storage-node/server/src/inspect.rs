@@ -126,6 +126,7 @@ impl Inspector {
             | AdminRequest::Usage { .. }
             | AdminRequest::ReportDisks(_)
             | AdminRequest::Admission
+            | AdminRequest::Authority(_)
             | AdminRequest::Proceed { .. }
             | AdminRequest::CheckBegin
             | AdminRequest::CheckPoll { .. }

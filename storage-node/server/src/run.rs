@@ -29,6 +29,8 @@ use crate::status::{Missing, SharedStatus};
 use crate::timings::RequestTimings;
 use crate::verdict::{self, Verdict};
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
+use holdfast_rpc::files::Files;
+use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{Address, Identity, Role, Server, ServerOptions, Transport};
 use holdfast_storage_core::local::GroupState;
 use holdfast_storage_core::{Config as CoreConfig, Input, Limits, Lineage, StorageCore};
@@ -59,6 +61,9 @@ const GRACE: Duration = Duration::from_millis(500);
 /// How long a planned stop waits for the leader's reply, and then for the node's removal from its views.
 const LEAVE_HEARD: Duration = Duration::from_secs(1);
 const LEAVE_DONE: Duration = Duration::from_secs(3);
+
+/// The renewed certificate in each disk's directory. The dot keeps it out of the disk's own list of files.
+const RENEWED: &str = ".renewed.pem";
 
 /// Where a running node is reached.
 #[derive(Clone, Debug)]
@@ -167,7 +172,8 @@ async fn run_once(
     shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(String) + Send,
 ) -> Result<Ended, Error> {
-    let identity = identity(config)?;
+    let mut renewal = certificate(config)?;
+    let identity = renewal.identity().clone();
     let Some(mut refused) = blank::refused(config, &identity, shutdown.clone()).await? else { return Ok(Ended::Asked) };
     let empty = refused.keys().map(|id| (*id, Missing::Empty));
     let missing = empty.chain(broken.keys().map(|id| (*id, Missing::Broken))).collect();
@@ -180,6 +186,8 @@ async fn run_once(
             .map_err(|_| Error::Died)??
     };
     *opened = stores.iter().map(|(disk, _)| *disk).collect();
+    let open = config.disks.iter().filter(|disk| opened.contains(&disk.disk_id()));
+    renewal.keep_in(open.map(|disk| disk.path.join(RENEWED)).collect());
     let node = Node::assemble(config, &identity, (stores, missing), Arc::clone(metrics))?;
     let address: Address = config.listens_on().parse()?;
     let service = Service {
@@ -189,7 +197,7 @@ async fn run_once(
         inspector: Arc::clone(&node.inspector),
     };
     let options = ServerOptions { local: true, ..ServerOptions::default() };
-    let server = match Server::bind(Transport::Tls, &address, identity.clone(), Arc::new(service), options).await {
+    let server = match Server::bind(Transport::Tls, &address, identity, Arc::new(service), options).await {
         Ok(server) => server,
         Err(error) => {
             node.end().await;
@@ -197,20 +205,22 @@ async fn run_once(
         }
     };
     let said = said_address(&config.address, &server);
-    let result = node.serve(config, identity, said, backoff, shutdown, ready).await;
+    let result = node.serve(config, renewal, said, backoff, shutdown, ready).await;
     server.shutdown(GRACE).await;
     node.end().await;
     result
 }
 
-fn identity(config: &Config) -> Result<Identity, Error> {
-    let identity = Identity::load(&config.certificate, &config.key, &config.authority)?;
+fn certificate(config: &Config) -> Result<Renewal, Error> {
+    let files = Files::new(&config.certificate, &config.key, &config.authority);
+    let renewal = Renewal::of_server(files, config.disks.iter().map(|disk| disk.path.join(RENEWED)).collect())?;
+    let identity = renewal.identity();
     let me = identity.me();
     if me.role != Role::Storage || me.id != config.id || identity.cluster() != config.cluster_id() {
         let found = format!("{me} of {}", identity.cluster());
         return Err(Error::WrongCertificate { found, expected: config.id });
     }
-    Ok(identity)
+    Ok(renewal)
 }
 
 /// The advertised address: as configured, with the port that was bound.
@@ -323,7 +333,7 @@ impl Node {
     async fn serve(
         &self,
         config: &Config,
-        identity: Identity,
+        renewal: Renewal,
         address: String,
         backoff: RestartBackoff,
         mut shutdown: watch::Receiver<bool>,
@@ -348,7 +358,9 @@ impl Node {
         tasks.spawn(beat.follow_map());
         tasks.spawn(Arc::clone(&self.map_file).run());
         tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests)));
-        tasks.spawn(crate::paths::run(identity, Arc::clone(&self.owner), Arc::clone(&self.control)));
+        tasks.spawn(crate::paths::run(renewal.identity().clone(), Arc::clone(&self.owner), Arc::clone(&self.control)));
+        let control = Arc::clone(&self.control);
+        tasks.spawn(renewal.run(move || Some(control.peers())));
         tasks.spawn(keep_scrubs(Arc::clone(&self.scrubs)));
         let mut dead = self.owner.dead();
         let mut ready = Some(ready);

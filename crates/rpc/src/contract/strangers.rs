@@ -44,8 +44,7 @@ async fn another_cluster_is_refused(way: Way) {
     let neighbour = world.peer();
     echo(&neighbour, "hello").await.expect("answered");
     // Use the same authority key, so that only the cluster id differs.
-    let authority = &super::AUTHORITY;
-    let other = Authority::open(ClusterId(78), authority.certificate().into(), &authority.key()).expect("opened");
+    let other = super::AUTHORITY.misused_for(ClusterId(78));
     let me = who(Role::Client, 9);
     let lost = if proves(way) {
         other.issue(me).expect("issued").identity().expect("usable")

@@ -135,6 +135,9 @@ spec:
               {{- range $file := list "config.toml" "ca.pem" "cert.pem" "key.pem" }}
               - { key: {{ $name }}-{{ $number }}.{{ $file }}, path: {{ $name }}-{{ $number }}/{{ $file }} }
               {{- end }}
+              {{- if eq $kind.name "metadata" }}
+              - { key: {{ $name }}-{{ $number }}.ca.key, path: {{ $name }}-{{ $number }}/ca.key }
+              {{- end }}
               {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1

@@ -57,6 +57,8 @@ codes! {
     PoolFull "pool_full" Unavailable "Writes that need space fail with ENOSPC. Reading and removing work.";
     VolumeNearlyFull "volume_nearly_full" Warning "The volume will stop growing at its limit.";
     VolumeFull "volume_full" Warning "Calls that would grow this volume fail with EDQUOT. Other volumes are not affected.";
+    CertificateExpiring "certificate_expiring" Warning "Once it has expired, the other servers refuse its new connections.";
+    CaRotationUnfinished "ca_rotation_unfinished" Notice "Certificates of the old authority are still accepted.";
     MixedBuilds "mixed_builds" Notice "None.";
     UpgradeNotFinalized "upgrade_not_finalized" Notice "Features of the new release are off, and a rollback is possible.";
     SettingIgnored "setting_ignored" Notice "The cluster keeps the value that it was formed with.";

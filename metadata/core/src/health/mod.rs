@@ -5,14 +5,16 @@
 //!
 //! Invariant: no two findings of an assessment have the same code and subject.
 
+mod certificates;
 mod code;
 mod observation;
 mod servers;
 mod space;
 mod storage;
 
+pub use certificates::{Expiry, expiries};
 pub use code::Code;
-pub use observation::{Absence, DeletedUse, DiskFacts, Observation};
+pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation};
 pub(crate) use observation::{node_subject, server_subject};
 pub use servers::{Probe, of_probes};
 pub use storage::{of_blocked, rebuild_summary};
@@ -37,6 +39,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     let mut findings = servers::findings(seen);
     findings.extend(storage::findings(seen));
     findings.extend(space::findings(seen));
+    findings.extend(certificates::findings(seen));
     merge(Vec::new(), findings)
 }
 

@@ -2,12 +2,16 @@
 
 use holdfast_types::{DiskId, NodeId, ServerId};
 use holdfast_wire::admin::ClusterStatus;
+use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PoolSpace;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The authorities and the age, and each server's last report on its certificate.
+pub type Certificates = (Bulletin, BTreeMap<Holder, Report>);
 
 /// What shard 0's leader knows at one moment. Whatever is left empty causes no finding.
 #[derive(Clone, Debug)]
@@ -40,6 +44,8 @@ pub struct Observation {
     pub builds: BTreeSet<Build>,
     /// The feature level.
     pub level: Level,
+    /// `None` if the metadata servers have no signing key.
+    pub certificates: Option<Certificates>,
 }
 
 impl Observation {
@@ -60,6 +66,7 @@ impl Observation {
             deleted: DeletedUse::default(),
             builds: BTreeSet::new(),
             level: Level::V1,
+            certificates: None,
         }
     }
 }

@@ -20,7 +20,7 @@ pub(crate) use usage::{deleted, usage, used};
 use crate::api::{Caller, Effect, ticks};
 use crate::clock::Clock;
 use crate::cluster::Cluster;
-use crate::health::{self, Code, Observation, Overview, server_subject};
+use crate::health::{self, Certificates, Code, Observation, Overview, server_subject};
 use crate::replica::Replica;
 use crate::report::{Cause, Report, Takeover};
 use crate::room::Room;
@@ -81,6 +81,7 @@ pub(crate) struct Monitor {
     changes: Changes,
     disks: Disks,
     quorum: Quorum,
+    certificates: Option<Certificates>,
     /// The members at the last look. Followers keep it too, so that an election hides no change.
     roster: Option<Roster>,
     leading: Option<Leading>,
@@ -97,6 +98,7 @@ impl Monitor {
             changes: Changes::default(),
             disks: Disks::default(),
             quorum: Quorum::default(),
+            certificates: None,
             roster: None,
             leading: None,
             next_look: 0,
@@ -162,6 +164,11 @@ impl Monitor {
     ) {
         let repairs = self.disks.hear(node, reports, cluster, clock.ticks());
         self.note(repairs, clock, out);
+    }
+
+    /// Takes what the shell knows about the servers' certificates.
+    pub(crate) fn hear_certificates(&mut self, certificates: Certificates) {
+        self.certificates = Some(certificates);
     }
 
     /// Takes another server's events, if this server can record them.
@@ -289,6 +296,7 @@ impl Monitor {
         seen.reports = self.disks.current(machine);
         seen.volumes = usage(machine, volumes, None);
         seen.deleted = deleted(machine, volumes);
+        seen.certificates.clone_from(&self.certificates);
         let mut findings = health::assess(seen);
         if seen.pool.is_none() {
             findings = health::merge(machine.events.open().values().filter_map(unconfirmed).collect(), findings);

@@ -1,0 +1,58 @@
+//! `holdfast admin token create`: prepares a host's configuration, and leaves it with a metadata server for `join`.
+
+use super::common::LEADER_TIMEOUT;
+use super::output::Output;
+use super::{metadata, storage};
+use crate::args::{Joiner, TokenCommand};
+use crate::setup::{layout, signing};
+use anyhow::{Context, Result, bail};
+use holdfast_client::{Cluster, ClusterFile};
+use holdfast_rpc::ca::Applicant;
+use holdfast_rpc::token::Token;
+use holdfast_types::{NodeId, ServerId};
+use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder, Invitation};
+use serde_json::json;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// Runs the subcommand. `path` is that of the cluster file.
+pub async fn run(
+    path: &Path,
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: TokenCommand,
+    output: Output,
+) -> Result<ExitCode> {
+    let TokenCommand::Create { expires, joiner } = command;
+    let (directory, here) = (layout::directory_of(path)?, metadata::current(file, cluster).await?);
+    let (holder, config) = match &joiner {
+        Joiner::Storage { id, address } => {
+            storage::check_new(cluster, *id, address).await?;
+            (Holder::Storage(NodeId(*id)), layout::joining_storage(&directory, &here, *id, address)?)
+        }
+        Joiner::Metadata { id, address } => {
+            metadata::check_new(cluster, *id).await?;
+            (Holder::Metadata(ServerId(*id)), layout::joining_metadata(&directory, &here, *id, address)?)
+        }
+    };
+    let (bearer, lifetime) = (Applicant::new()?, expires.0.as_secs());
+    let request = AuthorityRequest::Invite {
+        invitation: Invitation { holder, config },
+        lifetime,
+        application: bearer.application(),
+    };
+    let (server, AuthorityAnswer::Certified(certified)) = cluster.ask_authority(request, LEADER_TIMEOUT).await? else {
+        bail!(signing::NO_KEY);
+    };
+    let known = file.metadata.iter().chain(&here.metadata).find(|known| known.id == server.0);
+    let address = &known.context("the metadata servers have changed; run this command again")?.address;
+    let token = Token::encode(server.0, address, &bearer.complete(certified))?;
+    if let Joiner::Metadata { id, address } = &joiner {
+        metadata::add(path, (here.clone(), cluster), (*id, address), None).await?;
+    }
+    eprintln!(
+        "holdfast: this token admits {holder} once, within {expires}; on its host, give it to: holdfast join DIR"
+    );
+    output.print(&json!({ "token": token, "expires_seconds": lifetime, "server": server.0 }), &token)?;
+    Ok(ExitCode::SUCCESS)
+}

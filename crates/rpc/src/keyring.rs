@@ -1,0 +1,240 @@
+//! The certificate that a process presents and the authorities that it trusts. Both can be replaced while it runs.
+//!
+//! webpki verifies chains and names. Only the treatment of time is ours:
+//! * No wall clock invalidates a certificate of the cluster's authority. All of them are valid at [`ALWAYS`], and are
+//!   verified as of then. Certificates from other tools are verified against the wall clock.
+//! * A certificate expires by the cluster's age.
+//! * A dialler accepts a metadata server's expired certificate, because that is where it learns the age. The server has
+//!   the signing key, and replaces the certificate as soon as it has heard the age from a peer.
+
+use crate::error::IdentityError;
+use crate::role::{self, PeerIdentity, Role};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+/// A time in 1976, when every certificate that the cluster's authority has ever issued is valid.
+const ALWAYS: Duration = Duration::from_secs(200_000_000);
+
+/// A certificate with its key, and the verifiers of a set of authorities.
+#[derive(Debug)]
+pub(crate) struct Keys {
+    own: Arc<CertifiedKey>,
+    servers: Arc<WebPkiServerVerifier>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Keys {
+    pub fn new(
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+        authorities: Vec<CertificateDer<'static>>,
+    ) -> Result<Self, IdentityError> {
+        let (roots, provider) = (roots(authorities)?, Arc::new(provider()));
+        let unusable = |reason: String| IdentityError::Pem { what: "authority", reason };
+        let own = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
+        let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+        let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+        Ok(Self {
+            own,
+            servers: servers.map_err(|error| unusable(error.to_string()))?,
+            clients: clients.map_err(|error| unusable(error.to_string()))?,
+        })
+    }
+}
+
+/// What rustls consults in every handshake.
+#[derive(Debug)]
+pub(crate) struct Keyring {
+    keys: RwLock<Arc<Keys>>,
+    /// The cluster's age as last heard, in seconds.
+    age: AtomicU64,
+}
+
+impl Keyring {
+    pub fn new(keys: Keys) -> Self {
+        Self { keys: RwLock::new(Arc::new(keys)), age: AtomicU64::new(0) }
+    }
+
+    /// Uses `keys` for later handshakes. Open connections stay.
+    pub fn replace(&self, keys: Keys) {
+        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+    }
+
+    pub fn set_age(&self, age: u64) {
+        self.age.store(age, Ordering::Relaxed);
+    }
+
+    fn keys(&self) -> Arc<Keys> {
+        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn check_age(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+        match role::validity(certificate) {
+            Some(validity) if validity.left(self.age.load(Ordering::Relaxed)) == 0 => {
+                Err(CertificateError::Expired.into())
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Runs a verification as of [`ALWAYS`], and as of `now` for a certificate that begins later.
+fn at_any_time<T>(now: UnixTime, verify: impl Fn(UnixTime) -> Result<T, Error>) -> Result<T, Error> {
+    verify(UnixTime::since_unix_epoch(ALWAYS)).or_else(|error| match error {
+        Error::InvalidCertificate(CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. }) => {
+            verify(now)
+        }
+        other => Err(other),
+    })
+}
+
+impl ServerCertVerifier for Keyring {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let keys = self.keys();
+        let verified = at_any_time(now, |time| keys.servers.verify_server_cert(own, between, name, ocsp, time))?;
+        if !PeerIdentity::from_certificate(own).is_some_and(|(peer, _)| peer.role == Role::Metadata) {
+            self.check_age(own)?;
+        }
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.keys().servers.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.keys().servers.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.keys().servers.supported_verify_schemes()
+    }
+}
+
+impl ClientCertVerifier for Keyring {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let keys = self.keys();
+        let verified = at_any_time(now, |time| keys.clients.verify_client_cert(own, between, time))?;
+        self.check_age(own).map(|()| verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.keys().clients.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.keys().clients.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.keys().clients.supported_verify_schemes()
+    }
+}
+
+impl ResolvesServerCert for Keyring {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.keys().own.clone())
+    }
+}
+
+impl ResolvesClientCert for Keyring {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.keys().own.clone())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+/// Checks that one of `authorities` has signed `certificate`. Both are PEM. The error is the verifier's reason.
+pub(crate) fn check(certificate: &str, authorities: &str) -> Result<(), String> {
+    let parse = |what, pem| certificates(what, pem).map_err(|error| error.to_string());
+    let (chain, authorities) = (parse("certificate", certificate)?, parse("authority", authorities)?);
+    let roots = roots(authorities).map_err(|error| error.to_string())?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::new(provider())).build();
+    let verifier = verifier.map_err(|error| error.to_string())?;
+    match at_any_time(UnixTime::now(), |time| verifier.verify_client_cert(&chain[0], &chain[1..], time)) {
+        Ok(_) => Ok(()),
+        // rustls's message would blame a peer.
+        Err(Error::InvalidCertificate(reason)) => Err(reason.to_string()),
+        Err(other) => Err(other.to_string()),
+    }
+}
+
+/// Parses at least one certificate. `what` names the text in errors.
+pub(crate) fn certificates(what: &'static str, pem: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    let bad = |reason: String| IdentityError::Pem { what, reason };
+    let list: Vec<_> =
+        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().map_err(|e| bad(e.to_string()))?;
+    if list.is_empty() {
+        return Err(bad("it holds no certificate".into()));
+    }
+    Ok(list)
+}
+
+pub(crate) fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, IdentityError> {
+    PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|error| IdentityError::Pem { what: "key", reason: error.to_string() })
+}
+
+fn roots(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<RootCertStore>, Error> {
+    let mut roots = RootCertStore::empty();
+    authorities.into_iter().try_for_each(|authority| roots.add(authority))?;
+    Ok(Arc::new(roots))
+}
+
+/// aws-lc-rs, preferring AES-128: it is cheaper than the default AES-256, and strong enough for a per-connection key.
+pub(crate) fn provider() -> CryptoProvider {
+    use aws_lc_rs::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
+    CryptoProvider {
+        cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],
+        ..aws_lc_rs::default_provider()
+    }
+}

@@ -1,0 +1,15 @@
+//! The online certificate authority: a metadata server signs certificates, shares the signing keys with the other
+//! metadata servers, and renews its own certificate. `metadata/core/src/authority` makes the decisions.
+//!
+//! * The keys go only to current members, and only from a server that has a leader and so knows the members.
+//! * The server acts for others only while it is *current*: it leads shard 0 or has just heard from the leader.
+//!   Otherwise its age could be far behind, and what it signs would be expired already.
+//! * It does nothing below feature level 2, where certificates cannot be revoked and a rollback is possible.
+
+mod keeper;
+mod sightings;
+mod store;
+
+pub(crate) use keeper::Keeper;
+pub(crate) use store::RENEWED;
+pub use store::SEED;
