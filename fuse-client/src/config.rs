@@ -2,6 +2,7 @@
 
 use crate::options::Options;
 use holdfast_client::{ClusterFile, ClusterFileError};
+use holdfast_wire::credential::Caller;
 use holdfast_wire::metadata::ClientRecord;
 use std::path::{Path, PathBuf};
 
@@ -21,7 +22,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Builds a mount's settings. `cluster` is the path of a cluster file.
+    /// Builds a mount's settings. `cluster` is the path of a cluster file, whose credential may restrict the options.
     ///
     /// # Errors
     /// When the cluster file cannot be used.
@@ -29,9 +30,13 @@ impl Config {
         cluster: &Path,
         volume: &str,
         mount_point: impl Into<PathBuf>,
-        options: Options,
+        mut options: Options,
     ) -> Result<Self, ClusterFileError> {
         let cluster = ClusterFile::load(cluster)?;
+        if let Some(Caller::Issued(credential)) = cluster.caller() {
+            options.read_only |= credential.is_read_only();
+            options.root_squash = credential.squashes_root();
+        }
         Ok(Self { cluster, volume: volume.into(), mount_point: mount_point.into(), options, pid: std::process::id() })
     }
 

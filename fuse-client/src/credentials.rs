@@ -66,6 +66,11 @@ impl Credentials {
         [uid, Caller::UNKNOWN_ID].contains(&caller.uid).then_some(found)
     }
 
+    /// Whether the caller's user is root.
+    pub fn is_root(&self) -> bool {
+        self.ids[USERS].contains(&0)
+    }
+
     /// Whether the caller has a capability in the mount's user namespace.
     pub fn has(&self, capability: Capability) -> bool {
         self.namespace.is_none() && self.has_in_its_namespace(capability)

@@ -130,7 +130,12 @@ impl Mounted {
 }
 
 fn view(mount: &Mount, root: InodeId, options: &Options) -> View {
-    View { root, device: mount.device().and_then(crate::mount::device_number), synchronous: options.sync }
+    View {
+        root,
+        device: mount.device().and_then(crate::mount::device_number),
+        synchronous: options.sync,
+        root_squash: options.root_squash,
+    }
 }
 
 pub(crate) fn write_buffer(options: &Options) -> u64 {

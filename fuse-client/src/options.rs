@@ -19,6 +19,8 @@ const INSTANCE_BYTES_MAX: usize = 253;
 pub struct Options {
     /// The mount is read-only.
     pub read_only: bool,
+    /// Root counts as `nobody`. Set by the credential, not by an option.
+    pub root_squash: bool,
     /// Whether other users may access the mount. `None`: only if root mounts it.
     pub allow_other: Option<bool>,
     /// Calls fail with `EIO` after the cluster has not responded for this long. `None`: they wait (`hard`).
@@ -97,6 +99,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             read_only: false,
+            root_squash: false,
             allow_other: None,
             soft: None,
             cache_bytes: None,

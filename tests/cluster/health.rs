@@ -206,7 +206,7 @@ fn lost_servers_and_full_volumes_are_reported_everywhere() {
     });
     let events = events.expect("followed");
     let changes: Vec<&Value> =
-        entries(&events).filter(|event| event["actor"] == "admin").map(|event| &event["code"]).collect();
+        entries(&events).filter(|event| event["actor"] == "admin-1").map(|event| &event["code"]).collect();
     let wanted =
         ["volume_limited", "volume_created", "volume_created", "volume_limited", "volume_deleted", "session_fenced"];
     assert_eq!(changes, wanted, "{events}");

@@ -9,6 +9,7 @@ mod chaos;
 mod coherence;
 mod console;
 mod core_panic;
+mod credentials;
 mod durable_sync;
 mod exclusive;
 mod fsck;

@@ -163,6 +163,46 @@ fn check_health(fixtures: &mut Fixtures) {
     fixtures.check("peer.events", &PeerMessage::Events(vec![event]));
 }
 
+fn check_credentials(fixtures: &mut Fixtures) {
+    use holdfast_wire::credential::{
+        AuditReport, Caller, Credential, CredentialId, MapAccess, NewCredential, Operators, Publication, Role, Scope,
+        Standing,
+    };
+    use holdfast_wire::{map::MapUpdate, metadata::MetadataError, permission::Roles};
+    let (id, name, volume) = (CredentialId(1 << 33), || "name".to_owned(), VolumeId(2));
+    let scope = Scope::Mount { volume, read_only: true, root_squash: false };
+    let scopes =
+        [Scope::Administrator, Scope::Observer, Scope::Provisioner, Scope::Node { node: name() }, Scope::Client];
+    fixtures.check("credential.scopes", &scopes);
+    fixtures.check("credential.roles", &Role::ALL);
+    let new = NewCredential { name: name(), scope: scope.clone(), lifetime_seconds: Some(3), nonce: 4 };
+    let publication = Some(Publication { read_only: true, instance: name(), generation: 5.into() });
+    for (label, request) in [
+        ("get-map-v2", Request::GetMapV2 { have: MapVersion(7), wait: true }),
+        ("create-credential", Request::CreateCredential(new)),
+        ("list-credentials", Request::ListCredentials { after: id }),
+        ("revoke-credential", Request::RevokeCredential { name: name() }),
+        ("await-revocation", Request::AwaitRevocation { name: name() }),
+        ("publish-volume", Request::PublishVolume { volume, node: name(), publication }),
+        ("bind-session", Request::BindSession { session: SessionId(6), credential: id }),
+    ] {
+        fixtures.check(&format!("envelope.{label}"), &samples::envelope(request));
+    }
+    let (standing, created, seconds_left) = (Standing::Revoked, Some(Timestamp { seconds: 8, nanos: 9 }), Some(3));
+    let credential =
+        Credential { id, name: name(), scope, standing, created, seconds_left, sessions: 4, extensions: extensions() };
+    let operators = Operators { issued: [(id, Role::Observer)].into(), revoked: vec![CredentialId::ADMIN] };
+    let access = Box::new(MapAccess { owners: vec![(SessionId(6), id)], operators });
+    fixtures.check("answer.credentials", &samples::answer(Ok(Response::Credentials(vec![credential]))));
+    fixtures.check("answer.map-v2", &samples::answer(Ok(Response::MapV2(MapUpdate::Unchanged, access))));
+    fixtures.check("answer.denied", &samples::answer(Err(MetadataError::Denied { reason: name() })));
+    fixtures.check("admin.authorize", &AdminRequest::Authorize { command: name(), roles: Roles::INSPECT });
+    let refused = AuditReport::Refused { caller: Caller::Issued(id), reason: name(), omitted: 7 };
+    fixtures.check("admin.report-refusal", &AdminRequest::ReportAudit(refused));
+    fixtures
+        .check("admin.report-scrub", &AdminRequest::ReportAudit(AuditReport::ScrubStarted { caller: Caller::Admin }));
+}
+
 #[test]
 fn level_2_messages_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.2.0");
@@ -198,5 +238,6 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
     fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
     check_health(&mut fixtures);
+    check_credentials(&mut fixtures);
     fixtures.finish();
 }

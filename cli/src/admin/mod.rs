@@ -1,6 +1,7 @@
 //! `holdfast admin`: connects to the cluster and dispatches the subcommands.
 
 mod admission;
+mod authorize;
 mod backup;
 mod ca;
 mod clock;
@@ -8,6 +9,7 @@ mod common;
 mod compat;
 mod confirm;
 pub mod console;
+mod credential;
 mod deleted;
 mod events;
 mod fsck;
@@ -30,14 +32,17 @@ use crate::setup::layout;
 use anyhow::{Context, Result};
 use confirm::Prompt;
 use holdfast_client::{Cluster, ClusterFile};
+use holdfast_wire::permission::DENIED;
 use output::Output;
 use std::process::ExitCode;
 
 /// Runs an admin command. `status` and `fence` give exit status 1 a meaning of their own, so their errors exit with 2.
+/// So does a refused `fsck`, whose 1 means findings.
 pub async fn run(admin: Admin) -> Result<ExitCode> {
     let errors_exit_with_2 = matches!(admin.command, AdminCommand::Status | AdminCommand::Fence { .. });
+    let is_fsck = matches!(admin.command, AdminCommand::Fsck { .. });
     match dispatch(admin).await {
-        Err(error) if errors_exit_with_2 => {
+        Err(error) if errors_exit_with_2 || (is_fsck && error.to_string().starts_with(DENIED)) => {
             eprintln!("holdfast: {}", format_chain(&error));
             Ok(ExitCode::from(2))
         }
@@ -55,6 +60,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let mut file = ClusterFile::load(&path)?;
     layout::prefer_admin_certificate(&mut file);
     let cluster = Cluster::connect(&file)?;
+    authorize::check(&file, &cluster, &admin.command).await?;
     let prompt = Prompt::new(admin.yes);
     prompt.before(&cluster, &admin.command).await?;
     match admin.command {
@@ -68,6 +74,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Locks { volume } => holders::locks(&cluster, volume.as_deref(), json).await,
         AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, prompt, output).await,
         AdminCommand::Volume(command) => volume::run(&cluster, command, prompt, output).await,
+        AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
             admission::proceed(&cluster, &without, output).await
         }

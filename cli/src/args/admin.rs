@@ -2,6 +2,7 @@
 
 use super::certificates::{CaCommand, TokenCommand};
 use super::console::Loopback;
+use super::credential::CredentialCommand;
 use super::volume::VolumeCommand;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -80,6 +81,9 @@ pub enum AdminCommand {
     /// Create, list, change, delete and undelete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Create, list and revoke the credentials of mounts, plugins and operators.
+    #[command(subcommand)]
+    Credential(CredentialCommand),
     /// Add, remove, replace, back up and restore metadata servers.
     #[command(subcommand)]
     Metadata(MetadataCommand),

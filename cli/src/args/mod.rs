@@ -4,6 +4,7 @@ mod admin;
 mod certificates;
 mod cluster;
 mod console;
+mod credential;
 mod kubernetes;
 mod mount;
 mod plugins;
@@ -14,6 +15,7 @@ pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilte
 pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Up};
 pub use console::{ConsoleAddress, Loopback};
+pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};

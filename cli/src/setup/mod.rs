@@ -5,6 +5,6 @@ pub mod join;
 pub mod layout;
 pub mod pods;
 mod ports;
-mod random;
+pub mod random;
 pub mod secrets;
 pub mod signing;

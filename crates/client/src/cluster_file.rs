@@ -14,6 +14,7 @@
 //! ```
 
 use holdfast_types::{ClusterId, ServerId};
+use holdfast_wire::credential::Caller;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -133,6 +134,12 @@ impl ClusterFile {
             },
             metadata: written.metadata,
         })
+    }
+
+    /// Whom the certificate names. `None` if it is unusable, which connecting reports.
+    pub fn caller(&self) -> Option<Caller> {
+        let TlsFiles { authority, certificate, key } = &self.tls;
+        Some(holdfast_rpc::Identity::load(certificate, key, authority).ok()?.me().caller())
     }
 
     /// The text of the file, paths as they are in `self`.

@@ -13,6 +13,7 @@ use crate::table::{End, Out, Response, units};
 use crate::writer::Writer;
 use bytes::Bytes;
 use holdfast_wire::build::Build;
+use holdfast_wire::credential::{self, Caller};
 use holdfast_wire::frame::{FrameError, FrameKind, Header};
 use holdfast_wire::kind::Kind;
 use std::io;
@@ -251,6 +252,9 @@ async fn read_frame<R: AsyncRead + Unpin>(
     let header = reader.header(progress).await?;
     if header.cluster != shared.identity().cluster() || header.sender != peer.id {
         return Err(Broken::Rule("a frame's cluster or sender differs from the hello's"));
+    }
+    if header.message_length > credential::MESSAGE_BYTES_MAX && matches!(peer.caller(), Caller::Issued(_)) {
+        return Err(Broken::Rule("a message exceeds the limit of an issued credential"));
     }
     let (message, payload) = reader.bodies(&header, progress).await?;
     match header.kind {

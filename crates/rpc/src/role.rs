@@ -7,6 +7,7 @@
 
 use holdfast_types::{ClusterId, NodeId, ServerId};
 use holdfast_wire::authority::{Holder, Validity};
+use holdfast_wire::credential::{Caller, CredentialId};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::fmt;
 
@@ -58,6 +59,22 @@ impl fmt::Display for PeerIdentity {
 }
 
 impl PeerIdentity {
+    /// The identity in the certificate of an issued credential.
+    pub fn of_credential(id: CredentialId) -> Self {
+        Self { role: Role::Client, id: id.0 }
+    }
+
+    /// The caller that servers take it for.
+    pub fn caller(self) -> Caller {
+        match self.role {
+            Role::Metadata => Caller::Server(ServerId(self.id)),
+            Role::Storage => Caller::Storage(NodeId(self.id)),
+            Role::Client | Role::Admin if CredentialId(self.id).is_issued() => Caller::Issued(CredentialId(self.id)),
+            Role::Client => Caller::Client,
+            Role::Admin => Caller::Admin,
+        }
+    }
+
     /// Returns the DNS names for its certificate, most specific first.
     pub(crate) fn names(self, cluster: ClusterId) -> [String; 3] {
         [Expect::Exactly(self), Expect::Role(self.role), Expect::Anyone].map(|expect| expect.name(cluster))

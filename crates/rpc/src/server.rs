@@ -9,7 +9,8 @@ use crate::local;
 use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::End;
-use std::collections::BTreeMap;
+use holdfast_wire::credential::{CONNECTIONS_MAX, Caller, CredentialId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
@@ -37,6 +38,8 @@ pub struct ServerOptions {
     pub strangers_max: usize,
     /// Maximum connections; further ones are closed immediately. Default: 16,384.
     pub connections_max: usize,
+    /// Maximum connections of one issued credential; further ones are closed after the hello. Default: 4,096.
+    pub credential_connections_max: usize,
 }
 
 impl Default for ServerOptions {
@@ -49,6 +52,7 @@ impl Default for ServerOptions {
             hello_timeout: Duration::from_secs(5),
             strangers_max: 128,
             connections_max: 16_384,
+            credential_connections_max: CONNECTIONS_MAX,
         }
     }
 }
@@ -136,6 +140,8 @@ struct Host {
 #[derive(Default)]
 struct Open {
     connections: BTreeMap<u64, Arc<Shared>>,
+    /// The connections of each issued credential.
+    issued: BTreeMap<CredentialId, BTreeSet<u64>>,
     draining: bool,
 }
 
@@ -199,9 +205,14 @@ struct Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.host.open().connections.remove(&self.shared.id());
+        self.host.leave(&self.shared);
         self.shared.close(&End::Closed("the connection ended".into()));
     }
+}
+
+/// The issued credential at the other end, once the hello has named one.
+fn issued(shared: &Shared) -> Option<CredentialId> {
+    if let Caller::Issued(id) = shared.peer()?.caller() { Some(id) } else { None }
 }
 
 impl Host {
@@ -214,6 +225,25 @@ impl Host {
         open.connections.insert(shared.id(), shared.clone());
         if open.draining {
             shared.drain();
+        }
+    }
+
+    /// Counts a connection against its credential's limit. Returns false if that is reached.
+    fn admit(&self, shared: &Shared) -> bool {
+        let Some(id) = issued(shared) else { return true };
+        let mut open = self.open();
+        let own = open.issued.entry(id).or_default();
+        own.len() < self.options.credential_connections_max && own.insert(shared.id())
+    }
+
+    fn leave(&self, shared: &Shared) {
+        let credential = issued(shared);
+        let mut open = self.open();
+        open.connections.remove(&shared.id());
+        if let Some(id) = credential
+            && open.issued.get_mut(&id).is_some_and(|own| own.remove(&shared.id()) && own.is_empty())
+        {
+            open.issued.remove(&id);
         }
     }
 
@@ -245,6 +275,9 @@ impl Host {
         match admitted {
             Err(ConnectError::Incompatible(builds)) => tracing::warn!(remote, "incompatible peer: {builds}"),
             Err(error) => tracing::info!(remote, %error, "handshake failed"),
+            Ok(_) if !self.admit(&shared) => {
+                tracing::warn!(remote, "its credential has too many connections; closing this one");
+            }
             Ok(connection) => {
                 self.identity.directory().accepted(shared.peer(), source);
                 connection.run(Some(&*self.handler), |end| shared.close(&end)).await;

@@ -12,7 +12,8 @@ use holdfast_types::{
 use serde::{Deserialize, Serialize};
 
 /// A request to one server about its own state. It needs no leader.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum AdminRequest {
     /// A metadata server's own state. Answer: `Server`.
     ServerStatus,
@@ -110,6 +111,15 @@ pub enum AdminRequest {
     Traffic,
     /// A request to a metadata server about certificates. Answer: `Authority`.
     Authority(crate::authority::AuthorityRequest),
+    /// Asks a metadata server whether the caller has a role, before a command starts its work. Answer: `Noted`.
+    Authorize {
+        /// The command, for the refusal and its event.
+        command: String,
+        /// The roles that may run it.
+        roles: crate::permission::Roles,
+    },
+    /// A storage node tells the metadata servers what to record as an event. Answer: `Noted`.
+    ReportAudit(crate::credential::AuditReport),
 }
 
 /// Answers to [`AdminRequest`].

@@ -246,7 +246,8 @@ pub enum Change {
 }
 
 /// A request to one metadata server. Any of them may be answered with `Refused` or `Unavailable`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum AuthorityRequest {
     /// Any process reports on its certificate. Answer: `Bulletin` or `NoKey`.
     Poll(Report),
@@ -285,13 +286,6 @@ pub enum AuthorityRequest {
     },
     /// The bearer of a join token uses it up. Answer: `Joined`.
     Join(Application),
-}
-
-impl AuthorityRequest {
-    /// Whether it needs no administrator.
-    pub fn is_for_anyone(&self) -> bool {
-        matches!(self, Self::Poll(_) | Self::Renew(_) | Self::Exchange(..) | Self::Join(_))
-    }
 }
 
 /// Answers to [`AuthorityRequest`].

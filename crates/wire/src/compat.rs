@@ -5,7 +5,7 @@ use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
 use crate::level::Level;
-use crate::metadata::{Request, Response};
+use crate::metadata::{MetadataError, Request, Response};
 use crate::upgrade::ClusterStatusV2;
 use std::collections::BTreeMap;
 
@@ -13,6 +13,15 @@ use std::collections::BTreeMap;
 pub fn request_for(server: &Build, request: Request) -> Request {
     match request {
         Request::HeartbeatV2 { heartbeat, .. } if !server.speaks(Level::V2) => Request::Heartbeat(heartbeat),
+        Request::GetMapV2 { have, wait } if !server.speaks(Level::V2) => Request::GetMap { have, wait },
+        other => other,
+    }
+}
+
+/// Converts an error to a form that `caller` can decode.
+pub fn error_for(caller: &Build, error: MetadataError) -> MetadataError {
+    match error {
+        MetadataError::Denied { reason } if !caller.speaks(Level::V2) => MetadataError::Invalid { reason },
         other => other,
     }
 }

@@ -47,16 +47,17 @@ pub enum Phase {
 /// The originator of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Actor {
-    /// `admin`, `client`, `metadata`, `storage` or `session`.
+    /// The name of a [`crate::credential::Role`], `session`, or `unknown` for a certificate without a credential.
     pub role: String,
-    /// The id of a server or session, or the name of a credential. `None` if the role's credential is shared.
+    /// The id of a server or session, or the name of a credential.
     pub name: Option<String>,
 }
 
 impl fmt::Display for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.name {
-            Some(name) => write!(f, "{}-{name}", self.role),
+            Some(id) if matches!(&*self.role, "metadata" | "storage" | "session") => write!(f, "{}-{id}", self.role),
+            Some(name) => f.write_str(name),
             None => f.write_str(&self.role),
         }
     }
@@ -65,7 +66,7 @@ impl fmt::Display for Actor {
 /// The events that one metadata server knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventPage {
-    /// Replicated events with their positions in the list, ascending. Positions start at 1 and have no gaps.
+    /// Replicated events with their positions in the list, ascending. Positions start at 1, and dropped refusals leave gaps.
     pub recorded: Vec<(u64, ClusterEvent)>,
     /// Events that only this server holds, because it has no quorum or the upgrade is not finalized.
     pub pending: Vec<ClusterEvent>,

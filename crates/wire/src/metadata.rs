@@ -6,9 +6,11 @@
 //! | 1, the volumes | attaching, renewals, events, names and attributes |
 //!
 //! A client sends a request to the presumed leader. Any other server answers [`MetadataError::NotLeader`] with a hint.
+//! [`crate::permission`] says who may send each request.
 // tidy: long because it is a list: every request and answer of the metadata service
 
 use crate::admin::{ServerPlace, StoragePlace};
+use crate::credential::{Credential, CredentialId, MapAccess, NewCredential, Publication};
 use crate::extensions::Extensions;
 use crate::lease::{Leased, Recall};
 use crate::level::Level;
@@ -352,6 +354,49 @@ pub enum Request {
         /// The retention; 0 purges them at once.
         seconds: u64,
     },
+
+    // ---- protocol level 2, credentials ----
+    /// `GetMap` for a storage node. Answer: `MapV2`.
+    GetMapV2 {
+        /// The requester's map version.
+        have: MapVersion,
+        /// As in `GetMap`.
+        wait: bool,
+    },
+    /// Creates a credential; a provisioner only one for a node plugin. Answer: `Credentials` of one.
+    CreateCredential(NewCredential),
+    /// Lists credentials by id; a provisioner gets those of node plugins. Answer: `Credentials`, empty at the end.
+    ListCredentials {
+        /// Start after this id; 0 for the first page.
+        after: CredentialId,
+    },
+    /// Revokes a credential and fences its sessions; a provisioner only a node plugin's. Idempotent. Answer: `Fenced`.
+    RevokeCredential {
+        /// Its name.
+        name: String,
+    },
+    /// Shard 1. Answer: `Done` if a credential is no longer valid and its sessions are released, or else `Unavailable`.
+    AwaitRevocation {
+        /// The credential's name.
+        name: String,
+    },
+    /// Lets a node plugin mount a volume, or no longer. Fences the node's sessions that lose their right. Answer:
+    /// `Fenced` if the publication is removed or read-only, and otherwise `Done`.
+    PublishVolume {
+        /// The volume.
+        volume: VolumeId,
+        /// The node, as in [`crate::credential::Scope::Node`].
+        node: String,
+        /// Replaces the node's publication of the volume. `None` removes it.
+        publication: Option<Publication>,
+    },
+    /// Records which built-in credential renews a session of feature level 1. Sent by shard 1's leader. Answer: `Done`.
+    BindSession {
+        /// The session.
+        session: SessionId,
+        /// The credential.
+        credential: CredentialId,
+    },
 }
 
 /// A storage node's heartbeat.
@@ -512,6 +557,10 @@ pub enum Response {
     Resumable(Vec<crate::resume::Resumable>),
     /// Deleted volumes.
     Deleted(crate::deletion::DeletedPage),
+    /// The map, and the credentials as of its version.
+    MapV2(MapUpdate, Box<MapAccess>),
+    /// Credentials.
+    Credentials(Vec<Credential>),
 }
 
 /// Why a request failed.
@@ -576,8 +625,8 @@ pub enum MetadataError {
     /// The namespace operation failed.
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    /// The certificate does not allow this.
-    #[error("not allowed for this peer")]
+    /// What release 0.1.0 answers in place of `Denied`.
+    #[error("permission denied: this needs the role administrator")]
     Forbidden,
     /// The volume has another live session, and either that one or the requester is exclusive.
     #[error(
@@ -592,6 +641,14 @@ pub enum MetadataError {
         at: String,
         /// Whether the other session is exclusive.
         exclusive: bool,
+    },
+
+    // ---- protocol level 2 ----
+    /// The credential does not allow this.
+    #[error("{reason}")]
+    Denied {
+        /// Begins with [`crate::permission::DENIED`], and says what is needed.
+        reason: String,
     },
 }
 

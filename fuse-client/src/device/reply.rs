@@ -4,6 +4,7 @@
 //! fails one system call instead of hanging a process.
 
 use super::encode::Answer;
+use super::protocol::Caller;
 use rustix::io::Errno;
 use std::sync::Arc;
 
@@ -16,14 +17,26 @@ pub trait Sink: Send + Sync {
 /// The obligation to reply to a request.
 pub struct Reply {
     unique: u64,
-    pid: u32,
+    caller: Caller,
     sink: Option<Arc<dyn Sink>>,
 }
 
 impl Reply {
     /// A reply through `sink` to request `unique`, on which thread `pid` waits.
     pub fn new(unique: u64, pid: u32, sink: Arc<dyn Sink>) -> Self {
-        Self { unique, pid, sink: Some(sink) }
+        Self { unique, caller: Caller { uid: Caller::UNKNOWN_ID, gid: Caller::UNKNOWN_ID, pid }, sink: Some(sink) }
+    }
+
+    /// The same reply, which also knows the user and group of its request.
+    #[must_use]
+    pub fn to(mut self, Caller { uid, gid, .. }: Caller) -> Self {
+        (self.caller.uid, self.caller.gid) = (uid, gid);
+        self
+    }
+
+    /// The waiting thread, with its user and group.
+    pub fn caller(&self) -> Caller {
+        self.caller
     }
 
     /// The request id.
@@ -33,7 +46,7 @@ impl Reply {
 
     /// The waiting thread, or 0 if it is not visible in our PID namespace.
     pub fn pid(&self) -> u32 {
-        self.pid
+        self.caller.pid
     }
 
     /// Sends the reply.

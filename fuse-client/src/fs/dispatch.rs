@@ -15,6 +15,7 @@ impl<V: Volume> Service for Server<V> {
     fn serve(&self, request: Request<'_>, reply: Reply) {
         let fs = &self.0;
         let (inode, caller) = (fs.inode_of(request.inode), request.caller);
+        let reply = reply.to(caller);
         match request.operation {
             Operation::Forget { count } => {
                 fs.forgotten(request.inode, count);

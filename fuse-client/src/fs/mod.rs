@@ -21,6 +21,7 @@ mod lockers;
 mod locks;
 mod names;
 mod privileges;
+mod squash;
 mod state;
 mod survival;
 mod waiting;

@@ -26,6 +26,8 @@ pub struct View {
     pub device: Option<rustix::fs::Dev>,
     /// Every file is opened as with `O_SYNC`.
     pub synchronous: bool,
+    /// Root counts as `nobody`.
+    pub root_squash: bool,
 }
 
 /// The file system of one mounted volume.
@@ -78,7 +80,12 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn view(&self) -> View {
-        self.view.get().copied().unwrap_or(View { root: InodeId::ROOT, device: None, synchronous: false })
+        self.view.get().copied().unwrap_or(View {
+            root: InodeId::ROOT,
+            device: None,
+            synchronous: false,
+            root_squash: false,
+        })
     }
 
     /// The inode that the kernel means by a node id.
@@ -172,6 +179,20 @@ impl<V: Volume> FileSystem<V> {
 
     /// Like `ask_all`, with a different cancellation policy.
     pub(super) fn ask_patiently(
+        self: &Arc<Self>,
+        reply: Reply,
+        call: Call,
+        patience: Patience,
+        then: impl FnOnce(&Arc<Self>, Reply, Result<Answered, ClientError>) + Send + 'static,
+    ) {
+        if self.view().root_squash {
+            return self.ask_squashed(reply, call, patience, Box::new(then));
+        }
+        self.start(reply, call, patience, then);
+    }
+
+    /// Starts a call that needs no further check.
+    pub(super) fn start(
         self: &Arc<Self>,
         reply: Reply,
         call: Call,

@@ -17,6 +17,7 @@ use holdfast_types::{
 };
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
+pub use holdfast_wire::credential::Caller;
 use holdfast_wire::metadata::{Answer, Envelope};
 use holdfast_wire::peer::PeerMessage;
 use std::sync::Arc;
@@ -248,19 +249,6 @@ pub enum StartError {
     Raft(#[from] raft::Error),
 }
 
-/// A request's sender, as identified by its certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Caller {
-    /// A mount.
-    Client,
-    /// A storage node.
-    Storage(NodeId),
-    /// A metadata server.
-    Server(ServerId),
-    /// An administrator.
-    Admin,
-}
-
 /// Why a chunk request has no answer. It may or may not have been executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChunkFailure {
@@ -354,6 +342,17 @@ pub enum Input {
         from: NodeId,
         /// The report.
         reports: holdfast_wire::health::DiskReports,
+    },
+    /// The shell has made an administrative change, which is to become an event.
+    Audited {
+        /// Who asked for it.
+        from: Caller,
+        /// The event's code.
+        code: &'static str,
+        /// What it is about.
+        subject: String,
+        /// What happened.
+        message: String,
     },
     /// What the shell knows about the servers' certificates, for the health model.
     Certificates(Box<crate::health::Certificates>),

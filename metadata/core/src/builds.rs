@@ -27,7 +27,7 @@ impl Builds {
         match from {
             Caller::Server(id) => drop(self.metadata.insert(id, build)),
             Caller::Storage(id) => drop(self.storage.insert(id, build)),
-            Caller::Client | Caller::Admin => {}
+            Caller::Client | Caller::Admin | Caller::Issued(_) => {}
         }
     }
 
@@ -36,7 +36,7 @@ impl Builds {
         match peer {
             Caller::Server(id) => self.metadata.get(&id).copied(),
             Caller::Storage(id) => self.storage.get(&id).copied(),
-            Caller::Client | Caller::Admin => None,
+            Caller::Client | Caller::Admin | Caller::Issued(_) => None,
         }
     }
 
@@ -102,7 +102,7 @@ fn name(peer: Caller) -> String {
     match peer {
         Caller::Server(id) => format!("metadata server {}", id.0),
         Caller::Storage(id) => format!("storage node {}", id.0),
-        Caller::Client => "a mount".into(),
+        Caller::Client | Caller::Issued(_) => "a mount".into(),
         Caller::Admin => "an administrator".into(),
     }
 }

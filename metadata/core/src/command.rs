@@ -8,6 +8,7 @@ use holdfast_types::{
     SessionId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
@@ -78,6 +79,8 @@ pub(crate) enum VolumesCommand {
     Resume { session: SessionId, resume: Box<Resume> },
     /// Records the local opens and locks of the holder of a volume lease.
     ReportUses { session: SessionId, report: UseReport },
+    /// Applies a session's `Attach` or `Resume`, and squashes its root.
+    Squashed { session: SessionId, attach: Box<VolumesCommand> },
 }
 
 /// A byte range that was trimmed from a file.
@@ -157,6 +160,8 @@ pub(crate) enum ClusterCommand {
     SetRetention { seconds: u64 },
     /// Records the leader's reading of the retention clock.
     AdvanceRetention { clock_ms: u64 },
+    /// Changes credentials, or what they hold.
+    Access(AccessCommand),
 }
 
 /// A purge with its event: both take effect or neither.
@@ -166,6 +171,25 @@ pub(crate) struct Purge {
     /// The deletion that the leader saw. A volume that was undeleted and deleted again since then stays.
     pub(crate) order: LogIndex,
     pub(crate) event: ClusterEvent,
+}
+
+/// Shard 0's commands about credentials. Each fails if the credential `by` is no longer valid. Feature level 2.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AccessCommand {
+    /// Opens a session that belongs to a credential.
+    OpenSession { by: CredentialId, volume: String, client: ClientRecord, read_only: bool, nonce: u128 },
+    /// Creates a volume that belongs to a node plugin's node.
+    CreateNodeVolume { by: CredentialId, name: String, limits: Limits, open: OpenPolicy, labels: Labels },
+    /// Creates a credential, whose lifetime starts at this uptime.
+    Create { by: CredentialId, new: NewCredential, uptime_ms: u64 },
+    /// Revokes a credential, and fences its sessions.
+    Revoke { by: CredentialId, name: String },
+    /// Records the uptime, and fences the sessions of the credentials that expire.
+    Age { uptime_ms: u64 },
+    /// Replaces or removes a publication, and fences the sessions that lose their right.
+    Publish { volume: VolumeId, node: String, publication: Option<Publication> },
+    /// Records the owner of a session that has none.
+    Bind { session: SessionId, credential: CredentialId },
 }
 
 /// Moves one home of a group to another disk. Refused if `from` is no longer a home or `to` may not be one.

@@ -1,6 +1,7 @@
 //! The state machine of one metadata server. It routes each input to the module that owns it, and lends the leaders
 //! their contexts.
 
+use crate::access;
 use crate::admission::{Admission, Shards};
 use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError};
 use crate::builds::Builds;
@@ -19,18 +20,19 @@ use crate::monitor::{self, Monitor, Sources};
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
-use crate::requests::{check_request, is_allowed};
+use crate::requests::check_request;
 use crate::room::Room;
+use crate::screen::Screen;
 use crate::volumes::Volumes;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::lead::{VolumesLead, Work};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
-use holdfast_types::{Instant, MapVersion, ServerId, ShardId, Timestamp};
-use holdfast_wire::admin::{RebuildStatus, ShardStatus};
+use holdfast_types::{Instant, MapVersion, ServerId, SessionId, ShardId, Timestamp};
+use holdfast_wire::admin::{AdminRequest, RebuildStatus, ShardStatus};
 use holdfast_wire::events::EventPage;
 use holdfast_wire::health::{Finding, VolumeUse};
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{Answer, Envelope, MetadataError};
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +56,7 @@ pub struct MetadataCore {
     /// The last token given to a proposal or read.
     tokens: Token,
     replies: Replies,
+    screen: Screen,
     forwards: Forwards,
     peers: Peers,
     handover: Handover,
@@ -88,6 +91,7 @@ impl MetadataCore {
             volumes_lead: VolumesLead::default(),
             tokens: 0,
             replies: Replies::default(),
+            screen: Screen::default(),
             peers: Peers::default(),
             handover: Handover::default(),
             room: Room::default(),
@@ -103,9 +107,13 @@ impl MetadataCore {
             Input::Tick { wall } => self.tick(wall),
             Input::Request { request, from, envelope, deadline } => {
                 self.replies.open(request);
+                self.screen.open(request, from, &envelope.request);
                 self.request(Waiter { asker: Asker::Shell(request), deadline }, from, envelope);
             }
-            Input::Cancelled { request } => self.replies.cancel(request),
+            Input::Cancelled { request } => {
+                self.replies.cancel(request);
+                self.screen.cancel(request);
+            }
             // The votes and acknowledgements of a server that cannot apply the log do not count.
             Input::Peer { from, .. } if self.builds.admit(Caller::Server(from), self.level()).is_err() => {}
             Input::Peer { from, message } => self.peer(from, message),
@@ -117,7 +125,6 @@ impl MetadataCore {
                 self.admission.persisted(Shards(&mut self.cluster, &mut self.volumes), &mut self.out)
             }
             Input::Proceed { without } => {
-                self.monitor.proceeded(&without, self.clock, &mut self.out);
                 self.admission.waive(&without, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
             }
             Input::Leave => {
@@ -129,6 +136,9 @@ impl MetadataCore {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
             }
             Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
+            Input::Audited { from, code, subject, message } => {
+                self.monitor.audited(from, (code, subject, message), &self.cluster.machine, self.clock, &mut self.out);
+            }
             Input::Room { low } => self.room.set_low(low),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {
@@ -160,7 +170,36 @@ impl MetadataCore {
         self.peers.tell_addresses(&self.cluster, &self.admission, &mut self.out);
         peers::add_incarnations(&self.cluster.machine, &mut self.out);
         self.monitor.note_takeovers(&self.out, &self.cluster.machine, self.clock);
+        self.screen.apply(&self.cluster.machine, &mut self.out);
         effects.append(&mut self.out);
+    }
+
+    /// Decides whether a caller may make a request about this server, and notes the event that this calls for.
+    ///
+    /// # Errors
+    /// `Denied`, or `Unavailable` if this server cannot tell yet.
+    pub fn permit(
+        &mut self,
+        from: Caller,
+        request: &AdminRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), MetadataError> {
+        let checked = access::check_admin(&self.cluster, from, request);
+        match &checked {
+            Ok(()) => self.monitor.admin_request((from, request), &self.cluster, self.clock, effects),
+            Err(MetadataError::Denied { reason }) => {
+                self.monitor.refused(from, reason, &self.cluster.machine, self.clock, effects);
+            }
+            Err(_) => {}
+        }
+        checked
+    }
+
+    /// Whether a caller opened a session, as applied here.
+    pub fn is_owner(&self, from: Caller, session: SessionId) -> bool {
+        let machine = &self.cluster.machine;
+        session <= machine.settings.session_newest
+            && from.owns(machine.credentials.owner(session).map(|owner| owner.credential))
     }
 
     /// This server.
@@ -273,6 +312,7 @@ impl MetadataCore {
         let before = self.progress();
         self.on_cluster(ClusterLead::drive);
         self.on_volumes(|cx| cx.drive_volumes());
+        self.monitor.expired(self.cluster_lead.take_expired(), self.clock, &mut self.out);
         self.monitor.follow(&self.cluster, self.clock, &mut self.out);
         if self.cluster_lead.can_record(&self.cluster)
             && let Some(events) = self.monitor.unrecorded(&self.cluster.machine)
@@ -336,28 +376,42 @@ impl MetadataCore {
         self.volumes.hand_over();
     }
 
-    fn request(&mut self, waiter: Waiter, from: Caller, envelope: Envelope) {
-        let (shard, waiting_max) = (envelope.shard, self.config.limits.proposals_waiting);
-        if let Err(reason) = check_request(shard, &envelope.request) {
-            return self.refuse(waiter.asker, shard, MetadataError::Invalid { reason });
+    fn request(&mut self, waiter: Waiter, from: Caller, mut envelope: Envelope) {
+        let (shard, session) = (envelope.shard, envelope.session);
+        if let Err(mut error) = self.admit(from, &mut envelope) {
+            if let MetadataError::Denied { reason } = &error {
+                self.monitor.refused(from, reason, &self.cluster.machine, self.clock, &mut self.out);
+                error = access::as_understood(&self.cluster.machine, from, &envelope, reason.clone());
+            }
+            return self.refuse(waiter.asker, shard, error);
         }
-        if !is_allowed(from, &envelope.request) {
-            return self.refuse(waiter.asker, shard, MetadataError::Forbidden);
+        if !matches!(envelope.request, Request::Query(_) | Request::Mutate(_) | Request::Renew { .. }) {
+            self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
         }
         if shard == ShardId::CLUSTER {
-            match unable(&self.cluster, waiting_max) {
-                Some(error) => self.refuse(waiter.asker, shard, error),
-                None => {
-                    self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
-                    self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
-                }
-            }
-        } else {
-            match unable(&self.volumes, waiting_max) {
-                Some(error) => self.refuse(waiter.asker, shard, error),
-                None => self.on_volumes(|cx| cx.volumes_request(waiter, envelope)),
-            }
+            return self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
         }
+        if let (Request::Renew { .. }, Some(credential)) = (&envelope.request, from.credential())
+            && self.cluster.machine.lacks_owner(session)
+        {
+            self.forwards.ask(
+                ShardRequest::Bind(session, credential),
+                &self.cluster,
+                self.clock.ticks(),
+                &mut self.out,
+            );
+        }
+        self.on_volumes(|cx| cx.volumes_request(waiter, envelope));
+    }
+
+    /// Checks that the caller may make a request, and that this server can take it.
+    fn admit(&self, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
+        let (request, waiting_max) = (&envelope.request, self.config.limits.proposals_waiting);
+        access::check_role(&self.cluster, from, (<&'static str>::from(request), request.roles()))?;
+        check_request(envelope.shard, request).map_err(|reason| MetadataError::Invalid { reason })?;
+        let is_cluster = envelope.shard == ShardId::CLUSTER;
+        let unable = if is_cluster { unable(&self.cluster, waiting_max) } else { unable(&self.volumes, waiting_max) };
+        unable.map_or_else(|| access::check_scope(&self.cluster, from, envelope), Err)
     }
 
     fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {
@@ -369,6 +423,11 @@ impl MetadataCore {
     }
 
     fn peer(&mut self, from: ServerId, message: PeerMessage) {
+        // `is_known` answers these two, so that a removed server learns of its removal.
+        let is_answered = matches!(message, PeerMessage::Raft { .. } | PeerMessage::History(_));
+        if !is_answered && access::is_removed(&self.cluster.machine, Caller::Server(from)) {
+            return;
+        }
         match message {
             PeerMessage::Raft { shard, from_incarnation, to_incarnation, bytes } => {
                 if !self.is_known(from, shard, (from_incarnation, to_incarnation)) {

@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::replica::Replica;
 use holdfast_types::{ServerId, SessionId, ShardId, Term};
 use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::credential::CredentialId;
 use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
 use holdfast_wire::peer::PeerMessage;
 use std::collections::{BTreeMap, VecDeque};
@@ -22,6 +23,8 @@ pub(crate) enum ShardRequest {
     Lead(Term),
     /// Note that shard 1's membership now matches this server's recorded state.
     Arrived(ServerId, ServerPlace),
+    /// Record which credential uses a session that has no owner.
+    Bind(SessionId, CredentialId),
 }
 
 impl ShardRequest {
@@ -38,6 +41,7 @@ impl ShardRequest {
             Self::Fence(session) => Request::FenceSession { session },
             Self::Lead(term) => Request::LeadVolumes { term },
             Self::Arrived(server, place) => Request::ServerArrived { server, place },
+            Self::Bind(session, credential) => Request::BindSession { session, credential },
         };
         Envelope::outside(ShardId::CLUSTER, request)
     }
@@ -112,7 +116,7 @@ impl Forwards {
     pub(crate) fn answered(&mut self, id: u64, answer: &Answer) -> Option<ShardRequest> {
         match (self.waiting.get(&id)?.request, &answer.result) {
             (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
-            | (ShardRequest::Lead(_) | ShardRequest::Arrived(..), Ok(Response::Done)) => {
+            | (ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..), Ok(Response::Done)) => {
                 self.waiting.remove(&id).map(|forward| forward.request)
             }
             _ => None,

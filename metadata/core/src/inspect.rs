@@ -143,7 +143,12 @@ pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
     }
     let proposal: Proposal = holdfast_wire::codec::decode(data).ok()?;
     let Command::Volumes(command) = proposal.command else { return None };
+    entry_of(command)
+}
+
+fn entry_of(command: VolumesCommand) -> Option<VolumesEntry> {
     Some(match command {
+        VolumesCommand::Squashed { attach, .. } => return entry_of(*attach),
         VolumesCommand::Mutate { session, sequence, answered_below, mutation, .. } => {
             VolumesEntry::Mutate { session, sequence, answered_below, mutation }
         }

@@ -14,6 +14,7 @@
 //! * A table reflects exactly the entries up to its applied index, which is committed together with its rows.
 //! * `apply` is a function of the log: two servers at the same applied index hold the same rows.
 
+mod access;
 mod admission;
 pub mod api;
 pub mod authority;
@@ -41,6 +42,7 @@ pub mod report;
 mod requests;
 pub mod restore;
 mod room;
+mod screen;
 mod tables;
 #[cfg(test)]
 mod testing;

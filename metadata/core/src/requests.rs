@@ -1,8 +1,9 @@
-//! Request routing and authorization.
+//! Request routing, and the checks that need no state.
 
-use crate::api::Caller;
 use holdfast_types::ShardId;
-use holdfast_wire::metadata::Request;
+use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
+use holdfast_wire::credential::{NewCredential, Scope, check_name};
+use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::check_new_volume_name;
 
 /// Checks a request before any shard sees it. These rules may tighten, unlike those of `apply`, which replays old logs.
@@ -10,8 +11,37 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
     match request {
         _ if shard != shard_of(request) => Err(format!("{shard} does not serve this kind of request")),
         Request::CreateVolume { name, .. } => check_new_volume_name(name),
+        Request::CreateCredential(NewCredential { scope: Scope::Client, .. }) => {
+            Err("the role client is built in, and cannot be issued".into())
+        }
+        Request::CreateCredential(NewCredential { name, scope: Scope::Node { node }, .. }) => {
+            check_name(name).and(check_node(node))
+        }
+        Request::CreateCredential(new) => check_name(&new.name),
+        Request::PublishVolume { node, .. } => check_node(node),
+        // Every metadata server keeps a session's record in memory.
+        Request::OpenSession { client, .. } | Request::Attach { client, .. } => check_client(client),
+        Request::Resume(resume) => check_client(&resume.client),
         _ => Ok(()),
     }
+}
+
+fn check_node(node: &str) -> Result<(), String> {
+    if node.is_empty() || node.len() > 2 * NAME_BYTES_MAX {
+        return Err(format!("a node's name has 1 to {} bytes", 2 * NAME_BYTES_MAX));
+    }
+    Ok(())
+}
+
+fn check_client(client: &ClientRecord) -> Result<(), String> {
+    if client.instance.len() > NAME_BYTES_MAX {
+        return Err(format!("the instance name is too long: use at most {NAME_BYTES_MAX} bytes"));
+    }
+    // A path that is not UTF-8 grows to three times its bytes.
+    if client.host.len().max(client.mount_point.len()) > 3 * PATH_BYTES_MAX {
+        return Err("the host name or the mount point is too long".into());
+    }
+    Ok(())
 }
 
 /// The shard that answers a request.
@@ -45,12 +75,19 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::Status
         | Request::HeartbeatV2 { .. }
         | Request::StatusV2
+        | Request::GetMapV2 { .. }
+        | Request::CreateCredential(_)
+        | Request::ListCredentials { .. }
+        | Request::RevokeCredential { .. }
+        | Request::PublishVolume { .. }
+        | Request::BindSession { .. }
         | Request::RecoverGroups { .. }
         | Request::RaiseLevel { .. } => ShardId::CLUSTER,
         Request::Attach { .. }
         | Request::Resume(_)
         | Request::ReportUses(_)
         | Request::ListResumable
+        | Request::AwaitRevocation { .. }
         | Request::EndSession { .. }
         | Request::RaiseGeneration { .. }
         | Request::Detach
@@ -61,52 +98,5 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::InspectInodes { .. }
         | Request::ListHolders { .. }
         | Request::ListLocks { .. } => ShardId::VOLUMES,
-    }
-}
-
-/// Whether a caller's certificate permits a request. Per-volume access and the right to create volumes are not checked:
-/// they need credentials.
-pub(crate) fn is_allowed(from: Caller, request: &Request) -> bool {
-    match request {
-        Request::GetMap { .. } | Request::Status | Request::StatusV2 | Request::ListVolumes => true,
-        Request::Heartbeat(heartbeat) | Request::HeartbeatV2 { heartbeat, .. } => {
-            from == Caller::Storage(heartbeat.node)
-        }
-        Request::Promote { .. } => matches!(from, Caller::Storage(_)),
-        Request::Evict { reporter, .. } => from == Caller::Storage(reporter.node),
-        Request::ReportGone { reporter, .. } => from == Caller::Storage(*reporter),
-        Request::LeaveViews { node } => from == Caller::Storage(*node) || from == Caller::Admin,
-        Request::FenceSession { .. } => matches!(from, Caller::Server(_) | Caller::Admin),
-        Request::InspectInodes { .. }
-        | Request::ListHolders { .. }
-        | Request::ListLocks { .. }
-        | Request::EndSession { .. }
-        | Request::RaiseGeneration { .. }
-        | Request::AddServer { .. }
-        | Request::RemoveServer { .. }
-        | Request::PlaceStorage { .. }
-        | Request::RecoverGroups { .. }
-        | Request::LabelVolume { .. }
-        | Request::SetOpenPolicy { .. }
-        | Request::DescribeVolume { .. }
-        | Request::DescribeVolumes { .. }
-        | Request::RaiseLevel { .. }
-        | Request::ListResumable
-        | Request::ListDeleted { .. }
-        | Request::UndeleteVolume { .. }
-        | Request::PurgeVolume { .. }
-        | Request::SetRetention { .. }
-        | Request::LimitVolume { .. } => from == Caller::Admin,
-        Request::LeadVolumes { .. } | Request::ServerArrived { .. } => matches!(from, Caller::Server(_)),
-        Request::CreateVolume { .. } | Request::DeleteVolume { .. } => matches!(from, Caller::Client | Caller::Admin),
-        Request::OpenSession { .. }
-        | Request::Attach { .. }
-        | Request::Resume(_)
-        | Request::ReportUses(_)
-        | Request::Detach
-        | Request::Renew { .. }
-        | Request::StoppedCaching { .. }
-        | Request::Query(_)
-        | Request::Mutate(_) => matches!(from, Caller::Client | Caller::Admin),
     }
 }

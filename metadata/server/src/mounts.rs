@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 /// A session that has not renewed here for this long may be forgotten. Many times the interval between renewals.
 const KEPT: Duration = Duration::from_secs(120);
 
+/// A longer report is ignored. A real one is a sentence.
+const REPORT_BYTES_MAX: usize = 8 << 10;
+
 /// Sessions that have recently renewed at this server.
 #[derive(Default)]
 pub struct Mounts(Mutex<BTreeMap<SessionId, Seen>>);
@@ -45,6 +48,9 @@ impl Mounts {
 
     /// Keeps a report for the sessions that renew over this connection.
     pub fn reported(&self, link: u64, report: &Extensions) {
+        if holdfast_wire::codec::encode(report).len() > REPORT_BYTES_MAX {
+            return;
+        }
         self.sessions().values_mut().filter(|seen| seen.link == link).for_each(|seen| seen.report = report.clone());
     }
 

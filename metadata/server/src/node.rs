@@ -13,17 +13,19 @@
 
 use crate::log_writer::Job;
 use crate::metrics::Metrics;
+use crate::mounts::Mounts;
 use crate::peers::Peers;
 use crate::rebuild_log::RebuildLog;
 use crate::timings::{Answered, RequestTimings, Trigger};
-use holdfast_metadata_core::{Effect, History, Input, MetadataCore};
+use holdfast_metadata_core::{Caller, Effect, History, Input, MetadataCore};
 use holdfast_rpc::{Peer, Responder, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
-use holdfast_wire::admin::{AdminAnswer, ServerStatus};
-use holdfast_wire::codec;
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerStatus};
+use holdfast_wire::authority::AuthorityAnswer;
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::Envelope;
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::{codec, compat};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::mpsc::Sender;
@@ -34,13 +36,24 @@ use tokio::sync::watch;
 /// Roughly the most arrivals that one caller processes. Estimated to take less time than a sync.
 const SHARE: usize = 64;
 
+/// Serves the requests about this server itself.
+pub trait Desk: Send + Sync {
+    /// Serves a request that the caller may make. Runs inside the loop, so it must not block.
+    fn serve(&self, core: &MetadataCore, from: Caller, request: AdminRequest, respond: Responder);
+}
+
+/// A server's own state.
+pub fn status(core: &MetadataCore) -> ServerStatus {
+    ServerStatus { id: core.id(), pid: std::process::id(), shards: core.shards().into(), halted: core.halted() }
+}
+
 /// An event for the loop.
 #[allow(clippy::large_enum_variant, reason = "moved once, from a worker to the loop; boxing would cost more")]
 pub enum Arrival {
     /// A request from a client, node or administrator, and where its answer goes.
     Request {
         /// The caller.
-        from: holdfast_metadata_core::Caller,
+        from: Caller,
         /// The request.
         envelope: Box<Envelope>,
         /// When it arrived.
@@ -58,10 +71,8 @@ pub enum Arrival {
     Logged(Input, Option<Range<std::time::Instant>>),
     /// An input that goes to the core unchanged.
     Input(Input),
-    /// An administrator asks for this server's own state.
-    Status(Responder),
-    /// An administrator's question that the core's state answers.
-    Question(Box<dyn FnOnce(&MetadataCore) -> AdminAnswer + Send>, Responder),
+    /// A request about this server itself, and what serves it if the core permits it.
+    Admin(Caller, AdminRequest, Responder, Arc<dyn Desk>),
     /// The periodic timer.
     Tick,
 }
@@ -144,6 +155,7 @@ struct Machine {
     metrics: Arc<Metrics>,
     timings: RequestTimings,
     rebuilds: RebuildLog,
+    mounts: Arc<Mounts>,
     /// The reason of each halt so far.
     halts: watch::Sender<Vec<String>>,
     /// Why the cluster has expelled this server, if it has.
@@ -190,6 +202,7 @@ impl Node {
             metrics,
             timings,
             rebuilds: RebuildLog::default(),
+            mounts: Arc::default(),
             halts: halted,
             expelled: None,
         };
@@ -301,6 +314,11 @@ impl Node {
         self.machine().core.map()
     }
 
+    /// The builds of the mounts that renew here.
+    pub fn mounts(&self) -> Arc<Mounts> {
+        Arc::clone(&self.machine().mounts)
+    }
+
     /// The feature level that the core has applied.
     pub fn level(&self) -> watch::Receiver<Level> {
         self.level.subscribe()
@@ -346,6 +364,11 @@ impl Machine {
                 Input::Peer { from, message }
             }
             Arrival::Request { from, envelope, arrived, deadline, respond, trace } => {
+                if matches!(envelope.request, Request::Attach { .. } | Request::Resume(_) | Request::Renew { .. })
+                    && self.core.is_owner(from, envelope.session)
+                {
+                    self.mounts.renewed(envelope.session, respond.link().id(), respond.link().build());
+                }
                 let request = self.next_request;
                 self.next_request += 1;
                 self.waiting.insert(request, respond);
@@ -353,11 +376,15 @@ impl Machine {
                 let left = deadline.saturating_duration_since(std::time::Instant::now());
                 Input::Request { request, from, envelope: *envelope, deadline: now() + left }
             }
-            Arrival::Status(respond) => {
-                return respond.send(codec::encode(&AdminAnswer::Server(self.status())), bytes::Bytes::new());
-            }
-            Arrival::Question(question, respond) => {
-                return respond.send(codec::encode(&question(&self.core)), bytes::Bytes::new());
+            Arrival::Admin(from, request, respond, desk) => {
+                let refusal = match (self.core.permit(from, &request, &mut self.effects), &request) {
+                    (Ok(()), _) => return desk.serve(&self.core, from, request, respond),
+                    (Err(MetadataError::Unavailable { .. }), AdminRequest::Authority(_)) => {
+                        AdminAnswer::Authority(AuthorityAnswer::Unavailable)
+                    }
+                    (Err(error), _) => AdminAnswer::Refused(error.to_string()),
+                };
+                return respond.send(codec::encode(&refusal), bytes::Bytes::new());
             }
             Arrival::Tick => {
                 self.drop_cancelled();
@@ -370,20 +397,11 @@ impl Machine {
         let header = self.timings.stepped(trigger, begun, &self.effects[self.headers.len()..]);
         self.headers.resize(self.effects.len(), header);
         if ticked {
-            self.metrics.heard(self.status(), &self.core.counters(), self.waiting.len());
+            self.metrics.heard(status(&self.core), &self.core.counters(), self.waiting.len());
             self.metrics.assessed(self.core.overview(), self.core.own_findings());
             let rebuild = self.core.rebuild_status();
             self.metrics.rebuilds(rebuild.as_ref());
             self.rebuilds.look(std::time::Instant::now(), rebuild.as_ref());
-        }
-    }
-
-    fn status(&self) -> ServerStatus {
-        ServerStatus {
-            id: self.core.id(),
-            pid: std::process::id(),
-            shards: self.core.shards().into(),
-            halted: self.core.halted(),
         }
     }
 
@@ -419,7 +437,8 @@ impl Machine {
                     let (answered, error) = (self.timings.answered(request, &answer), answer.result.as_ref().err());
                     if let Some(respond) = self.waiting.remove(&request) {
                         let delay = answered.as_ref().map(Answered::delay);
-                        respond.send_timed(codec::encode(&answer), bytes::Bytes::new(), delay);
+                        let message = encode_for(&respond, &answer);
+                        respond.send_timed(message, bytes::Bytes::new(), delay);
                     }
                     error.into_iter().for_each(|error| self.metrics.refused(error));
                     answered.into_iter().for_each(|answered| answered.record(error, &self.metrics));
@@ -438,6 +457,12 @@ impl Machine {
             }
         }
     }
+}
+
+/// Encodes an answer in a form that the caller's build can decode.
+fn encode_for(caller: &Responder, answer: &Answer) -> bytes::Bytes {
+    let Err(error) = &answer.result else { return codec::encode(answer) };
+    codec::encode(&Answer { result: Err(compat::error_for(&caller.link().build(), error.clone())), ..answer.clone() })
 }
 
 fn log_of<T>(workers: &[T; 2], shard: ShardId) -> &T {

@@ -12,7 +12,7 @@ use crate::metrics::Metrics;
 use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
 use crate::peers::Peers;
 use crate::room;
-use crate::service::Service;
+use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_metadata_core::api::TICK;
@@ -229,16 +229,17 @@ async fn run_once(
     let ignored = Arc::default();
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), Arc::clone(&ignored)));
     let keeper = Keeper::new(&config, &renewal, &node);
-    let handler = Arc::new(Service {
+    let handler = Arc::new(Service(Arc::new(Parts {
         keeper: Arc::clone(&keeper),
         inlet: inlet.clone(),
         checks,
         snapshots,
-        mounts: Default::default(),
+        mounts: node.mounts(),
         level: node.level(),
         ignored,
         metrics: Arc::clone(&metrics),
-    });
+        runtime: tokio::runtime::Handle::current(),
+    })));
     let options = ServerOptions { local: true, ..ServerOptions::default() };
     let server = match Server::bind(Transport::Quic, &address, identity, handler, options).await {
         Ok(server) => server,

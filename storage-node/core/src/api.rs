@@ -6,6 +6,7 @@ use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVersion, NodeId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
+use holdfast_wire::credential::{Caller, MapAccess};
 use holdfast_wire::group::{GroupMessage, ScrubResult};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -150,11 +151,15 @@ pub enum Input {
     Tick,
     /// A full map or a delta from a *confirmed* leader. Older versions are ignored.
     Map(MapUpdate),
+    /// Like `Map`, from a leader that knows of credentials.
+    MapWithAccess(MapUpdate, Box<MapAccess>),
     /// A client request. Each id gets exactly one [`Effect::Answer`], unless it is cancelled first or its operation is
     /// never decided.
     Request {
         /// Identifies the request. Chosen by the shell and never reused.
         id: u64,
+        /// Its sender.
+        from: Caller,
         /// The request.
         request: ChunkRequest,
         /// Bytes of a write.

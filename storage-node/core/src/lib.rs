@@ -3,6 +3,7 @@
 //! Each node has one [`StorageCore`]. Inputs and time are arguments, and effects are return values ([`api`]). [`local`]
 //! defines the disk commands. Each group has its own state machine (`group`), in the role of `primary` or `member`.
 
+mod access;
 pub mod api;
 mod catch_up;
 mod change;

@@ -15,8 +15,9 @@ use bytes::Bytes;
 use holdfast_types::{
     DiskId, GroupId, Incarnation, InjectedBug, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId,
 };
-use holdfast_wire::admin::{GroupScrub, HeldByNode, HeldGroup};
+use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
+use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
@@ -65,6 +66,24 @@ impl StorageCore {
     /// The current map.
     pub fn map(&self) -> &ClusterMap {
         &self.map
+    }
+
+    /// Starts from the operators that the node stored in an earlier run. The first map replaces them.
+    pub fn recall_operators(&mut self, operators: Operators) {
+        self.node_state.access.recall(operators);
+    }
+
+    /// The operators as of the current map.
+    pub fn operators(&self) -> &Operators {
+        self.node_state.access.operators()
+    }
+
+    /// Decides whether a caller may make a request about this node.
+    ///
+    /// # Errors
+    /// The text of the refusal.
+    pub fn permit(&self, from: Caller, request: &AdminRequest) -> Result<(), String> {
+        self.node_state.access.permit(from, request, self.map.version)
     }
 
     /// The highest version emitted in [`Effect::Acknowledged`].
@@ -126,9 +145,10 @@ impl StorageCore {
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
         match input {
             Input::Tick => self.tick(now, effects),
-            Input::Map(update) => self.update(now, update, effects),
-            Input::Request { id, request, payload, deadline } => {
-                self.request(now, id, request, &payload, deadline, effects);
+            Input::Map(update) => self.update(now, update, None, effects),
+            Input::MapWithAccess(update, access) => self.update(now, update, Some(*access), effects),
+            Input::Request { id, from, request, payload, deadline } => {
+                self.request(now, (id, from), request, &payload, deadline, effects);
             }
             Input::Cancelled { id } => {
                 let (groups, mut ctx) = self.split(now, effects);
@@ -207,7 +227,7 @@ impl StorageCore {
         }
     }
 
-    fn update(&mut self, now: Instant, update: MapUpdate, effects: &mut Vec<Effect>) {
+    fn update(&mut self, now: Instant, update: MapUpdate, access: Option<MapAccess>, effects: &mut Vec<Effect>) {
         let sessions_before = self.map.sessions.clone();
         match update {
             MapUpdate::Unchanged => return,
@@ -222,6 +242,7 @@ impl StorageCore {
                 }
             }
         }
+        self.node_state.access.update(&self.map, access);
         let mut ended = false;
         for session in sessions_before.keys().filter(|session| !self.map.sessions.contains_key(session)) {
             effects.push(Effect::SessionEnded(*session));
@@ -281,7 +302,7 @@ impl StorageCore {
     fn request(
         &mut self,
         now: Instant,
-        id: u64,
+        (id, from): (u64, Caller),
         request: ChunkRequest,
         payload: &Bytes,
         deadline: Instant,
@@ -289,7 +310,7 @@ impl StorageCore {
     ) {
         let (groups, mut ctx) = self.split(now, effects);
         ctx.node_state.asked(id, request.group, request.session != SessionId::SERVICE);
-        if let Err(refusal) = request::check(&mut ctx, &request, payload) {
+        if let Err(refusal) = request::check(&mut ctx, from, &request, payload) {
             return ctx.refuse(id, refusal);
         }
         match groups.get_mut(&request.group) {
@@ -309,6 +330,10 @@ impl StorageCore {
         let current = ctx.map.view(message.group).map_or(holdfast_types::Epoch(0), |view| view.epoch);
         if message.epoch > current {
             return ctx.want_map(message.map);
+        }
+        if message.epoch == current && !ctx.map.nodes.contains_key(&from) && !ctx.map.nodes.is_empty() {
+            // The node was removed from the cluster.
+            return;
         }
         if message.epoch < current && ctx.map.version > message.map && message.body != GroupBody::Stale {
             let reply = GroupMessage {

@@ -1,5 +1,6 @@
 //! State that all groups of a node share during a step: time, map, effects, tickets and limits.
 
+use crate::access::Access;
 use crate::api::{Config, Counters, Effect};
 use crate::catch_up::Resyncs;
 use crate::local::{LocalCommand, Ticket};
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct NodeState {
     next_ticket: u64,
     next_token: u64,
+    pub(crate) access: Access,
     /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.

@@ -5,12 +5,13 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::credential::Caller;
 
 /// Checks the map version, session, volume and bounds.
 ///
 /// # Errors
 /// The refusal to send. If the request implies a newer map, that map is also fetched.
-pub(crate) fn check(ctx: &mut Ctx<'_>, request: &ChunkRequest, payload: &Bytes) -> Result<(), Refusal> {
+pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, payload: &Bytes) -> Result<(), Refusal> {
     let have = ctx.map.version;
     if have == MapVersion(0) {
         return Err(Refusal::NotServing { reason: "no cluster map yet".into() });
@@ -19,7 +20,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, request: &ChunkRequest, payload: &Bytes) 
         ctx.want_map(request.map_min);
         return Err(Refusal::OldMap { have });
     }
-    session(ctx, request)?;
+    session(ctx, from, request)?;
     let Some(view) = ctx.map.view(request.group) else { return Err(Refusal::Malformed) };
     if request.epoch > view.epoch {
         // The client has seen a newer map.
@@ -41,13 +42,17 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, request: &ChunkRequest, payload: &Bytes) 
     if sound { Ok(()) } else { Err(Refusal::Malformed) }
 }
 
-/// Checks that the session is live and may perform this operation on this volume.
-fn session(ctx: &mut Ctx<'_>, request: &ChunkRequest) -> Result<(), Refusal> {
+/// Checks that the session is live, belongs to the sender, and may perform this operation on this volume.
+fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<(), Refusal> {
     if request.session == SessionId::SERVICE {
+        let servers = &ctx.map.servers;
+        if !matches!(from, Caller::Server(id) if servers.is_empty() || servers.contains_key(&id)) {
+            return Err(Refusal::Forbidden);
+        }
         // Refuse a deposed leader. Its successor has repeated the operation, and clients may have written since.
         return if request.term < ctx.map.service_term { Err(Refusal::StaleSequence) } else { Ok(()) };
     }
-    if request.session == SessionId::NONE {
+    if request.session == SessionId::NONE || from.credential().is_none() {
         return Err(Refusal::Forbidden);
     }
     if request.session > ctx.map.session_newest && !ctx.config.bugs.has(InjectedBug::MapMinForgotten) {
@@ -56,7 +61,7 @@ fn session(ctx: &mut Ctx<'_>, request: &ChunkRequest) -> Result<(), Refusal> {
         return Err(Refusal::OldMap { have });
     }
     let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
-    let foreign = grant.volume != request.op.volume();
+    let foreign = grant.volume != request.op.volume() || !ctx.node_state.access.owns(from, request.session);
     let whole_volume = matches!(request.op, ChunkOp::DeleteVolume { .. });
     if foreign || whole_volume || (grant.read_only && request.op.is_change()) {
         return Err(Refusal::Forbidden);

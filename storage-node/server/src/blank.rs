@@ -13,7 +13,7 @@ use holdfast_types::{DiskId, MapVersion, NodeId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::health::DiskReports;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -62,7 +62,10 @@ async fn fetch_map(control: &Control) -> ClusterMap {
     loop {
         match control.ask(Request::GetMap { have: MapVersion(0), wait: false }, PATIENCE, PATIENCE).await {
             Ok(Response::Map(MapUpdate::Full(map))) => return *map,
-            Ok(Response::Map(MapUpdate::Unchanged)) => return ClusterMap::default(),
+            // A removed node gets no map. Its heartbeat is refused too, which tells the operator why.
+            Ok(Response::Map(MapUpdate::Unchanged)) | Err(MetadataError::Invalid { .. }) => {
+                return ClusterMap::default();
+            }
             other => tracing::debug!(?other, "no map yet"),
         }
         tokio::time::sleep(PATIENCE / 10).await;

@@ -4,6 +4,7 @@
 //! It runs on its own threads, outside the core. It changes no data and no client waits for it. Requests run one at a
 //! time, so a check takes only one reader's share of the disks.
 
+use crate::audit::Audit;
 use crate::chunk_store::Reader;
 use crate::clock::now;
 use crate::disk::Disk;
@@ -11,16 +12,20 @@ use crate::map_file::MapFile;
 use crate::medium::Medium;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
-use holdfast_rpc::{PeerIdentity, Responder, Role};
+use holdfast_rpc::Responder;
 use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome};
 use holdfast_types::{DiskId, Incarnation, NodeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::codec;
+use holdfast_wire::credential::Caller;
+use holdfast_wire::permission::DENIED;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 /// The most chunks listed in one answer.
 const CHUNKS_MAX: u32 = 1000;
+/// The refusal of every request that is not for a storage node.
+const ELSEWHERE: &str = "send this request to a metadata server";
 
 /// Answers questions about this node's chunks.
 pub(crate) struct Inspector {
@@ -30,6 +35,7 @@ pub(crate) struct Inspector {
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
     metrics: Arc<Metrics>,
+    audit: Arc<Audit>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -41,6 +47,7 @@ impl Inspector {
         owner: Arc<OnceLock<Weak<Owner>>>,
         map_file: Arc<MapFile>,
         metrics: Arc<Metrics>,
+        audit: Arc<Audit>,
     ) -> Self {
         Self {
             node,
@@ -49,6 +56,7 @@ impl Inspector {
             owner,
             map_file,
             metrics,
+            audit,
             runtime: tokio::runtime::Handle::current(),
         }
     }
@@ -63,18 +71,31 @@ impl Inspector {
         AdminAnswer::Scrubs(owner.look(|core| core.scrubs(now())))
     }
 
-    /// Answers later, from a thread that may wait. Administrators only.
-    pub fn handle(self: &Arc<Self>, from: &PeerIdentity, message: &[u8], respond: Responder) {
+    /// Answers later, from a thread that may wait.
+    pub fn handle(self: &Arc<Self>, from: Caller, message: &[u8], respond: Responder) {
         let send = |answer: &AdminAnswer, respond: Responder| respond.send(codec::encode(answer), bytes::Bytes::new());
-        if from.role != Role::Admin {
-            let answer = AdminAnswer::Refused("this needs the administrator's certificate (admin/cert.pem)".into());
-            return send(&answer, respond);
+        let Ok(request) = codec::decode::<AdminRequest>(message) else {
+            return respond.refuse(holdfast_rpc::Refusal::Unsupported);
+        };
+        let owner = self.owner.get().and_then(Weak::upgrade);
+        let Some(owner) = owner.filter(|_| is_for_storage(&request)) else {
+            let reason =
+                if is_for_storage(&request) { "the node is starting or stopping; try again" } else { ELSEWHERE };
+            return send(&AdminAnswer::Refused(reason.into()), respond);
+        };
+        if let Err(reason) = owner.look(|core| core.permit(from, &request)) {
+            if reason.starts_with(DENIED) {
+                self.audit.refused(from, &reason);
+            }
+            return send(&AdminAnswer::Refused(reason), respond);
         }
-        match codec::decode::<AdminRequest>(message) {
-            Err(_) => respond.refuse(holdfast_rpc::Refusal::Unsupported),
+        if request == AdminRequest::ScrubNow {
+            self.audit.scrub_started(from);
+        }
+        match request {
             // It reads no disk, so it need not wait for a running check.
-            Ok(request @ AdminRequest::Traffic) => send(&self.answer(&request), respond),
-            Ok(request) => {
+            AdminRequest::Traffic => send(&self.answer(&request), respond),
+            _ => {
                 let inspector = Arc::clone(self);
                 self.runtime.spawn_blocking(move || {
                     let _turn = inspector.turn.lock().unwrap_or_else(PoisonError::into_inner);
@@ -117,26 +138,21 @@ impl Inspector {
                 }
                 None => AdminAnswer::Refused("the node is starting or stopping; try again".into()),
             },
-            AdminRequest::ServerStatus
-            | AdminRequest::UpgradeStatus
-            | AdminRequest::ReportMount(_)
-            | AdminRequest::ReportPaths(_)
-            | AdminRequest::Findings
-            | AdminRequest::Events { .. }
-            | AdminRequest::Usage { .. }
-            | AdminRequest::ReportDisks(_)
-            | AdminRequest::Admission
-            | AdminRequest::Authority(_)
-            | AdminRequest::Proceed { .. }
-            | AdminRequest::CheckBegin
-            | AdminRequest::CheckPoll { .. }
-            | AdminRequest::BackupBegin { .. }
-            | AdminRequest::BackupJoin { .. }
-            | AdminRequest::BackupRows { .. }
-            | AdminRequest::BackupEnd { .. }
-            | AdminRequest::ListFiles { .. } => AdminAnswer::Refused("send this request to a metadata server".into()),
+            _ => AdminAnswer::Refused(ELSEWHERE.into()),
         }
     }
+}
+
+/// Whether a storage node serves a request.
+fn is_for_storage(request: &AdminRequest) -> bool {
+    matches!(
+        request,
+        AdminRequest::ListChunks { .. }
+            | AdminRequest::Traffic
+            | AdminRequest::ScrubNow
+            | AdminRequest::ScrubStatus
+            | AdminRequest::HeldMap
+    )
 }
 
 fn list(reader: &Reader<Medium>, command: &LocalCommand, verify: bool) -> Result<Vec<ChunkFacts>, LocalError> {

@@ -8,6 +8,7 @@
 pub mod chunk_store;
 pub mod config;
 
+mod audit;
 mod blank;
 mod clock;
 mod control;
@@ -22,6 +23,7 @@ mod map_file;
 mod medium;
 mod metrics;
 mod open;
+mod operators_file;
 mod owner;
 mod paths;
 mod peers;

@@ -171,7 +171,7 @@ impl Machine {
                 self.shell.start(effect);
             }
             if self.shell.map_version() != self.core.map_version() {
-                self.shell.map_changed(self.core.map());
+                self.shell.map_changed(self.core.map(), self.core.operators());
             }
             if ticks {
                 self.core.catching_up(now()).iter().for_each(say_catching_up);

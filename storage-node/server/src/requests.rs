@@ -7,17 +7,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+/// Where an answer goes, when the request arrived, and the session if this was its first request on the connection.
+type Waiting = (Responder, Instant, Option<SessionId>);
+
 /// Requests that wait for their answer, and the connections of sessions.
 #[derive(Default)]
 pub(crate) struct Requests {
     next: AtomicU64,
-    waiting: Mutex<BTreeMap<u64, (Responder, Instant)>>,
+    waiting: Mutex<BTreeMap<u64, Waiting>>,
     /// Connections that a session's requests came over.
     links: Mutex<BTreeMap<SessionId, Vec<Link>>>,
 }
 
 impl Requests {
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, (Responder, Instant)>> {
+    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Waiting>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -28,28 +31,41 @@ impl Requests {
     /// Registers a request, and returns its id.
     pub fn enter(&self, session: SessionId, arrived: Instant, respond: Responder) -> u64 {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        let mut first = None;
         if session != SessionId::SERVICE {
             let link = respond.link();
             let mut links = self.links();
             let known = links.entry(session).or_default();
             if !known.contains(&link) {
                 known.push(link);
+                first = Some(session);
             }
         }
-        self.waiting().insert(id, (respond, arrived));
+        self.waiting().insert(id, (respond, arrived, first));
         id
     }
 
     /// Removes a request in order to answer it, and returns when it arrived. `None` if its caller has left.
-    pub fn take(&self, id: u64) -> Option<(Responder, Instant)> {
-        self.waiting().remove(&id)
+    ///
+    /// Unless its session was `admitted`, the request leaves no trace, so made-up sessions cannot fill the table.
+    pub fn take(&self, id: u64, admitted: bool) -> Option<(Responder, Instant)> {
+        let (respond, arrived, first) = self.waiting().remove(&id)?;
+        if let Some(session) = first.filter(|_| !admitted) {
+            let (link, mut links) = (respond.link(), self.links());
+            let known = links.entry(session).or_default();
+            known.retain(|other| *other != link);
+            if known.is_empty() {
+                links.remove(&session);
+            }
+        }
+        Some((respond, arrived))
     }
 
     /// Removes and returns the requests that their callers have cancelled.
     pub fn take_cancelled(&self) -> Vec<u64> {
         let mut waiting = self.waiting();
         let left: Vec<u64> =
-            waiting.iter().filter(|(_, (respond, _))| respond.cancelled()).map(|(id, _)| *id).collect();
+            waiting.iter().filter(|(_, (respond, ..))| respond.cancelled()).map(|(id, _)| *id).collect();
         for id in &left {
             waiting.remove(id);
         }

@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::audit::Audit;
 use crate::blank;
 use crate::clock::now;
 use crate::config::Config;
@@ -18,6 +19,7 @@ use crate::inspect::Inspector;
 use crate::map_file::MapFile;
 use crate::metrics::{CoreTotals, Metrics};
 use crate::open::open_disks;
+use crate::operators_file::OperatorsFile;
 use crate::owner::Owner;
 use crate::peers::Peers;
 use crate::requests::Requests;
@@ -234,6 +236,7 @@ fn said_address(configured: &str, server: &Server) -> String {
 /// The running parts.
 struct Node {
     owner: Arc<Owner>,
+    audit: Arc<Audit>,
     requests: Arc<Requests>,
     metrics: Arc<Metrics>,
     control: Arc<Control>,
@@ -251,6 +254,7 @@ impl Node {
     ///
     /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
     /// disks start before their owner exists, which is safe because they report nothing before the first command.
+    // tidy: long because it wires every part of a node to the others
     fn assemble(
         config: &Config,
         identity: &Identity,
@@ -276,11 +280,12 @@ impl Node {
         let lineage =
             Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let (disks, threads) = disk::start(stores, &report, &metrics)?;
+        let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
+        let control = Arc::new(Control::new(identity, &config.metadata, ServersFile::new(directories))?);
+        let audit = Arc::new(Audit::new(Arc::clone(&control)));
         let inspector =
-            Inspector::new(config.node_id(), &disks, Arc::clone(&late), Arc::clone(&map_file), Arc::clone(&metrics));
+            Inspector::new(config.node_id(), &disks, late.clone(), map_file.clone(), metrics.clone(), audit.clone());
         let inspector = Arc::new(inspector);
-        let kept = ServersFile::new(directories);
-        let control = Arc::new(Control::new(identity, &config.metadata, kept)?);
         let shared_status = Arc::new(SharedStatus {
             map_version: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
@@ -293,7 +298,7 @@ impl Node {
         metrics.stands(Arc::clone(&shared_status));
         let requests = Arc::new(Requests::default());
         let fetching = Arc::new(AtomicBool::new(false));
-        let core = StorageCore::new(
+        let mut core = StorageCore::new(
             CoreConfig {
                 node: config.node_id(),
                 disks: incarnations,
@@ -306,6 +311,7 @@ impl Node {
             groups,
             now(),
         );
+        core.recall_operators(operators_file.newest());
         let owner = Arc::new_cyclic(|owner: &std::sync::Weak<Owner>| {
             let shell = Shell {
                 node: config.node_id(),
@@ -318,6 +324,8 @@ impl Node {
                 runtime: tokio::runtime::Handle::current(),
                 fetching: Arc::clone(&fetching),
                 map_file: Arc::clone(&map_file),
+                operators_file,
+                audit: Arc::clone(&audit),
                 timings: RequestTimings::new(config.node_id()),
                 totals: CoreTotals::new(Arc::clone(&metrics)),
                 metrics: Arc::clone(&metrics),
@@ -326,7 +334,19 @@ impl Node {
             Owner::new(core, shell, owner)
         });
         late.set(Arc::downgrade(&owner)).expect("set once");
-        Ok(Self { owner, requests, metrics, control, shared_status, fetching, inspector, map_file, scrubs, threads })
+        Ok(Self {
+            owner,
+            audit,
+            requests,
+            metrics,
+            control,
+            shared_status,
+            fetching,
+            inspector,
+            map_file,
+            scrubs,
+            threads,
+        })
     }
 
     /// Runs heartbeats, ticks and map polling until told to stop, then leaves the views.
@@ -357,7 +377,7 @@ impl Node {
         tasks.spawn(Arc::clone(&beat).run());
         tasks.spawn(beat.follow_map());
         tasks.spawn(Arc::clone(&self.map_file).run());
-        tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests)));
+        tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests), Arc::clone(&self.audit)));
         tasks.spawn(crate::paths::run(renewal.identity().clone(), Arc::clone(&self.owner), Arc::clone(&self.control)));
         let control = Arc::clone(&self.control);
         tasks.spawn(renewal.run(move || Some(control.peers())));
@@ -450,7 +470,7 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
     }
 }
 
-async fn tick(owner: Arc<Owner>, requests: Arc<Requests>) {
+async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for count in 0u64.. {
@@ -458,6 +478,7 @@ async fn tick(owner: Arc<Owner>, requests: Arc<Requests>) {
         owner.submit([Input::Tick]);
         if count % CANCELLED_TICKS == 0 {
             owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
+            audit.tick();
         }
     }
 }

@@ -5,11 +5,10 @@ use crate::inspect::Inspector;
 use crate::metrics::{Metrics, add};
 use crate::owner::Owner;
 use crate::requests::Requests;
-use bytes::Bytes;
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal as RpcRefusal, Responder, Role};
 use holdfast_storage_core::Input;
-use holdfast_types::{NodeId, SessionId};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest, Refusal};
+use holdfast_types::NodeId;
+use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::codec;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::kind::Kind;
@@ -24,21 +23,11 @@ pub(crate) struct Service {
     pub inspector: Arc<Inspector>,
 }
 
-/// Whether a peer may use a session. Only metadata servers may use the service session, and only clients and
-/// administrators the others.
-fn may_speak_for(peer: &PeerIdentity, session: SessionId) -> bool {
-    match peer.role {
-        Role::Metadata => session == SessionId::SERVICE,
-        Role::Client | Role::Admin => session != SessionId::SERVICE,
-        Role::Storage => false,
-    }
-}
-
 impl Handler for Service {
     fn handle(&self, from: &PeerIdentity, incoming: Incoming, respond: Responder) {
         match Kind::from_u16(incoming.kind) {
             Some(Kind::Chunk) => {}
-            Some(Kind::Admin) => return self.inspector.handle(from, &incoming.message, respond),
+            Some(Kind::Admin) => return self.inspector.handle(from.caller(), &incoming.message, respond),
             Some(Kind::Metadata | Kind::Group | Kind::Peer | Kind::Locate | Kind::Probe) | None => {
                 return respond.refuse(RpcRefusal::Unsupported);
             }
@@ -50,13 +39,12 @@ impl Handler for Service {
                 return respond.refuse(RpcRefusal::Unsupported);
             }
         };
-        if !may_speak_for(from, request.session) {
-            tracing::warn!(%from, session = %request.session, "refused a request for another caller's session");
-            return respond.send(codec::encode(&ChunkAnswer::Refused(Refusal::Forbidden)), Bytes::new());
-        }
         let deadline = from_runtime(incoming.deadline);
         let id = self.requests.enter(request.session, Instant::now(), respond);
-        self.owner.receive(Input::Request { id, request, payload: incoming.payload, deadline }, incoming.trace);
+        self.owner.receive(
+            Input::Request { id, from: from.caller(), request, payload: incoming.payload, deadline },
+            incoming.trace,
+        );
     }
 
     fn one_way(&self, from: &PeerIdentity, incoming: Incoming) {

@@ -1,10 +1,12 @@
 //! Starts the core's effects. It makes no decisions and never waits.
 
+use crate::audit::{Audit, CHUNK_REFUSED};
 use crate::control::Control;
 use crate::disk::Disk;
 use crate::inlet::Inlet;
 use crate::map_file::MapFile;
 use crate::metrics::{CoreTotals, Metrics, add};
+use crate::operators_file::OperatorsFile;
 use crate::peers::Peers;
 use crate::requests::Requests;
 use crate::scrub_file::ScrubFile;
@@ -15,6 +17,7 @@ use holdfast_storage_core::{CatchUp, Effect, Input, Moment, Scrubbed};
 use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::codec;
+use holdfast_wire::credential::Operators;
 use holdfast_wire::group::ScrubResult;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -41,6 +44,8 @@ pub(crate) struct Shell {
     /// A map fetch is in flight.
     pub fetching: Arc<AtomicBool>,
     pub map_file: Arc<MapFile>,
+    pub operators_file: Arc<OperatorsFile>,
+    pub audit: Arc<Audit>,
     pub timings: RequestTimings,
     pub totals: CoreTotals,
     pub metrics: Arc<Metrics>,
@@ -54,7 +59,8 @@ impl Shell {
     }
 
     /// Publishes the core's new map.
-    pub fn map_changed(&mut self, map: &ClusterMap) {
+    pub fn map_changed(&mut self, map: &ClusterMap, operators: &Operators) {
+        self.operators_file.take(operators, &self.runtime);
         self.shared_status.map_version.store(map.version.0, Ordering::Relaxed);
         self.peers.learn(map);
         self.map_file.take(map);
@@ -108,12 +114,19 @@ impl Shell {
     }
 
     fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes) {
-        let (caller, bytes) = (self.requests.take(id), payload.len());
+        let refusal = if let ChunkAnswer::Refused(refusal) = answer { Some(refusal) } else { None };
+        let is_admitted = !matches!(
+            refusal,
+            Some(Refusal::Forbidden | Refusal::SessionEnded | Refusal::OldMap { .. } | Refusal::NotServing { .. })
+        );
+        let (caller, bytes) = (self.requests.take(id, is_admitted), payload.len());
         let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived));
         if let Some((respond, _)) = caller {
+            if refusal == Some(&Refusal::Forbidden) {
+                self.audit.refused(respond.link().peer().caller(), CHUNK_REFUSED);
+            }
             respond.send_timed(codec::encode(answer), payload, answered.as_ref().map(Answered::delay));
         }
-        let refusal = if let ChunkAnswer::Refused(refusal) = answer { Some(refusal) } else { None };
         if refusal == Some(&Refusal::SessionEnded) {
             add(&self.metrics.counters.ended_sessions_refused, 1);
         }
@@ -186,7 +199,7 @@ pub(crate) fn fetch_map(
     let fetching = Arc::clone(fetching);
     runtime.spawn(async move {
         let have = MapVersion(shared_status.map_version.load(Ordering::Relaxed));
-        let result = control.ask(Request::GetMap { have, wait: false }, ASK_DEADLINE, ASK_PATIENCE).await;
+        let result = control.ask(Request::GetMapV2 { have, wait: false }, ASK_DEADLINE, ASK_PATIENCE).await;
         fetching.store(false, Ordering::Release);
         take_map(&control, owner.upgrade().as_deref(), result);
     });
@@ -198,21 +211,20 @@ pub(crate) fn take_map(
     owner: Option<&(impl Inlet + ?Sized)>,
     result: Result<Response, MetadataError>,
 ) -> bool {
-    match (result, owner) {
-        (Ok(Response::Map(update)), Some(owner)) => {
-            if let MapUpdate::Full(map) = &update {
-                control.learn(&map.servers);
-            }
-            owner.send(Input::Map(update));
-            true
-        }
-        (Ok(other), _) => {
+    let input = match result {
+        Ok(Response::Map(update)) => Input::Map(update),
+        Ok(Response::MapV2(update, access)) => Input::MapWithAccess(update, access),
+        Ok(other) => {
             tracing::warn!(?other, "unexpected reply to a request for the cluster map");
-            false
+            return false;
         }
-        (Err(error), _) => {
+        Err(error) => {
             tracing::debug!(%error, "no map");
-            false
+            return false;
         }
+    };
+    if let Input::Map(MapUpdate::Full(map)) | Input::MapWithAccess(MapUpdate::Full(map), _) = &input {
+        control.learn(&map.servers);
     }
+    owner.map(|owner| owner.send(input)).is_some()
 }

@@ -319,7 +319,16 @@ mod tests {
             op: ChunkOp::DeleteVolume { volume },
         };
         let deadline = holdfast_types::Instant(0);
-        timings.steps(&Input::Request { id: 5, request, payload: Bytes::new(), deadline }, TRACE);
+        timings.steps(
+            &Input::Request {
+                id: 5,
+                from: holdfast_wire::credential::Caller::Client,
+                request,
+                payload: Bytes::new(),
+                deadline,
+            },
+            TRACE,
+        );
         // Its turn comes in a later step.
         timings.steps(&Input::Tick, TraceContext::default());
         let op = LocalOp { group: GROUP, number, settled: number, origin, change: Change::DeleteVolume { volume } };

@@ -16,6 +16,7 @@ use holdfast_store::MemoryTable;
 use holdfast_types::prng::{Prng, mix};
 use holdfast_types::{ChunkKey, ClusterId, DiskId, GroupId, Incarnation, InjectedBugs, MapVersion, NodeId, SessionId};
 use holdfast_wire::chunk::ChunkAnswer;
+use holdfast_wire::credential::Caller;
 use holdfast_wire::group::GroupBody;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -419,7 +420,9 @@ impl Sim {
                 let came = (!request.repeated).then_some(self.world.now());
                 let (session, group) = (request.session, request.group);
                 process.requests.insert(id, Unanswered { asker: from, call, session, group, came });
-                self.node_input(at, Input::Request { id, request: *request, payload, deadline: now + patience });
+                let from =
+                    self.server_of(from).map_or(Caller::Client, |server| Caller::Server(self.servers[server].id));
+                self.node_input(at, Input::Request { id, from, request: *request, payload, deadline: now + patience });
             }
             Body::Cancel { call } => {
                 let Some(process) = &mut self.nodes[at].process else { return };

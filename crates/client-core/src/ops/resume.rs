@@ -27,13 +27,15 @@ use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, Mutation};
 use holdfast_wire::open::Access;
+use holdfast_wire::permission::DENIED;
 use holdfast_wire::resume::{Claim, FENCED, NEVER_ATTACHED, SILENT, SUPERSEDED};
 use std::collections::BTreeSet;
 
 /// Whether the mount might resume after its session has ended for this reason.
 pub(super) fn is_possible(cx: &Mount, reason: &str) -> bool {
     let is_mounted = cx.session.is_live() || cx.is_recovering();
-    let is_final = reason == FENCED || reason.starts_with(SUPERSEDED) || cx.recovery.was_leaving();
+    let is_final =
+        reason == FENCED || reason.starts_with(SUPERSEDED) || reason.starts_with(DENIED) || cx.recovery.was_leaving();
     cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks_level_2())
 }
 

@@ -299,6 +299,15 @@ impl<T: Tag> MetadataRpc<T> {
             Err(MetadataError::SessionEnded { reason }) if !matches!(pending.request, Request::Detach) => {
                 return Err(End::Ended(reason.clone()));
             }
+            // The credential was revoked, or is not the one that opened the session.
+            Err(MetadataError::Denied { reason })
+                if !matches!(
+                    pending.request,
+                    Request::OpenSession { .. } | Request::Attach { .. } | Request::Resume(_)
+                ) =>
+            {
+                return Err(End::Ended(reason.clone()));
+            }
             _ => {}
         }
         let done = self.requests.remove(&number).expect("answered once");

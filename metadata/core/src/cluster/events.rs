@@ -1,7 +1,7 @@
 //! The replicated list of events, and the findings that they leave open.
 //!
 //! Invariants:
-//! * The list holds the last [`EVENTS_MAX`] events at consecutive positions, and no id twice.
+//! * The list holds at most [`EVENTS_MAX`] events, and no id twice. Refusals displace at most [`REFUSALS_MAX`] others.
 //! * A finding is open from its `Started` event until its `Ended` event, so its start time survives an election.
 
 use crate::error::Applied;
@@ -15,6 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The length of the list: enough for the fences of a thousand sessions. It takes about a megabyte.
 pub(crate) const EVENTS_MAX: usize = 4096;
+
+/// The code of a refusal's event.
+pub(crate) const REFUSAL: &str = "permission_denied";
+/// The refusals that a full list keeps.
+const REFUSALS_MAX: usize = EVENTS_MAX / 4;
 
 /// A finding's code and subject.
 pub(crate) type FindingKey = (String, String);
@@ -62,11 +67,19 @@ impl EventList {
             }
             self.events.insert(position, row.0);
             if self.events.len() > EVENTS_MAX
-                && let Some((oldest, event)) = self.events.pop_first()
+                && let Some((oldest, event)) = self.pop_oldest()
             {
                 txn.remove(event::key(oldest));
                 self.ids.remove(&event.id);
             }
+        }
+    }
+
+    fn pop_oldest(&mut self) -> Option<(u64, ClusterEvent)> {
+        let mut refusals = self.events.iter().filter(|(_, event)| event.code == REFUSAL).map(|(at, _)| *at);
+        match refusals.next().filter(|_| refusals.count() >= REFUSALS_MAX) {
+            Some(oldest) => self.events.remove_entry(&oldest),
+            None => self.events.pop_first(),
         }
     }
 

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 struct FenceWaiter {
     waiter: Waiter,
+    /// `NONE` if the request waits for a change of rights, which concerns the nodes outside all views too.
     session: SessionId,
     /// A map version that includes the fence. `None` until the fence is committed.
     version: Option<MapVersion>,
@@ -51,6 +52,11 @@ impl Fences {
         Ok(())
     }
 
+    /// Queues a request whose change of rights is in this map version.
+    pub(super) fn add_committed(&mut self, waiter: Waiter, version: MapVersion) {
+        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version: Some(version) });
+    }
+
     /// Notes which fences are committed, and returns the sessions whose fence is not.
     pub(super) fn uncommitted(&mut self, machine: &Cluster) -> Vec<SessionId> {
         let mut wanted = BTreeSet::new();
@@ -69,7 +75,15 @@ impl Fences {
     pub(super) fn take_enforced(&mut self, live: Liveness<'_>) -> Vec<(Asker, MapVersion)> {
         let mut settled = BTreeMap::new();
         let mut is_enforced = |version| *settled.entry(version).or_insert_with(|| is_settled(live, version));
-        let done = self.waiting.extract_if(.., |fence| fence.version.is_some_and(&mut is_enforced));
+        let is_everywhere = |version| {
+            let mut present = live.machine.present().map(|(node, _)| *node);
+            present.all(|node| {
+                live.is_silent(node) || live.heard().get(&node).is_some_and(|at| at.acknowledged >= version)
+            })
+        };
+        let done = self.waiting.extract_if(.., |fence| {
+            fence.version.is_some_and(|at| is_enforced(at) && (fence.session != SessionId::NONE || is_everywhere(at)))
+        });
         done.filter_map(|fence| Some((fence.waiter.asker, fence.version?))).collect()
     }
 
@@ -113,6 +127,7 @@ fn unsettled(live: Liveness<'_>, version: Option<MapVersion>) -> String {
     let node = version.and_then(|version| first_unsettled(live, version));
     match node {
         Some(node) => format!("storage node {node} has not acknowledged the fence yet"),
+        None if version.is_some() => "a storage node has not acknowledged the change yet".into(),
         None => "the fence is not committed yet".into(),
     }
 }

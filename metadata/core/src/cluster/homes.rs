@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// Whether a node was permanently removed.
-    pub(super) fn is_gone(&self, node: NodeId) -> bool {
+    pub(crate) fn is_gone(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|row| row.place == StoragePlace::Gone)
     }
 

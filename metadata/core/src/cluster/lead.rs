@@ -11,16 +11,17 @@ use super::nodes::Nodes;
 use super::retention::Retention;
 use super::status::with_sessions;
 use super::steps::blocked_groups;
-use super::subscribers::Subscribers;
+use super::subscribers::{Known, Subscribers};
+use super::uptime::Uptime;
 use crate::api::Caller;
-use crate::command::{ClusterCommand, Command, ViewChange, ViewStep};
+use crate::command::{AccessCommand, ClusterCommand, Command, ViewChange, ViewStep};
 use crate::health::Observation;
 use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
 use crate::tables::volume::DroppedRow;
-use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{Epoch, GroupId, MapVersion, NodeId, ServerId, VolumeId};
+use holdfast_types::{Epoch, GroupId, NodeId, ServerId, VolumeId};
 use holdfast_wire::admin::RebuildStatus;
+use holdfast_wire::credential::{CredentialId, Role, Scope};
 use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::evidence::{NodeEvidence, Risk};
@@ -33,6 +34,9 @@ use holdfast_wire::reach::PathReport;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Ticks between two scans for credentials that expire.
+const AGE_TICKS: u64 = 10;
+
 /// What a proposed command is for.
 #[derive(Debug)]
 enum Purpose {
@@ -40,6 +44,8 @@ enum Purpose {
     Answer(Asker),
     /// Once it is applied, the caller gets the group's current view.
     ShowView(Asker, GroupId),
+    /// Once it is applied, the caller waits until the storage nodes have the map of that moment.
+    Enforce(Waiter),
     /// The leader's own work.
     Own(Work),
 }
@@ -53,6 +59,7 @@ enum Work {
     Servers,
     Events,
     Retention,
+    Age,
 }
 
 /// What a read is for.
@@ -60,7 +67,7 @@ enum Work {
 enum ReadFor {
     Map {
         waiter: Waiter,
-        have: MapVersion,
+        have: Known,
         wait: bool,
     },
     Heard(Asker),
@@ -70,8 +77,10 @@ enum ReadFor {
     View(Asker, GroupId),
     Volumes(Asker),
     Volume(Asker, String),
-    VolumesAfter(Asker, String, u32),
     Deleted(Asker, VolumeId),
+    VolumesAfter(Asker, String, u32, Scope),
+    /// With `true`, only those of node plugins.
+    Credentials(Asker, CredentialId, bool),
     Status(Asker),
     StatusV2(Asker),
 }
@@ -87,6 +96,9 @@ pub(crate) struct ClusterLead {
     nodes: Nodes,
     membership: Membership,
     retention: Retention,
+    uptime: Uptime,
+    /// The names of the credentials that have expired, until the monitor takes them.
+    expired: Vec<String>,
 }
 
 impl ClusterLead {
@@ -105,6 +117,11 @@ impl ClusterLead {
         self.nodes.rebuild_status()
     }
 
+    /// Takes the names of the credentials that have expired under this leader.
+    pub(crate) fn take_expired(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.expired)
+    }
+
     /// Takes a report on the paths to storage nodes.
     pub(crate) fn hear_paths(&mut self, tick: u64, from: Caller, report: PathReport) {
         self.nodes.hear_paths(tick, from, report);
@@ -120,15 +137,36 @@ impl ClusterLead {
     pub(crate) fn request(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, from: Caller, request: Request) {
         let asker = waiter.asker;
         let is_storage = matches!(from, Caller::Storage(_));
-        let needs_map =
-            matches!(request, Request::OpenSession { .. }) || is_storage && matches!(request, Request::GetMap { .. });
+        let needs_map = matches!(request, Request::OpenSession { .. })
+            || is_storage && matches!(request, Request::GetMap { .. } | Request::GetMapV2 { .. });
         if let Some(error) = self.nodes.rolled_back(cx.clock.ticks()).filter(|_| needs_map) {
             return cx.refuse(asker, error);
         }
+        // Servers send no request that uses these two.
+        let by = from.credential().unwrap_or(CredentialId(0));
+        let scope = |cx: &ClusterContext<'_>| cx.replica.machine.credentials.get(by).map(|row| row.scope.clone());
         match request {
-            Request::OpenSession { client, .. } if client.instance.len() > NAME_BYTES_MAX => {
-                let reason = format!("the instance name is too long: use at most {NAME_BYTES_MAX} bytes");
-                cx.refuse(asker, MetadataError::Invalid { reason });
+            Request::OpenSession { volume, client, read_only, nonce } if cx.replica.machine.level() >= Level::V2 => {
+                let command = AccessCommand::OpenSession { by, volume, client, read_only, nonce };
+                self.propose_access(cx, waiter, command);
+            }
+            Request::CreateVolume { name, limits, open, labels } if matches!(scope(cx), Some(Scope::Node { .. })) => {
+                self.propose_access(cx, waiter, AccessCommand::CreateNodeVolume { by, name, limits, open, labels });
+            }
+            Request::CreateCredential(new) => {
+                let uptime_ms = self.uptime.read(&cx.replica.machine.credentials, cx.clock.now());
+                self.propose_access(cx, waiter, AccessCommand::Create { by, new, uptime_ms });
+            }
+            Request::RevokeCredential { name } => self.propose_access(cx, waiter, AccessCommand::Revoke { by, name }),
+            Request::PublishVolume { volume, node, publication } => {
+                self.propose_access(cx, waiter, AccessCommand::Publish { volume, node, publication });
+            }
+            Request::BindSession { session, credential } => {
+                self.propose_access(cx, waiter, AccessCommand::Bind { session, credential });
+            }
+            Request::ListCredentials { after } => {
+                let only_nodes = scope(cx) == Some(Scope::Provisioner);
+                self.read(cx, ReadFor::Credentials(asker, after, only_nodes));
             }
             Request::OpenSession { volume, client, read_only, nonce } => {
                 self.propose_for(cx, asker, ClusterCommand::OpenSession { volume, client, read_only, nonce });
@@ -143,7 +181,10 @@ impl ClusterLead {
                 self.propose_for(cx, asker, ClusterCommand::LabelVolume { volume, version, labels });
             }
             Request::DescribeVolume { name } => self.read(cx, ReadFor::Volume(asker, name)),
-            Request::DescribeVolumes { after, limit } => self.read(cx, ReadFor::VolumesAfter(asker, after, limit)),
+            Request::DescribeVolumes { after, limit } => {
+                let scope = scope(cx).expect("its role was checked");
+                self.read(cx, ReadFor::VolumesAfter(asker, after, limit, scope));
+            }
             Request::LimitVolume { name, limits } => {
                 self.propose_for(cx, asker, ClusterCommand::LimitVolume { name, limits });
             }
@@ -174,7 +215,10 @@ impl ClusterLead {
                     cx.refuse(asker, error);
                 }
             }
-            Request::GetMap { have, wait } => self.read(cx, ReadFor::Map { waiter, have, wait }),
+            Request::GetMap { have, wait } | Request::GetMapV2 { have, wait } => {
+                let have = Known { version: have, with_access: matches!(request, Request::GetMapV2 { .. }) };
+                self.read(cx, ReadFor::Map { waiter, have, wait });
+            }
             Request::Heartbeat(heartbeat) => self.heartbeat(cx, asker, heartbeat, None),
             Request::HeartbeatV2 { heartbeat, extensions } => self.heartbeat(cx, asker, heartbeat, Some(extensions)),
             Request::RaiseLevel { to } => self.raise_level(cx, asker, to),
@@ -237,6 +281,7 @@ impl ClusterLead {
             | Request::Resume(_)
             | Request::ReportUses(_)
             | Request::ListResumable
+            | Request::AwaitRevocation { .. }
             | Request::EndSession { .. }
             | Request::RaiseGeneration { .. }
             | Request::Detach
@@ -258,10 +303,6 @@ impl ClusterLead {
         heartbeat: Heartbeat,
         extensions: Option<Extensions>,
     ) {
-        if cx.replica.machine.is_gone(heartbeat.node) {
-            let reason = format!("storage node {} was removed from the cluster; use a new id", heartbeat.node);
-            return cx.refuse(asker, MetadataError::Invalid { reason });
-        }
         if let Err(error) = cx.builds.admit(Caller::Storage(heartbeat.node), cx.replica.machine.level()) {
             return cx.refuse(asker, error);
         }
@@ -299,7 +340,7 @@ impl ClusterLead {
         let is_heard = |member| match member {
             Caller::Server(id) => cx.replica.hears(id.0),
             Caller::Storage(id) => live.heard().contains_key(&id) && !live.is_silent(id),
-            Caller::Client | Caller::Admin => false,
+            Caller::Client | Caller::Admin | Caller::Issued(_) => false,
         };
         let machine = &cx.replica.machine;
         // Include the voters, because the first leader may not have recorded them yet.
@@ -333,6 +374,21 @@ impl ClusterLead {
             Ok(()) => self.propose_for(cx, asker, command),
             Err(error) => cx.refuse(asker, error.into()),
         }
+    }
+
+    fn propose_access(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, command: AccessCommand) {
+        if let Err(error) = cx.replica.machine.level().require(Level::V2, "managing credentials") {
+            let reason = "the leader is new, or the pool is not formed yet; try again".into();
+            let is_known = cx.replica.is_ready_to_lead() && !cx.replica.machine.groups.is_empty();
+            return cx
+                .refuse(waiter.asker, if is_known { error.into() } else { MetadataError::Unavailable { reason } });
+        }
+        let takes_rights = match &command {
+            AccessCommand::Publish { publication, .. } => publication.as_ref().is_none_or(|given| given.read_only),
+            other => matches!(other, AccessCommand::Revoke { .. }),
+        };
+        let purpose = if takes_rights { Purpose::Enforce(waiter) } else { Purpose::Answer(waiter.asker) };
+        self.propose(cx, purpose, ClusterCommand::Access(command));
     }
 
     /// Proposes the leader's own work. The caller has checked that none of this kind is in flight.
@@ -380,11 +436,26 @@ impl ClusterLead {
 
     fn proposed(&mut self, cx: &mut ClusterContext<'_>, purpose: Purpose, outcome: Outcome) {
         match (purpose, outcome) {
+            (Purpose::Enforce(waiter), Outcome::Applied(output)) if output.result.is_ok() && self.is_ready(cx) => {
+                self.fences.add_committed(waiter, cx.replica.machine.version());
+            }
+            (Purpose::Enforce(waiter), Outcome::Applied(output)) => {
+                cx.refuse(waiter.asker, output.result.err().unwrap_or(MetadataError::NotLeader { hint: None }));
+            }
+            (Purpose::Own(Work::Age), Outcome::Applied(output)) => {
+                self.in_flight.remove(&Work::Age);
+                if let Ok(Response::Credentials(expired)) = output.result {
+                    self.expired.extend(expired.into_iter().map(|credential| credential.name));
+                }
+            }
             (Purpose::Answer(asker), Outcome::Applied(output)) => {
                 cx.answer(asker, Some(output.at), output.result);
             }
             (Purpose::ShowView(asker, group), Outcome::Applied(_)) => answer_view(cx, asker, group),
-            (Purpose::Answer(asker) | Purpose::ShowView(asker, _), Outcome::Lost | Outcome::Wait) => {
+            (
+                Purpose::Answer(asker) | Purpose::ShowView(asker, _) | Purpose::Enforce(Waiter { asker, .. }),
+                Outcome::Lost | Outcome::Wait,
+            ) => {
                 let reason = "leadership was lost before the command was applied".into();
                 cx.refuse(asker, MetadataError::Unavailable { reason });
             }
@@ -410,6 +481,7 @@ impl ClusterLead {
             | ReadFor::Volume(asker, _)
             | ReadFor::VolumesAfter(asker, ..)
             | ReadFor::Deleted(asker, _)
+            | ReadFor::Credentials(asker, ..)
             | ReadFor::Status(asker) => *asker,
         };
         if !leads {
@@ -449,8 +521,17 @@ impl ClusterLead {
                 Some(facts) => Response::VolumeFacts(vec![facts]),
                 None => return cx.refuse(asker, MetadataError::NoVolume { name }),
             },
-            ReadFor::VolumesAfter(_, after, limit) => Response::VolumeFacts(machine.described_after(&after, limit)),
             ReadFor::Deleted(_, after) => Response::Deleted(self.retention.page(cx, after)),
+            ReadFor::VolumesAfter(_, after, limit, scope) => {
+                let is_seen = |volume| machine.credentials.reaches(&scope, volume);
+                Response::VolumeFacts(machine.described_after(&after, limit, is_seen))
+            }
+            ReadFor::Credentials(_, after, only_nodes) => {
+                let uptime_ms = self.uptime.read(&machine.credentials, cx.clock.now());
+                let listed = machine
+                    .describe(|id, row| id > after && (!only_nodes || row.scope.role() == Role::Node), uptime_ms);
+                Response::Credentials(listed)
+            }
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
         cx.answer(asker, None, Ok(response));
@@ -492,6 +573,7 @@ impl ClusterLead {
         self.nodes = Nodes::default();
         self.membership = Membership::default();
         self.retention = Retention::default();
+        self.uptime = Uptime::default();
     }
 
     /// Answers the requests that have reached their deadline, and counts the nodes' silence.
@@ -506,6 +588,13 @@ impl ClusterLead {
             && let Some(command) = self.nodes.heard().and_then(|heard| self.retention.tick(cx, heard))
         {
             self.propose_work(cx, Work::Retention, command);
+        }
+        if cx.clock.ticks().is_multiple_of(AGE_TICKS)
+            && self.is_ready(cx)
+            && !self.in_flight.contains(&Work::Age)
+            && let Some(uptime_ms) = self.uptime.due(&cx.replica.machine.credentials, cx.clock.now())
+        {
+            self.propose_work(cx, Work::Age, ClusterCommand::Access(AccessCommand::Age { uptime_ms }));
         }
     }
 

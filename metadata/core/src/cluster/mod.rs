@@ -9,6 +9,7 @@
 
 mod admission;
 pub(crate) mod context;
+mod credentials;
 mod deleted;
 mod deltas;
 pub(crate) mod events;
@@ -29,6 +30,7 @@ pub(crate) mod placement;
 mod progress;
 mod rebuild;
 mod retention;
+pub(crate) mod rights;
 pub(crate) mod servers;
 mod slow;
 mod source;
@@ -36,6 +38,7 @@ pub(crate) mod space;
 mod status;
 mod steps;
 mod subscribers;
+mod uptime;
 pub(crate) mod views;
 mod volumes;
 mod watch;
@@ -50,6 +53,7 @@ use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::tables::session::superseding;
 use crate::txn::{Txn, decode};
+use credentials::Credentials;
 use deleted::DeletedVolumes;
 use deltas::{Change, Deltas};
 use events::EventList;
@@ -75,6 +79,7 @@ pub(crate) struct Cluster {
     pub(crate) deleted: DeletedVolumes,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
     pub(crate) events: EventList,
+    pub(crate) credentials: Credentials,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     deltas: Deltas,
 }
@@ -83,6 +88,7 @@ impl Machine for Cluster {
     fn load(view: &dyn TableView) -> Applied<Self> {
         let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
         machine.deleted = DeletedVolumes::load(view)?;
+        machine.credentials = Credentials::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -137,6 +143,7 @@ impl Machine for Cluster {
                 self.events.record(txn, events);
                 Response::Done
             }
+            ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done
@@ -186,6 +193,7 @@ impl Machine for Cluster {
             ClusterCommand::VolumeGone { volume } => {
                 self.volumes.remove(volume);
                 txn.remove(rows::volume(*volume));
+                self.credentials.forget_volume(txn, *volume);
                 Response::Done
             }
         };

@@ -75,11 +75,13 @@ impl Paths {
     pub(super) fn hear(&mut self, now: u64, from: Caller, report: PathReport) {
         match from {
             Caller::Storage(node) => drop(self.reports.insert(node, (now, report))),
-            Caller::Client | Caller::Admin if report.reached.len() >= report.failed.len().max(1) => {
+            Caller::Client | Caller::Admin | Caller::Issued(_)
+                if report.reached.len() >= report.failed.len().max(1) =>
+            {
                 let known = report.failed.into_iter().filter(|node| self.present.contains_key(node));
                 known.for_each(|node| self.complaints.entry(node).or_insert((now, now)).1 = now);
             }
-            Caller::Client | Caller::Admin | Caller::Server(_) => {}
+            Caller::Client | Caller::Admin | Caller::Issued(_) | Caller::Server(_) => {}
         }
     }
 

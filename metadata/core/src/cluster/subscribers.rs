@@ -6,22 +6,36 @@ use holdfast_types::MapVersion;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::Response;
 
+/// What a subscriber has, and what it asked for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Known {
+    pub(super) version: MapVersion,
+    /// It is a storage node, which also needs the credentials.
+    pub(super) with_access: bool,
+}
+
 /// The waiting requests, each with the version that its sender has.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
-    waiting: Vec<(Waiter, MapVersion)>,
+    waiting: Vec<(Waiter, Known)>,
     /// The version that was last sent.
     told: MapVersion,
 }
 
 impl Subscribers {
     /// Answers a request for the map. With `wait`, holds it while the sender's version is current.
-    pub(super) fn ask(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, have: MapVersion, wait: bool) {
-        let update = cx.replica.machine.map_since(have, cx.config.limits.map_deltas);
+    pub(super) fn ask(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, have: Known, wait: bool) {
+        let update = cx.replica.machine.map_since(have.version, cx.config.limits.map_deltas);
         if update == MapUpdate::Unchanged && wait && !waiter.is_due(cx.clock.now()) {
             return self.waiting.push((waiter, have));
         }
-        cx.answer(waiter.asker, None, Ok(Response::Map(update)));
+        let response = if have.with_access {
+            let access = Box::new(cx.replica.machine.access_for(&update));
+            Response::MapV2(update, access)
+        } else {
+            Response::Map(update)
+        };
+        cx.answer(waiter.asker, None, Ok(response));
     }
 
     /// Sends a new map version to the subscribers.

@@ -49,9 +49,15 @@ impl Cluster {
     }
 
     /// The volumes whose names follow `after`, in order. Returns at least one if any exists.
-    pub(crate) fn described_after(&self, after: &str, limit: u32) -> Vec<VolumeFacts> {
+    pub(crate) fn described_after(
+        &self,
+        after: &str,
+        limit: u32,
+        is_seen: impl Fn(VolumeId) -> bool,
+    ) -> Vec<VolumeFacts> {
         let mut rows: Vec<&VolumeEntryRow> =
             self.volumes.values().filter(|row| !row.deleting && row.record.name.as_str() > after).collect();
+        rows.retain(|row| is_seen(row.record.id));
         rows.sort_unstable_by(|a, b| a.record.name.cmp(&b.record.name));
         let mut bytes = 0;
         rows.into_iter()

@@ -3,12 +3,14 @@
 //! A request becomes an event when shard 0's state shows its effect and did not before. So a refusal and a retry leave
 //! no event, and a change whose caller has timed out still does.
 
+use super::audit::{credential_subject, is_administrator};
 use super::draft::Draft;
 use crate::api::{Caller, ticks};
 use crate::cluster::Cluster;
 use crate::health::{node_subject, server_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Limits;
@@ -36,7 +38,11 @@ pub(super) struct Changes {
 impl Changes {
     /// Watches for the effect of a request that this leader has accepted, if it is an administrative change.
     pub(super) fn expect(&mut self, from: Caller, request: &Request, cluster: &Cluster, tick: u64) {
-        if !matches!(from, Caller::Admin | Caller::Client) || is_in_effect(request, cluster) {
+        if from.credential().is_none() || is_in_effect(request, cluster) {
+            return;
+        }
+        // Plugins keep their records in labels, which would fill the list.
+        if matches!(request, Request::LabelVolume { .. }) && !is_administrator(from, cluster) {
             return;
         }
         let Some(draft) = describe(request, cluster) else { return };
@@ -46,7 +52,7 @@ impl Changes {
         }
         self.waiting.push_back(Waiting {
             request: request.clone(),
-            draft: draft.by(from),
+            draft: draft.by(from, cluster),
             until: tick + PATIENCE_TICKS,
         });
     }
@@ -65,6 +71,7 @@ impl Changes {
 
 /// Whether the state is as the request wants it. True for requests that are no administrative change.
 fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
+    let is_valid = |name| cluster.credentials.named(name).is_some_and(|(_, row)| row.standing == Standing::Valid);
     match request {
         Request::CreateVolume { name, .. } => cluster.volume_named(name).is_some(),
         Request::DeleteVolume { name, .. } => cluster.volume_named(name).is_none(),
@@ -75,7 +82,7 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         Request::SetRetention { seconds } => cluster.deleted.retention().seconds == *seconds,
         Request::LimitVolume { name, limits } => cluster.volume_named(name).is_some_and(|now| now.limits() == *limits),
         Request::SetOpenPolicy { name, open } => cluster.volume_named(name).is_some_and(|now| now.open == *open),
-        Request::FenceSession { session } => !cluster.live.contains_key(session),
+        Request::FenceSession { session } | Request::EndSession { session } => !cluster.live.contains_key(session),
         Request::PlaceStorage { node, place } => {
             cluster.nodes.get(node).is_some_and(|row| row.place == *place || row.place == StoragePlace::Gone)
         }
@@ -84,6 +91,14 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
             cluster.servers.get(server).is_some_and(|row| matches!(row.place, ServerPlace::Leaving | ServerPlace::Gone))
         }
         Request::RaiseLevel { to } => cluster.level() >= *to,
+        Request::LabelVolume { volume, version, .. } => {
+            cluster.volumes.get(volume).is_some_and(|row| row.labels_version > *version)
+        }
+        Request::CreateCredential(new) => is_valid(&new.name),
+        Request::RevokeCredential { name } => !is_valid(name),
+        Request::PublishVolume { volume, node, publication } => {
+            cluster.credentials.publication(*volume, node) == publication.as_ref()
+        }
         _ => true,
     }
 }
@@ -92,7 +107,35 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
 fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
     let volume = |name: &str| cluster.volume_named(name).map(|_| volume_subject(name));
     let deleted = |id| cluster.deleted.rows().get(id).map(|row| volume_subject(&row.entry.record.name));
+    let volume_of = |id| cluster.volumes.get(id).map(|row| volume_subject(&row.record.name));
     let (code, subject, what) = match request {
+        Request::CreateCredential(NewCredential { name, scope, lifetime_seconds, .. }) => {
+            let reach = match scope {
+                Scope::Node { node } => format!(" for node {node}"),
+                Scope::Mount { volume, read_only, root_squash } => {
+                    let access = if *read_only { "read" } else { "write" };
+                    format!(
+                        " to {access} {}{}",
+                        volume_of(volume)?,
+                        if *root_squash { " with root squash" } else { "" }
+                    )
+                }
+                Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => String::new(),
+            };
+            let lifetime = lifetime_seconds.map(|seconds| format!(", for {seconds} s")).unwrap_or_default();
+            let what = format!("was created with the role {}{reach}{lifetime}", scope.role().name());
+            ("credential_created", credential_subject(name), what)
+        }
+        Request::RevokeCredential { name } => {
+            ("credential_revoked", credential_subject(name), "was revoked, and its sessions are fenced".into())
+        }
+        Request::PublishVolume { volume, node, publication: Some(_) } => {
+            ("volume_published", volume_of(volume)?, format!("was published to node {node}"))
+        }
+        Request::PublishVolume { volume, node, publication: None } => {
+            ("volume_unpublished", volume_of(volume)?, format!("is no longer published to node {node}"))
+        }
+        Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
         Request::CreateVolume { name, limits, .. } => {
             ("volume_created", volume_subject(name), format!("was created with {}", shown(*limits)))
         }
@@ -115,7 +158,7 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         Request::SetOpenPolicy { name, open } => {
             ("volume_policy_set", volume(name)?, format!("now has open={} open_wait={}", open.rule, open.wait))
         }
-        Request::FenceSession { session } => {
+        Request::FenceSession { session } | Request::EndSession { session } => {
             let row = cluster.live.get(session)?;
             let name = cluster.volumes.get(&row.grant.volume).map_or("(deleted)", |volume| &volume.record.name);
             let what = format!("of volume {name} on {} ({}) was fenced", row.client.host, row.client.mount_point);

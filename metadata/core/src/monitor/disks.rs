@@ -47,7 +47,7 @@ impl Disks {
             let message = format!("{subject} has repaired {new} damaged blocks on {}", disks.join(", "));
             let draft =
                 Draft::new("blocks_repaired", subject, message, "they failed their checksum or were unreadable");
-            Draft { severity: Severity::Warning, ..draft.by(Caller::Storage(node)) }
+            Draft { severity: Severity::Warning, ..draft.by(Caller::Storage(node), cluster) }
         });
         let (counted, quiet_until) =
             if event.is_some() { (repaired, tick + REPAIRS_TICKS) } else { (counted, quiet_until) };

@@ -1,7 +1,8 @@
 //! An event before it has an id, and the names of actors.
 
-use crate::api::Caller;
+use crate::cluster::Cluster;
 use holdfast_types::Timestamp;
+use holdfast_wire::credential::{Caller, Role};
 use holdfast_wire::events::{Actor, Phase};
 use holdfast_wire::health::Severity;
 
@@ -36,17 +37,17 @@ impl Draft {
     }
 
     /// The same event with another actor.
-    pub(super) fn by(self, caller: Caller) -> Self {
-        Self { actor: Some(actor(caller)), ..self }
+    pub(super) fn by(self, caller: Caller, cluster: &Cluster) -> Self {
+        let actor = match (caller, caller.credential().and_then(|id| cluster.credentials.get(id))) {
+            (Caller::Server(id), _) => server(Role::Metadata, id.0),
+            (Caller::Storage(id), _) => server(Role::Storage, id.0),
+            (_, Some(row)) => Actor { role: row.scope.role().name().into(), name: Some(row.name.clone()) },
+            (_, None) => Actor { role: "unknown".into(), name: Some(caller.certificate_name()) },
+        };
+        Self { actor: Some(actor), ..self }
     }
 }
 
-pub(super) fn actor(caller: Caller) -> Actor {
-    let (role, id) = match caller {
-        Caller::Admin => ("admin", None),
-        Caller::Client => ("client", None),
-        Caller::Server(id) => ("metadata", Some(id.0)),
-        Caller::Storage(id) => ("storage", Some(id.0)),
-    };
-    Actor { role: role.into(), name: id.map(|id| id.to_string()) }
+pub(super) fn server(role: Role, id: u64) -> Actor {
+    Actor { role: role.name().into(), name: Some(id.to_string()) }
 }

@@ -6,6 +6,7 @@
 //! * No decision of the cluster depends on anything here.
 //! * The server that notes an event logs it, once, whether or not it can be recorded.
 
+mod audit;
 mod changes;
 mod disks;
 mod draft;
@@ -29,12 +30,13 @@ use changes::Changes;
 use disks::Disks;
 use draft::Draft;
 use holdfast_types::{LogIndex, NodeId, ServerId, Term};
+use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage};
-use holdfast_wire::evidence::Risk;
-use holdfast_wire::health::{CLUSTER, DiskReports, Finding, Health, Severity};
+use holdfast_wire::health::{DiskReports, Finding, Health, Severity};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::refusals::Refusals;
 use outbox::Outbox;
 use quorum::Quorum;
 use roster::Roster;
@@ -79,6 +81,7 @@ pub(crate) struct Monitor {
     me: ServerId,
     outbox: Outbox,
     changes: Changes,
+    refusals: Refusals,
     disks: Disks,
     quorum: Quorum,
     certificates: Option<Certificates>,
@@ -96,6 +99,7 @@ impl Monitor {
             me,
             outbox: Outbox::new(me, seed),
             changes: Changes::default(),
+            refusals: Refusals::default(),
             disks: Disks::default(),
             quorum: Quorum::default(),
             certificates: None,
@@ -127,7 +131,7 @@ impl Monitor {
         (cluster.level() >= Level::V2).then(|| self.outbox.batch())?
     }
 
-    /// Sees a request that shard 0's leader is about to handle.
+    /// Sees a request that a leader is about to handle.
     pub(crate) fn request(
         &mut self,
         from: Caller,
@@ -144,12 +148,10 @@ impl Monitor {
                     self.hear_disks(heartbeat.node, reports, cluster, clock, out);
                 }
             }
-            Request::RecoverGroups { risk } => {
-                let accepted = if *risk == Risk::DataLoss { ", accepting data loss" } else { "" };
-                let message = format!("the restart of groups that wait for members was requested{accepted}");
-                self.note([Draft::new("recovery_requested", CLUSTER, message, "requested").by(from)], clock, out);
+            _ => {
+                self.note(audit::of_request(from, request, cluster), clock, out);
+                self.changes.expect(from, request, cluster, clock.ticks());
             }
-            _ => self.changes.expect(from, request, cluster, clock.ticks()),
         }
     }
 
@@ -178,11 +180,50 @@ impl Monitor {
         }
     }
 
-    /// Notes that an administrator has told this server to continue without others.
-    pub(crate) fn proceeded(&mut self, without: &[ServerId], clock: Clock, out: &mut Vec<Effect>) {
-        let (subject, lost) = (server_subject(self.me), without.iter().map(|id| id.0.to_string()).collect::<Vec<_>>());
-        let message = format!("{subject} stops waiting for server {}", lost.join(", "));
-        self.note([Draft::new("server_proceeded", subject, message, "requested").by(Caller::Admin)], clock, out);
+    /// Sees a request about this server that the caller may make.
+    pub(crate) fn admin_request(
+        &mut self,
+        (from, request): (Caller, &AdminRequest),
+        cluster: &Replica<Cluster>,
+        clock: Clock,
+        out: &mut Vec<Effect>,
+    ) {
+        self.note(audit::of_admin_request((self.me, cluster.is_leader()), from, request, &cluster.machine), clock, out);
+    }
+
+    /// Notes a change that the shell has made, given as code, subject and message.
+    pub(crate) fn audited(
+        &mut self,
+        from: Caller,
+        (code, subject, message): (&str, String, String),
+        cluster: &Cluster,
+        clock: Clock,
+        out: &mut Vec<Effect>,
+    ) {
+        self.note([Draft::new(code, subject, message, "requested").by(from, cluster)], clock, out);
+    }
+
+    /// Notes a refusal, unless the caller has had too many.
+    pub(crate) fn refused(
+        &mut self,
+        from: Caller,
+        reason: &str,
+        cluster: &Cluster,
+        clock: Clock,
+        out: &mut Vec<Effect>,
+    ) {
+        let reason = outbox::cut(reason.into());
+        if self.refusals.admit(clock.now(), from, &reason) {
+            self.note([audit::refusal(&server_subject(self.me), (from, &reason, 0), cluster)], clock, out);
+        }
+    }
+
+    /// Notes the credentials that have expired.
+    pub(crate) fn expired(&mut self, names: Vec<String>, clock: Clock, out: &mut Vec<Effect>) {
+        for subject in names.iter().map(|name| audit::credential_subject(name)) {
+            let message = format!("{subject} has expired, and its sessions are fenced");
+            self.note([Draft::new("credential_expired", subject, message, "its lifetime is over")], clock, out);
+        }
     }
 
     /// Notes the takeovers and resumes among a step's effects. Their reports are their log lines. A fence has its own event.
@@ -221,6 +262,13 @@ impl Monitor {
             self.note(event, clock, out);
         }
         self.follow_leadership(cluster, clock, out);
+        for (from, reason, omitted) in self.refusals.take_summaries(clock.now()) {
+            self.note(
+                [audit::refusal(&server_subject(self.me), (from, &reason, omitted), &cluster.machine)],
+                clock,
+                out,
+            );
+        }
         if let Some(to) = cluster.other_leader().filter(|_| clock.ticks().is_multiple_of(RESEND_TICKS))
             && let Some(events) = self.unrecorded(&cluster.machine)
         {

@@ -2,11 +2,11 @@
 //!
 //! Events wait here without a quorum and before the upgrade is finalized. A restart loses them, but not their log lines.
 
-use super::draft::{Draft, actor};
-use crate::api::Caller;
-use crate::cluster::events::{EVENTS_MAX, EventList, FindingKey, is_transition};
+use super::draft::{Draft, server};
+use crate::cluster::events::{EVENTS_MAX, EventList, FindingKey, REFUSAL, is_transition};
 use holdfast_types::prng::mix;
 use holdfast_types::{ServerId, Timestamp};
+use holdfast_wire::credential::Role;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::extensions::Extensions;
 use std::collections::{BTreeSet, VecDeque};
@@ -42,7 +42,7 @@ impl Outbox {
             severity: draft.severity,
             message: cut(draft.message),
             cause: cut(draft.cause),
-            actor: draft.actor.unwrap_or_else(|| actor(Caller::Server(self.me))),
+            actor: draft.actor.unwrap_or_else(|| server(Role::Metadata, self.me.0)),
             extensions: Extensions::default(),
         };
         self.push(event.clone());
@@ -58,7 +58,8 @@ impl Outbox {
 
     fn push(&mut self, event: ClusterEvent) {
         if self.events.len() == EVENTS_MAX {
-            self.events.pop_front();
+            let oldest_refusal = self.events.iter().position(|event| event.code == REFUSAL);
+            self.events.remove(oldest_refusal.unwrap_or(0));
         }
         self.events.push_back(event);
     }
@@ -89,10 +90,11 @@ impl Outbox {
     }
 }
 
-fn cut(mut text: String) -> String {
+pub(super) fn cut(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         let end = (0..=TEXT_BYTES_MAX).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
         text.replace_range(end.., "...");
+        text.shrink_to_fit();
     }
     text
 }

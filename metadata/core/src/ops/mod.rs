@@ -23,6 +23,7 @@ mod open;
 mod query;
 mod rename;
 mod set_attributes;
+mod squash;
 mod unlink;
 mod xattr;
 

@@ -1,6 +1,6 @@
 //! Routes each mutation to its operation.
 
-use super::{Op, create, length};
+use super::{Op, create, length, squash};
 use crate::error::Applied;
 use holdfast_types::LogIndex;
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
@@ -9,6 +9,7 @@ use holdfast_wire::open::Access;
 impl Op<'_, '_> {
     /// Applies a mutation of the log entry `at`.
     pub(crate) fn mutate(&mut self, mutation: &Mutation, at: LogIndex) -> Applied<Outcome> {
+        squash::check(self, mutation)?;
         match mutation {
             Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
                 let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: *open };

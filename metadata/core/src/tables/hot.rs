@@ -7,6 +7,7 @@ pub(crate) const HOT: &[u8] = &[
     volume::VOLUME,
     volume::DROPPED,
     session::SESSION,
+    session::SQUASHED,
     session::ENDED,
     session::ENDED_FLOOR,
     answer::ANSWERS,

@@ -28,6 +28,7 @@
 //! | 0x14 | 1 | – | too few servers have disk space: empty (hot) |
 //! | 0x15 | 1 | volume, instance | [`session::GenerationRow`] |
 //! | 0x16 | 1 | – | [`level::LevelRow`] (hot) |
+//! | 0x17 | 1 | session | its root is squashed: empty (hot) |
 //! | 0x18 | 1 | volume, inode, space, session, owner, last byte | [`lock::LockRow`] |
 //! | 0x19 | 1 | session, volume, inode | [`lock::LocksRow`] |
 //! | 0x1a | 1 | volume, inode | [`lease::LeaseRow`] |
@@ -45,11 +46,17 @@
 //! | 0x28 | 0 | code, NUL, subject | [`event::EventRow`]: the start of an open finding |
 //! | 0x38 | 0 | volume | [`deleted::DeletedRow`] |
 //! | 0x39 | 0 | – | [`deleted::RetentionRow`] |
+//! | 0x30 | 0 | credential | [`credential::CredentialRow`] |
+//! | 0x31 | 0 | session | [`credential::OwnerRow`] |
+//! | 0x32 | 0 | volume, node | [`holdfast_wire::credential::Publication`] |
+//! | 0x33 | 0 | volume | [`credential::CreatorRow`] |
+//! | 0x34 | 0 | – | [`credential::UptimeRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
 pub(crate) mod applied;
 pub(crate) mod cluster;
+pub(crate) mod credential;
 pub(crate) mod deleted;
 pub(crate) mod entry;
 pub(crate) mod event;

@@ -14,6 +14,8 @@ pub(crate) const ENDED_FLOOR: u8 = 0x11;
 
 /// The lowest admitted generation of each instance.
 pub(crate) const GENERATION: u8 = 0x15;
+/// Attached sessions whose root is squashed. Feature level 2.
+pub(crate) const SQUASHED: u8 = 0x17;
 
 /// A session's lifecycle state in this shard.
 ///
@@ -100,6 +102,11 @@ pub(crate) fn generations(volume: VolumeId) -> Vec<u8> {
 /// Key of a session.
 pub(crate) fn key(session: SessionId) -> Vec<u8> {
     Key::of(SESSION).number(session.0).done()
+}
+
+/// Key of the mark that a session's root is squashed.
+pub(crate) fn squashed(session: SessionId) -> Vec<u8> {
+    Key::of(SQUASHED).number(session.0).done()
 }
 
 /// Key of an ended session.

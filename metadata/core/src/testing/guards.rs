@@ -92,7 +92,8 @@ fn nodes_and_clients_cannot_speak_for_others() {
         (Caller::Client, Request::EndSession { session }),
         (Caller::Client, Request::LeadVolumes { term: Term(9) }),
     ] {
-        assert_eq!(once(&mut world, from, request.clone()), Some(Err(MetadataError::Forbidden)), "{request:?}");
+        let answer = once(&mut world, from, request.clone());
+        assert!(matches!(answer, Some(Err(MetadataError::Denied { .. }))), "{request:?}: {answer:?}");
     }
 }
 

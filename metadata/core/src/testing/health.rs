@@ -107,12 +107,12 @@ fn only_a_request_that_changes_something_is_an_event() {
         world.as_admin(request.clone()).and_then(|_| world.as_admin(request)).unwrap();
     }
     assert_eq!(world.recorded("volume_deleted"), []);
-    world.call(CLUSTER, SessionId::NONE, delete).unwrap();
+    world.as_admin(delete).unwrap();
     // The event is proposed in the step that answers the request.
     world.crash(world.leader(CLUSTER).unwrap(), 1);
     world.run(3 * SECOND);
     let actors = |code| world.recorded(code).iter().map(|event| event.actor.to_string()).collect::<Vec<_>>();
-    assert_eq!(["volume_limited", "session_fenced", "volume_deleted"].map(actors), [["admin"], ["admin"], ["client"]]);
+    assert_eq!(["volume_limited", "session_fenced", "volume_deleted"].map(actors), [["admin-1"]; 3]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, RenameMode};
 
 /// Tells every server which build a peer runs.
-fn connect(world: &mut World, from: Caller, build: Build) {
+pub(super) fn connect(world: &mut World, from: Caller, build: Build) {
     (1..=3).for_each(|id| world.step(id, Input::Connected { from, build }));
 }
 
@@ -60,7 +60,7 @@ fn level_rises_only_when_all_servers_are_up_and_upgraded() {
     world.isolated.clear();
     world.storage.get_mut(&2).unwrap().alive = true;
     world.run(100);
-    assert_eq!(finalize(&mut world, Caller::Client, Level::V2), Err(MetadataError::Forbidden));
+    assert!(matches!(finalize(&mut world, Caller::Client, Level::V2), Err(MetadataError::Denied { .. })));
     assert!(finalize(&mut world, Caller::Admin, Level(Level::NEWEST.0 + 1)).is_err());
     assert_level(&mut world, Level::V1);
     for to in [Level::V2, Level::V2, Level::V1] {

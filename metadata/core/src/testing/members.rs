@@ -140,7 +140,7 @@ fn removal_is_refused_without_a_reachable_majority() {
     let refused = world.join(4, Some(leader));
     assert!(refused.is_ok(), "a new one in its place makes two of three");
     let client = world.call(CLUSTER, SessionId::NONE, Request::RemoveServer { server: ServerId(1) });
-    assert_eq!(client, Err(MetadataError::Forbidden));
+    assert!(matches!(client, Err(MetadataError::Denied { .. })));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod acls;
 mod chaos;
+mod credentials;
 mod delegations;
 mod deleted;
 mod disk;

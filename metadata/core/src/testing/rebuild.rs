@@ -250,7 +250,7 @@ fn removed_node_is_gone_once_empty_and_cannot_return() {
     assert!(matches!(place(&mut world, 4, StoragePlace::Draining), Err(MetadataError::Invalid { .. })));
     let client =
         world.call(CLUSTER, SessionId::NONE, Request::PlaceStorage { node: NodeId(3), place: StoragePlace::In });
-    assert_eq!(client, Err(MetadataError::Forbidden));
+    assert!(matches!(client, Err(MetadataError::Denied { .. })));
     world.check();
 }
 

@@ -314,7 +314,46 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     lines.row("finding", event::finding("code", "subject"), event::EventRow(sample.clone()));
     resumes(&mut lines);
     deletions(&mut lines, sample);
+    credentials(&mut lines);
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
+}
+
+fn credentials(lines: &mut Lines) {
+    use crate::command::AccessCommand as A;
+    use crate::tables::credential as rows;
+    use holdfast_wire::credential::{CredentialId, NewCredential, Publication, Scope, Standing};
+    let (by, name, uptime_ms) = (CredentialId(1 << 33), || "name".to_owned(), 12);
+    let scope = Scope::Mount { volume: VOLUME, read_only: true, root_squash: false };
+    let new = NewCredential { name: name(), scope: scope.clone(), lifetime_seconds: Some(3), nonce: 4 };
+    let publication = Publication { read_only: true, instance: name(), generation: InstanceGeneration(5) };
+    let commands = [
+        A::OpenSession { by, volume: name(), client: ClientRecord::default(), read_only: true, nonce: 4 },
+        A::CreateNodeVolume { by, name: name(), limits: record().limits(), open: record().open, labels: labels() },
+        A::Create { by, new, uptime_ms },
+        A::Revoke { by, name: name() },
+        A::Age { uptime_ms },
+        A::Publish { volume: VOLUME, node: name(), publication: Some(publication.clone()) },
+        A::Bind { session: SESSION, credential: by },
+    ];
+    commands.into_iter().for_each(|command| lines.command(Command::Cluster(ClusterCommand::Access(command))));
+    let attach =
+        VolumesCommand::Attach { session: SESSION, volume: record(), client: ClientRecord::default(), read_only: true };
+    lines.command(Command::Volumes(VolumesCommand::Squashed { session: SESSION, attach: Box::new(attach) }));
+    let (standing, created, expires_ms) = (Standing::Expired, Some(time(1)), Some(6));
+    let row = rows::CredentialRow {
+        name: name(),
+        scope,
+        standing,
+        created,
+        expires_ms,
+        nonce: 4,
+        extensions: Default::default(),
+    };
+    lines.row("credential", rows::key(by), row);
+    lines.row("owner", rows::owner(SESSION), rows::OwnerRow { credential: by, volume: VOLUME, read_only: true });
+    lines.row("publication", rows::publication(VOLUME, "node"), publication);
+    lines.row("creator", rows::creator(VOLUME), rows::CreatorRow(name()));
+    lines.row("uptime", vec![rows::UPTIME], rows::UptimeRow(uptime_ms));
 }
 
 fn deletions(lines: &mut Lines, event: ClusterEvent) {

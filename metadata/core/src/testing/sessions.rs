@@ -498,7 +498,7 @@ fn a_purged_volume_leaves_nothing_behind() {
         world.create(s, ROOT, &format!("f{n}"), NewNode::File);
     }
     let delete = || Request::DeleteVolume { name: "main".into(), seen: None };
-    let busy = world.call(ShardId::CLUSTER, SessionId::NONE, delete());
+    let busy = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, delete())).result;
     assert_eq!(busy, Err(MetadataError::Busy { name: "main".into(), sessions: 1 }));
     world.call(VOLUMES, s, Request::Detach).unwrap();
     world.call(ShardId::CLUSTER, SessionId::NONE, delete()).unwrap();

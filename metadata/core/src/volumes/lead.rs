@@ -125,7 +125,7 @@ impl VolumesContext<'_> {
     pub(crate) fn volumes_request(&mut self, waiter: Waiter, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, aside, .. } = envelope;
         let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
-        if lists || matches!(request, Request::InspectInodes { .. }) {
+        if lists || matches!(request, Request::InspectInodes { .. } | Request::AwaitRevocation { .. }) {
             return self.volumes_read(ReadFor::Inspection(waiter, request));
         }
         if let Request::EndSession { session } = request {
@@ -459,6 +459,9 @@ impl VolumesContext<'_> {
                         self.locks(volume, after, limit).map(Response::Holders)
                     }
                     Request::ListResumable => self.look(absences::resumable).map(Response::Resumable),
+                    Request::AwaitRevocation { name } => {
+                        self.cluster.machine.is_released(&name, self.volumes.machine.sessions())
+                    }
                     _ => unreachable!("no other request is an inspection"),
                 };
                 self.answer(waiter.asker, None, result);

@@ -253,6 +253,10 @@ impl Machine for Volumes {
                 let repeated = txn.get_raw(&session::key(*session))?.is_some();
                 return Ok(Output { repeated, ..Output::done(at, sessions::resume(txn, context, *session, resume)?) });
             }
+            VolumesCommand::Squashed { session, attach } => {
+                txn.put_raw(session::squashed(*session), bytes::Bytes::new());
+                return self.apply(txn, context, &Command::Volumes((**attach).clone()));
+            }
             VolumesCommand::ReportUses { session, report } => {
                 let row = reply_cache::live(txn, *session)?;
                 absences::reported(txn, context, (*session, &row), report)?

@@ -289,6 +289,9 @@ pub(super) fn end_step(
     if left > 0 {
         txn.remove(session::key(session));
         txn.remove(answer::answers(session));
+        if txn.get_raw(&session::squashed(session))?.is_some() {
+            txn.remove(session::squashed(session));
+        }
         txn.put(session::ended(session), &EndedRow { reason });
         forget_oldest(txn)?;
     }

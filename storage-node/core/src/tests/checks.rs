@@ -108,7 +108,10 @@ fn write(offset: u32, bytes: &[u8]) -> (ChunkOp, Bytes) {
 }
 
 fn ask(core: &mut StorageCore, id: u64, request: ChunkRequest, payload: Bytes) -> Vec<Effect> {
-    step(core, Input::Request { id, request, payload, deadline: NOW + Duration::from_secs(30) })
+    step(
+        core,
+        Input::Request { id, from: super::sender(&request), request, payload, deadline: NOW + Duration::from_secs(30) },
+    )
 }
 
 fn refusal(effects: &[Effect]) -> Refusal {

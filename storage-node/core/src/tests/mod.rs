@@ -14,3 +14,12 @@ mod rig;
 mod scenarios;
 mod store;
 mod world;
+
+use holdfast_types::{ServerId, SessionId};
+use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::credential::Caller;
+
+/// The rightful sender of a request.
+fn sender(request: &ChunkRequest) -> Caller {
+    if request.session == SessionId::SERVICE { Caller::Server(ServerId(1)) } else { Caller::Client }
+}

@@ -206,7 +206,13 @@ impl Rig {
     pub(super) fn ask(&mut self, request: ChunkRequest) -> u64 {
         self.requests += 1;
         let payload = Bytes::from_static(if matches!(request.op, ChunkOp::Write { .. }) { BYTE } else { b"" });
-        self.step(Input::Request { id: self.requests, request, payload, deadline: at(self.now_ms + 60_000) });
+        self.step(Input::Request {
+            id: self.requests,
+            from: super::sender(&request),
+            request,
+            payload,
+            deadline: at(self.now_ms + 60_000),
+        });
         self.requests
     }
 

@@ -546,7 +546,7 @@ impl World {
         let id = self.next_request;
         self.nodes[node].requests.insert(id, (client, attempt));
         let deadline = at(self.now + 2000);
-        self.step(node, Input::Request { id, request, payload, deadline });
+        self.step(node, Input::Request { id, from: super::sender(&request), request, payload, deadline });
     }
 
     fn answer(&mut self, client: usize, attempt: u64, answer: ChunkAnswer, payload: &Bytes) {

@@ -193,7 +193,10 @@ impl VolumesContext<'_> {
             attaching.since = now;
         } else if !measuring {
             attaching.proposed = true;
-            let command = attaching.command.clone();
+            let mut command = attaching.command.clone();
+            if self.cluster.machine.credentials.owner(session).is_some_and(|owner| owner.credential.squashes_root()) {
+                command = VolumesCommand::Squashed { session, attach: Box::new(command) };
+            }
             self.propose_attach(session, command);
         }
     }

@@ -149,8 +149,12 @@ impl State {
                 let (version, level) = (self.map.version, self.map.level());
                 Response::HeardV2 { version, now: Timestamp::default(), level, extensions: Default::default() }
             }
-            Request::GetMap { have, .. } if have >= self.map.version => Response::Map(MapUpdate::Unchanged),
-            Request::GetMap { .. } => Response::Map(MapUpdate::Full(Box::new(self.map.clone()))),
+            Request::GetMap { have, .. } | Request::GetMapV2 { have, .. } if have >= self.map.version => {
+                Response::Map(MapUpdate::Unchanged)
+            }
+            Request::GetMap { .. } | Request::GetMapV2 { .. } => {
+                Response::Map(MapUpdate::Full(Box::new(self.map.clone())))
+            }
             Request::Promote { group, epoch, member } => {
                 let view = &self.map.views[group.0 as usize];
                 if view.epoch == epoch && view.syncing.contains(&member) {

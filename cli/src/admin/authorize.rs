@@ -1,0 +1,86 @@
+//! Asks whether the certificate has the role for a command, so that a refusal comes before any work and any prompt.
+//!
+//! The servers check each request again. If none answers here, the command runs and reports that itself.
+
+use super::common::PROBE_TIMEOUT;
+use crate::args::{
+    AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, UpgradeCommand, VolumeCommand,
+};
+use anyhow::{Result, bail};
+use holdfast_client::{Cluster, ClusterFile};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::credential::{Caller, Role};
+use holdfast_wire::permission::{DENIED, Roles};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// How long a server has before the next is asked too. Each that refuses records an event.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// A command's name, and the roles that may run it.
+fn needs(command: &AdminCommand) -> (&'static str, Roles) {
+    match command {
+        AdminCommand::Status => ("status", Roles::INSPECT),
+        AdminCommand::Events(_) => ("events", Roles::OBSERVE),
+        AdminCommand::Console { .. } => ("console", Roles::INSPECT),
+        AdminCommand::Fsck { .. } => ("fsck", Roles::ADMINISTER),
+        AdminCommand::Scrub { now: false } => ("scrub", Roles::OBSERVE),
+        AdminCommand::Scrub { now: true } => ("scrub --now", Roles::ADMINISTER),
+        AdminCommand::Sessions { .. } => ("sessions", Roles::INSPECT),
+        AdminCommand::Leases { .. } => ("leases", Roles::OBSERVE),
+        AdminCommand::Locks { .. } => ("locks", Roles::OBSERVE),
+        AdminCommand::Fence { .. } => ("fence", Roles::ADMINISTER),
+        AdminCommand::Credential(CredentialCommand::List) => {
+            ("credential list", Roles::OBSERVE.and(&[Role::Provisioner]))
+        }
+        AdminCommand::Credential(CredentialCommand::Create(_)) => ("credential create", Roles::PROVISION),
+        AdminCommand::Credential(CredentialCommand::Revoke { .. }) => ("credential revoke", Roles::PROVISION),
+        AdminCommand::Volume(VolumeCommand::List { .. }) => ("volume list", Roles::INSPECT),
+        AdminCommand::Volume(VolumeCommand::Info { .. }) => ("volume info", Roles::INSPECT),
+        AdminCommand::Volume(VolumeCommand::Create { .. }) => ("volume create", Roles::PROVISION.and(&[Role::Client])),
+        AdminCommand::Volume(VolumeCommand::Limit { .. }) => ("volume limit", Roles::PROVISION),
+        AdminCommand::Volume(VolumeCommand::Open { .. }) => ("volume open", Roles::PROVISION),
+        AdminCommand::Volume(VolumeCommand::Delete { now: false, .. }) => ("volume delete", Roles::PROVISION),
+        AdminCommand::Volume(VolumeCommand::Delete { now: true, .. }) => ("volume delete --now", Roles::ADMINISTER),
+        AdminCommand::Volume(VolumeCommand::Retention { seconds: None }) => ("volume retention", Roles::INSPECT),
+        AdminCommand::Volume(_) => ("volume", Roles::ADMINISTER),
+        AdminCommand::Storage(StorageCommand::List | StorageCommand::Wait) => ("storage", Roles::INSPECT),
+        AdminCommand::Storage(_) => ("storage", Roles::ADMINISTER),
+        AdminCommand::Metadata(MetadataCommand::Backup { .. }) => ("metadata backup", Roles::ADMINISTER),
+        AdminCommand::Metadata(_) => ("metadata", Roles::ADMINISTER),
+        AdminCommand::Ca(CaCommand::Status) => ("ca status", Roles::OBSERVE),
+        AdminCommand::Ca(CaCommand::Renew) => ("ca renew", Roles::of(&Role::ALL)),
+        AdminCommand::Ca(_) => ("ca", Roles::ADMINISTER),
+        AdminCommand::Token(_) => ("token create", Roles::ADMINISTER),
+        AdminCommand::Upgrade(UpgradeCommand::Status) => ("upgrade status", Roles::INSPECT),
+        AdminCommand::Upgrade(UpgradeCommand::Finalize { .. }) => ("upgrade finalize", Roles::ADMINISTER),
+    }
+}
+
+/// Fails with a server's refusal if the certificate may not run the command.
+pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand) -> Result<()> {
+    let (name, roles) = needs(command);
+    // A built-in credential's role is known. If it is revoked, the command's first request says so.
+    match file.caller() {
+        Some(Caller::Admin) => return Ok(()),
+        Some(Caller::Client) if roles.has(Role::Client) => return Ok(()),
+        Some(_) | None => {}
+    }
+    let mut asked = JoinSet::new();
+    for (turn, server) in (0..).zip(cluster.servers()) {
+        let (cluster, request) =
+            (cluster.clone(), AdminRequest::Authorize { command: format!("`admin {name}`"), roles });
+        asked.spawn(async move {
+            tokio::time::sleep(HEAD_START * turn).await;
+            cluster.ask_server(server, request, PROBE_TIMEOUT).await
+        });
+    }
+    while let Some(answer) = asked.join_next().await {
+        match answer? {
+            Some(AdminAnswer::Noted) => break,
+            Some(AdminAnswer::Refused(reason)) if reason.starts_with(DENIED) => bail!("{reason}"),
+            Some(_) | None => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,227 @@
+//! `holdfast admin credential`: creates, lists and revokes credentials.
+
+use super::clock::date;
+use super::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response, volumes};
+use super::output::Output;
+use super::sessions::age;
+use crate::args::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
+use crate::setup::{layout, random, signing};
+use anyhow::{Context, Result, bail, ensure};
+use holdfast_client::{Cluster, ClusterFile, MetadataAddress, TlsFiles};
+use holdfast_rpc::PeerIdentity;
+use holdfast_types::{ShardId, VolumeId, escape};
+use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::credential::{self, Caller, Credential, CredentialId, Role, Scope, Standing};
+use holdfast_wire::metadata::{Request, Response};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// The directory of the certificate files, inside the one that `create` writes. It is not that directory itself,
+/// because admin commands use an `admin` directory beside the certificate's if there is one.
+const FILES: &str = "credential";
+
+/// One entry of `credential list --json`, documented in docs/monitoring.md. Fields may only be added.
+#[derive(Serialize)]
+struct CredentialReport {
+    name: String,
+    role: &'static str,
+    volume: Option<String>,
+    /// `read` or `write`, for a mount.
+    access: Option<&'static str>,
+    root_squash: bool,
+    node: Option<String>,
+    /// `valid`, `revoked` or `expired`.
+    state: &'static str,
+    created: Option<String>,
+    expires_in_seconds: Option<u64>,
+    sessions: u32,
+}
+
+impl CredentialReport {
+    fn new(credential: Credential, names: &BTreeMap<VolumeId, String>) -> Self {
+        let Credential { name, scope, standing, created, seconds_left, sessions, .. } = credential;
+        let mut report = Self::plain(name, scope.role(), standing);
+        (report.created, report.expires_in_seconds, report.sessions) = (created.map(date), seconds_left, sessions);
+        match scope {
+            Scope::Mount { volume, read_only, root_squash } => {
+                report.volume = Some(names.get(&volume).map_or("(deleted)", String::as_str).into());
+                (report.access, report.root_squash) = (Some(if read_only { "read" } else { "write" }), root_squash);
+            }
+            Scope::Node { node } => report.node = Some(node),
+            Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => {}
+        }
+        report
+    }
+
+    fn plain(name: String, role: Role, standing: Standing) -> Self {
+        let (role, state, root_squash, sessions) = (role.name(), standing.into(), false, 0);
+        let (volume, access, node, created, expires_in_seconds) = Default::default();
+        Self { name, role, volume, access, root_squash, node, state, created, expires_in_seconds, sessions }
+    }
+
+    fn row(&self) -> [String; 7] {
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+        let squash = if self.root_squash { ",root-squash" } else { "" };
+        [
+            self.name.clone(),
+            self.role.into(),
+            or_dash(self.volume.clone().or_else(|| self.node.clone())),
+            or_dash(self.access.map(|access| format!("{access}{squash}"))),
+            self.state.into(),
+            or_dash(self.expires_in_seconds.map(age)),
+            self.sessions.to_string(),
+        ]
+    }
+}
+
+/// Runs a credential subcommand. `path` is that of the cluster file.
+pub async fn run(
+    path: &Path,
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: CredentialCommand,
+    output: Output,
+) -> Result<ExitCode> {
+    match command {
+        CredentialCommand::Create(new) => create(path, file, cluster, &new, output).await?,
+        CredentialCommand::List => list(cluster, output).await?,
+        CredentialCommand::Revoke { name } => {
+            let behind = holdfast_client::revoke(cluster, &name).await?;
+            for server in &behind {
+                eprintln!(
+                    "warning: metadata server {} did not confirm; it refuses the credential once it has caught up",
+                    server.0
+                );
+            }
+            let text = format!("revoked credential {}: its sessions are fenced", escape::name(&name));
+            output.print(&json!({ "name": name, "revoked": true, "unconfirmed": behind }), text)?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn volume_names(cluster: &Cluster) -> Result<BTreeMap<VolumeId, String>> {
+    Ok(volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name)).collect())
+}
+
+async fn ask(cluster: &Cluster, request: Request) -> Result<Vec<Credential>> {
+    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
+        Response::Credentials(credentials) => Ok(credentials),
+        other => unexpected_response(&other),
+    }
+}
+
+async fn list(cluster: &Cluster, output: Output) -> Result<()> {
+    let (names, status) = (volume_names(cluster).await?, ask_status(cluster).await?);
+    let (mut reports, mut after) = (Vec::new(), CredentialId(0));
+    loop {
+        let page = ask(cluster, Request::ListCredentials { after }).await?;
+        let Some(last) = page.last() else { break };
+        after = last.id;
+        reports.extend(page.into_iter().map(|credential| CredentialReport::new(credential, &names)));
+    }
+    let metadata =
+        status.metadata.iter().map(|at| (Caller::Server(at.id), Role::Metadata, at.place == ServerPlace::Gone));
+    let storage =
+        status.storage.iter().map(|node| (node.id, false)).chain(status.storage_gone.iter().map(|id| (*id, true)));
+    for (server, role, is_gone) in metadata.chain(storage.map(|(id, gone)| (Caller::Storage(id), Role::Storage, gone)))
+    {
+        let standing = if is_gone { Standing::Revoked } else { Standing::Valid };
+        reports.push(CredentialReport::plain(server.certificate_name(), role, standing));
+    }
+    if output.json {
+        return output.print(&reports, "");
+    }
+    let head = ["NAME", "ROLE", "FOR", "ACCESS", "STATE", "EXPIRES IN", "SESSIONS"].map(str::to_owned);
+    print_table(&std::iter::once(head).chain(reports.iter().map(CredentialReport::row)).collect::<Vec<_>>())
+}
+
+/// The scope that the arguments ask for.
+fn scope(new: &NewCredential, names: &BTreeMap<VolumeId, String>) -> Result<Scope> {
+    let is_for_mount = new.volume.is_some() || new.access.is_some() || new.root_squash;
+    ensure!(
+        new.role == CredentialRole::Mount || !is_for_mount,
+        "--volume, --access and --root-squash apply only to the role mount; leave them out"
+    );
+    ensure!(new.role == CredentialRole::Node || new.node.is_none(), "--node needs --role node");
+    Ok(match new.role {
+        CredentialRole::Administrator => Scope::Administrator,
+        CredentialRole::Observer => Scope::Observer,
+        CredentialRole::Provisioner => Scope::Provisioner,
+        CredentialRole::Node => Scope::Node { node: new.node.clone().context("--role node needs --node NODE")? },
+        CredentialRole::Mount => {
+            let (Some(name), Some(access)) = (&new.volume, new.access) else {
+                bail!(
+                    "a credential for mounts needs --volume VOLUME and --access read|write; for another kind, give --role"
+                );
+            };
+            let Some((volume, _)) = names.iter().find(|(_, known)| *known == name) else {
+                bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`");
+            };
+            Scope::Mount { volume: *volume, read_only: access == CredentialAccess::Read, root_squash: new.root_squash }
+        }
+    })
+}
+
+async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCredential, output: Output) -> Result<()> {
+    credential::check_name(&new.name).map_err(anyhow::Error::msg)?;
+    let lifetime_seconds = new.expires.map(|span| span.0.as_secs());
+    ensure!(lifetime_seconds != Some(0), "--expires: use at least 1 s");
+    let (out, names) = (&new.out, volume_names(cluster).await?);
+    let scope = scope(new, &names)?;
+    let is_free = std::fs::read_dir(out).map_or_else(|_| !out.exists(), |mut entries| entries.next().is_none());
+    ensure!(is_free, "{} exists and is not an empty directory; choose another --out", out.display());
+    let servers = ask_map(cluster).await?.servers;
+    // The cluster file's addresses come first, because hosts may reach a server at another address than its peers do.
+    let address = |(id, address): (holdfast_types::ServerId, String)| {
+        file.metadata
+            .iter()
+            .find(|known| known.server() == id)
+            .cloned()
+            .unwrap_or(MetadataAddress { id: id.0, address })
+    };
+    let mut written = ClusterFile { metadata: servers.into_iter().map(address).collect(), ..file.clone() };
+    let [authority, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| Path::new(FILES).join(name));
+    written.tls = TlsFiles { authority, certificate, key };
+
+    let (name, nonce) = (new.name.clone(), random::next_u128()?);
+    let request = Request::CreateCredential(credential::NewCredential { name, scope, lifetime_seconds, nonce });
+    let created = ask(cluster, request).await?.pop().context("the leader sent no credential")?;
+    if let Err(error) = write(path, cluster, (&written, out), &created).await {
+        // The error that matters is the first. A credential whose key was never written is harmless.
+        let _ = std::fs::remove_dir_all(out.join(FILES));
+        if created.scope.role() != Role::Node {
+            let _ = holdfast_client::revoke(cluster, &created.name).await;
+        }
+        return Err(error);
+    }
+    let (report, at) = (CredentialReport::new(created, &names), out.join(layout::CLUSTER_FILE));
+    let shown = escape::line(&at.to_string_lossy()).into_owned();
+    let usage = match &report.volume {
+        Some(volume) => format!("holdfast mount --cluster {shown} {} DIRECTORY", escape::name(volume)),
+        None => format!("--cluster {shown}"),
+    };
+    let text = format!("created credential {}. Copy the directory to its host, and use: {usage}", report.name);
+    let mut value = serde_json::to_value(&report)?;
+    value["cluster_file"] = at.to_string_lossy().into();
+    output.print(&value, text)
+}
+
+/// Writes a credential's directory, the cluster file last. Durable on return.
+async fn write(path: &Path, cluster: &Cluster, (file, out): (&ClusterFile, &Path), created: &Credential) -> Result<()> {
+    let files = out.join(FILES);
+    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&files);
+    made.with_context(|| format!("cannot create {}", files.display()))?;
+    let who = PeerIdentity::of_credential(created.id);
+    signing::obtain(cluster, &layout::directory_of(path)?, file.cluster, who).await?.write(&files)?;
+    let text = format!("# A Holdfast cluster, with the credential {}.\n{}", created.name, file.to_toml());
+    let mut toml = std::fs::File::create(out.join(layout::CLUSTER_FILE))?;
+    toml.write_all(text.as_bytes())?;
+    toml.sync_all()?;
+    Ok(std::fs::File::open(out)?.sync_all()?)
+}

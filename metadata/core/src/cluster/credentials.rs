@@ -1,0 +1,274 @@
+//! The replicated registry of credentials, of the sessions that they opened, and of what node plugins may mount.
+//!
+//! Invariants:
+//! * No two valid credentials have the same name.
+//! * A valid administrator without an expiry always remains.
+//! * Lifetimes count the time in which the metadata service runs. No wall clock is involved.
+
+use crate::error::{Applied, Fail};
+use crate::machine::Context;
+use crate::tables::credential::{self as rows, CreatorRow, CredentialRow, OwnerRow, UptimeRow};
+use crate::tables::number_at;
+use crate::txn::{Txn, decode};
+use holdfast_store::{KeyRange, View};
+use holdfast_types::{SessionId, VolumeId};
+use holdfast_wire::credential::{
+    CREDENTIALS_MAX, Caller, CredentialId, NewCredential, Operators, Publication, Role, Scope, Standing,
+};
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::metadata::MetadataError;
+use std::collections::BTreeMap;
+
+/// The revoked and expired credentials that keep their rows, so that a refusal can name them.
+const RETIRED_KEPT: usize = 4096;
+/// The ended sessions that keep their owners: as many as the event list can tell of.
+const ENDED_OWNERS_KEPT: usize = 4096;
+
+/// The credentials in shard 0's state.
+#[derive(Debug)]
+pub(crate) struct Credentials {
+    all: BTreeMap<CredentialId, CredentialRow>,
+    owners: BTreeMap<SessionId, OwnerRow>,
+    publications: BTreeMap<VolumeId, BTreeMap<String, Publication>>,
+    creators: BTreeMap<VolumeId, String>,
+    uptime_ms: u64,
+}
+
+impl Default for Credentials {
+    fn default() -> Self {
+        let built_in = |caller: Caller, scope| CredentialRow {
+            name: caller.certificate_name(),
+            scope,
+            standing: Standing::Valid,
+            created: None,
+            expires_ms: None,
+            nonce: 0,
+            extensions: Extensions::default(),
+        };
+        let all = [
+            (CredentialId::CLIENT, built_in(Caller::Client, Scope::Client)),
+            (CredentialId::ADMIN, built_in(Caller::Admin, Scope::Administrator)),
+        ];
+        let (owners, publications, creators) = Default::default();
+        Self { all: all.into(), owners, publications, creators, uptime_ms: 0 }
+    }
+}
+
+impl Credentials {
+    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+        let mut loaded = Self::default();
+        for pair in view.range(KeyRange::between(vec![rows::CREDENTIAL], vec![rows::UPTIME + 1])) {
+            let (key, value) = pair?;
+            let number = || number_at(&key, 0);
+            match key[0] {
+                rows::CREDENTIAL => drop(loaded.all.insert(CredentialId(number()), decode(&key, &value)?)),
+                rows::OWNER => drop(loaded.owners.insert(SessionId(number()), decode(&key, &value)?)),
+                rows::PUBLICATION => {
+                    let (volume, node) = rows::published_in(&key);
+                    loaded.publications.entry(volume).or_default().insert(node, decode(&key, &value)?);
+                }
+                rows::CREATOR => {
+                    drop(loaded.creators.insert(VolumeId(number()), decode::<CreatorRow>(&key, &value)?.0))
+                }
+                _ => loaded.uptime_ms = decode::<UptimeRow>(&key, &value)?.0,
+            }
+        }
+        Ok(loaded)
+    }
+
+    /// A credential, whatever its standing.
+    pub(crate) fn get(&self, id: CredentialId) -> Option<&CredentialRow> {
+        self.all.get(&id)
+    }
+
+    /// All credentials, by id.
+    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = (CredentialId, &CredentialRow)> {
+        self.all.iter().map(|(id, row)| (*id, row))
+    }
+
+    fn valid(&self) -> impl Iterator<Item = (CredentialId, &CredentialRow)> {
+        self.all().filter(|(_, row)| row.standing == Standing::Valid)
+    }
+
+    /// The newest credential of a name. No other of that name is valid.
+    pub(crate) fn named(&self, name: &str) -> Option<(CredentialId, &CredentialRow)> {
+        self.all().rfind(|(_, row)| row.name == name)
+    }
+
+    /// Who opened a session. `None` if it was opened at feature level 1, or ended long ago.
+    pub(crate) fn owner(&self, session: SessionId) -> Option<OwnerRow> {
+        self.owners.get(&session).copied()
+    }
+
+    /// A node's publication of a volume.
+    pub(crate) fn publication(&self, volume: VolumeId, node: &str) -> Option<&Publication> {
+        self.publications.get(&volume)?.get(node)
+    }
+
+    /// Whether a node's plugin created a volume.
+    pub(crate) fn is_creator(&self, volume: VolumeId, node: &str) -> bool {
+        self.creators.get(&volume).is_some_and(|creator| creator == node)
+    }
+
+    /// The volumes that a node's plugin created.
+    pub(super) fn created_by<'a>(&'a self, node: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
+        self.creators.iter().filter(move |(_, creator)| *creator == node).map(|(volume, _)| *volume)
+    }
+
+    /// Whether a scope may know of a volume.
+    pub(crate) fn reaches(&self, scope: &Scope, volume: VolumeId) -> bool {
+        match scope {
+            Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => true,
+            Scope::Node { node } => self.is_creator(volume, node) || self.publication(volume, node).is_some(),
+            Scope::Mount { volume: own, .. } => *own == volume,
+        }
+    }
+
+    /// What storage nodes need to know besides the owners of sessions.
+    pub(super) fn operators(&self) -> Operators {
+        let roles = self.valid().filter(|(id, _)| id.is_issued()).map(|(id, row)| (id, row.scope.role()));
+        let built_in = self.all().take_while(|(id, _)| !id.is_issued());
+        Operators {
+            issued: roles.filter(|(_, role)| matches!(role, Role::Administrator | Role::Observer)).collect(),
+            revoked: built_in.filter(|(_, row)| row.standing != Standing::Valid).map(|(id, _)| id).collect(),
+        }
+    }
+
+    /// The recorded uptime.
+    pub(super) fn uptime_ms(&self) -> u64 {
+        self.uptime_ms
+    }
+
+    /// The uptime at which the next credential expires.
+    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
+        self.valid().filter_map(|(_, row)| row.expires_ms).min()
+    }
+
+    /// Creates a credential, or finds the one that an earlier attempt created.
+    pub(super) fn create(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        new: &NewCredential,
+        uptime_ms: u64,
+    ) -> Applied<CredentialId> {
+        let NewCredential { name, scope, lifetime_seconds, nonce } = new.clone();
+        if let Some((id, row)) = self.named(&name).filter(|(_, row)| row.standing == Standing::Valid) {
+            if row.scope == scope && (row.nonce == nonce || scope.role() == Role::Node) {
+                return Ok(id);
+            }
+            return Err(invalid(format!("a credential {name:?} exists; choose another name, or revoke it first")));
+        }
+        if self.valid().count() >= CREDENTIALS_MAX {
+            return Err(invalid(format!("a cluster has at most {CREDENTIALS_MAX} credentials; revoke unused ones")));
+        }
+        self.set_uptime(txn, uptime_ms);
+        let id = CredentialId::issued(context.index, &scope);
+        let expires_ms = lifetime_seconds.map(|seconds| self.uptime_ms.saturating_add(seconds.saturating_mul(1000)));
+        let (standing, created, extensions) = (Standing::Valid, Some(context.stamp), Extensions::default());
+        let row = CredentialRow { name, scope, standing, created, expires_ms, nonce, extensions };
+        txn.put(rows::key(id), &row);
+        self.all.insert(id, row);
+        Ok(id)
+    }
+
+    /// Revokes a credential. Returns its id if it was valid.
+    pub(super) fn revoke(&mut self, txn: &mut Txn<'_>, name: &str) -> Applied<Option<CredentialId>> {
+        let Some((id, row)) = self.named(name) else {
+            return Err(invalid(match name.split_once('-') {
+                Some((server @ ("metadata" | "storage"), id)) if id.parse::<u64>().is_ok() => {
+                    format!("removing a server revokes its certificate; run: holdfast admin {server} remove {id}")
+                }
+                Some(_) | None => format!("there is no credential {name:?}; see `holdfast admin credential list`"),
+            }));
+        };
+        if row.standing != Standing::Valid {
+            return Ok(None);
+        }
+        let remains = |(other, row): (CredentialId, &CredentialRow)| {
+            other != id && row.scope == Scope::Administrator && row.expires_ms.is_none()
+        };
+        if !self.valid().any(remains) {
+            return Err(invalid(format!(
+                "{name:?} is the last administrator that does not expire. Create another first: holdfast admin \
+                 credential create NAME --role administrator --out DIR"
+            )));
+        }
+        self.retire(txn, id, Standing::Revoked);
+        Ok(Some(id))
+    }
+
+    /// Advances the uptime, and returns the credentials that expire with that.
+    pub(super) fn age(&mut self, txn: &mut Txn<'_>, uptime_ms: u64) -> Vec<CredentialId> {
+        self.set_uptime(txn, uptime_ms);
+        let over = self.valid().filter(|(_, row)| row.expires_ms.is_some_and(|at| at <= self.uptime_ms));
+        let over: Vec<CredentialId> = over.map(|(id, _)| id).collect();
+        over.iter().for_each(|id| self.retire(txn, *id, Standing::Expired));
+        over
+    }
+
+    fn set_uptime(&mut self, txn: &mut Txn<'_>, uptime_ms: u64) {
+        self.uptime_ms = self.uptime_ms.max(uptime_ms);
+        txn.put(vec![rows::UPTIME], &UptimeRow(self.uptime_ms));
+    }
+
+    fn retire(&mut self, txn: &mut Txn<'_>, id: CredentialId, standing: Standing) {
+        // A built-in credential is valid without a row, so its row stays.
+        let retired = || self.all().filter(|(id, row)| id.is_issued() && row.standing != Standing::Valid);
+        let oldest = retired().next().map(|(id, _)| id).filter(|_| retired().count() >= RETIRED_KEPT);
+        if let Some(oldest) = oldest {
+            self.all.remove(&oldest);
+            txn.remove(rows::key(oldest));
+        }
+        if let Some(row) = self.all.get_mut(&id) {
+            row.standing = standing;
+            txn.put(rows::key(id), row);
+        }
+    }
+
+    /// Records a session's owner, unless it has one. `live` has the live sessions.
+    pub(super) fn bind<T>(
+        &mut self,
+        txn: &mut Txn<'_>,
+        (session, owner): (SessionId, OwnerRow),
+        live: &BTreeMap<SessionId, T>,
+    ) {
+        txn.put(rows::owner(session), &*self.owners.entry(session).or_insert(owner));
+        if self.owners.len() > live.len() + ENDED_OWNERS_KEPT
+            && let Some(oldest) = self.owners.keys().copied().find(|session| !live.contains_key(session))
+        {
+            self.owners.remove(&oldest);
+            txn.remove(rows::owner(oldest));
+        }
+    }
+
+    /// Replaces or removes a node's publication of a volume.
+    pub(super) fn publish(&mut self, txn: &mut Txn<'_>, volume: VolumeId, node: &str, new: Option<&Publication>) {
+        if let Some(publication) = new {
+            txn.put(rows::publication(volume, node), publication);
+            self.publications.entry(volume).or_default().insert(node.into(), publication.clone());
+        } else if self.publications.get_mut(&volume).and_then(|nodes| nodes.remove(node)).is_some() {
+            txn.remove(rows::publication(volume, node));
+        }
+    }
+
+    /// Records that a node's plugin has created a volume.
+    pub(super) fn set_creator(&mut self, txn: &mut Txn<'_>, volume: VolumeId, node: &str) {
+        txn.put(rows::creator(volume), &CreatorRow(node.into()));
+        self.creators.insert(volume, node.into());
+    }
+
+    /// Drops the rows about a volume that is gone.
+    pub(super) fn forget_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
+        for node in self.publications.remove(&volume).unwrap_or_default().keys() {
+            txn.remove(rows::publication(volume, node));
+        }
+        if self.creators.remove(&volume).is_some() {
+            txn.remove(rows::creator(volume));
+        }
+    }
+}
+
+fn invalid(reason: String) -> Fail {
+    Fail::Refused(MetadataError::Invalid { reason })
+}

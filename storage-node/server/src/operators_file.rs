@@ -1,0 +1,54 @@
+//! Stores the administrators and the revoked built-in credentials beside the data. A node that restarts while the
+//! metadata service is lost needs them to answer the administrator who restores it, and no one else.
+//!
+//! It is best effort: without the file, the node knows only the built-in credentials until it has a map.
+
+use crate::kept;
+use holdfast_wire::codec;
+use holdfast_wire::credential::Operators;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The dot keeps it out of the disk's own list of files.
+const NAME: &str = ".operators";
+
+/// The file in each of a node's disk directories.
+pub(crate) struct OperatorsFile {
+    directories: Vec<PathBuf>,
+    newest: Mutex<Operators>,
+    /// Serializes writes, so that an older list never overwrites a newer one.
+    writing: Mutex<()>,
+}
+
+impl OperatorsFile {
+    pub fn open(directories: Vec<PathBuf>) -> Self {
+        let read = |directory: &PathBuf| codec::decode(&std::fs::read(directory.join(NAME)).ok()?).ok();
+        let newest = Mutex::new(directories.iter().find_map(read).unwrap_or_default());
+        Self { directories, newest, writing: Mutex::default() }
+    }
+
+    /// The list that was last read or taken.
+    pub fn newest(&self) -> Operators {
+        self.newest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Starts to write the list, if it has changed.
+    pub fn take(self: &Arc<Self>, operators: &Operators, runtime: &tokio::runtime::Handle) {
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if *newest != *operators {
+            newest.clone_from(operators);
+            let file = Arc::clone(self);
+            runtime.spawn_blocking(move || file.write());
+        }
+    }
+
+    fn write(&self) {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let content = codec::encode(&self.newest());
+        for directory in &self.directories {
+            if let Err(error) = kept::replace(directory, NAME, &content) {
+                tracing::warn!(directory = %directory.display(), %error, "cannot save the list of administrators in this directory");
+            }
+        }
+    }
+}
