@@ -145,9 +145,11 @@ pub(crate) fn check_scope(
         | Request::SetOpenPolicy { name, .. }
         | Request::DeleteVolume { name, .. } => {
             door.require_current()?;
-            door.manages(|| id_of(name))
+            let missing = || MetadataError::NoVolume { name: name.clone() };
+            // Refused here, because another's volume may have the name by the time that the command is applied.
+            door.manages(|| id_of(name).ok_or_else(missing))
         }
-        Request::LabelVolume { volume, .. } | Request::RaiseGeneration { volume, .. } => door.manages(|| Some(*volume)),
+        Request::LabelVolume { volume, .. } | Request::RaiseGeneration { volume, .. } => door.manages(|| Ok(*volume)),
         Request::CreateCredential(new) => door.manages_credential(new.scope.role()),
         Request::RevokeCredential { name } | Request::AwaitRevocation { name } => {
             door.require_current()?;
@@ -285,15 +287,13 @@ impl Door<'_> {
         )))
     }
 
-    /// Checks that the caller may change a volume. A name without a volume is refused here, because another's volume
-    /// may have it by the time that the command is applied.
-    fn manages(&self, volume: impl FnOnce() -> Option<VolumeId>) -> Result<(), MetadataError> {
+    /// Checks that the caller may change a volume.
+    fn manages(&self, volume: impl FnOnce() -> Result<VolumeId, MetadataError>) -> Result<(), MetadataError> {
         let (Some(node), machine) = (self.node(), &self.cluster.machine) else { return Ok(()) };
-        match volume() {
-            None => Err(MetadataError::NoVolume { name: "of that name".into() }),
-            Some(volume) if machine.credentials.is_creator(volume, node) => Ok(()),
-            Some(volume) if volume > machine.settings.volume_newest => Err(not_yet("the volume")),
-            Some(_) => Err(denied(format_args!(
+        match volume()? {
+            volume if machine.credentials.is_creator(volume, node) => Ok(()),
+            volume if volume > machine.settings.volume_newest => Err(not_yet("the volume")),
+            _ => Err(denied(format_args!(
                 "credential {:?} may change only the volumes that its node created; this needs the role {}",
                 self.name(),
                 Roles::PROVISION

@@ -288,3 +288,32 @@ fn squatted_local_socket_falls_back_to_the_network() {
         assert_eq!(world.recorder.see(|seen| seen.requests.len()), 2);
     });
 }
+
+#[test]
+fn a_credential_at_its_connection_limit_keeps_no_other_out() {
+    super::run(async {
+        let options = ServerOptions { credential_connections_max: 1, ..ServerOptions::default() };
+        let (address, handler) =
+            ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
+        let server = crate::Server::bind(crate::Transport::Tls, &address, super::server_identity(), handler, options);
+        let server = server.await.expect("bound");
+        let peer = |id| {
+            let address = vec![server.local_address().clone()];
+            Peer::new(
+                identity(Role::Client, id),
+                crate::Transport::Tls,
+                address,
+                Expect::Anyone,
+                PeerOptions::default(),
+            )
+        };
+        let (first, second) = (peer(1 << 32), peer(1 << 32));
+        echo(&first, "in").await.expect("admitted");
+        assert!(echo(&second, "out").await.expect_err("over the limit").is_connection_closed());
+        echo(&peer(1 << 33), "in").await.expect("another credential");
+        first.close().await;
+        while echo(&second, "in").await.is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    });
+}

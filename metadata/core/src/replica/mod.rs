@@ -118,7 +118,7 @@ impl<M: Machine> Replica<M> {
         let Recovery { log, applied, first_records, table } = recover(shard, config, recovered)?;
         let machine = M::load(&*table).map_err(|fail| StartError::Damaged { shard, reason: describe(&fail) })?;
         let hot = Hot::load(&*table)?;
-        let node = RawNode::new(&raft_config(config, applied.index), log, &Logger::root(Discard, o!()))?;
+        let node = RawNode::new(&raft_config(shard, config, applied.index), log, &Logger::root(Discard, o!()))?;
         let label = u64::from(shard.0) + 1;
         let mut replica = Self {
             shard,
@@ -476,7 +476,7 @@ fn members_of(table: &dyn Table, config: &Config) -> Result<ConfState, StartErro
     }
 }
 
-fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
+fn raft_config(shard: ShardId, config: &Config, applied: LogIndex) -> raft::Config {
     raft::Config {
         id: config.id.0,
         election_tick: ELECTION_TICKS_MIN,
@@ -490,8 +490,9 @@ fn raft_config(config: &Config, applied: LogIndex) -> raft::Config {
         pre_vote: true,
         batch_append: true,
         // Followers learn the commit index with the next entries or heartbeat. They serve no clients, and a separate
-        // message to each would double the cost of a single command.
-        skip_bcast_commit: true,
+        // message to each would double the cost of a single command. In shard 0 they learn it at once, because
+        // shard 1's leader admits a new session only when its own replica of shard 0 has it.
+        skip_bcast_commit: shard != ShardId::CLUSTER,
         max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
         max_committed_size_per_ready: COMMITTED_BYTES_MAX,
         ..raft::Config::default()

@@ -15,7 +15,7 @@ use holdfast_wire::namespace::{
     EarlyChange, Labels, Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord,
 };
 use holdfast_wire::open::Access;
-use holdfast_wire::refusals::BURST;
+use holdfast_wire::refusals::{BURST, INTERVAL};
 use holdfast_wire::resume::{Claim, Resume};
 use std::time::Duration;
 
@@ -410,12 +410,14 @@ fn refusals_neither_flood_the_log_nor_flush_the_events() {
     let events = world.recorded(REFUSAL);
     assert!(events.iter().all(|event| event.actor.to_string() == "app"), "{events:?}");
     assert!(events.last().unwrap().message.starts_with("968 more requests were refused"), "{events:?}");
-    // Certificates without a credential, each with a burst of its own.
-    for number in 0..EVENTS_MAX as u64 {
-        let stranger = Caller::Issued(CredentialId((1 << 32) + number % 8));
-        world.now = world.now + Duration::from_secs(10);
-        let request = if number / 8 % 2 == 0 { Request::Status } else { Request::ListVolumes };
-        assert_denied(outside(&mut world, stranger, request), "no credential");
+    let stranger = Caller::Issued(CredentialId(1 << 32));
+    assert_denied(outside(&mut world, stranger, Request::Status), "no credential");
+    for number in 0..EVENTS_MAX {
+        world.now = world.now + INTERVAL;
+        assert_denied(
+            outside(&mut world, app, if number % 2 == 0 { Request::Status } else { Request::ListVolumes }),
+            "app",
+        );
     }
     assert_eq!((world.core(1).events(0).recorded.len(), world.recorded("credential_created").len()), (EVENTS_MAX, 1));
 }

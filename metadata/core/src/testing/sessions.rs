@@ -501,7 +501,7 @@ fn a_purged_volume_leaves_nothing_behind() {
     let busy = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, delete())).result;
     assert_eq!(busy, Err(MetadataError::Busy { name: "main".into(), sessions: 1 }));
     world.call(VOLUMES, s, Request::Detach).unwrap();
-    world.call(ShardId::CLUSTER, SessionId::NONE, delete()).unwrap();
+    world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, delete())).result.unwrap();
     let purge = super::envelope(ShardId::CLUSTER, SessionId::NONE, Request::PurgeVolume { volume: 1.into() });
     world.call_as(crate::api::Caller::Admin, purge).result.unwrap();
     let create = Request::CreateVolume {

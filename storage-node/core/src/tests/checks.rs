@@ -344,3 +344,35 @@ fn many_idle_groups_cost_nothing_when_time_passes() {
     assert_eq!(core.node_state.active.len(), 0, "all 256 are at rest");
     assert!(step(&mut core, Input::Tick).is_empty());
 }
+
+#[test]
+fn a_session_serves_only_its_credential_and_the_service_only_current_servers() {
+    use holdfast_types::ServerId;
+    use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators};
+    let mut core = serving(Limits::default());
+    let (own, other) = (CredentialId(1 << 32), CredentialId(1 << 33));
+    let newer = ClusterMap { version: MapVersion(10), servers: [(ServerId(2), "m2:1".into())].into(), ..map(1) };
+    let operators = Operators { revoked: vec![CredentialId::CLIENT], ..Operators::default() };
+    let access = Box::new(MapAccess { owners: vec![(SessionId(3), own)], operators });
+    step(&mut core, Input::MapWithAccess(MapUpdate::Full(Box::new(newer)), access));
+    // Session 4 is from before the upgrade, and has no owner.
+    for (id, (from, session, is_admitted)) in (1..).zip([
+        (Caller::Issued(own), SessionId(3), true),
+        (Caller::Issued(other), SessionId(3), false),
+        (Caller::Admin, SessionId(3), false),
+        (Caller::Admin, SessionId(4), true),
+        (Caller::Client, SessionId(4), false),
+        (Caller::Issued(own), SessionId(4), false),
+        (Caller::Server(ServerId(2)), SessionId::SERVICE, true),
+        (Caller::Server(ServerId(1)), SessionId::SERVICE, false),
+    ]) {
+        let request = ChunkRequest { session, ..request(ChunkOp::Read { chunk: chunk(), offset: 0, length: 1 }) };
+        let effects = step(
+            &mut core,
+            Input::Request { id, from, request, payload: Bytes::new(), deadline: NOW + Duration::from_secs(30) },
+        );
+        let forbids =
+            |effect: &Effect| matches!(effect, Effect::Answer { answer: ChunkAnswer::Refused(Refusal::Forbidden), .. });
+        assert_eq!(effects.iter().any(forbids), !is_admitted, "{from:?} in {session}");
+    }
+}
