@@ -1,7 +1,7 @@
 //! Asks a person before a command destroys something. Scripts are never asked.
 
 use super::common::{PROBE_TIMEOUT, ask_status};
-use crate::args::{AdminCommand, MetadataCommand, StorageCommand, VolumeCommand};
+use crate::args::{AdminCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
 use holdfast_types::{NodeId, escape};
@@ -47,6 +47,9 @@ impl Prompt {
             AdminCommand::Volume(VolumeCommand::Prune { node }) => {
                 Some(format!("This purges the inline volumes of node {node:?}. They cannot be undeleted."))
             }
+            AdminCommand::Credential(CredentialCommand::Revoke { name }) => Some(format!(
+                "This revokes the credential {name:?} permanently. Its mounts lose their unsynced writes."
+            )),
             AdminCommand::Storage(command) if self == Self::Terminal => of_storage(cluster, command).await?,
             AdminCommand::Metadata(command) => of_metadata(cluster, command).await?,
             _ => None,

@@ -51,7 +51,8 @@ struct InFlight {
 
 impl InFlight {
     fn waits_by_design(&self) -> bool {
-        matches!(self.name, "renew" | "get_map" | "attach" | "fence_session") || self.name.starts_with("await_")
+        let fences = matches!(self.name, "fence_session" | "revoke_credential" | "publish_volume");
+        fences || matches!(self.name, "renew" | "get_map" | "get_map_v2" | "attach") || self.name.starts_with("await_")
     }
 }
 

@@ -53,7 +53,7 @@ function coverage(sample) {
   if (!sample) return "No recent sample.";
   const [answered, asked] = sample.servers;
   if (answered === 0)
-    return "Unknown: no server reports. That needs version 0.2.0 and the administrator's certificate.";
+    return "Unknown: no server reports. That needs version 0.2.0 and the role administrator or observer.";
   const source = answered === asked ? `all ${asked} servers` : `only ${answered} of ${asked} servers`;
   return `Values at ${time(sample.at_ms)}, from ${source}.`;
 }
