@@ -119,25 +119,26 @@ fn a_credential_reaches_what_its_role_and_volume_allow_and_nothing_else() {
     assert_eq!(b.in_session(session, 0, lookup.clone()), Ok(Response::Outcome(Outcome::Entry { attributes })));
     assert_eq!(b.chunk(session, chunk, &ops[1], b"").1, SECRET);
 
-    // The connections are open, and nothing waits between the command and the next request.
-    for (name, caller) in [("second", &roles[1].1), ("b", &b)] {
-        cluster.admin(&["credential", "revoke", name]).expect("revoked");
-        for server in [&caller.metadata, &caller.storage] {
-            let answer = caller
-                .call::<AdminAnswer>(server, Kind::Admin, &AdminRequest::Traffic, Bytes::new())
-                .expect("answered")
-                .0;
-            assert!(
-                matches!(&answer, AdminAnswer::Refused(reason) if reason.starts_with("permission denied")),
-                "{answer:?}"
-            );
-        }
-    }
+    revoke(&cluster, "second", &roles[1].1);
+    revoke(&cluster, "b", &b);
     assert!(b.in_session(session, 0, lookup).is_err_and(|error| error.to_string().contains("was revoked")));
     assert_eq!(b.chunk(session, chunk, &ops[1], b"").0, ChunkAnswer::Refused(Refusal::SessionEnded));
     let long = vec![0u8; MESSAGE_BYTES_MAX as usize];
     let closed = reader.call::<AdminAnswer>(&reader.metadata, Kind::Admin, &Bytes::from(long), Bytes::new());
     assert!(closed.is_err_and(|error| error.is_connection_closed()));
+}
+
+/// Revokes a caller's credential. Its connections stay open, and nothing waits between the command and its requests.
+fn revoke(cluster: &Cluster, name: &str, caller: &Caller<'_>) {
+    cluster.admin(&["credential", "revoke", name]).expect("revoked");
+    for server in [&caller.metadata, &caller.storage] {
+        let answer =
+            caller.call::<AdminAnswer>(server, Kind::Admin, &AdminRequest::Traffic, Bytes::new()).expect("answered").0;
+        assert!(
+            matches!(&answer, AdminAnswer::Refused(reason) if reason.starts_with("permission denied")),
+            "{answer:?}"
+        );
+    }
 }
 
 /// The holder of a credential for the volume `main` tries the volume `b`, which has the session `other`.

@@ -38,6 +38,7 @@ pub mod permission;
 pub mod reach;
 pub mod refusals;
 pub mod resume;
+mod roles;
 mod space;
 pub mod squash;
 mod status;

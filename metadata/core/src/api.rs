@@ -12,6 +12,7 @@ use crate::history::History;
 use crate::report::Report;
 use bytes::Bytes;
 use holdfast_store::Table;
+use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{
     ClusterId, GroupId, InjectedBugs, Instant, LogIndex, MemberId, NodeId, ServerId, ShardId, Term, Timestamp,
 };
@@ -88,6 +89,31 @@ impl Config {
             bugs: InjectedBugs::default(),
         }
     }
+}
+
+/// Checks a configuration before the core starts.
+pub(crate) fn validate(config: &Config) -> Result<(), StartError> {
+    let fault = |text: &str| Err(StartError::Config(text.into()));
+    let mut voters = config.voters.clone();
+    voters.sort_unstable();
+    voters.dedup();
+    if voters.len() != config.voters.len() || voters.len() > 7 {
+        return fault("voters must be at most 7 different servers");
+    }
+    // A joining server has no voters.
+    if !voters.is_empty() && voters.len().is_multiple_of(2) {
+        return fault("voters must be 1, 3, 5 or 7 different servers");
+    }
+    if config.id.0 == 0 || (!voters.is_empty() && !voters.contains(&config.id)) {
+        return fault("this server's id must be one of the voters, and must not be 0");
+    }
+    if !config.groups.is_power_of_two() || config.groups > GROUPS_MAX {
+        return fault("the number of groups must be a power of two, at most 65,536");
+    }
+    if config.replicas == 0 || config.replicas as usize > REPLICAS_MAX || config.storage_expected == 0 {
+        return fault("replicas must be 1 to 7, and there must be at least 1 storage node");
+    }
+    Ok(())
 }
 
 /// A server's internal limits.

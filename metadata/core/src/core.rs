@@ -3,7 +3,7 @@
 
 use crate::access;
 use crate::admission::{Admission, Shards};
-use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError};
+use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, validate};
 use crate::builds::Builds;
 use crate::clock::Clock;
 use crate::cluster::Cluster;
@@ -26,7 +26,6 @@ use crate::screen::Screen;
 use crate::volumes::Volumes;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::lead::{VolumesLead, Work};
-use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{Instant, MapVersion, ServerId, SessionId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminRequest, RebuildStatus, ShardStatus};
 use holdfast_wire::events::EventPage;
@@ -574,28 +573,4 @@ fn unable<M: Machine>(replica: &Replica<M>, waiting_max: usize) -> Option<Metada
     }
     (replica.queued() >= waiting_max)
         .then(|| MetadataError::Unavailable { reason: "too many requests are waiting; try again".into() })
-}
-
-fn validate(config: &Config) -> Result<(), StartError> {
-    let fault = |text: &str| Err(StartError::Config(text.into()));
-    let mut voters = config.voters.clone();
-    voters.sort_unstable();
-    voters.dedup();
-    if voters.len() != config.voters.len() || voters.len() > 7 {
-        return fault("voters must be at most 7 different servers");
-    }
-    // A joining server has no voters.
-    if !voters.is_empty() && voters.len().is_multiple_of(2) {
-        return fault("voters must be 1, 3, 5 or 7 different servers");
-    }
-    if config.id.0 == 0 || (!voters.is_empty() && !voters.contains(&config.id)) {
-        return fault("this server's id must be one of the voters, and must not be 0");
-    }
-    if !config.groups.is_power_of_two() || config.groups > GROUPS_MAX {
-        return fault("the number of groups must be a power of two, at most 65,536");
-    }
-    if config.replicas == 0 || config.replicas as usize > REPLICAS_MAX || config.storage_expected == 0 {
-        return fault("replicas must be 1 to 7, and there must be at least 1 storage node");
-    }
-    Ok(())
 }

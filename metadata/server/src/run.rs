@@ -213,12 +213,10 @@ async fn run_once(
 ) -> Result<Ended, Error> {
     let renewal = certificate(&config)?;
     let identity = renewal.identity().clone();
-    let opened = {
-        let config = config.clone();
-        // Opening replays the logs and may take a while, so it must not block the runtime's threads.
-        tokio::task::spawn_blocking(move || disk::open(&config)).await.map_err(|_| Error::Died)??
-    };
-    let (birth, shards) = opened;
+    // Opening replays the logs and may take a while, so it must not block the runtime's threads.
+    let opening = config.clone();
+    let (birth, shards) =
+        tokio::task::spawn_blocking(move || disk::open(&opening)).await.map_err(|_| Error::Died)??;
     let mut registry = Registry::default();
     let metrics = Arc::new(Metrics::register(&mut registry, config.slow_operation.0));
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;

@@ -1,6 +1,7 @@
 //! The work of shard 0's leader: requests, fences that wait for storage nodes, and map subscribers.
 //!
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
+// tidy: long because it has an arm for each request of shard 0, and for each of their completions
 
 use super::Cluster;
 use super::context::ClusterContext;

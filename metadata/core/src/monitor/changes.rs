@@ -109,23 +109,7 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
     let deleted = |id| cluster.deleted.rows().get(id).map(|row| volume_subject(&row.entry.record.name));
     let volume_of = |id| cluster.volumes.get(id).map(|row| volume_subject(&row.record.name));
     let (code, subject, what) = match request {
-        Request::CreateCredential(NewCredential { name, scope, lifetime_seconds, .. }) => {
-            let reach = match scope {
-                Scope::Node { node } => format!(" for node {node}"),
-                Scope::Mount { volume, read_only, root_squash } => {
-                    let access = if *read_only { "read" } else { "write" };
-                    format!(
-                        " to {access} {}{}",
-                        volume_of(volume)?,
-                        if *root_squash { " with root squash" } else { "" }
-                    )
-                }
-                Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => String::new(),
-            };
-            let lifetime = lifetime_seconds.map(|seconds| format!(", for {seconds} s")).unwrap_or_default();
-            let what = format!("was created with the role {}{reach}{lifetime}", scope.role().name());
-            ("credential_created", credential_subject(name), what)
-        }
+        Request::CreateCredential(new) => ("credential_created", credential_subject(&new.name), created(new, cluster)?),
         Request::RevokeCredential { name } => {
             ("credential_revoked", credential_subject(name), "was revoked, and its sessions are fenced".into())
         }
@@ -188,6 +172,21 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         _ => return None,
     };
     Some(Draft::new(code, &subject, format!("{subject} {what}"), "requested"))
+}
+
+/// What a new credential is, or `None` if its volume does not exist.
+fn created(new: &NewCredential, cluster: &Cluster) -> Option<String> {
+    let reach = match &new.scope {
+        Scope::Node { node } => format!(" for node {node}"),
+        Scope::Mount { volume, read_only, root_squash } => {
+            let (access, squash) =
+                (if *read_only { "read" } else { "write" }, if *root_squash { " with root squash" } else { "" });
+            format!(" to {access} {}{squash}", volume_subject(&cluster.volumes.get(volume)?.record.name))
+        }
+        Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => String::new(),
+    };
+    let lifetime = new.lifetime_seconds.map(|seconds| format!(", for {seconds} s")).unwrap_or_default();
+    Some(format!("was created with the role {}{reach}{lifetime}", new.scope.role().name()))
 }
 
 fn shown(limits: Limits) -> String {
