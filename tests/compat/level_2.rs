@@ -7,6 +7,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
+use holdfast_wire::deletion::{DeletedPage, DeletedVolume, Reclaimable};
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage, Phase};
 use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, DiskFaults, IncarnationRecord, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
@@ -20,7 +21,7 @@ use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use holdfast_wire::reach::{Locate, Located, PathReport};
 use holdfast_wire::resume::{Claim, Resumable, Resume, Resumed, Use, UseReport};
 use holdfast_wire::traffic::{Tally, Traffic};
-use holdfast_wire::upgrade::{ClusterStatusV2, IgnoredSettings, MountBuild, ServerUpgrade, TakeoverFailure};
+use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, ServerUpgrade, TakeoverFailure};
 
 fn build() -> Build {
     let version = Version { major: 1, minor: 2, patch: 3 };
@@ -70,6 +71,10 @@ fn requests() -> Vec<(&'static str, Request)> {
         ("status-v2", Request::StatusV2),
         ("raise-level", Request::RaiseLevel { to: Level(6) }),
         ("recover-groups", Request::RecoverGroups { risk: Risk::DataLoss }),
+        ("list-deleted", Request::ListDeleted { after: VolumeId(7) }),
+        ("undelete-volume", Request::UndeleteVolume { volume: VolumeId(7), name: "name".into() }),
+        ("purge-volume", Request::PurgeVolume { volume: VolumeId(7) }),
+        ("set-retention", Request::SetRetention { seconds: 7 }),
     ]
 }
 
@@ -88,7 +93,9 @@ fn responses() -> Vec<(&'static str, Response)> {
     let now = Timestamp { seconds: 8, nanos: 9 };
     let (root, unapplied_from, gone) = (samples::attributes(), Sequence(2), vec![InodeId(3)]);
     let resumable = Resumable { session: SessionId(4), volume: VolumeId(5), client: samples::client() };
+    let deleted = DeletedVolume { record: samples::volume(), order: 1, at: now, seconds_left: 2, bytes: 3, inodes: 4 };
     vec![
+        ("deleted", Response::Deleted(DeletedPage { retention_seconds: 5, volumes: vec![deleted] })),
         ("resumed", Response::Resumed(Box::new(Resumed { root, caching: true, now, event: 1, unapplied_from, gone }))),
         ("resumable", Response::Resumable(vec![resumable])),
         ("heard-v2", Response::HeardV2 { version: MapVersion(7), now, level: Level(6), extensions: extensions() }),
@@ -145,6 +152,7 @@ fn check_health(fixtures: &mut Fixtures) {
     let volumes = vec![VolumeUse { record: record.expect("a sample"), bytes: 7, inodes: 8, sessions: 9 }];
     let page = EventPage { recorded: vec![(6, event.clone())], pending: vec![event.clone()], complete: true };
     fixtures.check("extensions.health", &Extensions::default().with(&health).with(&reports));
+    fixtures.check("extensions.reclaimable", &Extensions::default().with(&Reclaimable));
     fixtures.check("admin.findings", &AdminRequest::Findings);
     fixtures.check("admin.findings-answer", &AdminAnswer::Findings(findings));
     fixtures.check("admin.events", &AdminRequest::Events { after: 7 });
@@ -153,6 +161,46 @@ fn check_health(fixtures: &mut Fixtures) {
     fixtures.check("admin.usage-answer", &AdminAnswer::Usage { volumes, current: true });
     fixtures.check("admin.report-disks", &AdminRequest::ReportDisks(reports));
     fixtures.check("peer.events", &PeerMessage::Events(vec![event]));
+}
+
+fn check_credentials(fixtures: &mut Fixtures) {
+    use holdfast_wire::credential::{
+        AuditReport, Caller, Credential, CredentialId, MapAccess, NewCredential, Operators, Publication, Role, Scope,
+        Standing,
+    };
+    use holdfast_wire::{map::MapUpdate, metadata::MetadataError, permission::Roles};
+    let (id, name, volume) = (CredentialId(1 << 33), || "name".to_owned(), VolumeId(2));
+    let scope = Scope::Mount { volume, read_only: true, root_squash: false };
+    let scopes =
+        [Scope::Administrator, Scope::Observer, Scope::Provisioner, Scope::Node { node: name() }, Scope::Client];
+    fixtures.check("credential.scopes", &scopes);
+    fixtures.check("credential.roles", &Role::ALL);
+    let new = NewCredential { name: name(), scope: scope.clone(), lifetime_seconds: Some(3), nonce: 4 };
+    let publication = Some(Publication { read_only: true, instance: name(), generation: 5.into() });
+    for (label, request) in [
+        ("get-map-v2", Request::GetMapV2 { have: MapVersion(7), wait: true }),
+        ("create-credential", Request::CreateCredential(new)),
+        ("list-credentials", Request::ListCredentials { after: id }),
+        ("revoke-credential", Request::RevokeCredential { name: name() }),
+        ("await-revocation", Request::AwaitRevocation { name: name() }),
+        ("publish-volume", Request::PublishVolume { volume, node: name(), publication }),
+        ("bind-session", Request::BindSession { session: SessionId(6), credential: id }),
+    ] {
+        fixtures.check(&format!("envelope.{label}"), &samples::envelope(request));
+    }
+    let (standing, created, seconds_left) = (Standing::Revoked, Some(Timestamp { seconds: 8, nanos: 9 }), Some(3));
+    let credential =
+        Credential { id, name: name(), scope, standing, created, seconds_left, sessions: 4, extensions: extensions() };
+    let operators = Operators { issued: [(id, Role::Observer)].into(), revoked: vec![CredentialId::ADMIN] };
+    let access = Box::new(MapAccess { owners: vec![(SessionId(6), id)], operators });
+    fixtures.check("answer.credentials", &samples::answer(Ok(Response::Credentials(vec![credential]))));
+    fixtures.check("answer.map-v2", &samples::answer(Ok(Response::MapV2(MapUpdate::Unchanged, access))));
+    fixtures.check("answer.denied", &samples::answer(Err(MetadataError::Denied { reason: name() })));
+    fixtures.check("admin.authorize", &AdminRequest::Authorize { command: name(), roles: Roles::INSPECT });
+    let refused = AuditReport::Refused { caller: Caller::Issued(id), reason: name(), omitted: 7 };
+    fixtures.check("admin.report-refusal", &AdminRequest::ReportAudit(refused));
+    fixtures
+        .check("admin.report-scrub", &AdminRequest::ReportAudit(AuditReport::ScrubStarted { caller: Caller::Admin }));
 }
 
 #[test]
@@ -170,27 +218,3 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("admin.upgrade", &AdminAnswer::Upgrade(upgrade));
     fixtures.check("admin.report-mount", &AdminRequest::ReportMount(extensions()));
     fixtures.check("rename-mode.whiteout", &RenameMode::Whiteout { replace: true, uid: 2, gid: 3 });
-    fixtures
-        .check("extensions.settings", &Extensions::default().with(&IgnoredSettings { notices: vec!["why".into()] }));
-    fixtures.check("mutation.acquire", &Mutation::Acquire { inodes: vec![InodeId(7), InodeId(8)] });
-    let inodes = vec![(InodeId(7), None), (InodeId(8), Some(Access::Write))];
-    fixtures.check("mutation.release", &Mutation::Release { inodes });
-    fixtures.check("query.list-leases", &Query::ListLeases);
-    fixtures.check("query.locks-recorded", &Query::LocksRecorded { number: 5 });
-    fixtures.check("event.record-locks", &Event::RecordLocks);
-    fixtures.check("outcome.leases", &Outcome::Leases(vec![InodeId(7)]));
-    fixtures.check("admin.noted", &AdminAnswer::Noted);
-    fixtures.check("extensions.disks", &disks());
-    fixtures.check("admin.admission", &AdminRequest::Admission);
-    fixtures.check("admin.admission-answer", &AdminAnswer::Admission { waiting: Some("why".into()) });
-    fixtures.check("admin.proceed", &AdminRequest::Proceed { without: vec![ServerId(7)] });
-    let paths = PathReport { reached: vec![NodeId(7)], failed: vec![NodeId(8)] };
-    fixtures.check("admin.report-paths", &AdminRequest::ReportPaths(paths));
-    fixtures.check("admin.traffic", &AdminRequest::Traffic);
-    fixtures.check("admin.traffic-answer", &AdminAnswer::Traffic(Box::new(traffic())));
-    fixtures.check("locate", &Locate { role: 1, id: 7 });
-    fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
-    fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
-    check_health(&mut fixtures);
-    fixtures.finish();
-}

@@ -1,6 +1,8 @@
 //! The arguments of `holdfast admin`.
 
+use super::certificates::{CaCommand, TokenCommand};
 use super::console::Loopback;
+use super::credential::CredentialCommand;
 use super::volume::VolumeCommand;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -14,6 +16,9 @@ pub struct Admin {
     /// Print the result as JSON. Errors and progress go to standard error as text.
     #[arg(long, global = true)]
     pub json: bool,
+    /// Do not ask before a destructive command. Without a terminal, only `upgrade finalize` needs this.
+    #[arg(long, short, global = true)]
+    pub yes: bool,
     /// The command to run.
     #[command(subcommand)]
     pub command: AdminCommand,
@@ -73,15 +78,24 @@ pub enum AdminCommand {
         #[command(flatten)]
         which: SessionFilter,
     },
-    /// Create, list, change and delete volumes.
+    /// Create, list, change, delete and undelete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Create, list and revoke the credentials of mounts, plugins and operators.
+    #[command(subcommand)]
+    Credential(CredentialCommand),
     /// Add, remove, replace, back up and restore metadata servers.
     #[command(subcommand)]
     Metadata(MetadataCommand),
     /// List, add, drain, remove and replace storage nodes.
     #[command(subcommand)]
     Storage(StorageCommand),
+    /// Let a new host join without copying a key to it.
+    #[command(subcommand)]
+    Token(TokenCommand),
+    /// Show, renew and rotate certificates and their authority.
+    #[command(subcommand)]
+    Ca(CaCommand),
     /// Show the progress of an upgrade, or finalize it.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
@@ -244,9 +258,5 @@ pub enum UpgradeCommand {
     ///
     /// Afterwards no server can go back to the previous release, but mounts of that release keep working. Exits with 1
     /// while a server is older or unreachable.
-    Finalize {
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
-    },
+    Finalize,
 }

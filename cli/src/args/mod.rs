@@ -1,8 +1,10 @@
 //! The command line, which the README and scripts rely on. The doc comments here are the `--help` texts.
 
 mod admin;
+mod certificates;
 mod cluster;
 mod console;
+mod credential;
 mod kubernetes;
 mod mount;
 mod plugins;
@@ -10,8 +12,10 @@ mod top;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
+pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Up};
 pub use console::{ConsoleAddress, Loopback};
+pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
@@ -41,6 +45,8 @@ pub enum Command {
     Up(Up),
     /// Write the configuration and certificates of a new cluster into a directory.
     Init(Init),
+    /// Join a cluster with a token: make this host's key, and fetch its certificate and configuration.
+    Join(Join),
     /// Print a cluster's configuration and certificates as Kubernetes Secrets, for `kubectl apply -f -`.
     Secrets(Secrets),
     /// Run a metadata server in the foreground.

@@ -12,7 +12,8 @@ use holdfast_types::{
 use serde::{Deserialize, Serialize};
 
 /// A request to one server about its own state. It needs no leader.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum AdminRequest {
     /// A metadata server's own state. Answer: `Server`.
     ServerStatus,
@@ -108,6 +109,17 @@ pub enum AdminRequest {
     ReportDisks(crate::health::DiskReports),
     /// What a metadata server or a storage node has served since it started. Answer: `Traffic`.
     Traffic,
+    /// A request to a metadata server about certificates. Answer: `Authority`.
+    Authority(crate::authority::AuthorityRequest),
+    /// Asks a metadata server whether the caller has a role, before a command starts its work. Answer: `Noted`.
+    Authorize {
+        /// The command, for the refusal and its event.
+        command: String,
+        /// The roles that may run it.
+        roles: crate::roles::Roles,
+    },
+    /// A storage node tells the metadata servers what to record as an event. Answer: `Noted`.
+    ReportAudit(crate::credential::AuditReport),
 }
 
 /// Answers to [`AdminRequest`].
@@ -170,6 +182,8 @@ pub enum AdminAnswer {
     },
     /// What a server has served since it started.
     Traffic(Box<crate::traffic::Traffic>),
+    /// An answer about certificates.
+    Authority(crate::authority::AuthorityAnswer),
 }
 
 /// The scrub status of a group, from its primary.

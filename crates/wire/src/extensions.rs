@@ -22,12 +22,12 @@ pub mod tag {
     pub const NODE_EVIDENCE: u16 = 10;
     /// [`crate::evidence::DiskFaults`]
     pub const DISK_FAULTS: u16 = 11;
-    /// [`crate::upgrade::IgnoredSettings`]
-    pub const IGNORED_SETTINGS: u16 = 70;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]
     pub const DISK_REPORTS: u16 = 81;
+    /// [`crate::deletion::Reclaimable`]
+    pub const RECLAIMABLE: u16 = 150;
 }
 
 /// A value that travels or is stored under a tag.

@@ -9,11 +9,14 @@
 
 pub mod acl;
 pub mod admin;
+pub mod authority;
 pub mod build;
 pub mod chunk;
 mod client;
 pub mod codec;
 pub mod compat;
+pub mod credential;
+pub mod deletion;
 pub mod early;
 pub mod events;
 pub mod evidence;
@@ -31,9 +34,13 @@ pub mod metadata;
 pub mod namespace;
 pub mod open;
 pub mod peer;
+pub mod permission;
 pub mod reach;
+pub mod refusals;
 pub mod resume;
+mod roles;
 mod space;
+pub mod squash;
 mod status;
 pub mod traffic;
 pub mod upgrade;

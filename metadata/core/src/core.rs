@@ -1,8 +1,9 @@
 //! The state machine of one metadata server. It routes each input to the module that owns it, and lends the leaders
 //! their contexts.
 
+use crate::access;
 use crate::admission::{Admission, Shards};
-use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError};
+use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, validate};
 use crate::builds::Builds;
 use crate::clock::Clock;
 use crate::cluster::Cluster;
@@ -19,26 +20,28 @@ use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
-use crate::requests::{check_request, is_allowed};
+use crate::requests::check_request;
 use crate::room::Room;
+use crate::screen::Screen;
 use crate::volumes::Volumes;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::lead::VolumesLead;
 use crate::volumes::liveness::Liveness;
 use crate::volumes::pending::{Pending, Work};
-use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
-use holdfast_types::{Instant, MapVersion, ServerId, ShardId, Timestamp};
-use holdfast_wire::admin::{RebuildStatus, ShardStatus};
+use holdfast_types::{Instant, MapVersion, ServerId, SessionId, ShardId, Timestamp};
+use holdfast_wire::admin::{AdminRequest, RebuildStatus, ShardStatus};
 use holdfast_wire::events::EventPage;
 use holdfast_wire::health::{Finding, VolumeUse};
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{Answer, Envelope, MetadataError};
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a request from another server is worked on before that server must retry.
 const FORWARD_PATIENCE: Duration = Duration::from_secs(10);
+/// The ticks between two summations of the deleted volumes' bytes.
+const DELETED_TICKS: u64 = 10;
 
 /// The metadata service on one server. Owns both shards' raft nodes and state machines.
 pub struct MetadataCore {
@@ -56,6 +59,7 @@ pub struct MetadataCore {
     /// The last token given to a proposal or read.
     tokens: Token,
     replies: Replies,
+    screen: Screen,
     forwards: Forwards,
     peers: Peers,
     handover: Handover,
@@ -92,6 +96,7 @@ impl MetadataCore {
             liveness: Liveness::default(),
             tokens: 0,
             replies: Replies::default(),
+            screen: Screen::default(),
             peers: Peers::default(),
             handover: Handover::default(),
             room: Room::default(),
@@ -107,9 +112,13 @@ impl MetadataCore {
             Input::Tick { wall } => self.tick(wall),
             Input::Request { request, from, envelope, deadline } => {
                 self.replies.open(request);
+                self.screen.open(request, from, &envelope.request);
                 self.request(Waiter { asker: Asker::Shell(request), deadline }, from, envelope);
             }
-            Input::Cancelled { request } => self.replies.cancel(request),
+            Input::Cancelled { request } => {
+                self.replies.cancel(request);
+                self.screen.cancel(request);
+            }
             // The votes and acknowledgements of a server that cannot apply the log do not count.
             Input::Peer { from, .. } if self.builds.admit(Caller::Server(from), self.level()).is_err() => {}
             Input::Peer { from, message } => self.peer(from, message),
@@ -121,7 +130,6 @@ impl MetadataCore {
                 self.admission.persisted(Shards(&mut self.cluster, &mut self.volumes), &mut self.out)
             }
             Input::Proceed { without } => {
-                self.monitor.proceeded(&without, self.clock, &mut self.out);
                 self.admission.waive(&without, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
             }
             Input::Leave => {
@@ -131,6 +139,10 @@ impl MetadataCore {
             Input::Paths { from, report } => self.cluster_lead.hear_paths(self.clock.ticks(), from, report),
             Input::Disks { from, reports } => {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
+            }
+            Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
+            Input::Audited { from, code, subject, message } => {
+                self.monitor.audited(from, (code, subject, message), &self.cluster.machine, self.clock, &mut self.out);
             }
             Input::Room { low } => self.room.set_low(low),
             Input::SettingsIgnored { notices } => self.monitor.ignore_settings(&notices, self.clock, &mut self.out),
@@ -164,7 +176,36 @@ impl MetadataCore {
         self.peers.tell_addresses(&self.cluster, &self.admission, &mut self.out);
         peers::add_incarnations(&self.cluster.machine, &mut self.out);
         self.monitor.note_takeovers(&self.out, &self.cluster.machine, self.clock);
+        self.screen.apply(&self.cluster.machine, &mut self.out);
         effects.append(&mut self.out);
+    }
+
+    /// Decides whether a caller may make a request about this server, and notes the event that this calls for.
+    ///
+    /// # Errors
+    /// `Denied`, or `Unavailable` if this server cannot tell yet.
+    pub fn permit(
+        &mut self,
+        from: Caller,
+        request: &AdminRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), MetadataError> {
+        let checked = access::check_admin(&self.cluster, from, request);
+        match &checked {
+            Ok(()) => self.monitor.admin_request((from, request), &self.cluster, self.clock, effects),
+            Err(MetadataError::Denied { reason }) => {
+                self.monitor.refused(from, reason, &self.cluster.machine, self.clock, effects);
+            }
+            Err(_) => {}
+        }
+        checked
+    }
+
+    /// Whether a caller opened a session, as applied here.
+    pub fn is_owner(&self, from: Caller, session: SessionId) -> bool {
+        let machine = &self.cluster.machine;
+        session <= machine.settings.session_newest
+            && from.owns(machine.credentials.owner(session).map(|owner| owner.credential))
     }
 
     /// This server.
@@ -283,6 +324,7 @@ impl MetadataCore {
         let before = self.progress();
         self.on_cluster(ClusterLead::drive);
         self.on_volumes(VolumesLead::drive_volumes);
+        self.monitor.expired(self.cluster_lead.take_expired(), self.clock, &mut self.out);
         self.monitor.follow(&self.cluster, self.clock, &mut self.out);
         if self.cluster_lead.can_record(&self.cluster)
             && let Some(events) = self.monitor.unrecorded(&self.cluster.machine)
@@ -313,6 +355,9 @@ impl MetadataCore {
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
         if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
+        }
+        if tick.is_multiple_of(DELETED_TICKS) {
+            self.space.set_deleted(monitor::deleted(&self.cluster.machine, &self.volumes).bytes);
         }
         let gauge = self.space.gauge(&self.cluster.machine, self.cluster_lead.heard());
         self.space.tick(gauge, me, tick, &mut self.out);
@@ -346,28 +391,42 @@ impl MetadataCore {
         self.volumes.hand_over();
     }
 
-    fn request(&mut self, waiter: Waiter, from: Caller, envelope: Envelope) {
-        let (shard, waiting_max) = (envelope.shard, self.config.limits.proposals_waiting);
-        if let Err(reason) = check_request(shard, &envelope.request) {
-            return self.refuse(waiter.asker, shard, MetadataError::Invalid { reason });
+    fn request(&mut self, waiter: Waiter, from: Caller, mut envelope: Envelope) {
+        let (shard, session) = (envelope.shard, envelope.session);
+        if let Err(mut error) = self.admit(from, &mut envelope) {
+            if let MetadataError::Denied { reason } = &error {
+                self.monitor.refused(from, reason, &self.cluster.machine, self.clock, &mut self.out);
+                error = access::as_understood(&self.cluster.machine, from, &envelope, reason.clone());
+            }
+            return self.refuse(waiter.asker, shard, error);
         }
-        if !is_allowed(from, &envelope.request) {
-            return self.refuse(waiter.asker, shard, MetadataError::Forbidden);
+        if !matches!(envelope.request, Request::Query(_) | Request::Mutate(_) | Request::Renew { .. }) {
+            self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
         }
         if shard == ShardId::CLUSTER {
-            match unable(&self.cluster, waiting_max) {
-                Some(error) => self.refuse(waiter.asker, shard, error),
-                None => {
-                    self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
-                    self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
-                }
-            }
-        } else {
-            match unable(&self.volumes, waiting_max) {
-                Some(error) => self.refuse(waiter.asker, shard, error),
-                None => self.on_volumes(|lead, cx| lead.volumes_request(cx, waiter, envelope)),
-            }
+            return self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
         }
+        if let (Request::Renew { .. }, Some(credential)) = (&envelope.request, from.credential())
+            && self.cluster.machine.lacks_owner(session)
+        {
+            self.forwards.ask(
+                ShardRequest::Bind(session, credential),
+                &self.cluster,
+                self.clock.ticks(),
+                &mut self.out,
+            );
+        }
+        self.on_volumes(|lead, cx| lead.volumes_request(cx, waiter, envelope));
+    }
+
+    /// Checks that the caller may make a request, and that this server can take it.
+    fn admit(&self, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
+        let (request, waiting_max) = (&envelope.request, self.config.limits.proposals_waiting);
+        access::check_role(&self.cluster, from, (<&'static str>::from(request), request.roles()))?;
+        check_request(envelope.shard, request).map_err(|reason| MetadataError::Invalid { reason })?;
+        let is_cluster = envelope.shard == ShardId::CLUSTER;
+        let unable = if is_cluster { unable(&self.cluster, waiting_max) } else { unable(&self.volumes, waiting_max) };
+        unable.map_or_else(|| access::check_scope(&self.cluster, from, envelope), Err)
     }
 
     fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {
@@ -379,6 +438,11 @@ impl MetadataCore {
     }
 
     fn peer(&mut self, from: ServerId, message: PeerMessage) {
+        // `is_known` answers these two, so that a removed server learns of its removal.
+        let is_answered = matches!(message, PeerMessage::Raft { .. } | PeerMessage::History(_));
+        if !is_answered && access::is_removed(&self.cluster.machine, Caller::Server(from)) {
+            return;
+        }
         match message {
             PeerMessage::Raft { shard, from_incarnation, to_incarnation, bytes } => {
                 if !self.is_known(from, shard, (from_incarnation, to_incarnation)) {
@@ -456,6 +520,7 @@ impl MetadataCore {
         let (monitor, volumes, room, clock) = (&self.monitor, &self.volumes, &self.room, self.clock);
         let mut cx = ClusterContext {
             assess: &|cluster, seen| monitor.health(seen, Sources { cluster, volumes, room, clock }),
+            used: &|volume| monitor::used(volumes, volume).unwrap_or_default(),
             config: &self.config,
             builds: &self.builds,
             replica: &mut self.cluster,
@@ -526,28 +591,4 @@ fn unable<M: Machine>(replica: &Replica<M>, waiting_max: usize) -> Option<Metada
     }
     (replica.queued() >= waiting_max)
         .then(|| MetadataError::Unavailable { reason: "too many requests are waiting; try again".into() })
-}
-
-fn validate(config: &Config) -> Result<(), StartError> {
-    let fault = |text: &str| Err(StartError::Config(text.into()));
-    let mut voters = config.voters.clone();
-    voters.sort_unstable();
-    voters.dedup();
-    if voters.len() != config.voters.len() || voters.len() > 7 {
-        return fault("voters must be at most 7 different servers");
-    }
-    // A joining server has no voters.
-    if !voters.is_empty() && voters.len().is_multiple_of(2) {
-        return fault("voters must be 1, 3, 5 or 7 different servers");
-    }
-    if config.id.0 == 0 || (!voters.is_empty() && !voters.contains(&config.id)) {
-        return fault("this server's id must be one of the voters, and must not be 0");
-    }
-    if !config.groups.is_power_of_two() || config.groups > GROUPS_MAX {
-        return fault("the number of groups must be a power of two, at most 65,536");
-    }
-    if config.replicas == 0 || config.replicas as usize > REPLICAS_MAX || config.storage_expected == 0 {
-        return fault("replicas must be 1 to 7, and there must be at least 1 storage node");
-    }
-    Ok(())
 }

@@ -3,7 +3,8 @@
 //! Only shard 0's leader exports them, so an unknown value is a missing series and never a zero. Every server exports
 //! its findings about itself.
 
-use holdfast_metadata_core::health::{Code, Observation, Overview};
+use holdfast_metadata_core::health::{Code, Expiry, Observation, Overview, expiries};
+use holdfast_rpc::PeerIdentity;
 use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Registry, label};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::health::{Finding, State, VolumeUse};
@@ -111,6 +112,7 @@ fn members(seen: &Observation) -> Vec<Gauges> {
             .count()
     };
     let sessions = seen.volumes.iter().map(|volume| u64::from(volume.sessions)).sum();
+    let left = |expiry: Expiry| (vec![("server", PeerIdentity::from(expiry.holder).to_string())], expiry.left);
     vec![
         ("groups", "Groups with all replicas, with too few, or whose writes wait", by_state(groups)),
         ("nodes", "Storage nodes that are up, silent, or away for so long that their data moves", by_state(nodes)),
@@ -118,6 +120,11 @@ fn members(seen: &Observation) -> Vec<Gauges> {
             "metadata_servers",
             "Metadata servers as the leader sees them",
             by_state([("up", servers(false)), ("unreachable", servers(true))]),
+        ),
+        (
+            "certificate_remaining_seconds",
+            "Running time until each server's certificate expires",
+            expiries(seen).into_iter().map(left).collect(),
         ),
         ("sessions", "Live sessions: one for each mount", vec![(Vec::new(), sessions)]),
     ]
@@ -154,6 +161,8 @@ fn space(seen: &Observation) -> Vec<Gauges> {
             "File data that fits until the first disk is full",
             pool(seen.pool.map(|pool| pool.available)),
         ),
+        ("deleted_volumes", "Deleted volumes that can be undeleted", vec![(Vec::new(), seen.deleted.volumes)]),
+        ("deleted_bytes", "Sum of the file sizes in those volumes", vec![(Vec::new(), seen.deleted.bytes)]),
         ("volume_used_bytes", "Sum of each volume's file sizes", volumes(|volume| Some(volume.bytes))),
         ("volume_limit_bytes", "Size limit of each volume that has one", volumes(|volume| volume.record.bytes_max)),
         ("volume_used_inodes", "Files, directories and links in each volume", volumes(|volume| Some(volume.inodes))),

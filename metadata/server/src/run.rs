@@ -1,5 +1,6 @@
 //! A metadata server from its start to its stop.
 
+use crate::authority::{Keeper, RENEWED};
 use crate::check::Checks;
 use crate::config::Config;
 use crate::disk::{self, DiskError, Shard};
@@ -11,11 +12,13 @@ use crate::metrics::Metrics;
 use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
 use crate::peers::Peers;
 use crate::room;
-use crate::service::Service;
+use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_metadata_core::api::TICK;
 use holdfast_metadata_core::{Config as CoreConfig, Input, MetadataCore, Recovered, RecoveredShard, StartError};
+use holdfast_rpc::files::Files;
+use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{Address, ConnectError, Identity, IdentityError, Server, ServerOptions, Transport};
 use holdfast_store::Table;
 use holdfast_telemetry::http::{self, ListenError};
@@ -208,13 +211,12 @@ async fn run_once(
     mut shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(Listening) + Send,
 ) -> Result<Ended, Error> {
-    let identity = identity(&config)?;
-    let opened = {
-        let config = config.clone();
-        // Opening replays the logs and may take a while, so it must not block the runtime's threads.
-        tokio::task::spawn_blocking(move || disk::open(&config)).await.map_err(|_| Error::Died)??
-    };
-    let (birth, shards) = opened;
+    let renewal = certificate(&config)?;
+    let identity = renewal.identity().clone();
+    // Opening replays the logs and may take a while, so it must not block the runtime's threads.
+    let opening = config.clone();
+    let (birth, shards) =
+        tokio::task::spawn_blocking(move || disk::open(&opening)).await.map_err(|_| Error::Died)??;
     let mut registry = Registry::default();
     let metrics = Arc::new(Metrics::register(&mut registry, config.slow_operation.0));
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
@@ -223,14 +225,17 @@ async fn run_once(
     let (node, inlet, threads) = assemble(&config, &identity, (&birth, shards), &metrics)?;
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
-    let handler = Arc::new(Service {
+    let keeper = Keeper::new(&config, &renewal, &node);
+    let handler = Arc::new(Service(Arc::new(Parts {
+        keeper: Arc::clone(&keeper),
         inlet: inlet.clone(),
         checks,
         snapshots,
-        mounts: Default::default(),
+        mounts: node.mounts(),
         level: node.level(),
         metrics: Arc::clone(&metrics),
-    });
+        runtime: tokio::runtime::Handle::current(),
+    })));
     let options = ServerOptions { local: true, ..ServerOptions::default() };
     let server = match Server::bind(Transport::Quic, &address, identity, handler, options).await {
         Ok(server) => server,
@@ -241,8 +246,10 @@ async fn run_once(
     };
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
     ready(Listening { address: server.local_address().to_string(), telemetry });
-    let ticks = tokio::spawn(tick(inlet.clone()));
-    let migration = tokio::spawn(crate::format::follow(config.data.clone(), node.level()));
+    let (mut tasks, health) = (tokio::task::JoinSet::new(), inlet.clone());
+    tasks.spawn(tick(inlet.clone()));
+    tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
+    tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
     let mut dead = node.dead();
     let (mut died, mut verdict) = (false, None);
     tokio::select! {
@@ -255,8 +262,7 @@ async fn run_once(
         // election.
         let _ = tokio::time::timeout(LEAVE, node.leave()).await;
     }
-    ticks.abort();
-    migration.abort();
+    tasks.abort_all();
     let ended = end(&node, threads).await;
     server.shutdown(GRACE).await;
     match node.expelled() {
@@ -304,14 +310,16 @@ async fn tick(inlet: Inlet) {
     }
 }
 
-fn identity(config: &Config) -> Result<Identity, Error> {
-    let identity = Identity::load(&config.certificate, &config.key, &config.authority)?;
+fn certificate(config: &Config) -> Result<Renewal, Error> {
+    let files = Files::new(&config.certificate, &config.key, &config.authority);
+    let renewal = Renewal::of_server(files, vec![config.data.join(RENEWED)])?;
+    let identity = renewal.identity();
     let me = identity.me();
     if me.role != holdfast_rpc::Role::Metadata || me.id != config.id || identity.cluster() != config.cluster_id() {
         let found = format!("{me} of {}", identity.cluster());
         return Err(Error::WrongCertificate { found, expected: config.id });
     }
-    Ok(identity)
+    Ok(renewal)
 }
 
 /// The node, its inlet and its worker threads.

@@ -1,5 +1,6 @@
 //! State that all groups of a node share during a step: time, map, effects, tickets and limits.
 
+use crate::access::Access;
 use crate::api::{Config, Counters, Effect};
 use crate::catch_up::Resyncs;
 use crate::local::{LocalCommand, Ticket};
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct NodeState {
     next_ticket: u64,
     next_token: u64,
+    pub(crate) access: Access,
     /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.
@@ -41,6 +43,8 @@ pub(crate) struct NodeState {
     pub(crate) scrubs: Scrubs,
     /// Disks that are nearly full.
     pub(crate) low: BTreeSet<DiskId>,
+    /// Whether the leader will make room on them.
+    pub(crate) reclaimable: bool,
     /// Nodes whose stream is gone, and since when.
     pub(crate) lost: BTreeMap<NodeId, Instant>,
     /// Nodes that refused a connection, and when that was last reported to the leader.

@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::audit::Audit;
 use crate::blank;
 use crate::clock::now;
 use crate::config::Config;
@@ -18,6 +19,7 @@ use crate::inspect::Inspector;
 use crate::map_file::MapFile;
 use crate::metrics::{CoreTotals, Metrics};
 use crate::open::open_disks;
+use crate::operators_file::OperatorsFile;
 use crate::owner::Owner;
 use crate::peers::Peers;
 use crate::requests::Requests;
@@ -29,6 +31,8 @@ use crate::status::{Missing, SharedStatus};
 use crate::timings::RequestTimings;
 use crate::verdict::{self, Verdict};
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
+use holdfast_rpc::files::Files;
+use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{Address, Identity, Role, Server, ServerOptions, Transport};
 use holdfast_storage_core::local::GroupState;
 use holdfast_storage_core::{Config as CoreConfig, Input, Limits, Lineage, StorageCore};
@@ -59,6 +63,9 @@ const GRACE: Duration = Duration::from_millis(500);
 /// How long a planned stop waits for the leader's reply, and then for the node's removal from its views.
 const LEAVE_HEARD: Duration = Duration::from_secs(1);
 const LEAVE_DONE: Duration = Duration::from_secs(3);
+
+/// The renewed certificate in each disk's directory. The dot keeps it out of the disk's own list of files.
+const RENEWED: &str = ".renewed.pem";
 
 /// Where a running node is reached.
 #[derive(Clone, Debug)]
@@ -167,7 +174,8 @@ async fn run_once(
     shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(String) + Send,
 ) -> Result<Ended, Error> {
-    let identity = identity(config)?;
+    let mut renewal = certificate(config)?;
+    let identity = renewal.identity().clone();
     let Some(mut refused) = blank::refused(config, &identity, shutdown.clone()).await? else { return Ok(Ended::Asked) };
     let empty = refused.keys().map(|id| (*id, Missing::Empty));
     let missing = empty.chain(broken.keys().map(|id| (*id, Missing::Broken))).collect();
@@ -180,6 +188,8 @@ async fn run_once(
             .map_err(|_| Error::Died)??
     };
     *opened = stores.iter().map(|(disk, _)| *disk).collect();
+    let open = config.disks.iter().filter(|disk| opened.contains(&disk.disk_id()));
+    renewal.keep_in(open.map(|disk| disk.path.join(RENEWED)).collect());
     let node = Node::assemble(config, &identity, (stores, missing), Arc::clone(metrics))?;
     let address: Address = config.listens_on().parse()?;
     let service = Service {
@@ -189,7 +199,7 @@ async fn run_once(
         inspector: Arc::clone(&node.inspector),
     };
     let options = ServerOptions { local: true, ..ServerOptions::default() };
-    let server = match Server::bind(Transport::Tls, &address, identity.clone(), Arc::new(service), options).await {
+    let server = match Server::bind(Transport::Tls, &address, identity, Arc::new(service), options).await {
         Ok(server) => server,
         Err(error) => {
             node.end().await;
@@ -197,20 +207,22 @@ async fn run_once(
         }
     };
     let said = said_address(&config.address, &server);
-    let result = node.serve(config, identity, said, backoff, shutdown, ready).await;
+    let result = node.serve(config, renewal, said, backoff, shutdown, ready).await;
     server.shutdown(GRACE).await;
     node.end().await;
     result
 }
 
-fn identity(config: &Config) -> Result<Identity, Error> {
-    let identity = Identity::load(&config.certificate, &config.key, &config.authority)?;
+fn certificate(config: &Config) -> Result<Renewal, Error> {
+    let files = Files::new(&config.certificate, &config.key, &config.authority);
+    let renewal = Renewal::of_server(files, config.disks.iter().map(|disk| disk.path.join(RENEWED)).collect())?;
+    let identity = renewal.identity();
     let me = identity.me();
     if me.role != Role::Storage || me.id != config.id || identity.cluster() != config.cluster_id() {
         let found = format!("{me} of {}", identity.cluster());
         return Err(Error::WrongCertificate { found, expected: config.id });
     }
-    Ok(identity)
+    Ok(renewal)
 }
 
 /// The advertised address: as configured, with the port that was bound.
@@ -224,6 +236,7 @@ fn said_address(configured: &str, server: &Server) -> String {
 /// The running parts.
 struct Node {
     owner: Arc<Owner>,
+    audit: Arc<Audit>,
     requests: Arc<Requests>,
     metrics: Arc<Metrics>,
     control: Arc<Control>,
@@ -241,6 +254,7 @@ impl Node {
     ///
     /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
     /// disks start before their owner exists, which is safe because they report nothing before the first command.
+    // tidy: long because it wires every part of a node to the others
     fn assemble(
         config: &Config,
         identity: &Identity,
@@ -266,11 +280,12 @@ impl Node {
         let lineage =
             Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let (disks, threads) = disk::start(stores, &report, &metrics)?;
+        let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
+        let control = Arc::new(Control::new(identity, &config.metadata, ServersFile::new(directories))?);
+        let audit = Arc::new(Audit::new(Arc::clone(&control)));
         let inspector =
-            Inspector::new(config.node_id(), &disks, Arc::clone(&late), Arc::clone(&map_file), Arc::clone(&metrics));
+            Inspector::new(config.node_id(), &disks, late.clone(), map_file.clone(), metrics.clone(), audit.clone());
         let inspector = Arc::new(inspector);
-        let kept = ServersFile::new(directories);
-        let control = Arc::new(Control::new(identity, &config.metadata, kept)?);
         let shared_status = Arc::new(SharedStatus {
             map_version: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
@@ -283,7 +298,7 @@ impl Node {
         metrics.stands(Arc::clone(&shared_status));
         let requests = Arc::new(Requests::default());
         let fetching = Arc::new(AtomicBool::new(false));
-        let core = StorageCore::new(
+        let mut core = StorageCore::new(
             CoreConfig {
                 node: config.node_id(),
                 disks: incarnations,
@@ -296,6 +311,7 @@ impl Node {
             groups,
             now(),
         );
+        core.recall_operators(operators_file.newest());
         let owner = Arc::new_cyclic(|owner: &std::sync::Weak<Owner>| {
             let shell = Shell {
                 node: config.node_id(),
@@ -308,6 +324,8 @@ impl Node {
                 runtime: tokio::runtime::Handle::current(),
                 fetching: Arc::clone(&fetching),
                 map_file: Arc::clone(&map_file),
+                operators_file,
+                audit: Arc::clone(&audit),
                 timings: RequestTimings::new(config.node_id()),
                 totals: CoreTotals::new(Arc::clone(&metrics)),
                 metrics: Arc::clone(&metrics),
@@ -316,14 +334,26 @@ impl Node {
             Owner::new(core, shell, owner)
         });
         late.set(Arc::downgrade(&owner)).expect("set once");
-        Ok(Self { owner, requests, metrics, control, shared_status, fetching, inspector, map_file, scrubs, threads })
+        Ok(Self {
+            owner,
+            audit,
+            requests,
+            metrics,
+            control,
+            shared_status,
+            fetching,
+            inspector,
+            map_file,
+            scrubs,
+            threads,
+        })
     }
 
     /// Runs heartbeats, ticks and map polling until told to stop, then leaves the views.
     async fn serve(
         &self,
         config: &Config,
-        identity: Identity,
+        renewal: Renewal,
         address: String,
         backoff: RestartBackoff,
         mut shutdown: watch::Receiver<bool>,
@@ -347,8 +377,10 @@ impl Node {
         tasks.spawn(Arc::clone(&beat).run());
         tasks.spawn(beat.follow_map());
         tasks.spawn(Arc::clone(&self.map_file).run());
-        tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests)));
-        tasks.spawn(crate::paths::run(identity, Arc::clone(&self.owner), Arc::clone(&self.control)));
+        tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests), Arc::clone(&self.audit)));
+        tasks.spawn(crate::paths::run(renewal.identity().clone(), Arc::clone(&self.owner), Arc::clone(&self.control)));
+        let control = Arc::clone(&self.control);
+        tasks.spawn(renewal.run(move || Some(control.peers())));
         tasks.spawn(keep_scrubs(Arc::clone(&self.scrubs)));
         let mut dead = self.owner.dead();
         let mut ready = Some(ready);
@@ -438,7 +470,7 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
     }
 }
 
-async fn tick(owner: Arc<Owner>, requests: Arc<Requests>) {
+async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for count in 0u64.. {
@@ -446,6 +478,7 @@ async fn tick(owner: Arc<Owner>, requests: Arc<Requests>) {
         owner.submit([Input::Tick]);
         if count % CANCELLED_TICKS == 0 {
             owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
+            audit.tick();
         }
     }
 }

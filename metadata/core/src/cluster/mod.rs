@@ -9,6 +9,8 @@
 
 mod admission;
 pub(crate) mod context;
+mod credentials;
+mod deleted;
 mod deltas;
 pub(crate) mod events;
 mod fences;
@@ -27,6 +29,8 @@ mod paths;
 pub(crate) mod placement;
 mod progress;
 mod rebuild;
+mod retention;
+pub(crate) mod rights;
 pub(crate) mod servers;
 mod slow;
 mod source;
@@ -34,6 +38,7 @@ pub(crate) mod space;
 mod status;
 mod steps;
 mod subscribers;
+mod uptime;
 pub(crate) mod views;
 mod volumes;
 mod watch;
@@ -48,6 +53,8 @@ use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::tables::session::superseding;
 use crate::txn::{Txn, decode};
+use credentials::Credentials;
+use deleted::DeletedVolumes;
 use deltas::{Change, Deltas};
 use events::EventList;
 use groups::Groups;
@@ -69,8 +76,10 @@ pub(crate) struct Cluster {
     pub(crate) groups: Groups,
     pub(crate) live: BTreeMap<SessionId, LiveRow>,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeEntryRow>,
+    pub(crate) deleted: DeletedVolumes,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
     pub(crate) events: EventList,
+    pub(crate) credentials: Credentials,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     deltas: Deltas,
 }
@@ -78,6 +87,8 @@ pub(crate) struct Cluster {
 impl Machine for Cluster {
     fn load(view: &dyn TableView) -> Applied<Self> {
         let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
+        machine.deleted = DeletedVolumes::load(view)?;
+        machine.credentials = Credentials::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -111,6 +122,7 @@ impl Machine for Cluster {
         Ok(machine)
     }
 
+    // tidy: long because it has one arm for each command.
     fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
         let Command::Cluster(command) = command else {
             return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));
@@ -131,6 +143,7 @@ impl Machine for Cluster {
                 self.events.record(txn, events);
                 Response::Done
             }
+            ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done
@@ -162,10 +175,25 @@ impl Machine for Cluster {
                 self.label_volume(txn, *volume, *version, labels)?
             }
             ClusterCommand::LimitVolume { name, limits } => self.limit_volume(txn, name, *limits)?,
-            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, name, *seen)?,
+            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, (name, *seen), None)?,
+            ClusterCommand::RetainVolume { name, seen, clock_ms } => {
+                self.delete_volume(txn, context, (name, *seen), Some(*clock_ms))?
+            }
+            ClusterCommand::UndeleteVolume { volume, name } => self.undelete_volume(txn, *volume, name)?,
+            ClusterCommand::PurgeVolume { volume } => self.purge_volume(txn, *volume)?,
+            ClusterCommand::PurgeVolumes { volumes } => self.purge_volumes(txn, volumes)?,
+            ClusterCommand::SetRetention { seconds } => {
+                self.deleted.set_retention(txn, *seconds)?;
+                Response::Done
+            }
+            ClusterCommand::AdvanceRetention { clock_ms } => {
+                self.deleted.advance(txn, *clock_ms);
+                Response::Done
+            }
             ClusterCommand::VolumeGone { volume } => {
                 self.volumes.remove(volume);
                 txn.remove(rows::volume(*volume));
+                self.credentials.forget_volume(txn, *volume);
                 Response::Done
             }
         };

@@ -6,14 +6,16 @@
 //!
 //! Invariant: no two findings of an assessment have the same code and subject.
 
+mod certificates;
 mod code;
 mod observation;
 mod servers;
 mod space;
 mod storage;
 
+pub use certificates::{Expiry, expiries};
 pub use code::Code;
-pub use observation::{Absence, DiskFacts, Observation};
+pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation};
 pub(crate) use observation::{node_subject, server_subject};
 pub use servers::{Probe, of_probes};
 pub(crate) use servers::{halted, waiting};
@@ -39,6 +41,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     let mut findings = servers::findings(seen);
     findings.extend(storage::findings(seen));
     findings.extend(space::findings(seen));
+    findings.extend(certificates::findings(seen));
     merge(Vec::new(), findings)
 }
 

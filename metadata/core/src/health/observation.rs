@@ -2,12 +2,16 @@
 
 use holdfast_types::{DiskId, NodeId, ServerId};
 use holdfast_wire::admin::ClusterStatus;
+use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PoolSpace;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The authorities and the age, and each server's last report on its certificate.
+pub type Certificates = (Bulletin, BTreeMap<Holder, Report>);
 
 /// What shard 0's leader knows at one moment. Whatever is left empty causes no finding.
 #[derive(Clone, Debug)]
@@ -34,10 +38,14 @@ pub struct Observation {
     pub metadata_full: bool,
     /// The volumes.
     pub volumes: Vec<VolumeUse>,
+    /// The deleted volumes that are not purged yet.
+    pub deleted: DeletedUse,
     /// The builds of the servers and nodes.
     pub builds: BTreeSet<Build>,
     /// The feature level.
     pub level: Level,
+    /// `None` if the metadata servers have no signing key.
+    pub certificates: Option<Certificates>,
 }
 
 impl Observation {
@@ -55,10 +63,21 @@ impl Observation {
             low_on_space: BTreeSet::new(),
             metadata_full: false,
             volumes: Vec::new(),
+            deleted: DeletedUse::default(),
             builds: BTreeSet::new(),
             level: Level::V1,
+            certificates: None,
         }
     }
+}
+
+/// The totals of the deleted volumes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeletedUse {
+    /// Their number.
+    pub volumes: u64,
+    /// The sum of their file sizes.
+    pub bytes: u64,
 }
 
 /// What a heartbeat says about a disk beyond its status.

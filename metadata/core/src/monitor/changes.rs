@@ -3,11 +3,14 @@
 //! A request becomes an event when shard 0's state shows its effect and did not before. So a refusal and a retry leave
 //! no event, and a change whose caller has timed out still does.
 
+use super::audit::{credential_subject, is_administrator};
 use super::draft::Draft;
 use crate::api::{Caller, ticks};
 use crate::cluster::Cluster;
 use crate::health::{node_subject, server_subject};
+use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Limits;
@@ -35,7 +38,11 @@ pub(super) struct Changes {
 impl Changes {
     /// Watches for the effect of a request that this leader has accepted, if it is an administrative change.
     pub(super) fn expect(&mut self, from: Caller, request: &Request, cluster: &Cluster, tick: u64) {
-        if !matches!(from, Caller::Admin | Caller::Client) || is_in_effect(request, cluster) {
+        if from.credential().is_none() || is_in_effect(request, cluster) {
+            return;
+        }
+        // Plugins keep their records in labels, which would fill the list.
+        if matches!(request, Request::LabelVolume { .. }) && !is_administrator(from, cluster) {
             return;
         }
         let Some(draft) = describe(request, cluster) else { return };
@@ -45,7 +52,7 @@ impl Changes {
         }
         self.waiting.push_back(Waiting {
             request: request.clone(),
-            draft: draft.by(from),
+            draft: draft.by(from, cluster),
             until: tick + PATIENCE_TICKS,
         });
     }
@@ -64,12 +71,18 @@ impl Changes {
 
 /// Whether the state is as the request wants it. True for requests that are no administrative change.
 fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
+    let is_valid = |name| cluster.credentials.named(name).is_some_and(|(_, row)| row.standing == Standing::Valid);
     match request {
         Request::CreateVolume { name, .. } => cluster.volume_named(name).is_some(),
         Request::DeleteVolume { name, .. } => cluster.volume_named(name).is_none(),
+        Request::UndeleteVolume { volume, name } => cluster.volume_named(name).is_some_and(|now| now.id == *volume),
+        Request::PurgeVolume { volume } => {
+            !cluster.deleted.rows().contains_key(volume) && cluster.volumes.get(volume).is_none_or(|row| row.deleting)
+        }
+        Request::SetRetention { seconds } => cluster.deleted.retention().seconds == *seconds,
         Request::LimitVolume { name, limits } => cluster.volume_named(name).is_some_and(|now| now.limits() == *limits),
         Request::SetOpenPolicy { name, open } => cluster.volume_named(name).is_some_and(|now| now.open == *open),
-        Request::FenceSession { session } => !cluster.live.contains_key(session),
+        Request::FenceSession { session } | Request::EndSession { session } => !cluster.live.contains_key(session),
         Request::PlaceStorage { node, place } => {
             cluster.nodes.get(node).is_some_and(|row| row.place == *place || row.place == StoragePlace::Gone)
         }
@@ -78,6 +91,14 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
             cluster.servers.get(server).is_some_and(|row| matches!(row.place, ServerPlace::Leaving | ServerPlace::Gone))
         }
         Request::RaiseLevel { to } => cluster.level() >= *to,
+        Request::LabelVolume { volume, version, .. } => {
+            cluster.volumes.get(volume).is_some_and(|row| row.labels_version > *version)
+        }
+        Request::CreateCredential(new) => is_valid(&new.name),
+        Request::RevokeCredential { name } => !is_valid(name),
+        Request::PublishVolume { volume, node, publication } => {
+            cluster.credentials.publication(*volume, node) == publication.as_ref()
+        }
         _ => true,
     }
 }
@@ -85,18 +106,43 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
 /// The event of a request, or `None` if it is about something that does not exist.
 fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
     let volume = |name: &str| cluster.volume_named(name).map(|_| volume_subject(name));
+    let deleted = |id| cluster.deleted.rows().get(id).map(|row| volume_subject(&row.entry.record.name));
+    let volume_of = |id| cluster.volumes.get(id).map(|row| volume_subject(&row.record.name));
     let (code, subject, what) = match request {
+        Request::CreateCredential(new) => ("credential_created", credential_subject(&new.name), created(new, cluster)?),
+        Request::RevokeCredential { name } => {
+            ("credential_revoked", credential_subject(name), "was revoked, and its sessions are fenced".into())
+        }
+        Request::PublishVolume { volume, node, publication: Some(_) } => {
+            ("volume_published", volume_of(volume)?, format!("was published to node {node}"))
+        }
+        Request::PublishVolume { volume, node, publication: None } => {
+            ("volume_unpublished", volume_of(volume)?, format!("is no longer published to node {node}"))
+        }
+        Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
         Request::CreateVolume { name, limits, .. } => {
             ("volume_created", volume_subject(name), format!("was created with {}", shown(*limits)))
         }
-        Request::DeleteVolume { name, .. } => ("volume_deleted", volume(name)?, "was deleted".into()),
+        Request::DeleteVolume { name, .. } => {
+            let entry = cluster.named(name)?;
+            let kept = format!("is kept for {}", readable::seconds(cluster.deleted.retention().seconds));
+            let fate = if cluster.is_retained(entry) { &kept } else { "purged" };
+            ("volume_deleted", volume_subject(name), format!("(id {}) was deleted and {fate}", entry.record.id.0))
+        }
+        Request::UndeleteVolume { volume, name } => {
+            ("volume_undeleted", deleted(volume)?, format!("(id {}) was undeleted as {name}", volume.0))
+        }
+        Request::PurgeVolume { volume } => ("volume_purged", deleted(volume)?, format!("(id {}) was purged", volume.0)),
+        Request::SetRetention { seconds } => {
+            ("retention_set", CLUSTER.into(), format!("now keeps deleted volumes for {seconds} s"))
+        }
         Request::LimitVolume { name, limits } => {
             ("volume_limited", volume(name)?, format!("now has {}", shown(*limits)))
         }
         Request::SetOpenPolicy { name, open } => {
             ("volume_policy_set", volume(name)?, format!("now has open={} open_wait={}", open.rule, open.wait))
         }
-        Request::FenceSession { session } => {
+        Request::FenceSession { session } | Request::EndSession { session } => {
             let row = cluster.live.get(session)?;
             let name = cluster.volumes.get(&row.grant.volume).map_or("(deleted)", |volume| &volume.record.name);
             let what = format!("of volume {name} on {} ({}) was fenced", row.client.host, row.client.mount_point);
@@ -126,6 +172,21 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         _ => return None,
     };
     Some(Draft::new(code, &subject, format!("{subject} {what}"), "requested"))
+}
+
+/// What a new credential is, or `None` if its volume does not exist.
+fn created(new: &NewCredential, cluster: &Cluster) -> Option<String> {
+    let reach = match &new.scope {
+        Scope::Node { node } => format!(" for node {node}"),
+        Scope::Mount { volume, read_only, root_squash } => {
+            let (access, squash) =
+                (if *read_only { "read" } else { "write" }, if *root_squash { " with root squash" } else { "" });
+            format!(" to {access} {}{squash}", volume_subject(&cluster.volumes.get(volume)?.record.name))
+        }
+        Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => String::new(),
+    };
+    let lifetime = new.lifetime_seconds.map(|seconds| format!(", for {seconds} s")).unwrap_or_default();
+    Some(format!("was created with the role {}{reach}{lifetime}", new.scope.role().name()))
 }
 
 fn shown(limits: Limits) -> String {

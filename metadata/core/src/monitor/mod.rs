@@ -6,6 +6,7 @@
 //! * No decision of the cluster depends on anything here.
 //! * The server that notes an event logs it, once, whether or not it can be recorded.
 
+mod audit;
 mod changes;
 mod disks;
 mod draft;
@@ -16,12 +17,12 @@ mod tracker;
 mod usage;
 
 pub(crate) use own::Condition;
-pub(crate) use usage::usage;
+pub(crate) use usage::{deleted, usage, used};
 
 use crate::api::{Caller, Effect, ticks};
 use crate::clock::Clock;
 use crate::cluster::Cluster;
-use crate::health::{self, Code, Observation, Overview, server_subject};
+use crate::health::{self, Certificates, Code, Observation, Overview, server_subject};
 use crate::replica::Replica;
 use crate::report::{Cause, Report, Takeover};
 use crate::room::Room;
@@ -30,13 +31,13 @@ use changes::Changes;
 use disks::Disks;
 use draft::Draft;
 use holdfast_types::{LogIndex, NodeId, ServerId, Term};
-use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::admin::{AdminRequest, ServerPlace};
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage};
-use holdfast_wire::evidence::Risk;
-use holdfast_wire::health::{CLUSTER, DiskReports, Finding, Health, Severity};
+use holdfast_wire::health::{DiskReports, Finding, Health, Severity};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::refusals::Refusals;
 use outbox::Outbox;
 use own::Own;
 use roster::Roster;
@@ -82,7 +83,9 @@ pub(crate) struct Monitor {
     own: Own,
     outbox: Outbox,
     changes: Changes,
+    refusals: Refusals,
     disks: Disks,
+    certificates: Option<Certificates>,
     /// The members at the last look. Followers keep it too, so that an election hides no change.
     roster: Option<Roster>,
     leading: Option<Leading>,
@@ -98,7 +101,9 @@ impl Monitor {
             own: Own::new(me),
             outbox: Outbox::new(me, seed),
             changes: Changes::default(),
+            refusals: Refusals::default(),
             disks: Disks::default(),
+            certificates: None,
             roster: None,
             leading: None,
             next_look: 0,
@@ -127,7 +132,7 @@ impl Monitor {
         (cluster.level() >= Level::V2).then(|| self.outbox.batch())?
     }
 
-    /// Sees a request that shard 0's leader is about to handle.
+    /// Sees a request that a leader is about to handle.
     pub(crate) fn request(
         &mut self,
         from: Caller,
@@ -144,12 +149,10 @@ impl Monitor {
                     self.hear_disks(heartbeat.node, reports, cluster, clock, out);
                 }
             }
-            Request::RecoverGroups { risk } => {
-                let accepted = if *risk == Risk::DataLoss { ", accepting data loss" } else { "" };
-                let message = format!("the restart of groups that wait for members was requested{accepted}");
-                self.note([Draft::new("recovery_requested", CLUSTER, message, "requested").by(from)], clock, out);
+            _ => {
+                self.note(audit::of_request(from, request, cluster), clock, out);
+                self.changes.expect(from, request, cluster, clock.ticks());
             }
-            _ => self.changes.expect(from, request, cluster, clock.ticks()),
         }
     }
 
@@ -166,6 +169,11 @@ impl Monitor {
         self.note(repairs, clock, out);
     }
 
+    /// Takes what the shell knows about the servers' certificates.
+    pub(crate) fn hear_certificates(&mut self, certificates: Certificates) {
+        self.certificates = Some(certificates);
+    }
+
     /// Takes another server's events, if this server can record them.
     pub(crate) fn hear_events(&mut self, events: Vec<ClusterEvent>, cluster: &Replica<Cluster>) {
         if cluster.is_leader() {
@@ -179,11 +187,50 @@ impl Monitor {
         self.note([event], clock, out);
     }
 
-    /// Notes that an administrator has told this server to continue without others.
-    pub(crate) fn proceeded(&mut self, without: &[ServerId], clock: Clock, out: &mut Vec<Effect>) {
-        let (subject, lost) = (server_subject(self.me), without.iter().map(|id| id.0.to_string()).collect::<Vec<_>>());
-        let message = format!("{subject} stops waiting for server {}", lost.join(", "));
-        self.note([Draft::new("server_proceeded", subject, message, "requested").by(Caller::Admin)], clock, out);
+    /// Sees a request about this server that the caller may make.
+    pub(crate) fn admin_request(
+        &mut self,
+        (from, request): (Caller, &AdminRequest),
+        cluster: &Replica<Cluster>,
+        clock: Clock,
+        out: &mut Vec<Effect>,
+    ) {
+        self.note(audit::of_admin_request((self.me, cluster.is_leader()), from, request, &cluster.machine), clock, out);
+    }
+
+    /// Notes a change that the shell has made, given as code, subject and message.
+    pub(crate) fn audited(
+        &mut self,
+        from: Caller,
+        (code, subject, message): (&str, String, String),
+        cluster: &Cluster,
+        clock: Clock,
+        out: &mut Vec<Effect>,
+    ) {
+        self.note([Draft::new(code, subject, message, "requested").by(from, cluster)], clock, out);
+    }
+
+    /// Notes a refusal, unless the caller has had too many.
+    pub(crate) fn refused(
+        &mut self,
+        from: Caller,
+        reason: &str,
+        cluster: &Cluster,
+        clock: Clock,
+        out: &mut Vec<Effect>,
+    ) {
+        let reason = outbox::cut(reason.into());
+        if self.refusals.admit(clock.now(), from, &reason) {
+            self.note([audit::refusal(&server_subject(self.me), (from, &reason, 0), cluster)], clock, out);
+        }
+    }
+
+    /// Notes the credentials that have expired.
+    pub(crate) fn expired(&mut self, names: Vec<String>, clock: Clock, out: &mut Vec<Effect>) {
+        for subject in names.iter().map(|name| audit::credential_subject(name)) {
+            let message = format!("{subject} has expired, and its sessions are fenced");
+            self.note([Draft::new("credential_expired", subject, message, "its lifetime is over")], clock, out);
+        }
     }
 
     /// Notes the takeovers and resumes among a step's effects. Their reports are their log lines. A fence has its own event.
@@ -219,6 +266,13 @@ impl Monitor {
         let events = self.own.tick(condition, clock);
         self.note(events, clock, out);
         self.follow_leadership(cluster, clock, out);
+        for (from, reason, omitted) in self.refusals.take_summaries(clock.now()) {
+            self.note(
+                [audit::refusal(&server_subject(self.me), (from, &reason, omitted), &cluster.machine)],
+                clock,
+                out,
+            );
+        }
         if clock.ticks().is_multiple_of(RESEND_TICKS)
             && let Some(events) = self.unrecorded(&cluster.machine)
         {
@@ -298,6 +352,8 @@ impl Monitor {
         seen.metadata_full = volumes.machine.is_short_of_room();
         seen.reports = self.disks.current(machine);
         seen.volumes = usage(machine, volumes, None);
+        seen.deleted = deleted(machine, volumes);
+        seen.certificates.clone_from(&self.certificates);
         let mut findings = health::assess(seen);
         if seen.pool.is_none() {
             findings = health::merge(machine.events.open().values().filter_map(unconfirmed).collect(), findings);

@@ -54,7 +54,7 @@ impl VolumesLead {
     pub(crate) fn volumes_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, aside, .. } = envelope;
         let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
-        if lists || matches!(request, Request::InspectInodes { .. }) {
+        if lists || matches!(request, Request::InspectInodes { .. } | Request::AwaitRevocation { .. }) {
             return cx.volumes_read(ReadFor::Inspection(waiter, request));
         }
         if let Request::EndSession { session } = request {
@@ -332,6 +332,9 @@ impl VolumesLead {
                     inspector.locks(volume, (after, limit), &unreported).map(Response::Holders)
                 }
                 Request::ListResumable => cx.look(absences::resumable).map(Response::Resumable),
+                Request::AwaitRevocation { name } => {
+                    cx.cluster.machine.is_released(&name, cx.volumes.machine.sessions())
+                }
                 _ => unreachable!("no other request is an inspection"),
             };
             cx.answer(waiter.asker, None, result);

@@ -216,7 +216,10 @@ impl Newcomers {
             attaching.since = now;
         } else if !measuring {
             attaching.proposed = true;
-            let command = attaching.command.clone();
+            let mut command = attaching.command.clone();
+            if cx.cluster.machine.credentials.owner(session).is_some_and(|owner| owner.credential.squashes_root()) {
+                command = VolumesCommand::Squashed { session, attach: Box::new(command) };
+            }
             cx.propose_volumes(Purpose::Attach(session), command);
         }
     }

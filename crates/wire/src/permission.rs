@@ -1,0 +1,129 @@
+//! The roles that may send each type of request. Every match is exhaustive, so a new type needs its rule to compile.
+//!
+//! A role is necessary, not sufficient: the server then checks the volume, session or node that the request names.
+//! Chunk requests have no entry, because they belong to a session and to the credential that opened it.
+
+use crate::admin::AdminRequest;
+use crate::authority::AuthorityRequest;
+use crate::credential::Role;
+use crate::metadata::Request;
+pub use crate::roles::Roles;
+
+/// How every refusal begins.
+pub const DENIED: &str = "permission denied";
+
+/// The refusal of a caller that lacks a role. `action` is a command, or the type of a request.
+pub fn lacks_role(action: &str, needed: Roles) -> String {
+    format!("{DENIED}: {action} needs the role {needed}")
+}
+
+impl Request {
+    /// The roles that may send it.
+    pub fn roles(&self) -> Roles {
+        match self {
+            Self::GetMap { .. } => Roles::ALL,
+            Self::Status | Self::StatusV2 | Self::ListVolumes => Roles::INSPECT.and(&[Role::Node]),
+            Self::DescribeVolume { .. } | Self::DescribeVolumes { .. } => Roles::MANAGE.and(&[Role::Observer]),
+            Self::ListHolders { .. } | Self::ListLocks { .. } | Self::ListResumable => Roles::OBSERVE,
+            Self::ListDeleted { .. } => Roles::INSPECT,
+            Self::ListCredentials { .. } => Roles::OBSERVE.and(&[Role::Provisioner]),
+            Self::OpenSession { .. }
+            | Self::Attach { .. }
+            | Self::Resume(_)
+            | Self::ReportUses(_)
+            | Self::Detach
+            | Self::Renew { .. }
+            | Self::StoppedCaching { .. }
+            | Self::Query(_)
+            | Self::Mutate(_) => Roles::MOUNT,
+            Self::CreateVolume { .. } => Roles::CREATE,
+            Self::LabelVolume { .. }
+            | Self::LimitVolume { .. }
+            | Self::SetOpenPolicy { .. }
+            | Self::DeleteVolume { .. }
+            | Self::RaiseGeneration { .. } => Roles::MANAGE,
+            Self::CreateCredential(_)
+            | Self::RevokeCredential { .. }
+            | Self::AwaitRevocation { .. }
+            | Self::PublishVolume { .. } => Roles::PROVISION,
+            Self::AddServer { .. }
+            | Self::RemoveServer { .. }
+            | Self::PlaceStorage { .. }
+            | Self::RecoverGroups { .. }
+            | Self::RaiseLevel { .. }
+            | Self::UndeleteVolume { .. }
+            | Self::PurgeVolume { .. }
+            | Self::SetRetention { .. }
+            | Self::EndSession { .. }
+            | Self::InspectInodes { .. } => Roles::ADMINISTER,
+            Self::FenceSession { .. } => Roles::ADMINISTER.and(&[Role::Metadata]),
+            Self::LeaveViews { .. } => Roles::ADMINISTER.and(&[Role::Storage]),
+            Self::LeadVolumes { .. } | Self::ServerArrived { .. } | Self::BindSession { .. } => Roles::METADATA,
+            Self::Heartbeat(_)
+            | Self::HeartbeatV2 { .. }
+            | Self::GetMapV2 { .. }
+            | Self::Promote { .. }
+            | Self::Evict { .. }
+            | Self::ReportGone { .. } => Roles::STORAGE,
+        }
+    }
+}
+
+impl AdminRequest {
+    /// The roles that may send it, to a metadata server or a storage node.
+    pub fn roles(&self) -> Roles {
+        match self {
+            Self::ServerStatus | Self::UpgradeStatus | Self::Admission | Self::Findings | Self::Usage { .. } => {
+                Roles::INSPECT
+            }
+            Self::Events { .. } | Self::Traffic | Self::ScrubStatus => Roles::OBSERVE,
+            Self::CheckBegin
+            | Self::CheckPoll { .. }
+            | Self::ListChunks { .. }
+            | Self::ListFiles { .. }
+            | Self::ScrubNow
+            | Self::BackupBegin { .. }
+            | Self::BackupJoin { .. }
+            | Self::BackupRows { .. }
+            | Self::BackupEnd { .. }
+            | Self::HeldMap
+            | Self::Proceed { .. } => Roles::ADMINISTER,
+            Self::ReportMount(_) => Roles::MOUNT,
+            Self::ReportPaths(_) => Roles::MOUNT.and(&[Role::Storage]),
+            Self::ReportDisks(_) | Self::ReportAudit(_) => Roles::STORAGE,
+            Self::Authorize { roles, .. } => *roles,
+            Self::Authority(request) => match request {
+                AuthorityRequest::Poll(_) | AuthorityRequest::Renew(_) => Roles::ALL,
+                AuthorityRequest::Exchange(..) => Roles::METADATA,
+                AuthorityRequest::Survey => Roles::OBSERVE,
+                AuthorityRequest::Issue { .. } => Roles::PROVISION,
+                AuthorityRequest::Import(_) | AuthorityRequest::Change { .. } | AuthorityRequest::Invite { .. } => {
+                    Roles::ADMINISTER
+                }
+                // The bearer of a token has no role, and may send only this.
+                AuthorityRequest::Join(_) => Roles::of(&[]),
+            },
+        }
+    }
+
+    /// What a refusal calls it.
+    pub fn action(&self) -> &str {
+        match self {
+            Self::Authorize { command, .. } => command,
+            Self::Authority(request) => <&'static str>::from(request),
+            _ => <&'static str>::from(self),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_the_roles_that_can_be_issued() {
+        assert_eq!(lacks_role("fsck", Roles::ADMINISTER), "permission denied: fsck needs the role administrator");
+        assert_eq!(Roles::INSPECT.to_string(), "administrator, observer or provisioner");
+        assert!(Roles::INSPECT.has(Role::Client) && !Roles::INSPECT.has(Role::Mount));
+    }
+}
