@@ -5,6 +5,7 @@
 mod admin_output;
 mod backup;
 mod bad_input;
+mod certificates;
 mod chaos;
 mod coherence;
 mod console;

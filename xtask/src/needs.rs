@@ -33,6 +33,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("dockerd", "docker.io"),
     ("busybox", "busybox-static"),
     ("strace", "strace"),
+    ("cc", "gcc"),
+    ("openssl", "openssl"),
     ("pgrep", "procps"),
     ("runc", "runc"),
     ("chromium", "chromium"),
@@ -155,7 +157,6 @@ pub fn kubernetes(target: &Path) -> Result<PathBuf> {
         ("containerd", "containerd"),
         ("/usr/lib/cni/ptp", "containernetworking-plugins"),
         ("iptables", "iptables"),
-        ("openssl", "openssl"),
         ("/usr/lib/python3/dist-packages/grpc", "python3-grpcio"),
     ])?;
     let root = tools(target).join("kubernetes-1.34");

@@ -43,7 +43,7 @@ pub enum CaCommand {
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
-    /// Give the key in ca/ to the metadata servers of a cluster that release 0.1.0 created, so that they can sign.
+    /// Give the key in ca/ to the metadata servers, after an upgrade from release 0.1.0 or a restore.
     Import,
 }
 

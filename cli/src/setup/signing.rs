@@ -10,8 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Why a cluster cannot sign, with the remedy.
-pub const NO_KEY: &str = "the metadata servers have no signing key, as after an upgrade from release 0.1.0; finalize the \
-     upgrade, then run `holdfast admin ca import` where `init` was run";
+pub const NO_KEY: &str = "the metadata servers have no signing key, as after a restore or an upgrade from release 0.1.0; \
+     finalize the upgrade, then run `holdfast admin ca import` where `init` was run";
 
 /// How long the metadata servers may take to sign.
 const TIMEOUT: Duration = Duration::from_secs(15);

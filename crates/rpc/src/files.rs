@@ -1,9 +1,9 @@
 //! Reads and replaces files that hold keys and certificates.
 
 use crate::error::IdentityError;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -39,19 +39,22 @@ pub(crate) fn read(path: &Path) -> Result<String, IdentityError> {
     std::fs::read_to_string(path).map_err(|source| IdentityError::File { path: path.into(), source })
 }
 
-/// Atomically creates or replaces a file, or the target of a symbolic link. Durable on return. Several processes may
-/// do so at once.
+/// Atomically creates or replaces a file. Durable on return. Several processes may do so at once. The file keeps its
+/// owner if possible, so that root does not take a server's key away from it.
 ///
 /// # Errors
 /// [`IdentityError::File`].
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), IdentityError> {
     static WRITTEN: AtomicU64 = AtomicU64::new(0);
     let write = || -> io::Result<()> {
-        let target = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let target = std::path::absolute(path)?;
         let (process, count) = (std::process::id(), WRITTEN.fetch_add(1, Ordering::Relaxed));
         let partial = target.with_file_name(format!(".partial-{process}-{count}"));
         // `create_new` follows no link that another user of the directory has put there.
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial)?;
+        if let Some(old) = target.symlink_metadata().ok().filter(Metadata::is_file) {
+            let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
+        }
         let written = file
             .set_permissions(Permissions::from_mode(mode))
             .and_then(|()| file.write_all(content))

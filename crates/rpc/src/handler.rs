@@ -163,9 +163,9 @@ impl Link {
         self.shared.peer().expect("a link is handed out after the hello")
     }
 
-    /// The address of the other end, for messages.
+    /// For an accepted connection, the address of the other end.
     pub fn remote(&self) -> String {
-        self.shared.name().to_string()
+        self.shared.target().to_owned()
     }
 
     /// The build at the other end.

@@ -146,6 +146,11 @@ impl Shared {
         self.peer.get().map(|(_, build)| *build)
     }
 
+    /// What named the other end before its hello.
+    pub fn target(&self) -> &str {
+        &self.target
+    }
+
     /// Returns the peer's name, for errors and logs.
     pub fn name(&self) -> Arc<str> {
         self.name.get().unwrap_or(&self.target).clone()

@@ -84,22 +84,14 @@ async fn issue(
     {
         bail!("{} holds the certificate of {found}, not of {who}; choose another directory", out.display());
     }
-    let online = match cluster.issue(who, SERVER_TIMEOUT).await {
+    let signed = match cluster.issue(who, SERVER_TIMEOUT).await {
         Err(error @ RequestError::Unavailable { .. }) => {
             eprintln!("holdfast: {error}; signing with the local key");
-            let authority = signing::local_authority(directory, file.cluster)?;
-            layout::write_certificate(out, &authority.issue(who)?)?;
-            // It may be the only server, about to be restored.
-            if role == Role::Metadata {
-                signing::seed(out, &authority)?;
-            }
             None
         }
-        answer => Some(answer?),
+        answer => answer?,
     };
-    if let Some(signed) = online {
-        layout::write_certificate(out, &signing::or_local(signed, directory, file.cluster, who)?)?;
-    }
+    layout::write_certificate(out, &signing::or_local(signed, directory, file.cluster, who)?)?;
     let text =
         format!("wrote the files of {who} to {}; put them in place of the server's, and restart it", out.display());
     Ok((json!({ "identity": who.to_string(), "directory": out }), text))

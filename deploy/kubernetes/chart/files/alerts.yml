@@ -179,6 +179,22 @@ groups:
           summary: "The pool is full"
           description: "Writes fail with ENOSPC. Remove files, or add a storage node."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-disk-is-full
+      - alert: HoldfastCertificateExpiring
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="certificate_expiring"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.subject }} is not being renewed"
+          description: "Start the server, or read its log."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-certificate-expires
+      - alert: HoldfastCertificateExpiring
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="certificate_expiring"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.subject }} is not being renewed"
+          description: "Start the server, or read its log."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-certificate-expires
       - alert: HoldfastVolumeNearlyFull
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_nearly_full"})
         keep_firing_for: 6s

@@ -105,9 +105,10 @@ impl Keeper {
         let result = match (request, self.bulletin()) {
             (Request::Exchange(custody, _), _) => quiet(self.exchange(from, *custody)),
             _ if !is_current => quiet(Answer::Unavailable),
-            (Request::Survey, bulletin) => {
-                quiet(Answer::Survey { bulletin, sightings: self.state().sightings.all(Holder::Metadata(self.me)) })
-            }
+            (Request::Survey, bulletin) => quiet(Answer::Survey {
+                bulletin,
+                sightings: self.state().sightings.all(Holder::Metadata(self.me), link),
+            }),
             (Request::Import(key), None) => self.import(key).await,
             (_, None) => quiet(Answer::NoKey),
             (Request::Import(_), Some(_)) => quiet(Answer::Done),

@@ -35,12 +35,18 @@ impl Sightings {
         self.servers.clone()
     }
 
-    pub fn all(&self, me: Holder) -> Vec<Sighting> {
+    /// Leaves out the connection that asks: that command has had no time to report.
+    pub fn all(&self, me: Holder, asking: &Link) -> Vec<Sighting> {
         let servers = self.servers.iter().map(|(&holder, &report)| Sighting {
             holder,
             remote: (holder == me).then(|| "local".into()),
             report: Some(report),
         });
-        self.links.values().cloned().chain(servers).collect()
+        self.links
+            .iter()
+            .filter(|(id, _)| **id != asking.id())
+            .map(|(_, sighting)| sighting.clone())
+            .chain(servers)
+            .collect()
     }
 }
