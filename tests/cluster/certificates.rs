@@ -145,8 +145,21 @@ fn a_token_admits_one_host_once_and_only_to_its_own_cluster() -> Result<()> {
     wait_for_certificates(&cluster, |left| (89 * 86_400..=90 * 86_400).contains(&left))?;
     assert_eq!(ca_status(&cluster)?["servers"].as_array().map(Vec::len), Some(4));
     assert!(refusal(join(&spare, &brief, &[])).contains("expired"));
+    cluster.admin(&[
+        "credential",
+        "create",
+        "watcher",
+        "--role",
+        "observer",
+        "--out",
+        text(&cluster.folder().join("first")),
+    ])?;
+    join(&spare, &create(&cluster, &["credential", "watcher"])?, &[])?;
+    admin_with(&spare.join("cluster.toml"), &["ca", "status"])?;
+    assert!(refusal(admin_with(&spare.join("cluster.toml"), &["ca", "rotate"])).contains("permission denied"));
     let events = cluster.admin(&["events"])?;
-    assert!(events.contains("token for storage node 2 was used") && !events.contains(token.trim()), "{events}");
+    assert!(events.contains("token for storage node 2 was used") && events.contains("already used"), "{events}");
+    assert!(!events.contains(token.trim()));
 
     // Neither a backup nor a storage node has the signing key, and no other user can read any data.
     let (key, backup) = (std::fs::read_to_string(home(&cluster, "ca/ca.key"))?, cluster.folder().join("backup"));

@@ -239,5 +239,6 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
     check_health(&mut fixtures);
     check_credentials(&mut fixtures);
+    crate::authority::check(&mut fixtures);
     fixtures.finish();
 }

@@ -4,6 +4,7 @@
 //! Existing lines never change. For a new message, `HOLDFAST_WRITE_FIXTURES=1 cargo test -p holdfast-tests --test
 //! compat` appends the missing line.
 
+mod authority;
 mod level_2;
 mod samples;
 

@@ -21,10 +21,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// The directory of the certificate files, inside the one that `create` writes. It is not that directory itself,
-/// because admin commands use an `admin` directory beside the certificate's if there is one.
-const FILES: &str = "credential";
-
 /// One entry of `credential list --json`, documented in docs/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 struct CredentialReport {
@@ -116,15 +112,29 @@ async fn ask(cluster: &Cluster, request: Request) -> Result<Vec<Credential>> {
     }
 }
 
+async fn all(cluster: &Cluster) -> Result<Vec<Credential>> {
+    let mut all: Vec<Credential> = Vec::new();
+    loop {
+        let after = all.last().map_or(CredentialId(0), |last| last.id);
+        let page = ask(cluster, Request::ListCredentials { after }).await?;
+        if page.is_empty() {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
+/// The id of the valid credential with this name.
+pub async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
+    let found = all(cluster).await?.into_iter().find(|one| one.name == name && one.standing == Standing::Valid);
+    Ok(found
+        .with_context(|| format!("there is no valid credential {name:?}; see `holdfast admin credential list`"))?
+        .id)
+}
+
 async fn list(cluster: &Cluster, output: Output) -> Result<()> {
     let (names, status) = (volume_names(cluster).await?, ask_status(cluster).await?);
-    let (mut reports, mut after) = (Vec::new(), CredentialId(0));
-    loop {
-        let page = ask(cluster, Request::ListCredentials { after }).await?;
-        let Some(last) = page.last() else { break };
-        after = last.id;
-        reports.extend(page.into_iter().map(|credential| CredentialReport::new(credential, &names)));
-    }
+    let mut reports: Vec<_> = all(cluster).await?.into_iter().map(|one| CredentialReport::new(one, &names)).collect();
     let metadata =
         status.metadata.iter().map(|at| (Caller::Server(at.id), Role::Metadata, at.place == ServerPlace::Gone));
     let storage =
@@ -168,14 +178,8 @@ fn scope(new: &NewCredential, names: &BTreeMap<VolumeId, String>) -> Result<Scop
     })
 }
 
-async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCredential, output: Output) -> Result<()> {
-    credential::check_name(&new.name).map_err(anyhow::Error::msg)?;
-    let lifetime_seconds = new.expires.map(|span| span.0.as_secs());
-    ensure!(lifetime_seconds != Some(0), "--expires: use at least 1 s");
-    let (out, names) = (&new.out, volume_names(cluster).await?);
-    let scope = scope(new, &names)?;
-    let is_free = std::fs::read_dir(out).map_or_else(|_| !out.exists(), |mut entries| entries.next().is_none());
-    ensure!(is_free, "{} exists and is not an empty directory; choose another --out", out.display());
+/// The cluster file of a credential's directory.
+pub async fn cluster_file(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFile> {
     let servers = ask_map(cluster).await?.servers;
     // The cluster file's addresses come first, because hosts may reach a server at another address than its peers do.
     let address = |(id, address): (holdfast_types::ServerId, String)| {
@@ -186,15 +190,28 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
             .unwrap_or(MetadataAddress { id: id.0, address })
     };
     let mut written = ClusterFile { metadata: servers.into_iter().map(address).collect(), ..file.clone() };
-    let [authority, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| Path::new(FILES).join(name));
+    let [authority, certificate, key] =
+        ["ca.pem", "cert.pem", "key.pem"].map(|name| Path::new(layout::CREDENTIAL_FILES).join(name));
     written.tls = TlsFiles { authority, certificate, key };
+    Ok(written)
+}
+
+async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCredential, output: Output) -> Result<()> {
+    credential::check_name(&new.name).map_err(anyhow::Error::msg)?;
+    let lifetime_seconds = new.expires.map(|span| span.0.as_secs());
+    ensure!(lifetime_seconds != Some(0), "--expires: use at least 1 s");
+    let (out, names) = (&new.out, volume_names(cluster).await?);
+    let scope = scope(new, &names)?;
+    let is_free = std::fs::read_dir(out).map_or_else(|_| !out.exists(), |mut entries| entries.next().is_none());
+    ensure!(is_free, "{} exists and is not an empty directory; choose another --out", out.display());
+    let written = cluster_file(file, cluster).await?;
 
     let (name, nonce) = (new.name.clone(), random::next_u128()?);
     let request = Request::CreateCredential(credential::NewCredential { name, scope, lifetime_seconds, nonce });
     let created = ask(cluster, request).await?.pop().context("the leader sent no credential")?;
     if let Err(error) = write(path, cluster, (&written, out), &created).await {
         // The error that matters is the first. A credential whose key was never written is harmless.
-        let _ = std::fs::remove_dir_all(out.join(FILES));
+        let _ = std::fs::remove_dir_all(out.join(layout::CREDENTIAL_FILES));
         if created.scope.role() != Role::Node {
             let _ = holdfast_client::revoke(cluster, &created.name).await;
         }
@@ -214,7 +231,7 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
 
 /// Writes a credential's directory, the cluster file last. Durable on return.
 async fn write(path: &Path, cluster: &Cluster, (file, out): (&ClusterFile, &Path), created: &Credential) -> Result<()> {
-    let files = out.join(FILES);
+    let files = out.join(layout::CREDENTIAL_FILES);
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&files);
     made.with_context(|| format!("cannot create {}", files.display()))?;
     let who = PeerIdentity::of_credential(created.id);

@@ -2,11 +2,12 @@
 
 use super::common::LEADER_TIMEOUT;
 use super::output::Output;
-use super::{metadata, storage};
+use super::{credential, metadata, storage};
 use crate::args::{Joiner, TokenCommand};
 use crate::setup::{layout, signing};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile};
+use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
 use holdfast_types::{NodeId, ServerId};
@@ -34,6 +35,10 @@ pub async fn run(
             metadata::check_new(cluster, *id).await?;
             (Holder::Metadata(ServerId(*id)), layout::joining_metadata(&directory, &here, *id, address)?)
         }
+        Joiner::Credential { name } => {
+            let who = PeerIdentity::of_credential(credential::find(cluster, name).await?);
+            (who.into(), credential::cluster_file(file, cluster).await?.to_toml())
+        }
     };
     let (bearer, lifetime) = (Applicant::new()?, expires.0.as_secs());
     let request = AuthorityRequest::Invite {
@@ -50,9 +55,7 @@ pub async fn run(
     if let Joiner::Metadata { id, address } = &joiner {
         metadata::add(path, (here.clone(), cluster), (*id, address), None).await?;
     }
-    eprintln!(
-        "holdfast: this token admits {holder} once, within {expires}; on its host, give it to: holdfast join DIR"
-    );
+    eprintln!("holdfast: this token works once, within {expires}; on the new host, give it to: holdfast join DIR");
     output.print(&json!({ "token": token, "expires_seconds": lifetime, "server": server.0 }), &token)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -87,6 +87,11 @@ pub enum Joiner {
         /// The HOST:PORT that the server will listen on (UDP).
         address: String,
     },
+    /// A host that uses an existing credential, with a key of its own.
+    Credential {
+        /// The credential's name.
+        name: String,
+    },
 }
 
 /// `holdfast join`

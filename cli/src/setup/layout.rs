@@ -35,6 +35,10 @@ use std::time::Duration;
 /// Name of the file that makes a directory a cluster.
 pub const CLUSTER_FILE: &str = "cluster.toml";
 
+/// The certificate files' directory inside a credential's. It is not that directory itself, because admin commands use
+/// an `admin` directory beside the certificate's if there is one.
+pub const CREDENTIAL_FILES: &str = "credential";
+
 /// Requests that take this long are logged as slow.
 const SLOW_OPERATION: Span = Span(Duration::from_secs(1));
 
@@ -398,7 +402,7 @@ pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issue
             format!("holdfast storage --config {}", write_storage(at, toml::from_str(config)?, issued)?.display())
         }
         Holder::Client(_) | Holder::Admin(_) => {
-            write_certificate(at, issued)?;
+            write_certificate(&at.join(CREDENTIAL_FILES), issued)?;
             write(&at.join(CLUSTER_FILE), config)?;
             format!("export HOLDFAST_CLUSTER={}", at.join(CLUSTER_FILE).display())
         }

@@ -180,7 +180,10 @@ impl Cluster {
             let server = servers[at % servers.len()];
             let asked = self.transport.admin(server, AdminRequest::Authority(request.clone()), timeout.min(ATTEMPT));
             let detail = match asked.await {
-                Ok(AdminAnswer::Authority(AuthorityAnswer::Refused(reason)) | AdminAnswer::Refused(reason)) => {
+                Ok(AdminAnswer::Refused(reason)) => {
+                    return Err(RequestError::Refused(MetadataError::Denied { reason }));
+                }
+                Ok(AdminAnswer::Authority(AuthorityAnswer::Refused(reason))) => {
                     return Err(RequestError::Refused(MetadataError::Invalid { reason }));
                 }
                 Ok(AdminAnswer::Authority(AuthorityAnswer::Unavailable)) => format!("{server} has no quorum"),

@@ -380,6 +380,13 @@ pub enum Input {
         /// What happened.
         message: String,
     },
+    /// The shell has refused a request that [`crate::MetadataCore::permit`] allowed.
+    Refused {
+        /// The sender.
+        from: Caller,
+        /// What it was told.
+        reason: String,
+    },
     /// What the shell knows about the servers' certificates, for the health model.
     Certificates(Box<crate::health::Certificates>),
     /// A `Chunk` effect is done.

@@ -138,6 +138,9 @@ impl MetadataCore {
             Input::Audited { from, code, subject, message } => {
                 self.monitor.audited(from, (code, subject, message), &self.cluster.machine, self.clock, &mut self.out);
             }
+            Input::Refused { from, reason } => {
+                self.monitor.refused(from, &reason, &self.cluster.machine, self.clock, &mut self.out);
+            }
             Input::Room { low } => self.room.set_low(low),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {

@@ -12,6 +12,7 @@ use holdfast_metadata_core::{Caller, Input, MetadataCore};
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal, Responder, Role};
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::codec;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::kind::Kind;
@@ -51,6 +52,20 @@ impl Parts {
         self.runtime.spawn_blocking(move || respond.send(codec::encode(&answer()), bytes::Bytes::new()));
     }
 
+    /// Answers outside the loop, because signing takes a millisecond and a change waits for the disk.
+    fn ask_keeper(&self, from: Caller, request: AuthorityRequest, respond: Responder) {
+        let (keeper, inlet) = (Arc::clone(&self.keeper), self.inlet.clone());
+        self.runtime.spawn(async move {
+            let (answer, audit) = keeper.answer(&respond.link(), request).await;
+            if let Some((code, subject, message)) = audit {
+                inlet.send(Arrival::Input(Input::Audited { from, code, subject, message }));
+            } else if let AuthorityAnswer::Refused(reason) = &answer {
+                inlet.send(Arrival::Input(Input::Refused { from, reason: reason.clone() }));
+            }
+            respond.send(codec::encode(&AdminAnswer::Authority(answer)), bytes::Bytes::new());
+        });
+    }
+
     fn noted(&self, input: Input) -> AdminAnswer {
         self.inlet.send(Arrival::Input(input));
         AdminAnswer::Noted
@@ -81,16 +96,7 @@ impl Desk for Parts {
             AdminRequest::Usage { name } => {
                 AdminAnswer::Usage { volumes: core.usage(name.as_deref()), current: core.leads(ShardId::VOLUMES) }
             }
-            AdminRequest::Authority(request) => {
-                let (keeper, inlet) = (Arc::clone(&self.keeper), self.inlet.clone());
-                return drop(self.runtime.spawn(async move {
-                    let (answer, audit) = keeper.answer(&respond.link(), request).await;
-                    if let Some((code, subject, message)) = audit {
-                        inlet.send(Arrival::Input(Input::Audited { from, code, subject, message }));
-                    }
-                    respond.send(codec::encode(&AdminAnswer::Authority(answer)), bytes::Bytes::new());
-                }));
-            }
+            AdminRequest::Authority(request) => return self.ask_keeper(from, request, respond),
             AdminRequest::Proceed { without } => self.noted(Input::Proceed { without }),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::Events { after } => AdminAnswer::Events(core.events(after)),
