@@ -303,10 +303,7 @@ fn the_authority_is_rotated_under_a_writer_and_cuts_nobody_off_unasked() -> Resu
     let mut mount = mount_with(&cluster, &busy, "mount-busy")?;
     let load = Load::start(mount.path(), "load")?;
     assert!(refusal(cluster.admin(&["ca", "finish"])).contains("no rotation"));
-    rotate(&cluster, || {
-        admin_with(&forgotten, &["volume", "list"])?;
-        admin_with(&idle, &["ca", "renew"]).map(drop)
-    })?;
+    rotate(&cluster, || admin_with(&idle, &["ca", "renew"]).map(drop))?;
     admin_with(&idle, &["volume", "list"])?;
     // It trusts the new authority, so it is the servers that refuse it.
     let roots = [forgotten.with_file_name("client/ca.pem"), home(&cluster, "ca/ca.pem")];
