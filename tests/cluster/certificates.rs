@@ -308,11 +308,12 @@ fn the_authority_is_rotated_under_a_writer_and_cuts_nobody_off_unasked() -> Resu
     // It trusts the new authority, so it is the servers that refuse it.
     let roots = [forgotten.with_file_name("client/ca.pem"), home(&cluster, "ca/ca.pem")];
     std::fs::write(&roots[0], std::fs::read_to_string(&roots[0])? + &std::fs::read_to_string(&roots[1])?)?;
-    assert!(refusal(admin_with(&forgotten, &["ca", "renew"])).contains("no metadata"));
+    let refused = std::thread::spawn(move || refusal(admin_with(&forgotten, &["ca", "renew"])));
     for name in ["metadata-1", "storage-1"] {
         cluster.restart(name)?;
         cluster.wait_healthy(LIMIT)?;
     }
+    check(load);
 
     // The second rotation meets a node that is down, and a mount that cannot save its certificate.
     let (source, secret) = (copy_client(&cluster, "source")?, cluster.folder().join("secret"));
@@ -332,7 +333,9 @@ fn the_authority_is_rotated_under_a_writer_and_cuts_nobody_off_unasked() -> Resu
     cluster.admin(&["ca", "finish", "--force"])?;
     cluster.admin(&["ca", "issue", "storage", "3", "--out", text(&home(&cluster, "storage-3"))])?;
     cluster.start_all()?;
-    check(load);
+    check(Load::start(stuck.path(), "later")?);
+    let said = refused.join().expect("it is refused");
+    assert!(said.contains("identity not accepted") && said.contains("credential create"), "{said}");
 
     // Everybody starts again from what is saved.
     stuck.unmount()?;
