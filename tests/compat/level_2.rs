@@ -218,3 +218,27 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("admin.upgrade", &AdminAnswer::Upgrade(upgrade));
     fixtures.check("admin.report-mount", &AdminRequest::ReportMount(extensions()));
     fixtures.check("rename-mode.whiteout", &RenameMode::Whiteout { replace: true, uid: 2, gid: 3 });
+    fixtures.check("mutation.acquire", &Mutation::Acquire { inodes: vec![InodeId(7), InodeId(8)] });
+    let inodes = vec![(InodeId(7), None), (InodeId(8), Some(Access::Write))];
+    fixtures.check("mutation.release", &Mutation::Release { inodes });
+    fixtures.check("query.list-leases", &Query::ListLeases);
+    fixtures.check("query.locks-recorded", &Query::LocksRecorded { number: 5 });
+    fixtures.check("event.record-locks", &Event::RecordLocks);
+    fixtures.check("outcome.leases", &Outcome::Leases(vec![InodeId(7)]));
+    fixtures.check("admin.noted", &AdminAnswer::Noted);
+    fixtures.check("extensions.disks", &disks());
+    fixtures.check("admin.admission", &AdminRequest::Admission);
+    fixtures.check("admin.admission-answer", &AdminAnswer::Admission { waiting: Some("why".into()) });
+    fixtures.check("admin.proceed", &AdminRequest::Proceed { without: vec![ServerId(7)] });
+    let paths = PathReport { reached: vec![NodeId(7)], failed: vec![NodeId(8)] };
+    fixtures.check("admin.report-paths", &AdminRequest::ReportPaths(paths));
+    fixtures.check("admin.traffic", &AdminRequest::Traffic);
+    fixtures.check("admin.traffic-answer", &AdminAnswer::Traffic(Box::new(traffic())));
+    fixtures.check("locate", &Locate { role: 1, id: 7 });
+    fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
+    fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
+    check_health(&mut fixtures);
+    check_credentials(&mut fixtures);
+    crate::authority::check(&mut fixtures);
+    fixtures.finish();
+}
