@@ -5,6 +5,7 @@
 mod admin;
 mod allocator;
 mod args;
+mod csi;
 mod error;
 mod helm;
 mod helper;
@@ -64,7 +65,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::Mount(mount) if mount.worker => mount::worker(mount),
         Command::Mount(_) => mount::foreground(arguments),
         Command::DockerPlugin(plugin) => runtime::start(Some("docker-plugin"))?.block_on(role::docker_plugin(plugin)),
-        Command::Csi(csi) => runtime::start(Some("csi"))?.block_on(role::csi(&csi)),
+        Command::Csi(csi) => runtime::start(Some("csi"))?.block_on(csi::run(&csi)),
         Command::FailoverController(controller) => {
             runtime::start(Some("failover-controller"))?.block_on(role::failover_controller(controller))
         }

@@ -1,6 +1,6 @@
-//! `holdfast metadata`, `storage`, `csi`, `docker-plugin` and `failover-controller`: one server in the foreground.
+//! `holdfast metadata`, `storage`, `docker-plugin` and `failover-controller`: one server in the foreground.
 
-use crate::args::{self, Csi, CsiRole};
+use crate::args;
 use crate::setup::layout;
 use crate::signals;
 use anyhow::{Context, Result};
@@ -92,31 +92,6 @@ pub async fn docker_plugin(plugin: args::DockerPlugin) -> Result<ExitCode> {
         let _ = std::io::stdout().flush();
     };
     holdfast_docker_plugin::run(config, stopped, Box::new(ready)).await?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// Runs a CSI driver.
-pub async fn csi(csi: &Csi) -> Result<ExitCode> {
-    use holdfast_csi_driver::{Config, Ready, Role};
-    let role = match csi.role {
-        CsiRole::Controller => Role::Controller,
-        CsiRole::Node => Role::Node,
-        CsiRole::All => Role::All,
-    };
-    let mut config = Config::new(role, &csi.endpoint, &csi.cluster, csi.node_id.clone())?;
-    // The driver decides which nodes may mount, so it needs the admin certificate. Mounts use their own.
-    layout::prefer_admin_certificate(&mut config.cluster);
-    config.name.clone_from(&csi.driver_name);
-    config.state_dir = std::path::absolute(&csi.state_dir)?;
-    config.mounts_outlive = csi.mounts_outlive.into();
-    config.telemetry.clone_from(&csi.telemetry);
-    let (_stop, stopped) = signals::shutdown()?;
-    let ready = |at: &Ready| {
-        println!("ready role=csi endpoint=unix://{}{}", at.socket.display(), telemetry_field(at.telemetry));
-        // A closed stdout is no reason to stop.
-        let _ = std::io::stdout().flush();
-    };
-    holdfast_csi_driver::run(config, stopped, Box::new(ready)).await?;
     Ok(ExitCode::SUCCESS)
 }
 

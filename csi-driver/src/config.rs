@@ -37,9 +37,9 @@ pub struct Config {
     pub role: Role,
     /// The socket it serves on.
     pub socket: PathBuf,
-    /// The cluster's addresses and an administrator's certificate, which the driver needs to attach volumes.
+    /// The cluster's addresses and the driver's credential: an administrator's, a provisioner's, or its node's.
     pub cluster: ClusterFile,
-    /// The path of the cluster file. Mounts use the client certificate that it names.
+    /// The path of the cluster file. Mounts use the certificate that it names.
     pub cluster_file: PathBuf,
     /// The `holdfast` binary that runs mounts.
     pub program: PathBuf,
@@ -47,6 +47,8 @@ pub struct Config {
     pub mounts_outlive: Outlive,
     /// The orchestrator's name for this node.
     pub node_id: String,
+    /// Whether a controller has registered this node.
+    pub is_registered: bool,
     /// The directory that records this node's inline volumes. It must survive a reboot.
     pub state_dir: PathBuf,
     /// The driver's name.
@@ -105,6 +107,7 @@ impl Config {
             program,
             mounts_outlive: Outlive::default(),
             node_id: node_id.unwrap_or_else(holdfast_volume::host_name),
+            is_registered: false,
             state_dir: STATE_DIR.into(),
             name: DRIVER_NAME.into(),
             telemetry: holdfast_telemetry::http::ADDRESS_DEFAULT.into(),

@@ -14,7 +14,7 @@
 //!   (`kept`).
 //!
 //! Snapshots and clones are not implemented. Secrets in controller calls are ignored, because the controller has its
-//! own administrator's certificate.
+//! own credential.
 
 mod config;
 mod controller;
@@ -31,4 +31,4 @@ mod run;
 mod status;
 
 pub use config::{Config, ConfigError, DRIVER_NAME, Role, STATE_DIR, socket_of};
-pub use run::{Error, Ready, prune, run, volumes};
+pub use run::{Error, RUN_DIR, Ready, prune, run, volumes};

@@ -260,7 +260,9 @@ impl<C: Cluster> NodeService<C> {
                 let managed = self.volumes.managed(&facts).map_err(status)?;
                 Ok(managed.ephemeral_on.as_ref() == Some(&self.node))
             }
-            Err(VolumeError::NoVolume { .. } | VolumeError::Foreign { .. }) => Ok(false),
+            Err(VolumeError::NoVolume { .. } | VolumeError::Foreign { .. } | VolumeError::Unpublished { .. }) => {
+                Ok(false)
+            }
             Err(error) => Err(status(error)),
         }
     }

@@ -33,7 +33,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(10);
 /// The pause between attempts to register this node.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The directory for files that need not survive a reboot.
-const RUN_DIR: &str = "/run/holdfast";
+pub const RUN_DIR: &str = "/run/holdfast";
 
 /// Why the driver cannot run.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +88,7 @@ async fn serve(
 ) -> Result<(), Error> {
     let cluster = Cluster::connect(&config.cluster)?;
     let volumes = volumes(cluster);
-    let (written, registered) = watch::channel(!config.role.mounts());
+    let (written, registered) = watch::channel(!config.role.mounts() || config.is_registered);
     let readiness = Readiness::new(volumes.cluster().clone(), registered);
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
@@ -148,7 +148,7 @@ async fn serve(
 
 /// The driver's view of a cluster's volumes.
 pub fn volumes(cluster: Cluster) -> Volumes<Cluster> {
-    Volumes::new(cluster, DRIVER).own_only()
+    Volumes::new(cluster, DRIVER).own_only().publishing()
 }
 
 /// Deletes the inline volumes of a permanently lost node, except those with a live mount. Returns each volume's name
@@ -168,11 +168,13 @@ pub(crate) async fn register<C: holdfast_volume::Cluster>(
     kept: Kept,
     done: watch::Sender<bool>,
 ) -> Result<(), VolumeError> {
-    while let Err(error) = volumes.register_node(&node).await {
-        if matches!(error, VolumeError::Invalid { .. }) {
-            return Err(error);
+    while !*done.borrow() {
+        match volumes.register_node(&node).await {
+            // The registry is hidden from a node's own credential. The controller knows the node by that credential.
+            Ok(()) | Err(VolumeError::Unpublished { .. }) => break,
+            Err(error @ VolumeError::Invalid { .. }) => return Err(error),
+            Err(error) => tracing::warn!(node, %error, "cannot register this node yet"),
         }
-        tracing::warn!(node, %error, "cannot register this node yet");
         tokio::time::sleep(PAUSE).await;
     }
     tracing::info!(node, "registered: volumes can be published to this node");

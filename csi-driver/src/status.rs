@@ -19,7 +19,9 @@ pub(crate) fn code(error: &VolumeError) -> Code {
         | VolumeError::Administrators { .. }
         | VolumeError::AttachedElsewhere { .. }
         | VolumeError::NotAttached { .. }
+        | VolumeError::Unpublished { .. }
         | VolumeError::NotMounted { .. } => Code::FailedPrecondition,
+        VolumeError::Denied { .. } => Code::PermissionDenied,
         VolumeError::TooMany { .. } => Code::ResourceExhausted,
         VolumeError::Pending { .. } => Code::Aborted,
         VolumeError::Unavailable { .. } => Code::Unavailable,

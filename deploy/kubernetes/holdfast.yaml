@@ -51,6 +51,7 @@ spec:
             - --role=controller
             - --endpoint=unix:///csi/csi.sock
             - --cluster=/etc/holdfast/cluster.toml
+            - --node-identities=holdfast-csi-node
             - --driver-name=csi.holdfast.io
             - --telemetry=[::]:9100
           env:
@@ -274,7 +275,8 @@ spec:
         app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/managed-by: Helm
     spec:
-      automountServiceAccountToken: false
+      # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
+      serviceAccountName: holdfast-csi-node
       priorityClassName: system-node-critical
       # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
       hostPID: true
@@ -288,7 +290,7 @@ spec:
             - csi
             - --role=node
             - --endpoint=unix:///csi/csi.sock
-            - --cluster=/etc/holdfast/cluster.toml
+            - --node-identities=holdfast-csi-node
             - --driver-name=csi.holdfast.io
             - --mounts-outlive=container
             - --telemetry=[::]:9841
@@ -312,11 +314,10 @@ spec:
             # Needed to mount, and to propagate mounts to the host and its pods.
             privileged: true
           volumeMounts:
-            - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: plugin, mountPath: /csi }
             # The same path as on the host, because the kubelet passes host paths.
             - { name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }
-            # The mounts' binary, their logs, and the quarantined writes of fenced mounts.
+            # The node's key, the mounts' binary, their logs, and the quarantined writes of fenced mounts.
             - { name: state, mountPath: /var/lib/holdfast }
             - { name: logs, mountPath: /var/log/holdfast }
             # Per-mount credentials, kept in the host's memory while the mount exists.
@@ -336,18 +337,6 @@ spec:
             - { name: plugin, mountPath: /csi }
             - { name: registration, mountPath: /registration }
       volumes:
-        - name: config
-          secret:
-            secretName: holdfast-csi
-            defaultMode: 0400
-            items:
-              - { key: cluster.toml, path: cluster.toml }
-              - { key: client.ca.pem, path: client/ca.pem }
-              - { key: client.cert.pem, path: client/cert.pem }
-              - { key: client.key.pem, path: client/key.pem }
-              - { key: admin.ca.pem, path: admin/ca.pem }
-              - { key: admin.cert.pem, path: admin/cert.pem }
-              - { key: admin.key.pem, path: admin/key.pem }
         - name: plugin
           hostPath: { path: /var/lib/kubelet/plugins/csi.holdfast.io, type: DirectoryOrCreate }
         - name: kubelet
@@ -360,6 +349,87 @@ spec:
           hostPath: { path: /var/log/holdfast, type: DirectoryOrCreate }
         - name: run
           hostPath: { path: /run/holdfast, type: DirectoryOrCreate }
+---
+# The CSI controller fills it with the cluster's addresses and authority.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: holdfast-csi-node
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: holdfast-csi-node
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -596,6 +666,17 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  # The node plugins' certificates. The last rule confines the others to Holdfast's own signer.
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests]
+    verbs: [list]
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
+    verbs: [update]
+  - apiGroups: [certificates.k8s.io]
+    resources: [signers]
+    resourceNames: [holdfast.io/holdfast.holdfast-csi-node]
+    verbs: [approve, sign]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -611,7 +692,7 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfas
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
 ---
-# Leader election among the sidecars.
+# Leader election among the sidecars, and the node plugins' Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -627,6 +708,10 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, watch, list, create, update, patch, delete]
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [holdfast-csi-node]
+    verbs: [get, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

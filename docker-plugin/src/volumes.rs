@@ -71,9 +71,11 @@ pub enum Cause {
 impl Cause {
     /// The cause of a failure.
     pub fn of(failure: &Failure) -> Self {
-        use VolumeError::{Foreign, Invalid, NoVolume, NotAttached, Pending, Unavailable};
+        use VolumeError::{Denied, Foreign, Invalid, NoVolume, NotAttached, Pending, Unavailable};
         match failure.downcast_ref() {
-            Some(NoVolume { .. } | Foreign { .. } | Invalid { .. } | NotAttached { .. }) => Self::Refused,
+            Some(NoVolume { .. } | Foreign { .. } | Invalid { .. } | NotAttached { .. } | Denied { .. }) => {
+                Self::Refused
+            }
             Some(Unavailable { .. } | Pending { .. }) => Self::Unavailable,
             _ => Self::Other,
         }

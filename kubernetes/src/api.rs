@@ -31,6 +31,12 @@ pub enum Error {
     /// The Holdfast cluster refused a request, or is unreachable.
     #[error(transparent)]
     Volume(#[from] VolumeError),
+    /// The same, for a request that is not about a volume.
+    #[error(transparent)]
+    Cluster(#[from] holdfast_client::RequestError),
+    /// Why a node plugin cannot have its identity.
+    #[error("{0}")]
+    Identity(String),
     /// The telemetry address cannot be bound.
     #[error(transparent)]
     Telemetry(#[from] ListenError),

@@ -1,4 +1,5 @@
-//! What Holdfast does through the Kubernetes API: the failover controller, and the API calls of the chart's hooks.
+//! What Holdfast does through the Kubernetes API: the failover controller, the identities of node plugins, and the API
+//! calls of the chart's hooks.
 //!
 //! The controller moves pods off a lost node (docs/design-plugins.md). Three modules decide, from observations and the
 //! time, and do no I/O:
@@ -8,7 +9,7 @@
 //! * `election` says which replica may act.
 //!
 //! `objects` translates API objects for them, `sessions` reads the Holdfast cluster, `node` carries out the steps, and
-//! `run` has the loops, which meet in `shared`. [`hooks`] is independent of all these.
+//! `run` has the loops, which meet in `shared`. [`hooks`] and [`identity`] are independent of all these.
 //!
 //! Invariants:
 //! * A pod is deleted, and a volume released, only after a fresh read has shown that the node's mounts are fenced.
@@ -19,6 +20,7 @@ mod api;
 mod detector;
 mod election;
 pub mod hooks;
+pub mod identity;
 mod node;
 mod objects;
 mod plan;

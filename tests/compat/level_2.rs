@@ -183,7 +183,10 @@ fn check_credentials(fixtures: &mut Fixtures) {
         ("list-credentials", Request::ListCredentials { after: id }),
         ("revoke-credential", Request::RevokeCredential { name: name() }),
         ("await-revocation", Request::AwaitRevocation { name: name() }),
-        ("publish-volume", Request::PublishVolume { volume, node: name(), publication }),
+        (
+            "publish-volume",
+            Request::PublishVolume { volume, node: name(), publication, if_label: Some(("k".into(), "v".into())) },
+        ),
         ("bind-session", Request::BindSession { session: SessionId(6), credential: id }),
     ] {
         fixtures.check(&format!("envelope.{label}"), &samples::envelope(request));

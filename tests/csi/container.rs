@@ -96,9 +96,11 @@ impl Node {
         let container = &self.pod["containers"][0];
         let kernel = [("proc", "/proc"), ("tmpfs", "/dev"), ("sysfs", "/sys")];
         let mut mounts = kernel.map(|(kind, at)| json!({"type": kind, "source": kind, "destination": at})).to_vec();
+        // Without Kubernetes, the plugin gets its files as in release 0.1.0.
+        mounts.push(json!({"type": "bind", "source": secret, "destination": "/etc/holdfast", "options": ["rbind"]}));
         for mount in list(&container["volumeMounts"]) {
             let volume = list(&self.pod["volumes"]).iter().find(|volume| volume["name"] == mount["name"]);
-            let source = volume.expect("there")["hostPath"]["path"].as_str().map_or(secret, Path::new);
+            let source = volume.expect("there")["hostPath"]["path"].as_str().expect("a host path");
             self.run(&format!("mkdir -p {}", quote(source)));
             let how = if mount["mountPropagation"] == "Bidirectional" { "rshared" } else { "rprivate" };
             mounts.push(
@@ -107,7 +109,9 @@ impl Node {
         }
         let own = ["mount", "uts", "ipc", "cgroup"].into_iter().chain((self.pod["hostPID"] != true).then_some("pid"));
         let rights = ["CAP_SYS_ADMIN", "CAP_SYS_PTRACE", "CAP_DAC_OVERRIDE"];
-        let words = [&[json!("holdfast")], list(&container["args"])].concat();
+        let mut words = [&[json!("holdfast")], list(&container["args"])].concat();
+        words.retain(|word| !word.to_string().contains("--node-identities"));
+        words.push(json!("--cluster=/etc/holdfast/cluster.toml"));
         json!({
             "ociVersion": "1.0.2",
             "root": {"path": "rootfs"},

@@ -8,6 +8,7 @@ mod container;
 mod crashes;
 mod database;
 mod errors;
+mod identities;
 mod kubelet;
 mod life;
 mod many;

@@ -5,7 +5,7 @@ use holdfast_tests::chart::{can_render, objects, render};
 use holdfast_tests::command::repository;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{Secret, Service, ServiceAccount};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
@@ -57,6 +57,7 @@ fn every_object_is_valid_for_kubernetes() {
                 "PodDisruptionBudget" => assert_known::<PodDisruptionBudget>(&object),
                 "Role" => assert_known::<Role>(&object),
                 "RoleBinding" => assert_known::<RoleBinding>(&object),
+                "Secret" => assert_known::<Secret>(&object),
                 "Service" => assert_known::<Service>(&object),
                 "ServiceAccount" => assert_known::<ServiceAccount>(&object),
                 "StatefulSet" => assert_known::<StatefulSet>(&object),
@@ -65,6 +66,22 @@ fn every_object_is_valid_for_kubernetes() {
             }
         }
     }
+}
+
+#[test]
+fn node_plugins_can_read_no_secret_with_a_key() {
+    if !can_render("kubernetes::node_plugins_can_read_no_secret_with_a_key") {
+        return;
+    }
+    let objects = objects(&[]);
+    let own = || objects.iter().filter(|object| object["metadata"]["name"] == "holdfast-csi-node");
+    let of = |kind: &str| own().find(|object| object["kind"] == kind).expect(kind);
+    let pod = &of("DaemonSet")["spec"]["template"]["spec"];
+    assert!(!pod.to_string().contains("secret") && pod["serviceAccountName"] == "holdfast-csi-node", "{pod}");
+    let rules = own().filter_map(|object| object["rules"].as_array()).flatten();
+    let secrets: Vec<&Value> = rules.filter(|rule| rule["resources"].to_string().contains("secrets")).collect();
+    assert!(matches!(secrets[..], [rule] if rule["resourceNames"] == serde_json::json!(["holdfast-csi-node"])));
+    assert!(of("Secret")["data"].is_null(), "an upgrade would overwrite what the controller has written");
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod copies;
 mod life;
 mod managed;
 mod outage;
+mod provisioner;
 mod zombie;
 
 use holdfast_tests::docker::{DockerHost, PROGRAMS};

@@ -63,6 +63,11 @@ impl Site {
         &self.folder
     }
 
+    /// The janitor, which cleans up when the site is dropped.
+    pub fn janitor(&self) -> &Janitor {
+        &self.janitor
+    }
+
     /// The folder that `holdfast init` writes.
     pub fn cluster(&self) -> PathBuf {
         self.folder.join("cluster")
@@ -93,7 +98,11 @@ impl Site {
         self.processes.get_mut(name).with_context(|| format!("{name} was never started"))
     }
 
-    fn spawn(&mut self, name: &str, program: &Path, words: &[&str]) -> Result<()> {
+    /// Starts a program in the site's network, and does not wait for it.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn spawn(&mut self, name: &str, program: &Path, words: &[&str]) -> Result<()> {
         let mut command = self.enter.clone();
         command.push(program.to_string_lossy().into_owned());
         command.extend(words.iter().map(ToString::to_string));

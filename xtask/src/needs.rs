@@ -28,6 +28,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("ip", "iproute2"),
     ("nft", "nftables"),
     ("python3", "python3"),
+    ("openssl", "openssl"),
     ("losetup", "mount"),
     ("nsenter", "util-linux"),
     ("dockerd", "docker.io"),

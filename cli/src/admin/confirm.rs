@@ -1,7 +1,7 @@
 //! Asks a person before a command destroys something. Scripts are never asked.
 
 use super::common::{PROBE_TIMEOUT, ask_status};
-use crate::args::{AdminCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
+use crate::args::{AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
 use holdfast_types::{NodeId, escape};
@@ -52,6 +52,9 @@ impl Prompt {
             )),
             AdminCommand::Storage(command) if self == Self::Terminal => of_storage(cluster, command).await?,
             AdminCommand::Metadata(command) => of_metadata(cluster, command).await?,
+            AdminCommand::Ca(CaCommand::Finish { .. }) => Some(
+                "This ends the trust in the old authority. Certificates that were not renewed stop working.".into(),
+            ),
             _ => None,
         };
         consequence.map_or(Ok(()), |consequence| self.ask(&consequence))

@@ -66,8 +66,12 @@ pub struct DockerPlugin {
 #[derive(Debug, Args)]
 pub struct Csi {
     /// The cluster's cluster.toml.
-    #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
-    pub cluster: PathBuf,
+    #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE", required_unless_present = "node_identities")]
+    pub cluster: Option<PathBuf>,
+    /// Give each Kubernetes node its own credential. NAME is that of the node plugins' service account, and of a Secret
+    /// that the controller fills. A node plugin then needs no --cluster.
+    #[arg(long, value_name = "NAME")]
+    pub node_identities: Option<String>,
     /// The services to offer: `controller` creates and attaches volumes, `node` mounts them on this host.
     #[arg(long, value_enum, default_value_t = CsiRole::All, value_name = "ROLE")]
     pub role: CsiRole,

@@ -60,6 +60,11 @@ impl Applicant {
         Ok(Self { key, application: Application { public_key, wall } })
     }
 
+    /// The private key, in PEM.
+    pub(crate) fn key(&self) -> &str {
+        &self.key
+    }
+
     /// The public part, for the authority.
     pub fn application(&self) -> Application {
         self.application.clone()

@@ -40,6 +40,7 @@ pub mod retry;
 mod role;
 mod server;
 mod shared;
+pub mod signing_request;
 mod stream;
 mod table;
 mod tls;

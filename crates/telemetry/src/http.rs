@@ -76,6 +76,12 @@ impl Endpoint {
     pub fn address(&self) -> SocketAddr {
         self.address
     }
+
+    /// Stops the listener, and returns when its port is free.
+    pub async fn close(mut self) {
+        self.task.abort();
+        let _cancelled = (&mut self.task).await;
+    }
 }
 
 impl Drop for Endpoint {

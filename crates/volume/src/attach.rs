@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Each step is one idempotent request. If an ending attachment blocks a caller, that caller performs the remaining
-//! steps.
+//! steps. Where nodes have their own credentials, the node's publication follows each raise.
 //!
 //! A *guest* is attached beside a single-node holder without fencing it, and may later replace that holder without
 //! remounting.
@@ -20,7 +20,9 @@ use crate::cluster::Cluster;
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
 use crate::lifecycle::Volumes;
+use crate::publications::{follow_attachment, hand_over};
 use holdfast_wire::namespace::VolumeFacts;
+use std::collections::BTreeSet;
 
 /// The existing attachment that affects a requested one.
 enum InTheWay {
@@ -145,7 +147,8 @@ impl<C: Cluster> Volumes<C> {
     ) -> Result<Attachment, VolumeError> {
         let _turn = self.turn(name).await?;
         let mut facts = self.get(name).await?;
-        if !self.is_node(node).await? {
+        // A node plugin may not read the registry, and only that of the volume's node creates an inline volume.
+        if Ledger::of(&facts).ephemeral_on() != Some(node) && !self.is_node(node).await? {
             return Err(VolumeError::NoNode { node: node.into() });
         }
         let name = facts.record.name.clone();
@@ -163,6 +166,7 @@ impl<C: Cluster> Volumes<C> {
                 InTheWay::Same(attachment) => {
                     // The call that recorded it may have been interrupted before it fenced.
                     self.fence_before(&facts, &attachment, attachment.generation).await?;
+                    self.publish(&facts, node).await?;
                     return Ok(attachment);
                 }
                 InTheWay::Nothing => {
@@ -170,8 +174,9 @@ impl<C: Cluster> Volumes<C> {
                     if !ledger.fits() {
                         return Err(VolumeError::TooMany { name, nodes: count });
                     }
-                    if self.relabel(&facts, ledger).await? {
+                    if self.relabel(&facts, ledger.clone()).await? {
                         self.fence_before(&facts, &wanted, wanted.generation).await?;
+                        self.publish(&VolumeFacts { labels: ledger.into_labels(), ..facts }, node).await?;
                         return Ok(wanted);
                     }
                 }
@@ -234,6 +239,7 @@ impl<C: Cluster> Volumes<C> {
             if !ledger.attachments()?.contains(&ending) {
                 break;
             }
+            self.publish(&facts, &ending.node).await?;
             ledger.remove(&ending);
             if self.relabel(&facts, ledger).await? {
                 tracing::info!(
@@ -242,6 +248,32 @@ impl<C: Cluster> Volumes<C> {
                     "detached; its remaining mounts are fenced"
                 );
                 break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn publish(&self, facts: &VolumeFacts, node: &str) -> Result<(), VolumeError> {
+        if self.publishes() { follow_attachment(self.cluster(), facts, (self.driver(), node)).await } else { Ok(()) }
+    }
+
+    /// Gives nodes the rights to their present attachments and inline volumes, which may be older than publications.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn publish_existing(&self, nodes: &BTreeSet<&str>) -> Result<(), VolumeError> {
+        let unless_deleted = |done| if matches!(done, Err(VolumeError::NoVolume { .. })) { Ok(()) } else { done };
+        for facts in self.list("", 0).await?.0 {
+            match Ledger::of(&facts).ephemeral_on() {
+                Some(node) if nodes.contains(node) => unless_deleted(hand_over(self.cluster(), &facts, node).await)?,
+                // Its node can write any label.
+                Some(_) => {}
+                None => {
+                    let (attached, _) = self.attachments_readable(&facts);
+                    for attachment in attached.iter().filter(|attachment| nodes.contains(attachment.node.as_str())) {
+                        unless_deleted(self.publish(&facts, &attachment.node).await)?;
+                    }
+                }
             }
         }
         Ok(())

@@ -4,7 +4,9 @@ use crate::error::VolumeError;
 use holdfast_client::RequestError;
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
+use holdfast_wire::credential::{CredentialId, Publication, Scope, Standing};
 use holdfast_wire::health::Health;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
@@ -41,7 +43,13 @@ pub enum Refusal {
     /// The cluster did not answer. The request may have taken effect.
     #[error("{0}")]
     Unavailable(String),
-    /// The answer was unexpected, or the request was not permitted.
+    /// The credential does not allow the request.
+    #[error("{0}")]
+    Denied(String),
+    /// The volume is hidden from this node plugin, because it is not published to its node.
+    #[error("the volume is not published to this node")]
+    Unpublished,
+    /// The answer was unexpected.
     #[error("{0}")]
     Odd(String),
 }
@@ -59,6 +67,8 @@ impl Refusal {
             },
             Self::Invalid(reason) => VolumeError::Invalid { reason },
             Self::Unavailable(reason) => VolumeError::Unavailable { reason },
+            Self::Denied(reason) => VolumeError::Denied { reason },
+            Self::Unpublished => VolumeError::Unpublished { name },
             Self::Odd(reason) => VolumeError::Broken { reason },
         }
     }
@@ -103,6 +113,19 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         generation: u64,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
+    /// Sets or removes a node's right to mount a volume, if the volume still has `label`. Does nothing before the
+    /// upgrade is finalized, when no node has a credential of its own.
+    fn publish(
+        &self,
+        volume: VolumeId,
+        node: &str,
+        publication: Option<Publication>,
+        label: (String, String),
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Whether a node has a valid credential of its own.
+    fn has_credential(&self, node: &str) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
     /// The cluster's nodes, disks and sessions.
     fn status(&self) -> impl Future<Output = Result<ClusterStatus, Refusal>> + Send;
 
@@ -120,6 +143,9 @@ impl From<RequestError> for Refusal {
             RequestError::Refused(MetadataError::VolumeExists { .. }) => Self::Exists,
             RequestError::Refused(MetadataError::Busy { sessions, .. }) => Self::Busy { sessions },
             RequestError::Refused(MetadataError::Invalid { reason }) => Self::Invalid(reason),
+            RequestError::Refused(MetadataError::Denied { .. } | MetadataError::Forbidden) => {
+                Self::Denied(error.to_string())
+            }
             RequestError::Identity(_)
             | RequestError::Refused(_)
             | RequestError::Unsupported { .. }
@@ -147,6 +173,16 @@ async fn volume(cluster: &holdfast_client::Cluster, request: Request) -> Result<
     }
 }
 
+/// Whether the cluster's feature level has credentials.
+async fn has_credentials(cluster: &holdfast_client::Cluster) -> Result<bool, Refusal> {
+    match cluster.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
+        Ok(Response::StatusV2(status)) => Ok(status.level >= Level::V2),
+        Ok(other) => odd(&other),
+        Err(RequestError::Unsupported { .. }) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 impl Cluster for holdfast_client::Cluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
         volume(self, Request::CreateVolume { name: name.into(), limits, open, labels }).await
@@ -156,6 +192,11 @@ impl Cluster for holdfast_client::Cluster {
         match facts(self, Request::DescribeVolume { name: name.into() }).await {
             Ok(mut one) => Ok(one.pop()),
             Err(Refusal::NoVolume) => Ok(None),
+            // No volume has that name, so this is denied only if the credential may describe none at all.
+            Err(Refusal::Denied(_)) => match facts(self, Request::DescribeVolume { name: "/".into() }).await {
+                Ok(_) | Err(Refusal::NoVolume) => Err(Refusal::Unpublished),
+                Err(refusal) => Err(refusal),
+            },
             Err(refusal) => Err(refusal),
         }
     }
@@ -195,6 +236,42 @@ impl Cluster for holdfast_client::Cluster {
         match self.request(ShardId::VOLUMES, request, FENCE_PATIENCE).await? {
             Response::Done => Ok(()),
             other => odd(&other),
+        }
+    }
+
+    async fn publish(
+        &self,
+        volume: VolumeId,
+        node: &str,
+        publication: Option<Publication>,
+        label: (String, String),
+    ) -> Result<(), Refusal> {
+        let request = Request::PublishVolume { volume, node: node.into(), publication, if_label: Some(label) };
+        let publish = async || self.request(ShardId::CLUSTER, request.clone(), FENCE_PATIENCE).await.map(drop);
+        match publish().await {
+            Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => {
+                // The upgrade may have been finalized since the refusal.
+                if has_credentials(self).await? { Ok(publish().await?) } else { Ok(()) }
+            }
+            done => Ok(done?),
+        }
+    }
+
+    async fn has_credential(&self, node: &str) -> Result<bool, Refusal> {
+        let (scope, mut after) = (Scope::Node { node: node.into() }, CredentialId(0));
+        if !has_credentials(self).await? {
+            return Ok(false);
+        }
+        loop {
+            let page = match self.request(ShardId::CLUSTER, Request::ListCredentials { after }, PATIENCE).await? {
+                Response::Credentials(page) => page,
+                other => return odd(&other),
+            };
+            let found = page.iter().any(|known| known.scope == scope && known.standing == Standing::Valid);
+            match page.last() {
+                Some(last) if !found => after = last.id,
+                Some(_) | None => return Ok(found),
+            }
         }
     }
 

@@ -83,6 +83,18 @@ pub enum VolumeError {
         /// Further details, appended to the message.
         more: String,
     },
+    /// A node plugin may not see the volume.
+    #[error("volume {name:?} is not attached to the node of this plugin's credential")]
+    Unpublished {
+        /// Its name.
+        name: String,
+    },
+    /// The plugin's credential does not allow the operation.
+    #[error("{reason}")]
+    Denied {
+        /// The refusal, which names the role that is needed.
+        reason: String,
+    },
     /// There is no such node.
     #[error("there is no node {node:?}: no node plugin has registered with that id")]
     NoNode {

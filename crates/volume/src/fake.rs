@@ -6,6 +6,7 @@ use holdfast_types::{
     ClusterId, InstanceGeneration, MapVersion, SessionId, ShardId, SnapshotNumber, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
+use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
@@ -27,6 +28,7 @@ struct State {
     newest: u64,
     sessions: Vec<SessionStatus>,
     least: BTreeMap<(VolumeId, String), u64>,
+    publications: BTreeMap<(VolumeId, String), Publication>,
     groups_waiting: u32,
     asked: u32,
     cut: Option<Cut>,
@@ -93,6 +95,11 @@ impl FakeCluster {
     /// Closes a session, as an unmount does.
     pub fn close(&self, session: SessionId) {
         self.state().sessions.retain(|known| known.id != session);
+    }
+
+    /// The nodes that have a publication, with its generation.
+    pub fn published(&self) -> Vec<(String, u64)> {
+        self.state().publications.iter().map(|((_, node), given)| (node.clone(), given.generation.0)).collect()
     }
 
     /// The names of all volumes, including internal ones.
@@ -227,6 +234,29 @@ impl Cluster for FakeCluster {
             Ok(true)
         })
         .await
+    }
+
+    async fn publish(
+        &self,
+        volume: VolumeId,
+        node: &str,
+        publication: Option<Publication>,
+        (key, text): (String, String),
+    ) -> Result<(), Refusal> {
+        self.ask(|state| {
+            if state.volumes.values().any(|facts| facts.record.id == volume && facts.labels.get(&key) == Some(&text)) {
+                match publication {
+                    Some(publication) => state.publications.insert((volume, node.into()), publication),
+                    None => state.publications.remove(&(volume, node.into())),
+                };
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn has_credential(&self, _: &str) -> Result<bool, Refusal> {
+        self.ask(|_| Ok(false)).await
     }
 
     async fn raise_generation(&self, volume: VolumeId, instance: &str, generation: u64) -> Result<(), Refusal> {

@@ -113,6 +113,11 @@ impl Ledger {
         self.word(&key).map(|text| self.read(&key, text)).transpose()
     }
 
+    /// The key and text of a node's attachment.
+    pub(crate) fn label_of(&self, driver: &str, node: &str) -> Option<(String, String)> {
+        self.labels.get_key_value(&key_of(driver, node)).map(|(key, text)| (key.clone(), text.clone()))
+    }
+
     pub(crate) fn put(&mut self, attachment: &Attachment) {
         let text = serde_json::to_string(attachment).expect("a plain structure");
         self.labels.insert(key_of(&attachment.driver, &attachment.node), text);

@@ -32,6 +32,7 @@ mod lost;
 mod mount;
 mod nodes;
 mod outlive;
+mod publications;
 mod publish;
 mod scratch;
 mod socket;

@@ -19,6 +19,8 @@ pub struct Volumes<C> {
     driver: &'static str,
     /// See [`Volumes::own_only`].
     own_only: bool,
+    /// See [`Volumes::publishing`].
+    publishes: bool,
     turns: Turns,
 }
 
@@ -39,7 +41,7 @@ impl<C: Cluster> Volumes<C> {
     /// The volumes available to the orchestrator `driver`: its own, and those that an administrator created. Other
     /// orchestrators' volumes are never touched.
     pub fn new(cluster: C, driver: &'static str) -> Self {
-        Self { cluster, driver, own_only: false, turns: Turns::default() }
+        Self { cluster, driver, own_only: false, publishes: false, turns: Turns::default() }
     }
 
     /// Protects an administrator's volumes from an orchestrator that may delete any volume that it lists. The
@@ -48,6 +50,16 @@ impl<C: Cluster> Volumes<C> {
     #[must_use]
     pub fn own_only(self) -> Self {
         Self { own_only: true, ..self }
+    }
+
+    /// Publishes each attachment to its node, for an orchestrator whose nodes may have credentials of their own.
+    #[must_use]
+    pub fn publishing(self) -> Self {
+        Self { publishes: true, ..self }
+    }
+
+    pub(crate) fn publishes(&self) -> bool {
+        self.publishes
     }
 
     /// The orchestrator.

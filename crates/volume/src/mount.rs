@@ -275,8 +275,12 @@ impl<C: Cluster> Mounts<C> {
     async fn wait_closed(&self, name: &str, point: &Path, deadline: Instant) -> Result<Option<bool>, VolumeError> {
         let (mut pause, mut waited, mut doubted) = (PAUSE, None, false);
         loop {
-            let Some(facts) = self.volumes.find(name).await? else { return Ok(Some(waited.is_some())) };
             // Without an attachment the mount is fenced, and no server accepts its writes.
+            let found = match self.volumes.find(name).await {
+                Err(VolumeError::Unpublished { .. }) => return Ok(None),
+                found => found?,
+            };
+            let Some(facts) = found else { return Ok(Some(waited.is_some())) };
             let Some(attached) = self.volumes.attachment_in(&facts, &self.node)? else { return Ok(None) };
             let mut sessions = self.volumes.sessions(&facts).await?;
             sessions.retain(|session| is_let_in_by(session, &attached));

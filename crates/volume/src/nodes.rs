@@ -67,20 +67,23 @@ impl<C: Cluster> Volumes<C> {
         Err(VolumeError::Invalid { reason: "the node registry is full".into() })
     }
 
-    /// Whether a node is registered.
+    /// Whether a node is registered. A plugin with its node's own credential cannot register, so this does that for it.
     ///
     /// # Errors
     /// When the cluster does not answer.
     pub async fn is_node(&self, node: &str) -> Result<bool, VolumeError> {
-        let node = &self.full_id(node);
+        let id = &self.full_id(node);
         for number in 1..=VOLUMES_MAX {
             match self.find(&format!("{NODES_PREFIX}{number}")).await? {
-                None => return Ok(false),
-                Some(facts) if has(&facts, node) => return Ok(true),
+                None => break,
+                Some(facts) if has(&facts, id) => return Ok(true),
                 Some(_) => {}
             }
         }
-        Ok(false)
+        if !self.publishes() || !self.cluster().has_credential(node).await.map_err(|refusal| refusal.about(""))? {
+            return Ok(false);
+        }
+        self.register_node(node).await.map(|()| true)
     }
 }
 

@@ -389,6 +389,8 @@ pub enum Request {
         node: String,
         /// Replaces the node's publication of the volume. `None` removes it.
         publication: Option<Publication>,
+        /// Change nothing unless the volume has this label with this value.
+        if_label: Option<(String, String)>,
     },
     /// Records which built-in credential renews a session of feature level 1. Sent by shard 1's leader. Answer: `Done`.
     BindSession {

@@ -12,8 +12,9 @@ use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::authority::{AuthorityRequest, Holder};
 use holdfast_wire::credential::{Caller, CredentialId, Role, Scope};
+use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
-use holdfast_wire::namespace::{Mutation, NamespaceError, VolumeRecord};
+use holdfast_wire::namespace::{Labels, Mutation, NamespaceError, VolumeRecord};
 use holdfast_wire::open::Access;
 use holdfast_wire::permission::{DENIED, Roles, lacks_role};
 
@@ -140,7 +141,10 @@ pub(crate) fn check_scope(
         Request::Detach | Request::Renew { .. } | Request::ReportUses(_) | Request::Query(_) | Request::Mutate(_) => {
             door.session(session).map(drop)
         }
-        Request::DescribeVolume { name } => door.sees(|| id_of(name)),
+        Request::DescribeVolume { name } => door.keeps_off_internal(name).and_then(|()| door.sees(|| id_of(name))),
+        Request::CreateVolume { name, labels, .. } => {
+            door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels))
+        }
         Request::LimitVolume { name, .. }
         | Request::SetOpenPolicy { name, .. }
         | Request::DeleteVolume { name, .. } => {
@@ -149,7 +153,10 @@ pub(crate) fn check_scope(
             // Refused here, because another's volume may have the name by the time that the command is applied.
             door.manages(|| id_of(name).ok_or_else(missing))
         }
-        Request::LabelVolume { volume, .. } | Request::RaiseGeneration { volume, .. } => door.manages(|| Ok(*volume)),
+        Request::LabelVolume { volume, labels, .. } => {
+            door.manages(|| Ok(*volume)).and_then(|()| door.keeps_inline(labels))
+        }
+        Request::RaiseGeneration { volume, .. } => door.manages(|| Ok(*volume)),
         Request::CreateCredential(new) => door.manages_credential(new.scope.role()),
         Request::RevokeCredential { name } | Request::AwaitRevocation { name } => {
             door.require_current()?;
@@ -172,8 +179,7 @@ pub(crate) fn check_scope(
         // Shard 0's leader checks that the sender is the group's primary.
         Request::Promote { .. } => Ok(()),
         // Every role that may send these reaches all that they can name.
-        Request::CreateVolume { .. }
-        | Request::PublishVolume { .. }
+        Request::PublishVolume { .. }
         | Request::GetMapV2 { .. }
         | Request::FenceSession { .. }
         | Request::EndSession { .. }
@@ -299,6 +305,29 @@ impl Door<'_> {
                 Roles::PROVISION
             ))),
         }
+    }
+
+    /// Keeps a node plugin from the plugins' internal volumes, whose names begin with a dot.
+    fn keeps_off_internal(&self, name: &str) -> Result<(), MetadataError> {
+        if self.node().is_some() && name.starts_with('.') {
+            return Err(denied(format_args!(
+                "a volume whose name begins with a dot needs the role {}",
+                Roles::PROVISION
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that a node plugin's volume is labelled as its node's inline volume. Otherwise an orchestrator could take
+    /// it for a volume of that name which it has asked for, and store another's data in it.
+    fn keeps_inline(&self, labels: &Labels) -> Result<(), MetadataError> {
+        if self.node().is_some_and(|node| labels.get(INLINE_LABEL).is_none_or(|given| given != node)) {
+            let (name, needed) = (self.name(), Roles::PROVISION);
+            return Err(denied(format_args!(
+                "credential {name:?} may have only inline volumes; this needs the role {needed}"
+            )));
+        }
+        Ok(())
     }
 
     /// Checks that the caller may create and revoke credentials of a role.

@@ -186,8 +186,9 @@ pub(crate) enum AccessCommand {
     Revoke { by: CredentialId, name: String },
     /// Records the uptime, and fences the sessions of the credentials that expire.
     Age { uptime_ms: u64 },
-    /// Replaces or removes a publication, and fences the sessions that lose their right.
-    Publish { volume: VolumeId, node: String, publication: Option<Publication> },
+    /// Replaces or removes a publication, and fences the sessions that lose their right. An inline volume that is
+    /// published to its own node becomes that node's.
+    Publish { volume: VolumeId, node: String, publication: Option<Publication>, if_label: Option<(String, String)> },
     /// Records the owner of a session that has none.
     Bind { session: SessionId, credential: CredentialId },
 }

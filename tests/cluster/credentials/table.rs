@@ -36,7 +36,8 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         leaving: false,
         round_trip_us: None,
     };
-    let (limits, open, labels) = (record.limits(), record.open, Default::default);
+    let (limits, open) = (record.limits(), record.open);
+    let labels = || [(holdfast_wire::deletion::INLINE_LABEL.to_owned(), "n".to_owned())].into();
     let new = NewCredential { name: "new".into(), scope: Scope::Observer, lifetime_seconds: None, nonce: 1 };
     vec![
         ("apnmc", Request::OpenSession { volume: name(), client: Default::default(), read_only: false, nonce: 7 }),
@@ -74,7 +75,7 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("ap", Request::CreateCredential(new)),
         ("aop", Request::ListCredentials { after: CredentialId(0) }),
         ("ap", Request::RevokeCredential { name: "b".into() }),
-        ("ap", Request::PublishVolume { volume, node: "n".into(), publication: None }),
+        ("ap", Request::PublishVolume { volume, node: "n".into(), publication: None, if_label: None }),
     ]
 }
 

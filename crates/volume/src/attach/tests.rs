@@ -296,3 +296,24 @@ fn attachment_can_be_narrowed_but_not_widened() {
         assert_eq!(attached.covers(wanted), covers, "{attached}, {wanted}");
     }
 }
+
+#[tokio::test]
+async fn a_publication_follows_its_attachment_through_lost_answers_and_delays() {
+    for (after, takes_effect) in (0..10).flat_map(|after| [(after, false), (after, true)]) {
+        let (cluster, volumes) = world().await;
+        let volumes = volumes.publishing();
+        let interrupt = || cluster.cut(Some(Cut { after, takes_effect }));
+        interrupt();
+        let _maybe = volumes.attach("v", "a", Rwo, false).await;
+        cluster.cut(None);
+        volumes.attach("v", "a", Rwo, false).await.expect("attached");
+        assert_eq!(cluster.published(), [("a".into(), 1)]);
+        let attached = volumes.get("v").await.expect("there");
+        interrupt();
+        let _maybe = volumes.detach("v", Some("a")).await;
+        cluster.cut(None);
+        volumes.detach("v", Some("a")).await.expect("detached");
+        volumes.publish(&attached, "a").await.expect("a delayed request");
+        assert_eq!(cluster.published(), []);
+    }
+}

@@ -16,7 +16,8 @@
 use super::error::{OutliveError, cannot};
 use super::files::{below, check_own_mounts, make, replace};
 use super::program::{LIBRARIES, PROGRAM, libraries};
-use holdfast_client::{Cluster, ClusterFile, TlsFiles};
+use holdfast_client::{ClusterFile, TlsFiles};
+use holdfast_rpc::Identity;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, mount_remount};
 use std::io;
 use std::os::unix::fs::symlink;
@@ -119,7 +120,7 @@ fn bring_program(root: &Path, home: &Path) -> Result<(), OutliveError> {
 }
 
 /// Updates the copies in a mount's root from their originals, as this process sees them. Credentials are replaced only
-/// if a worker could start with the new ones in the same cluster. Every call but the first must be within a runtime.
+/// if a worker could start with the new ones in the same cluster, and continue its session.
 pub(super) fn furnish(root: &Path) -> Result<(), OutliveError> {
     for file in NAMES {
         match std::fs::read(file) {
@@ -128,14 +129,23 @@ pub(super) fn furnish(root: &Path) -> Result<(), OutliveError> {
         }
     }
     let origin = std::fs::read_link(below(root, ORIGIN)).map_err(cannot("read", ORIGIN))?;
+    let before = ClusterFile::load(&below(root, CLUSTER_FILE));
+    if before.is_ok() && !origin.exists() {
+        // An earlier plugin with other credentials has started the mount.
+        return Ok(());
+    }
     let cluster = ClusterFile::load(&origin)?;
-    if let Ok(before) = ClusterFile::load(&below(root, CLUSTER_FILE)) {
+    if let Ok(before) = before {
         if before.cluster != cluster.cluster {
             return Err(cannot("use", origin)(io::Error::other("it now describes another cluster")));
         }
         // Validate the new credentials here: the plugin uses another certificate and would not notice invalid ones.
-        // Nothing is sent.
-        Cluster::connect(&cluster).map_err(io::Error::other).map_err(cannot("use", origin))?;
+        let holder = |tls: &TlsFiles| Identity::load(&tls.certificate, &tls.key, &tls.authority).map(|own| own.me());
+        let new = holder(&cluster.tls).map_err(io::Error::other).map_err(cannot("use", origin))?;
+        if holder(&before.tls).is_ok_and(|old| old != new) {
+            // Only the credential that has opened a session can continue it.
+            return Ok(());
+        }
     }
     let read = |file: &Path| std::fs::read(file).map_err(cannot("read", file));
     let tls = TlsFiles { authority: "ca.pem".into(), certificate: "cert.pem".into(), key: "key.pem".into() };
@@ -161,8 +171,30 @@ fn put(file: &Path, text: &[u8]) -> Result<(), OutliveError> {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn mount_keeps_its_key_if_the_new_one_is_unusable() {
+    #[test]
+    fn mount_keeps_the_identity_that_opened_its_session() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [root, origin] = ["root", "cluster.toml"].map(|name| folder.path().join(name));
+        let tls = "tls = { authority = 'ca.pem', certificate = 'cert.pem', key = 'key.pem' }";
+        let description = format!("cluster = '{:032x}'\n{tls}\nmetadata = [{{ id = 1, address = 'a:1' }}]", 255);
+        std::fs::write(&origin, description).expect("written");
+        make(&below(&root, CONFIG)).expect("made");
+        symlink(&origin, below(&root, ORIGIN)).expect("made");
+        let authority = holdfast_rpc::ca::Authority::create(holdfast_types::ClusterId(255)).expect("made");
+        let is_taken = |id| {
+            let issued = authority.issue(holdfast_rpc::PeerIdentity { role: holdfast_rpc::Role::Client, id });
+            let issued = issued.expect("issued");
+            issued.write(folder.path()).expect("written");
+            furnish(&root).expect("no error");
+            std::fs::read_to_string(below(&root, CONFIG).join("key.pem")).expect("there") == issued.key
+        };
+        assert_eq!([1, 1, 2].map(is_taken), [true, true, false]);
+        std::fs::remove_file(&origin).expect("removed");
+        furnish(&root).expect("it keeps what it has");
+    }
+
+    #[test]
+    fn mount_keeps_its_key_if_the_new_one_is_unusable() {
         let folder = tempfile::tempdir().expect("a folder");
         let [root, origin, pem] = ["root", "cluster.toml", "pem"].map(|name| folder.path().join(name));
         let tls = "tls = { authority = 'pem', certificate = 'pem', key = 'pem' }";

@@ -16,7 +16,7 @@ app.kubernetes.io/component: {{ .part }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
-{{- /* The CSI driver's Secret, which `holdfast secrets` writes. */ -}}
+{{- /* The controllers' Secret, which `holdfast secrets` writes. */ -}}
 {{- define "holdfast.csi.config" -}}
 - name: config
   secret:

@@ -31,6 +31,7 @@ spec:
             - --role=controller
             - --endpoint=unix:///csi/csi.sock
             - --cluster=/etc/holdfast/cluster.toml
+            - --node-identities={{ .Release.Name }}-csi-node
             - --driver-name={{ .Values.csi.driverName }}
             - --telemetry=[::]:9100
           env:

@@ -23,7 +23,8 @@ spec:
       labels:
         {{- include "holdfast.labels" $about | nindent 8 }}
     spec:
-      automountServiceAccountToken: false
+      # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
+      serviceAccountName: {{ $name }}
       priorityClassName: system-node-critical
       # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
       hostPID: true
@@ -41,7 +42,7 @@ spec:
             - csi
             - --role=node
             - --endpoint=unix:///csi/csi.sock
-            - --cluster=/etc/holdfast/cluster.toml
+            - --node-identities={{ $name }}
             - --driver-name={{ .Values.csi.driverName }}
             - --mounts-outlive=container
             - --telemetry=[::]:{{ .Values.csi.node.telemetryPort }}
@@ -66,11 +67,10 @@ spec:
             # Needed to mount, and to propagate mounts to the host and its pods.
             privileged: true
           volumeMounts:
-            - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: plugin, mountPath: /csi }
             # The same path as on the host, because the kubelet passes host paths.
             - { name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional }
-            # The mounts' binary, their logs, and the quarantined writes of fenced mounts.
+            # The node's key, the mounts' binary, their logs, and the quarantined writes of fenced mounts.
             - { name: state, mountPath: /var/lib/holdfast }
             - { name: logs, mountPath: /var/log/holdfast }
             # Per-mount credentials, kept in the host's memory while the mount exists.
@@ -90,7 +90,6 @@ spec:
             - { name: plugin, mountPath: /csi }
             - { name: registration, mountPath: /registration }
       volumes:
-        {{- include "holdfast.csi.config" . | nindent 8 }}
         - name: plugin
           hostPath: { path: {{ $plugin }}, type: DirectoryOrCreate }
         - name: kubelet
@@ -103,3 +102,41 @@ spec:
           hostPath: { path: /var/log/holdfast, type: DirectoryOrCreate }
         - name: run
           hostPath: { path: /run/holdfast, type: DirectoryOrCreate }
+---
+# The CSI controller fills it with the cluster's addresses and authority.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+rules:
+  - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
+{{ include "holdfast.binding" (dict "root" . "part" "csi-node" "kind" "ClusterRole" "name" $name) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}], verbs: [get] }
+{{ include "holdfast.binding" (dict "root" . "part" "csi-node" "kind" "Role" "name" $name "namespace" .Release.Namespace) }}

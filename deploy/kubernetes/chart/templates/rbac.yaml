@@ -1,4 +1,4 @@
-{{- /* The rules that the documentation of the controller's sidecars asks for. */ -}}
+{{- /* The rules that the documentation of the controller's sidecars asks for, and those for the node plugins' identities. */ -}}
 {{- $name := printf "%s-csi-controller" .Release.Name }}
 {{- $labels := include "holdfast.labels" (dict "root" . "part" "csi-controller") }}
 apiVersion: v1
@@ -41,9 +41,20 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  # The node plugins' certificates. The last rule confines the others to Holdfast's own signer.
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests]
+    verbs: [list]
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
+    verbs: [update]
+  - apiGroups: [certificates.k8s.io]
+    resources: [signers]
+    resourceNames: [holdfast.io/{{ .Release.Namespace }}.{{ .Release.Name }}-csi-node]
+    verbs: [approve, sign]
 {{ include "holdfast.binding" (dict "root" . "part" "csi-controller" "kind" "ClusterRole" "name" $name) }}
 ---
-# Leader election among the sidecars.
+# Leader election among the sidecars, and the node plugins' Secret.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -55,4 +66,8 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [get, watch, list, create, update, patch, delete]
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [{{ .Release.Name }}-csi-node]
+    verbs: [get, update]
 {{ include "holdfast.binding" (dict "root" . "part" "csi-controller" "kind" "Role" "name" $name "namespace" .Release.Namespace) }}

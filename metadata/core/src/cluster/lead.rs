@@ -159,8 +159,8 @@ impl ClusterLead {
                 self.propose_access(cx, waiter, AccessCommand::Create { by, new, uptime_ms });
             }
             Request::RevokeCredential { name } => self.propose_access(cx, waiter, AccessCommand::Revoke { by, name }),
-            Request::PublishVolume { volume, node, publication } => {
-                self.propose_access(cx, waiter, AccessCommand::Publish { volume, node, publication });
+            Request::PublishVolume { volume, node, publication, if_label } => {
+                self.propose_access(cx, waiter, AccessCommand::Publish { volume, node, publication, if_label });
             }
             Request::BindSession { session, credential } => {
                 self.propose_access(cx, waiter, AccessCommand::Bind { session, credential });

@@ -14,6 +14,7 @@ use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::credential::{
     Credential, CredentialId, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope, Standing,
 };
+use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{MapUpdate, SessionGrant};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
@@ -135,9 +136,16 @@ impl Cluster {
                 }
                 return Ok(Response::Credentials(self.describe(|id, _| expired.contains(&id), *uptime_ms)));
             }
-            AccessCommand::Publish { volume, node, publication } => {
+            AccessCommand::Publish { volume, node, publication, if_label } => {
                 if publication.is_some() {
                     self.require_volume(*volume)?;
+                }
+                let label = |key: &str| self.volumes.get(volume).and_then(|row| row.labels.get(key));
+                if if_label.as_ref().is_some_and(|(key, value)| label(key) != Some(value)) {
+                    return Ok(Response::Done);
+                }
+                if publication.is_some() && label(INLINE_LABEL) == Some(node) {
+                    self.credentials.set_creator(txn, *volume, node);
                 }
                 self.credentials.publish(txn, *volume, node, publication.as_ref());
                 let scope = Scope::Node { node: node.clone() };

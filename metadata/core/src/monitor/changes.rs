@@ -96,7 +96,7 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         }
         Request::CreateCredential(new) => is_valid(&new.name),
         Request::RevokeCredential { name } => !is_valid(name),
-        Request::PublishVolume { volume, node, publication } => {
+        Request::PublishVolume { volume, node, publication, .. } => {
             cluster.credentials.publication(*volume, node) == publication.as_ref()
         }
         _ => true,
@@ -113,10 +113,10 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         Request::RevokeCredential { name } => {
             ("credential_revoked", credential_subject(name), "was revoked, and its sessions are fenced".into())
         }
-        Request::PublishVolume { volume, node, publication: Some(_) } => {
+        Request::PublishVolume { volume, node, publication: Some(_), .. } => {
             ("volume_published", volume_of(volume)?, format!("was published to node {node}"))
         }
-        Request::PublishVolume { volume, node, publication: None } => {
+        Request::PublishVolume { volume, node, publication: None, .. } => {
             ("volume_unpublished", volume_of(volume)?, format!("is no longer published to node {node}"))
         }
         Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),

@@ -56,14 +56,14 @@ fn revocation(name: &str) -> Request {
     Request::RevokeCredential { name: name.into() }
 }
 
+/// The creation of an inline volume of the node `one`.
+fn inline_volume(name: &str) -> Request {
+    let labels = [(holdfast_wire::deletion::INLINE_LABEL.to_owned(), "one".to_owned())].into();
+    Request::CreateVolume { name: name.into(), limits: Limits::default(), open: Default::default(), labels }
+}
+
 fn new_volume(world: &mut World, from: Caller, name: &str) -> VolumeRecord {
-    let request = Request::CreateVolume {
-        name: name.into(),
-        limits: Limits::default(),
-        open: Default::default(),
-        labels: Labels::new(),
-    };
-    let Ok(Response::Volume(record)) = outside(world, from, request) else { panic!("no volume") };
+    let Ok(Response::Volume(record)) = outside(world, from, inline_volume(name)) else { panic!("no volume") };
     record
 }
 
@@ -344,7 +344,13 @@ fn a_node_plugin_reaches_what_is_published_to_it_and_what_it_created() {
     let inline = new_volume(&mut world, one, "inline");
     mount(&mut world, one, "inline");
     let generation = InstanceGeneration(2);
+    for request in
+        [inline_volume(".nodes-1"), Request::LabelVolume { volume: inline.id, version: 0, labels: Labels::new() }]
+    {
+        assert_denied(outside(&mut world, one, request), "administrator or provisioner");
+    }
     for request in [
+        inline_volume("of-one"),
         Request::DescribeVolume { name: "inline".into() },
         Request::DeleteVolume { name: "inline".into(), seen: None },
         Request::LabelVolume { volume: inline.id, version: 0, labels: Labels::new() },
@@ -353,7 +359,8 @@ fn a_node_plugin_reaches_what_is_published_to_it_and_what_it_created() {
         assert_denied(outside(&mut world, two, request), "administrator or provisioner");
     }
     assert_denied(open(&mut world, two, "main", &instance(2), false), "published to its node");
-    let publish = |publication| Request::PublishVolume { volume: MAIN, node: "two".into(), publication };
+    let publish =
+        |publication| Request::PublishVolume { volume: MAIN, node: "two".into(), publication, if_label: None };
     outside(&mut world, controller, publish(Some(Publication { read_only: false, instance: "db".into(), generation })))
         .unwrap();
     assert_denied(open(&mut world, two, "main", &instance(3), false), "generation 2");
@@ -378,6 +385,14 @@ fn a_node_plugin_reaches_what_is_published_to_it_and_what_it_created() {
     };
     assert_eq!((status.sessions.len(), map.sessions.into_keys().collect()), (1, vec![session]));
 
+    let if_label = Some(("attachment".to_owned(), "earlier".to_owned()));
+    outside(
+        &mut world,
+        controller,
+        Request::PublishVolume { volume: MAIN, node: "two".into(), publication: None, if_label },
+    )
+    .unwrap();
+    assert!(world.map().session(session).is_some(), "a delayed request fences nothing");
     assert!(matches!(outside(&mut world, controller, publish(None)), Ok(Response::Fenced { .. })));
     assert_eq!((world.map().session(session), world.map().sessions.len()), (None, 1));
     world.check();

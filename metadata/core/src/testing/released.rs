@@ -332,7 +332,12 @@ fn credentials(lines: &mut Lines) {
         A::Create { by, new, uptime_ms },
         A::Revoke { by, name: name() },
         A::Age { uptime_ms },
-        A::Publish { volume: VOLUME, node: name(), publication: Some(publication.clone()) },
+        A::Publish {
+            volume: VOLUME,
+            node: name(),
+            publication: Some(publication.clone()),
+            if_label: Some(("k".into(), "v".into())),
+        },
         A::Bind { session: SESSION, credential: by },
     ];
     commands.into_iter().for_each(|command| lines.command(Command::Cluster(ClusterCommand::Access(command))));

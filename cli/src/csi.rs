@@ -1,0 +1,86 @@
+//! `holdfast csi`: the CSI driver in the foreground, with its part in giving Kubernetes nodes their own identities.
+
+use crate::args::{Csi, CsiRole};
+use crate::role::telemetry_field;
+use crate::setup::layout;
+use crate::signals;
+use anyhow::{Context, Result, ensure};
+use holdfast_client::Cluster;
+use holdfast_csi_driver::{Config, RUN_DIR, Ready, Role};
+use holdfast_kubernetes::identity::{Issuer, NodeIdentity, Standing};
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use tokio::sync::watch;
+
+/// Runs a CSI driver.
+pub async fn run(csi: &Csi) -> Result<ExitCode> {
+    if let (CsiRole::Node, Some(name)) = (csi.role, &csi.node_identities) {
+        return run_as_node(csi, name).await;
+    }
+    let path = csi.cluster.as_ref().context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
+    let config = configure(csi, path)?;
+    if let Some(name) = &csi.node_identities {
+        ensure!(config.role == Role::Controller, "--node-identities needs --role controller or --role node");
+        let volumes = holdfast_csi_driver::volumes(Cluster::connect(&config.cluster)?);
+        tokio::spawn(Issuer::connect(name.clone(), path.clone(), volumes).await?.run());
+    }
+    let (_stop, stopped) = signals::shutdown()?;
+    serve(config, stopped).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs a node plugin with the identity that it gets through Kubernetes.
+async fn run_as_node(csi: &Csi, name: &str) -> Result<ExitCode> {
+    let (_stop, mut signalled) = signals::shutdown()?;
+    let identity =
+        NodeIdentity::connect(name.into(), &std::path::absolute(&csi.state_dir)?, Path::new(RUN_DIR)).await?;
+    let standing = tokio::select! {
+        obtained = identity.obtain(&csi.telemetry) => obtained?,
+        _ = signalled.wait_for(|stop| *stop) => return Ok(ExitCode::SUCCESS),
+    };
+    let mut config = configure(csi, &identity.cluster_file(standing))?;
+    config.is_registered = standing == Standing::Own;
+    let (program, (stop, stopped)) = (config.program.clone(), watch::channel(false));
+    let end = async {
+        tokio::select! {
+            () = identity.outdated(standing) => {}
+            _ = signalled.wait_for(|stop| *stop) => {}
+        }
+        stop.send_replace(true);
+        Ok(())
+    };
+    tokio::try_join!(serve(config, stopped), end)?;
+    if *signalled.borrow() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    // As after any restart of the driver, the mounts go on, and the orchestrator repeats unfinished calls.
+    tracing::info!("restarting to get a new credential");
+    Err(Command::new(program).args(std::env::args_os().skip(1)).exec()).context("cannot restart")
+}
+
+fn configure(csi: &Csi, cluster_file: &Path) -> Result<Config> {
+    let role = match csi.role {
+        CsiRole::Controller => Role::Controller,
+        CsiRole::Node => Role::Node,
+        CsiRole::All => Role::All,
+    };
+    let mut config = Config::new(role, &csi.endpoint, cluster_file, csi.node_id.clone())?;
+    // The client's certificate, which `init` names in the cluster file, may only mount.
+    layout::prefer_admin_certificate(&mut config.cluster);
+    config.name.clone_from(&csi.driver_name);
+    config.state_dir = std::path::absolute(&csi.state_dir)?;
+    config.mounts_outlive = csi.mounts_outlive.into();
+    config.telemetry.clone_from(&csi.telemetry);
+    Ok(config)
+}
+
+async fn serve(config: Config, stopped: watch::Receiver<bool>) -> Result<()> {
+    let ready = |at: &Ready| {
+        println!("ready role=csi endpoint=unix://{}{}", at.socket.display(), telemetry_field(at.telemetry));
+        // A closed stdout is no reason to stop.
+        let _ = std::io::stdout().flush();
+    };
+    Ok(holdfast_csi_driver::run(config, stopped, Box::new(ready)).await?)
+}

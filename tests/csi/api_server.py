@@ -1,0 +1,108 @@
+"""A stand-in for the parts of the Kubernetes API that node identities use. It enforces the chart's RBAC rules.
+
+Usage: api_server.py OBJECTS.json STATE.json. A bearer token is ACCOUNT or ACCOUNT/NODE, for a pod of that service
+account on that node. STATE.json shows all objects after each change.
+"""
+
+import base64
+import json
+import os
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import parse_qs, urlparse
+
+CHART = json.loads(Path(sys.argv[1]).read_text())
+REQUESTS = "certificatesigningrequests"
+STORE = {"secrets": {}, REQUESTS: {}}
+LOCK = threading.Lock()
+
+
+class RefusalError(Exception):
+    pass
+
+
+def require(condition, code, message):
+    if not condition:
+        raise RefusalError(code, message)
+
+
+def authorize(account, verb, resource, name):
+    bindings = [one for one in CHART if account in [subject["name"] for subject in one.get("subjects", [])]]
+    roles = [(one["roleRef"]["kind"], one["roleRef"]["name"]) for one in bindings]
+    rules = [rule for one in CHART if (one["kind"], one["metadata"]["name"]) in roles for rule in one["rules"]]
+    fits = [rule for rule in rules if verb in rule["verbs"] and resource in rule["resources"]]
+    require(any(name in rule.get("resourceNames", [name]) for rule in fits), 403, f"{account}: {verb} {resource} {name}")
+
+
+def store(resource, value):
+    metadata = value["metadata"]
+    metadata["resourceVersion"] = str(int(metadata.get("resourceVersion", "0")) + 1)
+    metadata.setdefault("uid", os.urandom(16).hex())
+    STORE[resource][metadata["name"]] = value
+    Path(sys.argv[2] + ".new").write_text(json.dumps(STORE))
+    os.rename(sys.argv[2] + ".new", sys.argv[2])
+    return value
+
+
+def create(account, node, request):
+    pem = base64.b64decode(request["spec"]["request"])
+    checked = subprocess.run(["openssl", "req", "-verify", "-noout"], input=pem, capture_output=True, check=False)
+    require(checked.returncode == 0 and request["spec"]["usages"], 422, "not a valid request")
+    request["metadata"]["name"] = request["metadata"]["generateName"] + str(len(STORE[REQUESTS]))
+    request["spec"]["username"] = f"system:serviceaccount:holdfast:{account}"
+    request["spec"]["extra"] = {"authentication.kubernetes.io/node-name": [node]} if node else {}
+    return store(REQUESTS, request | {"status": {}})
+
+
+def update(account, resource, part, old, new):
+    require(new["metadata"]["resourceVersion"] == old["metadata"]["resourceVersion"], 409, "conflict")
+    if not part:
+        return store(resource, new)
+    verb, field = {"approval": ("approve", "conditions"), "status": ("sign", "certificate")}[part]
+    authorize(account, verb, "signers", old["spec"]["signerName"])
+    return store(resource, old | {"status": old["status"] | {field: new["status"][field]}})
+
+
+def answer(method, target, token, body):
+    url, (account, _, node) = urlparse(target), token.partition("/")
+    path = url.path.removeprefix("/api/v1/namespaces/holdfast/").removeprefix("/apis/certificates.k8s.io/v1/")
+    resource, name, part = (path.split("/") + ["", ""])[:3]
+    verb = {"GET": "get" if name else "list", "POST": "create", "PUT": "update"}[method]
+    authorize(account, verb, f"{resource}/{part}" if part else resource, name)
+    if verb == "create":
+        return create(account, node, body)
+    if verb == "list":
+        signer = parse_qs(url.query)["fieldSelector"][0].removeprefix("spec.signerName=")
+        return {"metadata": {}, "items": [one for one in STORE[resource].values() if one["spec"]["signerName"] == signer]}
+    require(name in STORE[resource], 404, "not found")
+    return STORE[resource][name] if verb == "get" else update(account, resource, part, STORE[resource][name], body)
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "null")
+        token = self.headers.get("Authorization", "").removeprefix("Bearer ")
+        try:
+            with LOCK:
+                code, value = 200, answer(self.command, self.path, token, body)
+        except RefusalError as refusal:
+            code, message = refusal.args
+            value = {"kind": "Status", "status": "Failure", "code": code, "message": message, "reason": "Refused"}
+            print("refused", code, message, flush=True)
+        text = json.dumps(value).encode()
+        self.send_response_only(code)
+        self.send_header("Content-Length", str(len(text)))
+        self.end_headers()
+        self.wfile.write(text)
+
+    do_POST = do_PUT = do_GET
+
+
+for secret in (one for one in CHART if one["kind"] == "Secret"):
+    store("secrets", secret)
+server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+print(f"ready port={server.server_port}", flush=True)
+server.serve_forever()
