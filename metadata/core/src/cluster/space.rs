@@ -18,8 +18,10 @@ use std::time::Duration;
 
 /// Ticks between two broadcasts.
 const SAY_TICKS: u64 = ticks(Duration::from_secs(1));
-/// A disk is about to refuse writes when less than this percentage of it is free above its reserve.
+/// A disk is about to refuse writes when less than this percentage of it, and less than so many bytes, are free above its
+/// reserve. The margin only shortens the writers' wait for a purge, and each byte of it costs undo.
 const SHORT_PERCENT: u64 = 2;
+const SHORT_BYTES: u64 = 1 << 30;
 
 /// This server's knowledge of the pool's space.
 #[derive(Debug, Default)]
@@ -123,7 +125,7 @@ pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> u
     let disks = alive.filter_map(|(node, _)| Some(heard.get(node)?.disks.iter().map(move |disk| (*node, disk))));
     let missing = disks.flatten().filter(|(_, disk)| !disk.failed).filter_map(|(node, disk)| {
         let kept = kept.get(&(node, disk.id))?;
-        let missing = (disk.reserve + disk.capacity / 100 * SHORT_PERCENT).saturating_sub(disk.free);
+        let missing = (disk.reserve + (disk.capacity / 100 * SHORT_PERCENT).min(SHORT_BYTES)).saturating_sub(disk.free);
         (u128::from(missing) * groups).checked_div(u128::from(kept.homes + kept.leaving))
     });
     missing.max().map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX))

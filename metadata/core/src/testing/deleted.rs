@@ -126,18 +126,18 @@ fn retention_counts_elapsed_time_through_elections_restarts_and_clock_jumps() {
 #[test]
 fn a_filling_pool_purges_the_oldest_volumes_with_data_and_no_more() {
     let mut world = World::formed(3, 3);
-    for bytes in [0, 2 * GIB, 30 * GIB, 30 * GIB, 30 * GIB] {
+    for bytes in [0, GIB / 2, 30 * GIB, 30 * GIB, 30 * GIB] {
         fill_and_delete(&mut world, bytes);
         create(&mut world, &[]);
     }
     let set_room = |world: &mut World, bytes| world.storage.get_mut(&2).unwrap().free = RESERVE + bytes;
-    set_room(&mut world, 100 * GIB);
+    set_room(&mut world, 2 * GIB);
     world.run(5 * SECOND);
     assert!(writers_wait(&world) && removed(&world).is_empty(), "nearly full is no reason");
     let (session, _) = world.attach();
     let Ok(Outcome::Usage(usage)) = world.query(session, Query::StatVolume) else { panic!("no usage") };
-    assert_eq!((usage.bytes_available, usage.pool_share), (192 * GIB, 50 * GIB), "`df` counts their space");
-    // 2 % of a disk is 20.5 GiB.
+    assert_eq!((usage.bytes_available, usage.pool_share), (92 * GIB + GIB / 2, GIB), "`df` counts their space");
+    // The leader wants 1 GiB of room.
     set_room(&mut world, 0);
     world.until("two are purged", |world| removed(world) == [2, 3]);
     world.run(SECOND);
@@ -152,7 +152,7 @@ fn a_filling_pool_purges_the_oldest_volumes_with_data_and_no_more() {
     });
     world.until("writers get ENOSPC", |world| !writers_wait(world));
     let events: Vec<String> = world.recorded("volume_purged_early").into_iter().map(|event| event.message).collect();
-    assert!(events.len() == 4 && events[0].contains("(id 2, 2.0 GiB)"), "{events:?}");
+    assert!(events.len() == 4 && events[0].contains("(id 2, 512.0 MiB)"), "{events:?}");
     world.check();
 }
 
