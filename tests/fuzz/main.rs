@@ -10,44 +10,22 @@
 //!
 //! `HOLDFAST_TEST_LONG=1` runs a hundred times as many cases. `HOLDFAST_SEED=N` selects other cases.
 
+mod network;
+
 use bytes::Bytes;
 use holdfast_client::ClusterFile;
 use holdfast_fuse_client::device::{Operation, abi, decode as fuse_decode};
 use holdfast_tests::command::repository;
 use holdfast_tests::report::long;
 use holdfast_types::prng::Prng;
-use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
-use holdfast_wire::frame::{HEADER_BYTES, Header};
-use holdfast_wire::group::GroupMessage;
-use holdfast_wire::metadata::{Answer, Envelope};
-use holdfast_wire::peer::PeerMessage;
-use serde::{Serialize, de::DeserializeOwned};
-use std::fmt::Debug;
+use holdfast_wire::frame::Header;
+use network::{CERTIFICATES, Decoder, MESSAGES};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 /// Damaged variants per golden message.
 const CASES: u64 = 300;
-
-/// Decodes bytes as one kind of message. Returns whether they were valid.
-type Decoder = fn(&[u8]) -> bool;
-
-fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> bool {
-    let Ok(read) = codec::decode::<T>(bytes) else { return false };
-    let again: T = codec::decode(&codec::encode(&read)).expect("a decoded message round-trips");
-    assert_eq!(read, again, "two readings of one message");
-    true
-}
-
-fn header(bytes: &[u8]) -> bool {
-    let Some(first) = bytes.first_chunk::<HEADER_BYTES>() else { return false };
-    Header::decode(first).is_ok_and(|header| {
-        assert_eq!(&header.encode(), first, "two readings of one header");
-        true
-    })
-}
 
 fn cluster_file(bytes: &[u8]) -> bool {
     ClusterFile::parse(&String::from_utf8_lossy(bytes), Path::new("cluster.toml")).is_ok()
@@ -97,27 +75,22 @@ fn fuse_init(bytes: &[u8]) -> bool {
     fuse_decode::header(bytes).is_some() && fuse_decode::init(bytes).is_some()
 }
 
-/// Decoders by the prefix of a golden message's name.
-const DECODERS: &[(&str, Decoder)] = &[
-    ("envelope.", message::<Envelope>),
-    ("answer.", message::<Answer>),
-    ("chunk-request.", message::<ChunkRequest>),
-    ("chunk-answer.", message::<ChunkAnswer>),
-    ("group.", message::<GroupMessage>),
-    ("peer.", message::<PeerMessage>),
-    ("admin.request", message::<AdminRequest>),
-    ("admin.", message::<AdminAnswer>),
+/// The decoders of input from the same host, by the prefix of a seed's name.
+const LOCAL: &[(&str, Decoder)] = &[
     ("fuse.init", fuse_init),
     ("fuse.long", fuse_long),
     ("fuse.", fuse_short),
-    ("header", header),
     ("cluster-file", cluster_file),
     ("metadata-config", metadata_config),
     ("storage-config", storage_config),
 ];
 
+fn decoders() -> impl Iterator<Item = &'static (&'static str, Decoder)> {
+    MESSAGES.iter().chain(CERTIFICATES).chain(LOCAL)
+}
+
 fn decoder(name: &str) -> Decoder {
-    DECODERS.iter().find(|(prefix, _)| name.starts_with(prefix)).unwrap_or_else(|| panic!("no decoder for {name}")).1
+    decoders().find(|(prefix, _)| name.starts_with(prefix)).unwrap_or_else(|| panic!("no decoder for {name}")).1
 }
 
 fn from_hex(text: &str) -> Vec<u8> {
@@ -155,9 +128,35 @@ fn recorded() -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
+/// The golden messages of level 2, under the name of the first decoder that reads them, and those without a fixture.
+fn newer_messages() -> Vec<(String, Vec<u8>)> {
+    let named = |(_, bytes): (String, Vec<u8>)| {
+        MESSAGES.iter().find(|(_, decode)| decode(&bytes)).map(|(prefix, _)| ((*prefix).to_owned(), bytes))
+    };
+    let mut seeds: Vec<_> = lines("tests/compat/fixtures/0.2.0.txt").into_iter().filter_map(named).collect();
+    seeds.push(("acl".into(), holdfast_wire::acl::Acl::of_mode(0o750).granting(7, 6).bytes().to_vec()));
+    seeds.push(("mount-report".into(), codec::encode(&"why").to_vec()));
+    seeds
+}
+
+/// A token, a signing request and an application. Their keys are random, so a failure is replayed by its line.
+fn enrolment() -> Vec<(String, Vec<u8>)> {
+    use holdfast_rpc::ca::{Applicant, Authority};
+    let who = holdfast_rpc::PeerIdentity { role: holdfast_rpc::Role::Client, id: u64::MAX };
+    let bearer = Authority::create(holdfast_types::ClusterId(7)).expect("made").issue(who).expect("issued");
+    let applicant = Applicant::new().expect("a key");
+    vec![
+        ("token".into(), holdfast_rpc::token::Token::encode(1, "h:1", &bearer).expect("encoded").into_bytes()),
+        ("signing-request".into(), holdfast_rpc::signing_request::write(&applicant).expect("written").into_bytes()),
+        ("application".into(), codec::encode(&applicant.application()).to_vec()),
+    ]
+}
+
 /// The golden messages, configuration texts and kernel requests.
 fn seeds() -> Vec<(String, Vec<u8>)> {
     let mut seeds = lines("tests/compat/fixtures/0.1.0.txt");
+    seeds.extend(newer_messages());
+    seeds.extend(enrolment());
     seeds.extend(recorded());
     let mut header = Header::new(holdfast_wire::frame::FrameKind::Request, holdfast_types::ClusterId(7), 9);
     header.describe(b"message", b"payload", false).expect("short");
@@ -214,13 +213,32 @@ fn corpus_cases_are_decoded_or_refused() {
     }
 }
 
+/// With `HOLDFAST_WRITE_CORPUS=DIR`, also writes the seeds of each target under `DIR`.
+#[test]
+fn every_guided_decoder_has_a_valid_seed() {
+    let seeds = seeds();
+    for (target, table) in [("messages", MESSAGES), ("certificates", CERTIFICATES)] {
+        for (selector, (prefix, decode)) in (0u8..).zip(table) {
+            let own: Vec<_> = seeds.iter().filter(|(name, bytes)| name.starts_with(prefix) && decode(bytes)).collect();
+            assert!(!own.is_empty(), "no seed for {prefix}");
+            let Some(corpus) = std::env::var_os("HOLDFAST_WRITE_CORPUS") else { continue };
+            let directory = Path::new(&corpus).join(target);
+            std::fs::create_dir_all(&directory).expect("made");
+            for (number, (_, bytes)) in own.into_iter().enumerate() {
+                let input = [&[selector], bytes.as_slice()].concat();
+                std::fs::write(directory.join(format!("{prefix}-{number}")), input).expect("written");
+            }
+        }
+    }
+}
+
 #[test]
 fn damaged_messages_are_decoded_or_refused() {
     let seeds = seeds();
     for (name, bytes) in &seeds {
         assert!(decode(name, bytes), "the undamaged {name} does not decode");
     }
-    for (prefix, _) in DECODERS {
+    for (prefix, _) in LOCAL {
         assert!(seeds.iter().any(|(name, _)| name.starts_with(prefix)), "no seed for {prefix}");
     }
     let seed = seed();

@@ -1,6 +1,7 @@
 //! The repository's tasks, run as `cargo xtask NAME`: no task runner has to be installed first.
 
 mod bench;
+mod fuzz;
 mod needs;
 mod nextest;
 mod report;
@@ -28,6 +29,7 @@ cargo xtask upgrade-test                a rolling upgrade from the previous rele
                                         unless HOLDFAST_RELEASE_BIN names its binary
 cargo xtask kubernetes [--steps STEP,...] [--sidecars DIR] [--holdfast FILE]
                                         the chart on a real Kubernetes of four nodes, which fail under PostgreSQL; --help says more
+cargo xtask fuzz [--minutes 10]         each cargo-fuzz target for that long; needs `cargo install --locked cargo-fuzz` and g++
 cargo xtask sim --seeds N --from S      the simulator (its other switches are passed on: --bugs, ...)
 cargo xtask cluster [--metadata 3] [--storage 3] [--replicas 3] [--namespaces] [--power-loss]
                                         a cluster of separate processes to break by hand, removed at Ctrl-C
@@ -68,6 +70,7 @@ fn task() -> Result<bool> {
         "test" => test(&target, &rest),
         "sim" => Ok(build(&["sim"])? && pass_on(&target.join("release/sim"), &rest)?),
         "upgrade-test" if rest.is_empty() => upgrade_test(),
+        "fuzz" => fuzz::run(&target, &rest),
         "kubernetes" => kubernetes(&target, &rest),
         "cluster" => on_processes(&target, "cluster", &rest),
         "failover" => on_processes(&target, "failover", &rest),

@@ -44,11 +44,11 @@ fn issued(answer: Answered) -> Caller {
     Caller::Issued(created[0].id)
 }
 
-fn issue(world: &mut World, name: &str, scope: Scope) -> Caller {
+pub(super) fn issue(world: &mut World, name: &str, scope: Scope) -> Caller {
     issued(outside(world, Caller::Admin, creation(name, scope, None)))
 }
 
-fn mounts(volume: VolumeId, read_only: bool, root_squash: bool) -> Scope {
+pub(super) fn mounts(volume: VolumeId, read_only: bool, root_squash: bool) -> Scope {
     Scope::Mount { volume, read_only, root_squash }
 }
 
@@ -62,7 +62,7 @@ fn inline_volume(name: &str) -> Request {
     Request::CreateVolume { name: name.into(), limits: Limits::default(), open: Default::default(), labels }
 }
 
-fn new_volume(world: &mut World, from: Caller, name: &str) -> VolumeRecord {
+pub(super) fn new_volume(world: &mut World, from: Caller, name: &str) -> VolumeRecord {
     let Ok(Response::Volume(record)) = outside(world, from, inline_volume(name)) else { panic!("no volume") };
     record
 }
@@ -75,7 +75,7 @@ fn instance(generation: u64) -> ClientRecord {
     }
 }
 
-fn open(
+pub(super) fn open(
     world: &mut World,
     from: Caller,
     volume: &str,
@@ -95,7 +95,7 @@ fn mount_as(world: &mut World, from: Caller, volume: &str, client: ClientRecord,
     session
 }
 
-fn mount(world: &mut World, from: Caller, volume: &str) -> SessionId {
+pub(super) fn mount(world: &mut World, from: Caller, volume: &str) -> SessionId {
     mount_as(world, from, volume, ClientRecord::default(), false)
 }
 

@@ -15,6 +15,7 @@ mod generations;
 mod gone;
 mod guards;
 mod health;
+mod hostile;
 mod inspections;
 mod late_commands;
 mod lease_memory;
@@ -254,21 +255,22 @@ impl World {
         let Some(core) = self.servers.get_mut(&id).and_then(|server| server.core.as_mut()) else { return };
         let mut effects = Vec::new();
         core.step(self.now, input, &mut effects);
-        for effect in effects {
-            self.act(id, effect);
+        // An effect can lead to another step, whose writes must not overtake these.
+        let server = self.servers.get_mut(&id).unwrap();
+        for effect in &mut effects {
+            let Effect::Persist { shard, ticket, records, .. } = effect else { continue };
+            match self.chaos {
+                Some(_) => server.writes.push_back((*shard, *ticket, std::mem::take(records))),
+                None => server.disks[shard.0 as usize].write(std::mem::take(records)),
+            }
         }
+        effects.into_iter().for_each(|effect| self.act(id, effect));
     }
 
     fn act(&mut self, id: u64, effect: Effect) {
         match effect {
-            Effect::Persist { shard, ticket, records, .. } => {
-                let server = self.servers.get_mut(&id).unwrap();
-                if self.chaos.is_some() {
-                    return server.writes.push_back((shard, ticket, records));
-                }
-                server.disks[shard.0 as usize].write(records);
-                self.step(id, Input::Persisted { shard, ticket });
-            }
+            Effect::Persist { .. } if self.chaos.is_some() => {}
+            Effect::Persist { shard, ticket, .. } => self.step(id, Input::Persisted { shard, ticket }),
             Effect::Send { to, message } => self.messages.push_back((id, to.0, message)),
             Effect::Answer { request, answer } => {
                 assert!(self.answers.insert(request, answer).is_none(), "a request is answered once");
