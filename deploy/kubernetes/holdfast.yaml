@@ -356,6 +356,9 @@ kind: Secret
 metadata:
   name: holdfast-csi-node
   namespace: holdfast
+  annotations:
+    # Its uid marks the node credentials that this release issued.
+    helm.sh/resource-policy: keep
   labels:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast

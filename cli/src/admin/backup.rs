@@ -368,6 +368,9 @@ fn next_steps(outcome: &restore::Outcome, id: u64, at: &Path) -> Vec<String> {
             outcome.deleted
         ));
     }
+    lines.push(
+        "a backup holds no keys: once the server runs, run `holdfast admin ca import` where `init` was run".into(),
+    );
     lines.push(format!("{} earlier sessions were ended: mount their volumes again", outcome.sessions));
     lines.push(format!(
         "metadata server {} is now the only metadata server; copy its directory to its host, then start it:",

@@ -96,16 +96,11 @@ pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
     print_table(&std::iter::once(head).chain(volumes.into_iter().map(row)).collect::<Vec<_>>())
 }
 
-/// Deletes a volume. `now` also purges it, even if it was deleted before.
+/// Deletes a volume. `now` also purges it.
 pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
     let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
         Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
         Ok(other) => return unexpected_response(&other),
-        Err(RequestError::Refused(MetadataError::NoVolume { .. }))
-            if now && named(cluster, name, None).await.is_ok() =>
-        {
-            return purge(cluster, name, None, prompt, output).await;
-        }
         Err(error) => return Err(error.into()),
     };
     let (id, retention) = (facts.record.id, retention_seconds(cluster).await?);

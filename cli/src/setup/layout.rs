@@ -136,6 +136,13 @@ pub fn prefer_admin_certificate(file: &mut ClusterFile) {
     }
 }
 
+/// Renews the certificate that a plugin's mounts use, for as long as the result lives, if the plugin itself uses another.
+/// Otherwise a rotation of the authority would miss it while nothing is mounted.
+pub fn keep_mount_certificate_renewed(path: &Path, own: &ClusterFile) -> Result<Option<holdfast_client::Cluster>> {
+    let named = ClusterFile::load(path)?;
+    Ok((named.tls != own.tls).then(|| holdfast_client::Cluster::connect(&named)).transpose()?)
+}
+
 /// Writes a new cluster into a directory that is new, empty, or left over from an interrupted attempt.
 pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
     plan.check()?;
@@ -411,12 +418,7 @@ pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issue
 
 /// The config.toml of a metadata server that joins, modelled on another server's.
 pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<String> {
-    let path = directory.join(format!("metadata-{id}/config.toml"));
-    let template = servers(directory, "metadata")?;
-    let template = template
-        .iter()
-        .find(|other| **other != path)
-        .context("found no other metadata server's config.toml to use as a template; run this where `init` was run")?;
+    let template = &template(directory, "metadata", id)?;
     // Parse the file directly, so that its paths stay relative to its directory.
     let text = std::fs::read_to_string(template).with_context(|| format!("cannot read {}", template.display()))?;
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(&text)?;
@@ -459,12 +461,7 @@ fn write_storage(at: &Path, mut config: storage::Config, issued: &Issued) -> Res
 
 /// The config.toml of a storage node that joins, modelled on another node's.
 pub fn joining_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<String> {
-    let path = directory.join(format!("storage-{id}/config.toml"));
-    let template = servers(directory, "storage")?;
-    let template = template
-        .iter()
-        .find(|other| **other != path)
-        .context("found no other storage node's config.toml to use as a template; run this where `init` was run")?;
+    let template = &template(directory, "storage", id)?;
     let text = std::fs::read_to_string(template).with_context(|| format!("cannot read {}", template.display()))?;
     let mut config: storage::Config = toml::from_str(&text)?;
     (config.id, config.address) = (id, address.to_owned());
@@ -507,15 +504,34 @@ pub fn rewrite(path: &Path, metadata: &[MetadataAddress]) -> Result<()> {
 
 /// The config.toml paths of the servers of one kind, ordered by id.
 pub fn servers(directory: &Path, kind: &str) -> Result<Vec<PathBuf>> {
+    let found = numbered(directory, kind, "config.toml")?;
+    ensure!(!found.is_empty(), "{} has no {kind}-1/config.toml", directory.display());
+    Ok(found.into_values().collect())
+}
+
+/// The configuration of a server other than `id`. A removed one will do: servers that join by token leave none here.
+fn template(directory: &Path, kind: &str, id: u64) -> Result<PathBuf> {
+    let (present, removed) =
+        (numbered(directory, kind, "config.toml")?, numbered(directory, kind, "config.toml.removed")?);
+    let other = present.into_iter().chain(removed).find(|(number, _)| *number != id);
+    other.map(|(_, path)| path).with_context(|| {
+        format!(
+            "{} has no other {kind}-N/config.toml to use as a template; run this where `init` was run",
+            directory.display()
+        )
+    })
+}
+
+/// The files `KIND-N/FILE` that exist, by N.
+fn numbered(directory: &Path, kind: &str, file: &str) -> Result<std::collections::BTreeMap<u64, PathBuf>> {
     let mut found = std::collections::BTreeMap::new();
     for entry in std::fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let name = entry?.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix(kind)?.strip_prefix('-')?.parse::<u64>().ok());
-        let config = directory.join(&name).join("config.toml");
+        let config = directory.join(&name).join(file);
         if let Some(number) = number.filter(|_| config.is_file()) {
             found.insert(number, config);
         }
     }
-    ensure!(!found.is_empty(), "{} has no {kind}-1/config.toml", directory.display());
-    Ok(found.into_values().collect())
+    Ok(found)
 }

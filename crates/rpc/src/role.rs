@@ -59,9 +59,13 @@ impl fmt::Display for PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// The identity in the certificate of an issued credential.
+    /// The identity in the certificate of a credential.
     pub fn of_credential(id: CredentialId) -> Self {
-        Self { role: Role::Client, id: id.0 }
+        if id == CredentialId::ADMIN {
+            Self { role: Role::Admin, id: 1 }
+        } else {
+            Self { role: Role::Client, id: id.0 }
+        }
     }
 
     /// The caller that servers take it for.
@@ -183,6 +187,13 @@ impl Expect {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_certificate_of_a_credential_is_taken_for_that_credential() {
+        for id in [CredentialId::CLIENT, CredentialId::ADMIN, CredentialId(1 << 32)] {
+            assert_eq!(PeerIdentity::of_credential(id).caller().credential(), Some(id));
+        }
+    }
 
     #[test]
     fn certificate_names_round_trip() {

@@ -6,6 +6,7 @@ use crate::handler::Handler;
 use crate::identity::Identity;
 use crate::listen::{Accepted, Listeners};
 use crate::local;
+use crate::role::Role;
 use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::End;
@@ -228,10 +229,14 @@ impl Host {
         }
     }
 
-    /// Counts a connection against its credential's limit. Returns false if that is reached.
+    /// Counts a connection against its credential's limit. Returns false if that is reached, or if only the last eighth
+    /// of all connections is left: clients must not keep servers and `admin-1` out.
     fn admit(&self, shared: &Shared) -> bool {
+        let (mut open, all) = (self.open(), self.options.connections_max);
+        if shared.peer().is_some_and(|peer| peer.role == Role::Client) && open.connections.len() > all - all / 8 {
+            return false;
+        }
         let Some(id) = issued(shared) else { return true };
-        let mut open = self.open();
         let own = open.issued.entry(id).or_default();
         own.len() < self.options.credential_connections_max && own.insert(shared.id())
     }
@@ -276,7 +281,7 @@ impl Host {
             Err(ConnectError::Incompatible(builds)) => tracing::warn!(remote, "incompatible peer: {builds}"),
             Err(error) => tracing::info!(remote, %error, "handshake failed"),
             Ok(_) if !self.admit(&shared) => {
-                tracing::warn!(remote, "its credential has too many connections; closing this one");
+                tracing::warn!(remote, "clients, or this credential, have too many connections; closing this one");
             }
             Ok(connection) => {
                 self.identity.directory().accepted(shared.peer(), source);

@@ -147,9 +147,16 @@ impl<C: Cluster> Volumes<C> {
     ) -> Result<Attachment, VolumeError> {
         let _turn = self.turn(name).await?;
         let mut facts = self.get(name).await?;
-        // A node plugin may not read the registry, and only that of the volume's node creates an inline volume.
-        if Ledger::of(&facts).ephemeral_on() != Some(node) && !self.is_node(node).await? {
-            return Err(VolumeError::NoNode { node: node.into() });
+        match Ledger::of(&facts).ephemeral_on() {
+            // A node plugin may not read the registry, and only that of the volume's node creates an inline volume.
+            Some(own) if own == node => {}
+            // That node chose the name, and could read whatever this one stores.
+            Some(own) => {
+                let reason = format!("volume {name:?} is an inline volume of node {own:?}; choose another name");
+                return Err(VolumeError::Invalid { reason });
+            }
+            None if self.is_node(node).await? => {}
+            None => return Err(VolumeError::NoNode { node: node.into() }),
         }
         let name = facts.record.name.clone();
         loop {

@@ -507,6 +507,11 @@ pub struct EarlyChange {
 }
 
 impl Mutation {
+    /// Whether it changes nothing that others read, so that a read-only session may send it.
+    pub fn is_harmless(&self) -> bool {
+        matches!(self, Self::Open { .. } | Self::Close { .. } | Self::SetLock { .. } | Self::ReturnDelegation { .. })
+    }
+
     /// What makes this mutation need feature level 2, if it does.
     pub fn level_2_feature(&self) -> Option<&'static str> {
         match self {

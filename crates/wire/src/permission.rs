@@ -37,12 +37,10 @@ impl Request {
             | Self::Query(_)
             | Self::Mutate(_) => Roles::MOUNT,
             Self::CreateVolume { .. } => Roles::CREATE,
-            Self::LabelVolume { .. }
-            | Self::LimitVolume { .. }
+            Self::LabelVolume { .. } | Self::DeleteVolume { .. } | Self::RaiseGeneration { .. } => Roles::MANAGE,
+            Self::LimitVolume { .. }
             | Self::SetOpenPolicy { .. }
-            | Self::DeleteVolume { .. }
-            | Self::RaiseGeneration { .. } => Roles::MANAGE,
-            Self::CreateCredential(_)
+            | Self::CreateCredential(_)
             | Self::RevokeCredential { .. }
             | Self::AwaitRevocation { .. }
             | Self::PublishVolume { .. } => Roles::PROVISION,

@@ -92,6 +92,13 @@ pub(crate) fn as_understood(cluster: &Cluster, from: Caller, envelope: &Envelope
     }
 }
 
+/// The text for the audit, if a read-only credential tries to write. Shard 1 refuses that, in the session's order.
+pub(crate) fn read_only_refusal(cluster: &Cluster, from: Caller, envelope: &Envelope) -> Option<String> {
+    let (Caller::Issued(_), Request::Mutate(mutation)) = (from, &envelope.request) else { return None };
+    let is_refused = !mutation.is_harmless() && cluster.credentials.owner(envelope.session)?.read_only;
+    is_refused.then(|| format!("{DENIED}: a change needs the role mount with write access"))
+}
+
 fn not_yet(what: &str) -> MetadataError {
     MetadataError::Unavailable { reason: format!("{what} is not known here yet; try again") }
 }
@@ -122,7 +129,7 @@ pub(crate) fn check_scope(
         Request::Attach { volume, client, read_only } => door.attach(session, volume, client, read_only),
         Request::Resume(resume) => {
             door.attach(session, &mut resume.volume, &resume.client, &mut resume.read_only)?;
-            door.keep_to_reading(&mut resume.claim.open);
+            door.keep_to_reading(session, &mut resume.claim.open);
             match machine.credentials.owner(resume.claim.previous) {
                 Some(owner) if !from.owns(Some(owner.credential)) => Err(door.foreign(resume.claim.previous)),
                 // Shard 1 checks that the earlier session was on the same volume.
@@ -130,7 +137,7 @@ pub(crate) fn check_scope(
             }
         }
         Request::StoppedCaching { open, .. } => {
-            door.keep_to_reading(open);
+            door.keep_to_reading(session, open);
             door.session(session).map(drop)
         }
         Request::Mutate(Mutation::Open { access: Access::Write, .. }) if door.is_reader(session) => {
@@ -145,14 +152,7 @@ pub(crate) fn check_scope(
         Request::CreateVolume { name, labels, .. } => {
             door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels))
         }
-        Request::LimitVolume { name, .. }
-        | Request::SetOpenPolicy { name, .. }
-        | Request::DeleteVolume { name, .. } => {
-            door.require_current()?;
-            let missing = || MetadataError::NoVolume { name: name.clone() };
-            // Refused here, because another's volume may have the name by the time that the command is applied.
-            door.manages(|| id_of(name).ok_or_else(missing))
-        }
+        Request::DeleteVolume { name, seen } => door.deletes(name, seen),
         Request::LabelVolume { volume, labels, .. } => {
             door.manages(|| Ok(*volume)).and_then(|()| door.keeps_inline(labels))
         }
@@ -180,6 +180,8 @@ pub(crate) fn check_scope(
         Request::Promote { .. } => Ok(()),
         // Every role that may send these reaches all that they can name.
         Request::PublishVolume { .. }
+        | Request::LimitVolume { .. }
+        | Request::SetOpenPolicy { .. }
         | Request::GetMapV2 { .. }
         | Request::FenceSession { .. }
         | Request::EndSession { .. }
@@ -248,8 +250,8 @@ impl Door<'_> {
             && self.cluster.machine.credentials.owner(session).is_some_and(|owner| owner.read_only)
     }
 
-    fn keep_to_reading<T>(&self, open: &mut [(T, Access)]) {
-        if self.from.credential().is_some_and(CredentialId::is_read_only) {
+    fn keep_to_reading<T>(&self, session: SessionId, open: &mut [(T, Access)]) {
+        if self.is_reader(session) {
             open.iter_mut().for_each(|(_, access)| *access = Access::Read);
         }
     }
@@ -305,6 +307,27 @@ impl Door<'_> {
                 Roles::PROVISION
             ))),
         }
+    }
+
+    /// Checks that the caller may delete a volume, and ties a node plugin's request to that volume: another one may have
+    /// the name by the time that the command is applied.
+    fn deletes(&self, name: &str, seen: &mut Option<(VolumeId, u64)>) -> Result<(), MetadataError> {
+        self.require_current()?;
+        let machine = &self.cluster.machine;
+        if self.node().is_none() {
+            return Ok(());
+        }
+        let row = machine.volume_named(name).and_then(|record| machine.volumes.get(&record.id));
+        let row = row.ok_or_else(|| MetadataError::NoVolume { name: name.into() })?;
+        self.manages(|| Ok(row.record.id))?;
+        // A request that names another volume changes nothing, also if that volume gets the name meanwhile.
+        let version = match *seen {
+            Some((id, version)) if id == row.record.id => version,
+            Some(_) => u64::MAX,
+            None => row.labels_version,
+        };
+        *seen = Some((row.record.id, version));
+        Ok(())
     }
 
     /// Keeps a node plugin from the plugins' internal volumes, whose names begin with a dot.

@@ -403,6 +403,9 @@ impl MetadataCore {
             }
             return self.refuse(waiter.asker, shard, error);
         }
+        if let Some(reason) = access::read_only_refusal(&self.cluster.machine, from, &envelope) {
+            self.monitor.refused(from, &reason, &self.cluster.machine, self.clock, &mut self.out);
+        }
         if !matches!(envelope.request, Request::Query(_) | Request::Mutate(_) | Request::Renew { .. }) {
             self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
         }
@@ -425,10 +428,14 @@ impl MetadataCore {
     /// Checks that the caller may make a request, and that this server can take it.
     fn admit(&self, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
         let (request, waiting_max) = (&envelope.request, self.config.limits.proposals_waiting);
-        access::check_role(&self.cluster, from, (<&'static str>::from(request), request.roles()))?;
-        check_request(envelope.shard, request).map_err(|reason| MetadataError::Invalid { reason })?;
         let is_cluster = envelope.shard == ShardId::CLUSTER;
         let unable = if is_cluster { unable(&self.cluster, waiting_max) } else { unable(&self.volumes, waiting_max) };
+        match access::check_role(&self.cluster, from, (<&'static str>::from(request), request.roles())) {
+            // A follower that is cut off may never learn of the credential, so it sends the caller on.
+            Err(unknown @ MetadataError::Unavailable { .. }) => return Err(unable.unwrap_or(unknown)),
+            other => other?,
+        }
+        check_request(envelope.shard, request).map_err(|reason| MetadataError::Invalid { reason })?;
         unable.map_or_else(|| access::check_scope(&self.cluster, from, envelope), Err)
     }
 

@@ -18,10 +18,10 @@ use crate::peers::Peers;
 use crate::rebuild_log::RebuildLog;
 use crate::timings::{Answered, RequestTimings, Trigger};
 use holdfast_metadata_core::{Caller, Effect, History, Input, MetadataCore};
-use holdfast_rpc::{Peer, Responder, TraceContext};
+use holdfast_rpc::{Link, Peer, Responder, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerStatus};
-use holdfast_wire::authority::AuthorityAnswer;
+use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
@@ -40,6 +40,9 @@ const SHARE: usize = 64;
 pub trait Desk: Send + Sync {
     /// Serves a request that the caller may make. Runs inside the loop, so it must not block.
     fn serve(&self, core: &MetadataCore, from: Caller, request: AdminRequest, respond: Responder);
+
+    /// Notes that the certificate on a connection is revoked or has expired.
+    fn refused(&self, link: &Link);
 }
 
 /// A server's own state.
@@ -381,6 +384,10 @@ impl Machine {
                     (Ok(()), _) => return desk.serve(&self.core, from, request, respond),
                     (Err(MetadataError::Unavailable { .. }), AdminRequest::Authority(_)) => {
                         AdminAnswer::Authority(AuthorityAnswer::Unavailable)
+                    }
+                    (Err(error), AdminRequest::Authority(AuthorityRequest::Poll(_))) => {
+                        desk.refused(&respond.link());
+                        AdminAnswer::Refused(error.to_string())
                     }
                     (Err(error), _) => AdminAnswer::Refused(error.to_string()),
                 };

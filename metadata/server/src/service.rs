@@ -71,6 +71,11 @@ impl Parts {
 }
 
 impl Desk for Parts {
+    fn refused(&self, link: &Link) {
+        // It can get no new certificate, so a rotation must not wait for it.
+        self.keeper.disconnected(link);
+    }
+
     fn serve(&self, core: &MetadataCore, from: Caller, request: AdminRequest, respond: Responder) {
         let _runtime = self.runtime.enter();
         let answer = match request {

@@ -3,6 +3,7 @@
 use crate::change::within_chunk;
 use crate::node_state::Ctx;
 use bytes::Bytes;
+use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::credential::Caller;
@@ -27,7 +28,10 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         ctx.want_map(have.next());
     }
     let groups = ctx.map.views.len() as u32;
-    let here = |chunk: ChunkKey| GroupId::of(chunk.volume, chunk.inode, chunk.index, groups) == request.group;
+    let here = |chunk: ChunkKey| {
+        chunk.index.0 <= FILE_BYTES_MAX / CHUNK_BYTES
+            && GroupId::of(chunk.volume, chunk.inode, chunk.index, groups) == request.group
+    };
     let sound = match &request.op {
         ChunkOp::Write { chunk, .. } => here(*chunk),
         ChunkOp::Zero { chunk, .. } | ChunkOp::Cut { chunk, .. } => here(*chunk),

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// An operator creates this file to declare a disk new. The node removes it once the store exists.
@@ -43,7 +43,7 @@ pub(crate) async fn refused(
     let kept = ServersFile::new(config.disks.iter().map(|disk| disk.path.clone()).collect());
     let control = Control::new(identity, &config.metadata, kept)?;
     let map = tokio::select! {
-        map = fetch_map(&control) => Some(map),
+        map = fetch_map(&control, config.node_id()) => Some(map),
         _ = shutdown.wait_for(|stop| *stop) => None,
     };
     let refusal = |map: &ClusterMap, disk: &DiskConfig| Some((disk.disk_id(), refusal(config.node_id(), disk, map)?));
@@ -58,8 +58,16 @@ pub(crate) async fn refused(
     Ok(refused)
 }
 
-async fn fetch_map(control: &Control) -> ClusterMap {
+async fn fetch_map(control: &Control, node: NodeId) -> ClusterMap {
+    let mut hint_at = Some(Instant::now() + 10 * PATIENCE);
     loop {
+        if hint_at.take_if(|due| Instant::now() >= *due).is_some() {
+            tracing::warn!(
+                "no metadata leader answers. If one runs, this node's certificate may have expired, or the authority was \
+                 rotated: get new files with `holdfast admin ca issue storage {} --out DIR` and restart",
+                node.0
+            );
+        }
         match control.ask(Request::GetMap { have: MapVersion(0), wait: false }, PATIENCE, PATIENCE).await {
             Ok(Response::Map(MapUpdate::Full(map))) => return *map,
             // A removed node gets no map. Its heartbeat is refused too, which tells the operator why.

@@ -10,7 +10,7 @@ use holdfast_rpc::ca::Authority;
 use holdfast_rpc::files::{self, Files, PRIVATE, PUBLIC};
 use holdfast_rpc::renewal::{self, Renewal};
 use holdfast_types::ClusterId;
-use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Trust};
+use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Phase, Trust};
 use std::path::Path;
 
 /// Makes the next authority, and saves its key.
@@ -44,8 +44,9 @@ pub fn follow(directory: &Path, cluster: ClusterId, trust: &Trust) -> Result<()>
     Ok(())
 }
 
-/// Renews the certificate that a cluster file names, and the administrator's beside it. Returns the generation.
-pub async fn renew_all(path: &Path) -> Result<u64> {
+/// Renews the certificate that a cluster file names, and the administrator's beside it. Returns the generation of
+/// the authorities, and the phase of their rotation.
+pub async fn renew_all(path: &Path) -> Result<(u64, Phase)> {
     let named = ClusterFile::load(path)?;
     let mut admin = named.clone();
     layout::prefer_admin_certificate(&mut admin);
@@ -53,16 +54,16 @@ pub async fn renew_all(path: &Path) -> Result<u64> {
         return renew(&named).await;
     }
     // Both use the client's ca.pem, and the administrator's is a copy. The client's credential may be revoked.
-    let generation = renew(&admin).await?;
+    let renewed = renew(&admin).await?;
     let authority = std::fs::read(&admin.tls.authority)?;
     files::replace(&admin.tls.certificate.with_file_name("ca.pem"), &authority, PUBLIC)?;
     if let Err(error) = renew(&named).await {
         eprintln!("holdfast: {} is not renewed: {error:#}", named.tls.certificate.display());
     }
-    Ok(generation)
+    Ok(renewed)
 }
 
-async fn renew(file: &ClusterFile) -> Result<u64> {
+async fn renew(file: &ClusterFile) -> Result<(u64, Phase)> {
     let cluster = Cluster::connect(file)?;
     let mut own = Renewal::of_client(Files::new(&file.tls.certificate, &file.tls.key, &file.tls.authority))?;
     if let (_, AuthorityAnswer::Bulletin(bulletin)) =
@@ -75,6 +76,7 @@ async fn renew(file: &ClusterFile) -> Result<u64> {
             renewal::certified(Some(answer))
         };
         own.follow(&bulletin, sign).await.map_err(|reason| anyhow!(reason))?;
+        return Ok((own.report().generation, bulletin.trust.phase));
     }
-    Ok(own.report().generation)
+    Ok((own.report().generation, Phase::Settled))
 }

@@ -41,7 +41,10 @@ pub async fn run(
             (value, "the rotation is finished: only the new authority is trusted".into())
         }
         CaCommand::Renew => {
-            let generation = local::renew_all(path).await?;
+            let (generation, phase) = local::renew_all(path).await?;
+            if phase == Phase::Announced {
+                bail!("the new authority does not sign yet; complete `holdfast admin ca rotate`, then run this again");
+            }
             (json!({ "generation": generation }), "the certificate files are up to date".into())
         }
         CaCommand::Lifetime { lifetime } => {
@@ -124,6 +127,7 @@ fn status(survey: &Survey) -> Result<(Value, String)> {
         lines.push("a rotation is in progress; end it with: holdfast admin ca finish".into());
         lines.extend(waiting.iter().map(|text| format!("  {text}")));
     }
+    lines.extend(rotation::is_restored_midway(trust).then(|| rotation::RESTORED_MIDWAY.into()));
     let value = json!({
         "signing": true, "phase": trust.phase, "generation": trust.generation, "authority": current, "next_authority": next,
         "lifetime_seconds": trust.lifetime, "servers": servers, "waiting": waiting,

@@ -5,7 +5,7 @@ use super::survey::Survey;
 use crate::setup::layout;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_wire::authority::{Change, Phase, Secret};
+use holdfast_wire::authority::{Change, Phase, Secret, Trust};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,6 +13,14 @@ use std::time::{Duration, Instant};
 /// How long a phase waits for the processes: two of their polls, and a call that times out.
 const PATIENCE: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(250);
+
+/// What to do when [`is_restored_midway`].
+pub const RESTORED_MIDWAY: &str = "the cluster was restored during a rotation, and trusts both authorities; start again with `holdfast admin ca rotate`";
+
+/// Whether the metadata servers started from a `ca.pem` with two authorities, and know of no rotation.
+pub fn is_restored_midway(trust: &Trust) -> bool {
+    trust.phase == Phase::Settled && trust.current.matches("BEGIN CERTIFICATE").count() > 1
+}
 
 /// Takes the cluster to `Issuing`, and renews the local files.
 pub async fn rotate(path: &Path, cluster: &Cluster) -> Result<Survey> {
@@ -40,7 +48,18 @@ pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Surve
     let (mut survey, mut waived) = (Survey::take(cluster).await?, BTreeSet::new());
     let trust = survey.trust()?;
     ensure!(trust.generation > 0, "no rotation is in progress; begin one with `holdfast admin ca rotate`");
-    for phase in [Phase::Announced, Phase::Issuing, Phase::Switching] {
+    ensure!(!is_restored_midway(trust), RESTORED_MIDWAY);
+    if trust.phase == Phase::Announced {
+        // The new authority has signed nothing yet, so no credential directory can have been renewed.
+        advance(cluster, Phase::Announced, force, &mut waived).await?;
+        survey = rotate(path, cluster).await?;
+        ensure!(
+            force,
+            "`ca rotate` was interrupted, and is now complete. Renew each credential directory that is not in use, with \
+             `holdfast admin --cluster FILE ca renew`, and run this command again"
+        );
+    }
+    for phase in [Phase::Issuing, Phase::Switching] {
         if survey.trust()?.phase == phase {
             local::renew_all(path).await?;
             survey = advance(cluster, phase, force, &mut waived).await?;

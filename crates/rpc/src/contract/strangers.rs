@@ -317,3 +317,29 @@ fn a_credential_at_its_connection_limit_keeps_no_other_out() {
         }
     });
 }
+
+#[test]
+fn clients_leave_connections_for_servers() {
+    super::run(async {
+        let options = ServerOptions { connections_max: 8, ..ServerOptions::default() };
+        let (address, handler) =
+            ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
+        let server = crate::Server::bind(crate::Transport::Tls, &address, super::server_identity(), handler, options);
+        let server = server.await.expect("bound");
+        let peer = |role| {
+            let address = vec![server.local_address().clone()];
+            Peer::new(identity(role, 1), crate::Transport::Tls, address, Expect::Anyone, PeerOptions::default())
+        };
+        let clients: Vec<Peer> = (0..7).map(|_| peer(Role::Client)).collect();
+        for client in &clients {
+            echo(client, "in").await.expect("admitted");
+        }
+        let late = peer(Role::Client);
+        assert!(echo(&late, "out").await.expect_err("over the limit").is_connection_closed());
+        late.close().await;
+        let storage = peer(Role::Storage);
+        while echo(&storage, "in").await.is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    });
+}

@@ -202,14 +202,6 @@ groups:
           summary: "The certificate of {{ $labels.subject }} is not being renewed"
           description: "Start the server, or read its log."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-certificate-expires
-      - alert: HoldfastCertificateExpiring
-        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="certificate_expiring"})
-        keep_firing_for: 6s
-        labels: { severity: warning }
-        annotations:
-          summary: "The certificate of {{ $labels.subject }} is not being renewed"
-          description: "Start the server, or read its log."
-          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-certificate-expires
       - alert: HoldfastVolumeNearlyFull
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_nearly_full"})
         keep_firing_for: 6s

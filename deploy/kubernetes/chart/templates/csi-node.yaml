@@ -109,6 +109,9 @@ kind: Secret
 metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
+  annotations:
+    # Its uid marks the node credentials that this release issued.
+    helm.sh/resource-policy: keep
   labels:
     {{- include "holdfast.labels" $about | nindent 4 }}
 ---

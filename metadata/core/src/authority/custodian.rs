@@ -31,7 +31,8 @@ impl Custodian {
     /// The first state of a cluster that trusts `roots`, the text of a `ca.pem`, and has the key of one of them.
     pub fn first(roots: &str, key: Secret) -> Signing {
         let (generation, current) = Trust::parse_roots(roots);
-        let (current, lifetime) = (current.to_owned(), LIFETIME_DEFAULT);
+        // A rotation appends the next authority, which must begin on a line of its own.
+        let (current, lifetime) = (format!("{}\n", current.trim_end()), LIFETIME_DEFAULT);
         let trust = Trust { generation, phase: Phase::Settled, version: 0, lifetime, current, next: None };
         Signing { trust, key, next_key: None }
     }

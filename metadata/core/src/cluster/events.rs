@@ -1,7 +1,8 @@
 //! The replicated list of events, and the findings that they leave open.
 //!
 //! Invariants:
-//! * The list holds at most [`EVENTS_MAX`] events, and no id twice. Refusals displace at most [`REFUSALS_MAX`] others.
+//! * The list holds at most [`EVENTS_MAX`] events, and no id twice. Those that a mount can cause at will displace
+//!   at most [`PROVOKED_MAX`] others.
 //! * A finding is open from its `Started` event until its `Ended` event, so its start time survives an election.
 
 use crate::error::Applied;
@@ -18,8 +19,10 @@ pub(crate) const EVENTS_MAX: usize = 4096;
 
 /// The code of a refusal's event.
 pub(crate) const REFUSAL: &str = "permission_denied";
-/// The refusals that a full list keeps.
-const REFUSALS_MAX: usize = EVENTS_MAX / 4;
+/// The codes of the events that a mount can cause at will.
+const PROVOKED: [&str; 3] = [REFUSAL, "session_taken_over", "mount_resumed"];
+/// How many of those a full list keeps.
+const PROVOKED_MAX: usize = EVENTS_MAX / 4;
 
 /// A finding's code and subject.
 pub(crate) type FindingKey = (String, String);
@@ -76,8 +79,9 @@ impl EventList {
     }
 
     fn pop_oldest(&mut self) -> Option<(u64, ClusterEvent)> {
-        let mut refusals = self.events.iter().filter(|(_, event)| event.code == REFUSAL).map(|(at, _)| *at);
-        match refusals.next().filter(|_| refusals.count() >= REFUSALS_MAX) {
+        let provoked = self.events.iter().filter(|(_, event)| PROVOKED.contains(&event.code.as_str()));
+        let mut provoked = provoked.map(|(at, _)| *at);
+        match provoked.next().filter(|_| provoked.count() >= PROVOKED_MAX) {
             Some(oldest) => self.events.remove_entry(&oldest),
             None => self.events.pop_first(),
         }

@@ -21,7 +21,7 @@ pub(crate) mod lock;
 mod mutate;
 mod open;
 mod query;
-mod rename;
+pub(crate) mod rename;
 mod set_attributes;
 mod squash;
 mod unlink;

@@ -12,7 +12,7 @@ use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome, RenameMode};
 
 /// Maximum depth of the walk to the root. Deeper directories exceed `PATH_MAX`, but can be created.
-const DEPTH_MAX: u32 = 1 << 20;
+pub(crate) const DEPTH_MAX: u32 = if cfg!(test) { 1 << 7 } else { 1 << 20 };
 
 /// The source and target of a rename. `to_directory` is `None` within one directory: see `Op::put_directories`.
 struct Ends<'m> {
@@ -208,6 +208,7 @@ impl Op<'_, '_> {
             }
             at = self.inode(at)?.parent;
         }
-        Err(Fail::Broken(format!("{}: {into} is not reachable from the root", self.volume)))
+        // Nothing limits how deep users nest directories, so this is no sign of damage.
+        Err(NamespaceError::TooManyLinks.into())
     }
 }

@@ -166,6 +166,8 @@ fn a_reader_neither_writes_nor_displaces_a_writer() {
     ] {
         assert_eq!(mutate(&mut world, (reader, session), mutation), Err(NamespaceError::ReadOnly.into()));
     }
+    world.run(2 * ticks(INTERVAL));
+    assert!(world.recorded(REFUSAL).iter().any(|event| format!("{event:?}").contains("a change needs the role")));
 }
 
 #[test]
@@ -435,4 +437,16 @@ fn refusals_neither_flood_the_log_nor_flush_the_events() {
         );
     }
     assert_eq!((world.core(1).events(0).recorded.len(), world.recorded("credential_created").len()), (EVENTS_MAX, 1));
+}
+
+#[test]
+fn a_follower_that_is_cut_off_sends_a_new_credential_on() {
+    let mut world = World::formed(3, 3);
+    let leads = [CLUSTER, VOLUMES].map(|shard| world.leader(shard).unwrap());
+    let follower = (1..=3).find(|id| !leads.contains(id)).unwrap();
+    world.isolated.insert(follower);
+    let app = issue(&mut world, "app", mounts(MAIN, false, false));
+    let request = Request::OpenSession { volume: "main".into(), client: instance(0), read_only: false, nonce: 1 };
+    let asked = world.ask_as(follower, app, envelope(CLUSTER, SessionId::NONE, request));
+    assert!(matches!(world.take(asked).unwrap().result, Err(MetadataError::NotLeader { .. })));
 }

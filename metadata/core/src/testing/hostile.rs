@@ -10,7 +10,7 @@ use holdfast_types::{InodeId, SessionId, ShardId};
 use holdfast_wire::codec;
 use holdfast_wire::credential::Role;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
-use holdfast_wire::namespace::{Mutation, NewNode, Query};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Query, RenameMode};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
@@ -134,4 +134,19 @@ fn extreme_requests_stop_no_server_and_change_no_other_volume() {
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(succeeded > 10 * seeds, "only {succeeded} requests got past the checks");
+}
+
+#[test]
+fn a_rename_into_a_very_deep_directory_is_refused() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    world.create(session, InodeId::ROOT, "moved", NewNode::Directory);
+    let nest = |parent, _| world.create(session, parent, "d", NewNode::Directory).inode;
+    let deepest = (0..crate::ops::rename::DEPTH_MAX).fold(InodeId::ROOT, nest);
+    let (from_name, to_name) = (super::name("moved"), super::name("moved"));
+    let mode = RenameMode::Replace;
+    let rename =
+        Mutation::Rename { from_parent: InodeId::ROOT, from_name, to_parent: deepest, to_name, mode, open: None };
+    assert_eq!(world.mutate(session, rename), Err(NamespaceError::TooManyLinks.into()));
+    world.check();
 }

@@ -107,12 +107,7 @@ fn apply(
     (session, row): (SessionId, &SessionRow),
     mutation: &Mutation,
 ) -> Applied<Result<Outcome, NamespaceError>> {
-    // A read-only session may send only mutations that do not change what others read.
-    let harmless = matches!(
-        mutation,
-        Mutation::Open { .. } | Mutation::Close { .. } | Mutation::SetLock { .. } | Mutation::ReturnDelegation { .. }
-    );
-    if row.read_only && !harmless {
+    if row.read_only && !mutation.is_harmless() {
         return Ok(Err(NamespaceError::ReadOnly));
     }
     let volume = row.volume;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, Term};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 
 /// A request without a number.
 #[derive(Debug)]
@@ -108,7 +109,8 @@ impl Admission {
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
         if !request.op.is_change() {
             let leased = request.term > Term(0) && request.session != SessionId::SERVICE;
-            let alone = leased && matches!(request.op, ChunkOp::Read { .. });
+            // A node that is cut off would not hear that the session was fenced, or its credential revoked.
+            let alone = leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. });
             let wanted = Wanted::Read { op: request.op, alone };
             return Ok(Some(Waiting { id, origin, wanted, lookup: Lookup::Done, expires }));
         }
@@ -236,7 +238,7 @@ impl Admission {
     fn in_session_order(&mut self, ctx: &mut Ctx<'_>, origin: Origin, span: Span) -> Result<(), Refusal> {
         let Origin { session, sequence, .. } = origin;
         let known = self.sessions.entry(session).or_default();
-        let later = known.recent.range(sequence.next()..);
+        let later = known.recent.range((Bound::Excluded(sequence), Bound::Unbounded));
         if later.into_iter().any(|(_, other)| other.span.overlaps(&span)) {
             return Err(Refusal::StaleSequence);
         }

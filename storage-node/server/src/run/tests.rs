@@ -1,6 +1,7 @@
 //! Tests real nodes with real disks and sockets against a small in-process metadata service.
 
 mod authority;
+mod hostile;
 
 use super::*;
 use crate::config::{DiskConfig, IoChoice, MetadataServer};
