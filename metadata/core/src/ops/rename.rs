@@ -6,7 +6,7 @@
 
 use super::create::New;
 use super::{InodeRow, Op, link_possible};
-use crate::error::{Applied, Fail, ensure};
+use crate::error::{Applied, ensure};
 use crate::tables::entry::EntryRow;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome, RenameMode};
