@@ -95,7 +95,8 @@ fn a_first_stat_needs_one_request(hosts: &mut Hosts, cold: &Path) {
     let mut files = 0..COLD_FILES;
     let once = until("a lookup that brings leased attributes", LIMIT, || {
         let before = hosts.calls(&["get_attributes"]);
-        assert!(cold.join(files.next().expect("a file is left").to_string()).exists());
+        // Not `Path::exists`: it asks for the birth time, which the reply to a lookup cannot carry.
+        rustix::fs::stat(cold.join(files.next().expect("a file is left").to_string()))?;
         ensure!(hosts.calls(&["get_attributes"]) == before, "the kernel asked for attributes");
         Ok(())
     });

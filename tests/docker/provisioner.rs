@@ -12,7 +12,7 @@ fn a_provisioner_runs_the_plugin_and_its_removals_can_be_undone() -> Result<()> 
     let (out, directory) = (cluster.folder().join("provisioner"), cluster.folder().join("cluster"));
     cluster.admin(&["credential", "create", "docker", "--role", "provisioner", "--out", &out.to_string_lossy()])?;
     for file in ["cert.pem", "key.pem"] {
-        std::fs::copy(out.join(file), directory.join("client").join(file))?;
+        std::fs::copy(out.join("credential").join(file), directory.join("client").join(file))?;
     }
     std::fs::rename(directory.join("admin"), directory.join("hidden"))?;
     let host = host(&cluster, "client");
