@@ -53,7 +53,7 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Ca(_) => ("ca", Roles::ADMINISTER),
         AdminCommand::Token(_) => ("token create", Roles::ADMINISTER),
         AdminCommand::Upgrade(UpgradeCommand::Status) => ("upgrade status", Roles::INSPECT),
-        AdminCommand::Upgrade(UpgradeCommand::Finalize { .. }) => ("upgrade finalize", Roles::ADMINISTER),
+        AdminCommand::Upgrade(UpgradeCommand::Finalize) => ("upgrade finalize", Roles::ADMINISTER),
     }
 }
 

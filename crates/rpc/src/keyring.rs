@@ -109,7 +109,7 @@ impl ServerCertVerifier for Keyring {
     ) -> Result<ServerCertVerified, Error> {
         let keys = self.keys();
         let verified = at_any_time(now, |time| keys.servers.verify_server_cert(own, between, name, ocsp, time))?;
-        if !PeerIdentity::from_certificate(own).is_some_and(|(peer, _)| peer.role == Role::Metadata) {
+        if PeerIdentity::from_certificate(own).is_none_or(|(peer, _)| peer.role != Role::Metadata) {
             self.check_age(own)?;
         }
         Ok(verified)

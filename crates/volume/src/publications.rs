@@ -25,7 +25,7 @@ pub(crate) async fn follow_attachment(
     if ledger.ephemeral_on() == Some(node) {
         return Ok(());
     }
-    let publication = attachment.ends_at.is_none().then(|| Publication {
+    let publication = attachment.ends_at.is_none().then_some(Publication {
         read_only: attachment.read_only,
         instance: attachment.instance,
         generation: InstanceGeneration(attachment.generation),

@@ -74,7 +74,9 @@ impl Sim {
             if homes.len() != map.replicas as usize || !view.syncing.is_empty() {
                 return Some(format!("{group} is still moving: {homes:?} {view:?}"));
             }
-            for node in self.nodes.iter().filter(|node| !homes.contains(&(node.id, DISK))) {
+            // A removed node gets no more maps, so it keeps what it had.
+            let members = self.nodes.iter().filter(|node| map.nodes.contains_key(&node.id));
+            for node in members.filter(|node| !homes.contains(&(node.id, DISK))) {
                 let Some(process) = &node.process else { continue };
                 let list = LocalCommand::List { group, range: KeyRange::ALL, limit: 1 };
                 match process.store.reader().serve(&list) {
