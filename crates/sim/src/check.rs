@@ -8,6 +8,6 @@ pub mod linearizable;
 pub mod ordered;
 pub mod register;
 
-pub use linearizable::{Model, Verdict, linearizable, linearizable_by_key};
+pub use linearizable::{Effect, Model, Verdict, linearizable, linearizable_by_key};
 pub use ordered::{OrderError, Place, order_respects_real_time};
 pub use register::{Register, RegisterInput, RegisterOutput};

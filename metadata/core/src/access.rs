@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::cluster::rights::denied;
 use crate::cluster::servers::is_gone;
 use crate::replica::Replica;
+use crate::requests::check_request;
 use crate::tables::credential::{CredentialRow, OwnerRow};
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::admin::AdminRequest;
@@ -25,6 +26,23 @@ pub(crate) fn is_removed(cluster: &Cluster, caller: Caller) -> bool {
         Caller::Storage(id) => cluster.is_gone(id),
         Caller::Client | Caller::Admin | Caller::Issued(_) => false,
     }
+}
+
+/// Checks a request to a shard. `unable` is the reason why this server cannot take any, if there is one.
+pub(crate) fn admit(
+    cluster: &Replica<Cluster>,
+    from: Caller,
+    envelope: &mut Envelope,
+    unable: Option<MetadataError>,
+) -> Result<(), MetadataError> {
+    let request = &envelope.request;
+    match check_role(cluster, from, (<&'static str>::from(request), request.roles())) {
+        // A follower that is cut off may never learn of the credential, so it sends the caller on.
+        Err(unknown @ MetadataError::Unavailable { .. }) => return Err(unable.unwrap_or(unknown)),
+        other => other?,
+    }
+    check_request(envelope.shard, request).map_err(|reason| MetadataError::Invalid { reason })?;
+    unable.map_or_else(|| check_scope(cluster, from, envelope), Err)
 }
 
 /// Checks that a caller's certificate is valid and has one of the roles. Any server can do that, without a quorum.
@@ -106,11 +124,7 @@ fn not_yet(what: &str) -> MetadataError {
 /// Checks what a request names, on the leader of its shard and after [`check_role`]. Where the request repeats what
 /// shard 0 has decided, it gets shard 0's version.
 // tidy: long because it has one arm for each request.
-pub(crate) fn check_scope(
-    cluster: &Replica<Cluster>,
-    from: Caller,
-    envelope: &mut Envelope,
-) -> Result<(), MetadataError> {
+fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
     let (machine, session) = (&cluster.machine, envelope.session);
     let is_node = |node| match from {
         Caller::Storage(own) if own != node => Err(denied("a storage node may speak only for itself")),

@@ -20,7 +20,6 @@ use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
-use crate::requests::check_request;
 use crate::room::Room;
 use crate::screen::Screen;
 use crate::volumes::Volumes;
@@ -427,16 +426,10 @@ impl MetadataCore {
 
     /// Checks that the caller may make a request, and that this server can take it.
     fn admit(&self, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
-        let (request, waiting_max) = (&envelope.request, self.config.limits.proposals_waiting);
+        let waiting_max = self.config.limits.proposals_waiting;
         let is_cluster = envelope.shard == ShardId::CLUSTER;
         let unable = if is_cluster { unable(&self.cluster, waiting_max) } else { unable(&self.volumes, waiting_max) };
-        match access::check_role(&self.cluster, from, (<&'static str>::from(request), request.roles())) {
-            // A follower that is cut off may never learn of the credential, so it sends the caller on.
-            Err(unknown @ MetadataError::Unavailable { .. }) => return Err(unable.unwrap_or(unknown)),
-            other => other?,
-        }
-        check_request(envelope.shard, request).map_err(|reason| MetadataError::Invalid { reason })?;
-        unable.map_or_else(|| access::check_scope(&self.cluster, from, envelope), Err)
+        access::admit(&self.cluster, from, envelope, unable)
     }
 
     fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {

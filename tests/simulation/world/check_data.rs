@@ -8,7 +8,7 @@ use super::Sim;
 use super::blocks::{SLOT_BYTES, SLOTS, first_slot_from, slots_of, slots_of_hole, value_in};
 use super::record::CallRecord;
 use holdfast_client_core::{Call, Reply};
-use holdfast_sim::check::{Register, RegisterInput, RegisterOutput, Verdict, linearizable_by_key};
+use holdfast_sim::check::{Effect, Register, RegisterInput, RegisterOutput, Verdict, linearizable_by_key};
 use holdfast_sim::{History, WorldTime};
 use holdfast_types::InodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -261,6 +261,10 @@ impl holdfast_sim::check::Model for Slots {
 
     fn is_same(&self, one: &Named, other: &Named) -> bool {
         matches!((&one.input, &other.input), (RegisterInput::Write(one), RegisterInput::Write(other)) if one == other)
+    }
+
+    fn effect(&self, named: &Named) -> Effect {
+        self.0.effect(&named.input)
     }
 
     fn initial(&self) -> Self::State {

@@ -33,6 +33,23 @@ pub trait Model {
     fn is_same(&self, _one: &Self::Input, _other: &Self::Input) -> bool {
         false
     }
+
+    /// What a call does to the state. Anything but [`Effect::Any`] shortens the search.
+    fn effect(&self, _input: &Self::Input) -> Effect {
+        Effect::Any
+    }
+}
+
+/// What a call does to the state, whatever that is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// It never changes the state. Placing it as soon as its result fits rules out no order of the others.
+    Reads,
+    /// Neither its result nor the new state depends on the old one. If it is unanswered, it is placed only before a call
+    /// that can tell.
+    Overwrites,
+    /// Anything else.
+    Any,
 }
 
 /// What the search found.
@@ -161,8 +178,8 @@ where
     }
 
     /// Returns the answered calls that may come next, and the earliest return of an unplaced call. An unanswered call
-    /// may come next only if it was invoked before that return.
-    fn candidates(&self, node: &Node<M::State>) -> (Vec<usize>, u64) {
+    /// may come next only if it was invoked before that return. If a read fits, nothing else comes next.
+    fn candidates(&self, node: &Node<M::State>) -> (Vec<usize>, Option<u64>) {
         let mut first_return = u64::MAX;
         let mut candidates = Vec::new();
         for call in node.prefix..self.answered.len() {
@@ -174,7 +191,20 @@ where
                 candidates.push(call);
             }
         }
-        (candidates, first_return)
+        let is_fitting_read = |call: &&usize| self.effect(**call) == Effect::Reads && self.fits(**call, &node.state);
+        if let Some(read) = candidates.iter().find(is_fitting_read) {
+            return (vec![*read], None);
+        }
+        (candidates, Some(first_return))
+    }
+
+    fn effect(&self, answered: usize) -> Effect {
+        self.model.effect(&self.answered[answered].input)
+    }
+
+    fn fits(&self, answered: usize, state: &M::State) -> bool {
+        let record = self.answered[answered];
+        self.model.step(state, &record.input, record.returned.as_ref().map(|answer| &answer.output)).is_some()
     }
 
     fn place_answered(&mut self, from: usize) -> Vec<usize> {
@@ -200,7 +230,8 @@ where
     }
 
     fn place_unanswered(&mut self, from: usize) -> Vec<usize> {
-        let (_, before) = self.candidates(&self.nodes[from]);
+        let (next, Some(before)) = self.candidates(&self.nodes[from]) else { return Vec::new() };
+        let any_may_tell = self.unanswered.iter().any(|call| self.model.effect(&call.input) == Effect::Any);
         let mut found = Vec::new();
         for call in 0..self.unanswered.len() {
             let (node, record) = (&self.nodes[from], self.unanswered[call]);
@@ -218,6 +249,10 @@ where
             let Some(state) = self.model.step(&node.state, &record.input, None) else { continue };
             // A call without effect can be treated as never having happened.
             if state == node.state {
+                continue;
+            }
+            let tells = |call: &usize| self.effect(*call) != Effect::Overwrites && self.fits(*call, &state);
+            if !any_may_tell && !next.iter().any(tells) {
                 continue;
             }
             let mut taken = node.taken.clone();

@@ -1,6 +1,6 @@
 //! A register: the smallest object whose histories show lost writes, stale reads and split brains.
 
-use super::linearizable::Model;
+use super::linearizable::{Effect, Model};
 
 /// An operation on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,5 +66,13 @@ impl<V: Clone + Ord> Model for Register<V> {
             RegisterInput::CompareAndSet { .. } => (RegisterOutput::Set(false), state.clone()),
         };
         output.is_none_or(|output| *output == answer).then_some(after)
+    }
+
+    fn effect(&self, input: &RegisterInput<V>) -> Effect {
+        match input {
+            RegisterInput::Read => Effect::Reads,
+            RegisterInput::Write(_) => Effect::Overwrites,
+            RegisterInput::CompareAndSet { .. } => Effect::Any,
+        }
     }
 }

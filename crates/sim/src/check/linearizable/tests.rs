@@ -215,3 +215,18 @@ fn step_limit_gives_undecided() {
     let calls: Vec<_> = history.calls().iter().collect();
     assert!(matches!(search(&Register::default(), &calls, 1000), Verdict::Undecided { .. }));
 }
+
+#[test]
+fn many_overlapping_reads_and_unanswered_writes_are_decided_quickly() {
+    let run = |last| {
+        let mut history = Registers::new();
+        (0..40).for_each(|n| _ = history.invoke(WorldTime(0), n, RegisterInput::Write(n)));
+        for value in (0..40).rev().chain([last]) {
+            let reads: Vec<_> = (0..30).map(|n| history.invoke(WorldTime(1), 100 + n, RegisterInput::Read)).collect();
+            reads.into_iter().for_each(|read| history.returned(WorldTime(1), read, RegisterOutput::Value(Some(value))));
+        }
+        search(&Register::default(), &history.calls().iter().collect::<Vec<_>>(), 10_000)
+    };
+    assert_eq!(run(0), Verdict::Linearizable);
+    assert!(matches!(run(1), Verdict::Violation(_)));
+}

@@ -1,0 +1,49 @@
+//! The storage nodes of the test cluster.
+
+use holdfast_types::MapVersion;
+
+/// A storage node that only sends heartbeats.
+#[derive(Clone)]
+pub(crate) struct Storage {
+    pub(crate) alive: bool,
+    pub(crate) incarnation: u64,
+    /// The count of its last operation in every group; `None` for a node that sends no evidence.
+    pub(crate) holds: Option<u64>,
+    /// It ignores newer maps.
+    pub(crate) deaf: bool,
+    pub(crate) acknowledged: MapVersion,
+    pub(crate) leaving: bool,
+    pub(crate) failed: bool,
+    /// It could not open its disk, and does not report it.
+    pub(crate) diskless: bool,
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) free: u64,
+    pub(crate) stored: u64,
+    /// The latencies that it reports.
+    pub(crate) read_us: u32,
+    pub(crate) write_us: u32,
+    pub(crate) round_trip_us: u32,
+    pub(crate) oldest_operation_ms: u64,
+}
+
+impl Storage {
+    pub(crate) fn new() -> Self {
+        Self {
+            alive: true,
+            incarnation: 1,
+            holds: Some(1),
+            deaf: false,
+            acknowledged: MapVersion(0),
+            leaving: false,
+            failed: false,
+            diskless: false,
+            labels: Vec::new(),
+            free: 1 << 39,
+            stored: 0,
+            read_us: 200,
+            write_us: 2_000,
+            round_trip_us: 900,
+            oldest_operation_ms: 0,
+        }
+    }
+}
