@@ -48,8 +48,8 @@ use crate::core::MetadataCore;
 use crate::report::Report;
 use holdfast_store::{MemoryTable, Table};
 use holdfast_types::{
-    ClusterId, DiskId, FileName, Incarnation, InodeId, Instant, MapVersion, NodeId, Sequence, ServerId, SessionId,
-    ShardId, Timestamp,
+    ClusterId, DiskId, FileName, Incarnation, InodeId, Instant, NodeId, Sequence, ServerId, SessionId, ShardId,
+    Timestamp,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::history::Trust;
