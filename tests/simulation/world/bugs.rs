@@ -2,7 +2,7 @@
 //!
 //! The other bugs need races that are too rare in a whole cluster. The unit tests of their cores catch them.
 
-use crate::run::timing::{run_late_duplicate, run_new_leader};
+use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
 use crate::{Failure, Outcome};
 use holdfast_types::InjectedBug;
 
@@ -14,6 +14,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
     match bug {
         InjectedBug::FloorIgnored => Some(run_late_duplicate),
         InjectedBug::ChangedBeforeLeading => Some(run_new_leader),
+        InjectedBug::DirectoryReleasedBeforeCommit => Some(run_recall_in_burst),
         _ => None,
     }
 }

@@ -24,7 +24,7 @@ fn name(letter: char, round: u32) -> FileName {
     FileName::new(format!("{letter}{round}").as_bytes()).expect("a valid name")
 }
 
-fn make(parent: InodeId, name: FileName, node: NewNode) -> Call {
+pub(super) fn make(parent: InodeId, name: FileName, node: NewNode) -> Call {
     Call::Create { parent, name, node, mode: 0o755, umask: 0, uid: 0, gid: 0, exclusive: true, open: None }
 }
 

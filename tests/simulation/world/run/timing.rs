@@ -1,6 +1,7 @@
-//! Directed scenarios for two narrow windows: a late duplicate of a write, and the first moments of a leader's term.
+//! Directed scenarios for narrow windows: a late duplicate of a write, the first moments of a leader's term, and a
+//! recall during a burst of changes.
 
-use super::crossing::run_told_with;
+use super::crossing::{make, run_told_with};
 use super::{Failure, Outcome, Sim};
 use crate::script::{APART, State};
 use holdfast_client_core::{Call, OpenMode, Reply};
@@ -61,5 +62,31 @@ pub(crate) fn run_new_leader(seed: u64, bug: Option<InjectedBug>) -> Result<Outc
         sim.stall(leader, Duration::from_millis(400));
         sim.change_elsewhere(0, InodeId::ROOT);
         sim.advance(WITHIN)
+    })
+}
+
+/// A host looks into a directory while another creates names in it faster than they commit.
+pub(crate) fn run_recall_in_burst(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
+    run_told_with(seed, bug, OVER_BY, |sim| {
+        let name = |number: u32| FileName::new(format!("n{number}").as_bytes()).expect("a valid name");
+        (0..2).try_for_each(|host| mount(sim, host))?;
+        sim.advance(Duration::from_secs(1))?;
+        let replies = call(sim, 0, make(InodeId::ROOT, name(0), NewNode::Directory))?;
+        let [Reply::Created { attributes, .. }] = replies.as_slice() else {
+            return Err(format!("no directory: {replies:?}"));
+        };
+        let parent = attributes.inode;
+        // The first change in it fetches inode numbers.
+        call(sim, 0, make(parent, name(0), NewNode::File))?;
+        sim.advance(Duration::from_millis(200))?;
+        let first = sim.record.calls.len();
+        for number in 1..200 {
+            sim.call(0, APART, make(parent, name(number), NewNode::File));
+            if number == 20 {
+                sim.call(1, APART, Call::GetAttributes { inode: parent });
+            }
+            sim.advance(Duration::from_micros(100))?;
+        }
+        sim.answers(first..sim.record.calls.len(), WITHIN).map(drop)
     })
 }
