@@ -79,7 +79,7 @@ fn configure(csi: &Csi, cluster_file: &Path) -> Result<Config> {
 async fn serve(config: Config, stopped: watch::Receiver<bool>) -> Result<()> {
     let mounts = !matches!(config.role, Role::Controller);
     let renew = || layout::keep_mount_certificate_renewed(&config.cluster_file, &config.cluster);
-    let _renewing = mounts.then(renew).transpose()?;
+    let _renewing = mounts.then(renew);
     let ready = |at: &Ready| {
         println!("ready role=csi endpoint=unix://{}{}", at.socket.display(), telemetry_field(at.telemetry));
         // A closed stdout is no reason to stop.

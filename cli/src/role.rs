@@ -69,7 +69,7 @@ pub async fn docker_plugin(plugin: args::DockerPlugin) -> Result<ExitCode> {
     let node_id = node_id.filter(|id| !id.is_empty());
     let mut cluster = ClusterFile::load(&path)?;
     layout::prefer_admin_certificate(&mut cluster);
-    let _renewing = layout::keep_mount_certificate_renewed(&path, &cluster)?;
+    let _renewing = layout::keep_mount_certificate_renewed(&path, &cluster);
     // Mount processes may have a different working directory.
     let cluster_file = std::path::absolute(&path)?;
     let program = std::env::current_exe()

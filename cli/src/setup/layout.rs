@@ -138,9 +138,11 @@ pub fn prefer_admin_certificate(file: &mut ClusterFile) {
 
 /// Renews the certificate that a plugin's mounts use, for as long as the result lives, if the plugin itself uses another.
 /// Otherwise a rotation of the authority would miss it while nothing is mounted.
-pub fn keep_mount_certificate_renewed(path: &Path, own: &ClusterFile) -> Result<Option<holdfast_client::Cluster>> {
-    let named = ClusterFile::load(path)?;
-    Ok((named.tls != own.tls).then(|| holdfast_client::Cluster::connect(&named)).transpose()?)
+pub fn keep_mount_certificate_renewed(path: &Path, own: &ClusterFile) -> Option<holdfast_client::Cluster> {
+    let named = ClusterFile::load(path).ok().filter(|named| named.tls != own.tls)?;
+    // The plugin can still manage volumes, and mount them with other credentials.
+    let warn = |error: &_| eprintln!("holdfast: {} is not renewed: {error}", named.tls.certificate.display());
+    holdfast_client::Cluster::connect(&named).inspect_err(warn).ok()
 }
 
 /// Writes a new cluster into a directory that is new, empty, or left over from an interrupted attempt.

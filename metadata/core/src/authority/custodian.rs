@@ -153,9 +153,9 @@ mod tests {
         let announce = Change::Announce { certificate: "new".into(), key: Secret("new key".into()) };
         assert!(own.changed(0, Change::Advance).is_err() && own.changed(0, Change::Lifetime(9)).is_err());
         for (version, (change, roots, client, server)) in (0..).zip([
-            (announce, "Generation: 1\noldnew", "old", "old"),
-            (Change::Advance, "Generation: 1\noldnew", "new", "old"),
-            (Change::Advance, "Generation: 1\noldnew", "new", "new"),
+            (announce, "Generation: 1\nold\nnew", "old", "old"),
+            (Change::Advance, "Generation: 1\nold\nnew", "new", "old"),
+            (Change::Advance, "Generation: 1\nold\nnew", "new", "new"),
             (Change::Advance, "Generation: 2\nnew", "new", "new"),
         ]) {
             assert!(own.changed(version + 1, change.clone()).is_err());
@@ -163,7 +163,8 @@ mod tests {
             assert!(!own.merge(at(0), first.clone()) && !own.merge(at(0), Custody::default()));
             assert_eq!(own.trust().unwrap().roots(), roots);
             for (holder, name) in [(Holder::Client(1), client), (Holder::Storage(NodeId(1)), server)] {
-                assert_eq!(own.signer(holder), Some((name, &Secret(format!("{name} key")))));
+                let (certificate, key) = own.signer(holder).unwrap();
+                assert_eq!((certificate.trim_end(), key), (name, &Secret(format!("{name} key"))));
             }
         }
     }
