@@ -1,8 +1,8 @@
 //! Decides which storage processes the leader refuses.
 //!
 //! * *One process per node.* While a node's process sends heartbeats, a process running on a copy of its directory is
-//!   refused. A process at the same address counts as a restart, but if its predecessor sends another heartbeat, the
-//!   predecessor gets the node back.
+//!   refused. A process at the same address counts as a restart, but if its predecessor keeps sending heartbeats, the
+//!   predecessor gets the node back. A single one may have been delayed past its sender's death.
 //! * *No node ahead of the metadata.* A node that has seen a newer map than this leader's proves that the metadata
 //!   service was rolled back. The refusal lasts for as long as this server leads, because the leader's map version
 //!   would soon pass the node's and hide the rollback.
@@ -47,9 +47,9 @@ impl<'a> Incumbent<'a> {
 
 #[derive(Debug)]
 enum Succession {
-    /// The incumbent took the node from this process.
-    Displaced(Incarnations),
-    /// The incumbent was displaced and then sent another heartbeat, so two processes are running.
+    /// The incumbent took the node from this process, which was first heard again at this tick.
+    Displaced(Incarnations, Option<u64>),
+    /// The incumbent was displaced and kept sending heartbeats, so two processes are running.
     Reclaimed,
 }
 
@@ -90,11 +90,17 @@ impl Admission {
             evidence.and_then(|evidence| evidence.disk(*disk)?.record(*incarnation)).is_some_and(|record| record.closed)
         };
         let has_ended = !incumbent.is_active || incumbent.incarnations.iter().any(saw_it_stop);
-        let next = match self.successions.get(&node) {
-            Some(Succession::Displaced(displaced)) if *displaced == incarnations => Succession::Reclaimed,
-            _ if has_ended => Succession::Displaced(incumbent.incarnations),
-            Some(Succession::Displaced(_)) | None if incumbent.address == heartbeat.address => {
-                Succession::Displaced(incumbent.incarnations)
+        let next = match self.successions.get_mut(&node) {
+            Some(Succession::Displaced(displaced, heard)) if *displaced == incarnations => {
+                if incumbent.is_active && tick < *heard.get_or_insert(tick) + ticks(NODE_HEARTBEAT) {
+                    let reason = format!("a newer process runs as storage node {}; try again", node.0);
+                    return Err(MetadataError::Unavailable { reason });
+                }
+                Succession::Reclaimed
+            }
+            _ if has_ended => Succession::Displaced(incumbent.incarnations, None),
+            Some(Succession::Displaced(..)) | None if incumbent.address == heartbeat.address => {
+                Succession::Displaced(incumbent.incarnations, None)
             }
             Some(_) | None => {
                 let reason = format!(
@@ -203,9 +209,16 @@ mod tests {
     fn returning_process_displaces_a_copy_at_its_address() {
         let mut admission = Admission::default();
         admission.admit(&beat("a:1", 2), None, incumbent(1, true), 0).unwrap();
-        admission.admit(&beat("a:1", 1), None, incumbent(2, true), 1).unwrap();
-        assert!(admission.admit(&beat("a:1", 2), None, incumbent(1, true), 2).is_err());
-        admission.admit(&beat("a:1", 1), None, incumbent(1, true), 3).unwrap();
+        // These may be the last heartbeats of a process that was killed.
+        for tick in [1, 2] {
+            let answer = admission.admit(&beat("a:1", 1), None, incumbent(2, true), tick);
+            assert!(matches!(answer, Err(MetadataError::Unavailable { .. })));
+        }
+        admission.admit(&beat("a:1", 2), None, incumbent(2, true), 3).unwrap();
+        let later = 1 + ticks(NODE_HEARTBEAT);
+        admission.admit(&beat("a:1", 1), None, incumbent(2, true), later).unwrap();
+        assert!(admission.admit(&beat("a:1", 2), None, incumbent(1, true), later + 1).is_err());
+        admission.admit(&beat("a:1", 1), None, incumbent(1, true), later + 2).unwrap();
     }
 
     #[test]
