@@ -252,6 +252,11 @@ impl Space {
         self.is_query_due = true;
     }
 
+    /// Once `df` shows a limit, the grant must not wait for the next renewal to follow it.
+    pub fn on_shown(&mut self, usage: &VolumeUsage) {
+        self.is_query_due |= usage.is_limited() && self.volume.left() > usage.bytes_free;
+    }
+
     pub fn on_renewal(&mut self, leases: &Leases, now: Instant) {
         self.is_query_due |= leases.has_volume() || now >= self.queried_at + QUERY_PAUSE;
     }

@@ -108,7 +108,10 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             Outcome::Directory { entries, end, parent } => Reply::Directory { entries, end, parent },
             Outcome::Bytes(bytes) => Reply::Bytes(bytes),
             Outcome::Names(names) => Reply::Names(names),
-            Outcome::Usage(usage) => Reply::Usage(with_uncommitted(cx, usage)),
+            Outcome::Usage(usage) => {
+                cx.space.on_shown(&usage);
+                Reply::Usage(with_uncommitted(cx, usage))
+            }
             Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),
             Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
