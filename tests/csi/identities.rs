@@ -26,14 +26,6 @@ struct Release {
     api_port: String,
 }
 
-impl Drop for Release {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            println!("{}", self.site.log_tails());
-        }
-    }
-}
-
 fn text(path: impl AsRef<Path>) -> String {
     path.as_ref().display().to_string()
 }

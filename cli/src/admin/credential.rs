@@ -7,7 +7,7 @@ use super::sessions::age;
 use crate::args::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 use crate::setup::{layout, random, signing};
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_client::{Cluster, ClusterFile, MetadataAddress, TlsFiles};
+use holdfast_client::{Cluster, ClusterFile, MetadataAddress, TlsFiles, list_credentials};
 use holdfast_rpc::PeerIdentity;
 use holdfast_types::{ShardId, VolumeId, escape};
 use holdfast_wire::admin::ServerPlace;
@@ -112,21 +112,12 @@ async fn ask(cluster: &Cluster, request: Request) -> Result<Vec<Credential>> {
     }
 }
 
-async fn all(cluster: &Cluster) -> Result<Vec<Credential>> {
-    let mut all: Vec<Credential> = Vec::new();
-    loop {
-        let after = all.last().map_or(CredentialId(0), |last| last.id);
-        let page = ask(cluster, Request::ListCredentials { after }).await?;
-        if page.is_empty() {
-            return Ok(all);
-        }
-        all.extend(page);
-    }
-}
-
 /// The id of the valid credential with this name.
 pub async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
-    let found = all(cluster).await?.into_iter().find(|one| one.name == name && one.standing == Standing::Valid);
+    let found = list_credentials(cluster, LEADER_TIMEOUT)
+        .await?
+        .into_iter()
+        .find(|one| one.name == name && one.standing == Standing::Valid);
     Ok(found
         .with_context(|| format!("there is no valid credential {name:?}; see `holdfast admin credential list`"))?
         .id)
@@ -134,7 +125,11 @@ pub async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
 
 async fn list(cluster: &Cluster, output: Output) -> Result<()> {
     let (names, status) = (volume_names(cluster).await?, ask_status(cluster).await?);
-    let mut reports: Vec<_> = all(cluster).await?.into_iter().map(|one| CredentialReport::new(one, &names)).collect();
+    let mut reports: Vec<_> = list_credentials(cluster, LEADER_TIMEOUT)
+        .await?
+        .into_iter()
+        .map(|one| CredentialReport::new(one, &names))
+        .collect();
     let metadata =
         status.metadata.iter().map(|at| (Caller::Server(at.id), Role::Metadata, at.place == ServerPlace::Gone));
     let storage =

@@ -98,10 +98,9 @@ pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
 
 /// Deletes a volume. `now` also purges it.
 pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
-    let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
-        Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
-        Ok(other) => return unexpected_response(&other),
-        Err(error) => return Err(error.into()),
+    let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await? {
+        Response::VolumeFacts(mut one) if !one.is_empty() => one.swap_remove(0),
+        other => return unexpected_response(&other),
     };
     let (id, retention) = (facts.record.id, retention_seconds(cluster).await?);
     let kept = if now || facts.labels.contains_key(INLINE_LABEL) { 0 } else { retention };

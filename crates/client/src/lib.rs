@@ -8,6 +8,7 @@
 mod clock;
 mod cluster;
 mod cluster_file;
+mod credentials;
 mod flights;
 mod message;
 mod metrics;
@@ -22,6 +23,7 @@ mod waits;
 
 pub use cluster::{Asked, Cluster, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
+pub use credentials::{has_credentials, list_credentials};
 pub use holdfast_client_core::{
     CAPABILITY_XATTR, Call, CallId, ClientError, Config, Data, Durability, Expired, HandleId, LostFile, Notice,
     OpenMode, PageLease, Privileges, Reopened, Reply, Seek, ZeroMode, memory,

@@ -1,6 +1,7 @@
 //! Revokes a credential, and waits until every server refuses it.
 
 use crate::cluster::{Cluster, RequestError};
+use crate::credentials::unexpected;
 use holdfast_types::{LogIndex, MapVersion, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::map::MapUpdate;
@@ -29,7 +30,7 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Vec<ServerId>, Requ
     let map = Request::GetMap { have: MapVersion(0), wait: false };
     let servers = match cluster.request(ShardId::CLUSTER, map, FENCE_TIMEOUT).await? {
         Response::Map(MapUpdate::Full(map)) => map.servers,
-        other => return Err(RequestError::Malformed(format!("the leader sent an unexpected response: {other:?}"))),
+        other => return Err(unexpected(&other)),
     };
     cluster.learn(&servers);
     cluster.request(ShardId::VOLUMES, Request::AwaitRevocation { name: name.into() }, FENCE_TIMEOUT).await?;

@@ -1,12 +1,11 @@
 //! The plugins' interface to the cluster.
 
 use crate::error::VolumeError;
-use holdfast_client::RequestError;
+use holdfast_client::{RequestError, has_credentials, list_credentials};
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
-use holdfast_wire::credential::{CredentialId, Publication, Scope, Standing};
+use holdfast_wire::credential::{Publication, Scope, Standing};
 use holdfast_wire::health::Health;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
@@ -173,16 +172,6 @@ async fn volume(cluster: &holdfast_client::Cluster, request: Request) -> Result<
     }
 }
 
-/// Whether the cluster's feature level has credentials.
-async fn has_credentials(cluster: &holdfast_client::Cluster) -> Result<bool, Refusal> {
-    match cluster.request(ShardId::CLUSTER, Request::StatusV2, PATIENCE).await {
-        Ok(Response::StatusV2(status)) => Ok(status.level >= Level::V2),
-        Ok(other) => odd(&other),
-        Err(RequestError::Unsupported { .. }) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
 impl Cluster for holdfast_client::Cluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
         volume(self, Request::CreateVolume { name: name.into(), limits, open, labels }).await
@@ -251,28 +240,18 @@ impl Cluster for holdfast_client::Cluster {
         match publish().await {
             Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => {
                 // The upgrade may have been finalized since the refusal.
-                if has_credentials(self).await? { Ok(publish().await?) } else { Ok(()) }
+                if has_credentials(self, PATIENCE).await? { Ok(publish().await?) } else { Ok(()) }
             }
             done => Ok(done?),
         }
     }
 
     async fn has_credential(&self, node: &str) -> Result<bool, Refusal> {
-        let (scope, mut after) = (Scope::Node { node: node.into() }, CredentialId(0));
-        if !has_credentials(self).await? {
+        if !has_credentials(self, PATIENCE).await? {
             return Ok(false);
         }
-        loop {
-            let page = match self.request(ShardId::CLUSTER, Request::ListCredentials { after }, PATIENCE).await? {
-                Response::Credentials(page) => page,
-                other => return odd(&other),
-            };
-            let found = page.iter().any(|known| known.scope == scope && known.standing == Standing::Valid);
-            match page.last() {
-                Some(last) if !found => after = last.id,
-                Some(_) | None => return Ok(found),
-            }
-        }
+        let (scope, all) = (Scope::Node { node: node.into() }, list_credentials(self, PATIENCE).await?);
+        Ok(all.iter().any(|known| known.scope == scope && known.standing == Standing::Valid))
     }
 
     async fn health(&self) -> Result<Option<Health>, Refusal> {

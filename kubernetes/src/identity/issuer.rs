@@ -4,14 +4,13 @@
 use super::bootstrap::{Bootstrap, SHARED};
 use super::request::{Outcome, Plugins, condition, outcome};
 use crate::api::{self, Error, call};
-use holdfast_client::{Cluster, ClusterFile, RequestError};
+use holdfast_client::{Cluster, ClusterFile, has_credentials, list_credentials};
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::signing_request;
 use holdfast_types::ShardId;
 use holdfast_volume::{Cluster as _, VolumeError, Volumes};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder};
-use holdfast_wire::credential::{Credential, CredentialId, NewCredential, Scope, Standing};
-use holdfast_wire::level::Level;
+use holdfast_wire::credential::{Credential, NewCredential, Scope, Standing};
 use holdfast_wire::metadata::{Request, Response};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
@@ -95,12 +94,7 @@ impl Issuer {
         if cluster.status().await.map_err(|error| Error::Identity(error.to_string()))?.groups_total == 0 {
             return Err(Error::Identity("the pool is not formed yet".into()));
         }
-        let level = match self.ask(Request::StatusV2).await {
-            Ok(Response::StatusV2(status)) => status.level,
-            Ok(_) | Err(Error::Cluster(RequestError::Unsupported { .. })) => Level::V1,
-            Err(error) => return Err(error),
-        };
-        if level < Level::V2 {
+        if !has_credentials(cluster, PATIENCE).await? {
             return Ok(Err("holdfast admin upgrade finalize"));
         }
         // Any credential may ask for a certificate of its own, which comes with the authorities. Its key is dropped.
@@ -185,7 +179,7 @@ impl Issuer {
 
     async fn deny(&self, request: CertificateSigningRequest, reason: String) -> Result<(), Error> {
         tracing::warn!(request = request.name_any(), user = request.spec.username, reason, "denied a signing request");
-        // An approval is final. Somebody else may have given it.
+        // An approval is final. Another replica or an administrator may have given it.
         let kind = if condition(&request, "Approved").is_some() { "Failed" } else { "Denied" };
         self.decide(request, kind, reason).await.map(drop)
     }
@@ -214,15 +208,7 @@ impl Issuer {
     }
 
     async fn sweep(&mut self, suffix: &str) -> Result<(), Error> {
-        let mut all: Vec<Credential> = Vec::new();
-        loop {
-            let after = all.last().map_or(CredentialId(0), |last| last.id);
-            let page = credentials(self.ask(Request::ListCredentials { after }).await?);
-            if page.is_empty() {
-                break;
-            }
-            all.extend(page);
-        }
+        let all = list_credentials(self.volumes.cluster(), PATIENCE).await?;
         let (nodes, every) = (Api::<Node>::all(self.client.clone()), ListParams::default());
         let nodes =
             call("list the nodes", nodes.list_metadata(&every)).await?.iter().map(ResourceExt::name_any).collect();
@@ -261,6 +247,7 @@ fn with_shared_keys(file: ClusterFile) -> Result<Bootstrap, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_wire::credential::CredentialId;
 
     #[test]
     fn only_this_releases_credentials_of_missing_nodes_are_orphans() {

@@ -289,24 +289,25 @@ fn squatted_local_socket_falls_back_to_the_network() {
     });
 }
 
+async fn server_with(options: ServerOptions) -> crate::Server {
+    let (address, handler) =
+        ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
+    crate::Server::bind(crate::Transport::Tls, &address, super::server_identity(), handler, options)
+        .await
+        .expect("bound")
+}
+
+fn peer_of(server: &crate::Server, identity: crate::Identity) -> Peer {
+    let address = vec![server.local_address().clone()];
+    Peer::new(identity, crate::Transport::Tls, address, Expect::Anyone, PeerOptions::default())
+}
+
 #[test]
 fn a_credential_at_its_connection_limit_keeps_no_other_out() {
     super::run(async {
         let options = ServerOptions { credential_connections_max: 1, ..ServerOptions::default() };
-        let (address, handler) =
-            ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
-        let server = crate::Server::bind(crate::Transport::Tls, &address, super::server_identity(), handler, options);
-        let server = server.await.expect("bound");
-        let peer = |id| {
-            let address = vec![server.local_address().clone()];
-            Peer::new(
-                identity(Role::Client, id),
-                crate::Transport::Tls,
-                address,
-                Expect::Anyone,
-                PeerOptions::default(),
-            )
-        };
+        let server = server_with(options).await;
+        let peer = |id| peer_of(&server, identity(Role::Client, id));
         let (first, second) = (peer(1 << 32), peer(1 << 32));
         echo(&first, "in").await.expect("admitted");
         assert!(echo(&second, "out").await.expect_err("over the limit").is_connection_closed());
@@ -322,14 +323,8 @@ fn a_credential_at_its_connection_limit_keeps_no_other_out() {
 fn clients_leave_connections_for_servers() {
     super::run(async {
         let options = ServerOptions { connections_max: 8, ..ServerOptions::default() };
-        let (address, handler) =
-            ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
-        let server = crate::Server::bind(crate::Transport::Tls, &address, super::server_identity(), handler, options);
-        let server = server.await.expect("bound");
-        let peer = |role| {
-            let address = vec![server.local_address().clone()];
-            Peer::new(identity(role, 1), crate::Transport::Tls, address, Expect::Anyone, PeerOptions::default())
-        };
+        let server = server_with(options).await;
+        let peer = |role| peer_of(&server, identity(role, 1));
         let clients: Vec<Peer> = (0..7).map(|_| peer(Role::Client)).collect();
         for client in &clients {
             echo(client, "in").await.expect("admitted");

@@ -123,7 +123,7 @@ fn lie(seed: u64, golden: &[Request], sent: &mut Vec<Envelope>) -> usize {
 #[test]
 fn extreme_requests_stop_no_server_and_change_no_other_volume() {
     let golden = golden_requests();
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 5000 } else { 100 };
+    let seeds = if super::figures::is_long() { 5000 } else { 100 };
     let (mut succeeded, mut failures) = (0, Vec::new());
     for seed in 0..seeds {
         let mut sent = Vec::new();

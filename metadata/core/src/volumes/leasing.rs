@@ -238,34 +238,32 @@ impl Leasing {
         cx.answer(asker, None, Ok(response));
     }
 
+    /// Answers the pending renewals that `is_due` selects.
+    fn answer_renewals(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        is_due: impl Fn(&VolumesContext<'_>, &Renewing) -> bool,
+    ) {
+        let due: Vec<Renewing> = self.renewing.extract_if(.., |renewing| is_due(cx, renewing)).collect();
+        due.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+    }
+
     /// Probes sessions for liveness by answering their pending renewals, so that they renew.
     pub(super) fn ask_for_a_sign(&mut self, cx: &mut VolumesContext<'_>, sessions: &[SessionId]) {
-        let (asked, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.renewing).into_iter().partition(|renewing| sessions.contains(&renewing.session));
-        self.renewing = kept;
-        asked.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+        self.answer_renewals(cx, |_, renewing| sessions.contains(&renewing.session));
     }
 
     /// Answers the pending renewals that now have a result.
     pub(super) fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
-        let sessions = cx.volumes.machine.sessions();
-        let nothing = |renewing: &Renewing| {
-            sessions
-                .get(&renewing.session)
-                .is_some_and(|row| row.phase == Phase::Attached && events_after(row, renewing.seen).is_empty())
-        };
-        let (kept, due): (Vec<_>, Vec<_>) = std::mem::take(&mut self.renewing).into_iter().partition(nothing);
-        self.renewing = kept;
-        due.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+        self.answer_renewals(cx, |cx, renewing| {
+            let row = cx.volumes.machine.sessions().get(&renewing.session);
+            row.is_none_or(|row| row.phase != Phase::Attached || !events_after(row, renewing.seen).is_empty())
+        });
     }
 
     /// Answers the pending renewals that have reached their deadline.
     pub(super) fn tick_renewals(&mut self, cx: &mut VolumesContext<'_>) {
-        let now = cx.now;
-        let (due, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.renewing).into_iter().partition(|renewing| renewing.waiter.is_due(now));
-        self.renewing = kept;
-        due.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+        self.answer_renewals(cx, |cx, renewing| renewing.waiter.is_due(cx.now));
     }
 }
 
