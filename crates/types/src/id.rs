@@ -136,7 +136,7 @@ impl fmt::Display for MemberId {
 /// The field order is the key order, so all chunks of one generation of an inode are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkKey {
-    /// Volume of the inode.
+    /// Volume of the inode; for a clone or a snapshot, the first volume of its family.
     pub volume: VolumeId,
     /// Inode whose data this is.
     pub inode: InodeId,
@@ -144,13 +144,22 @@ pub struct ChunkKey {
     pub generation: crate::Generation,
     /// Position of the chunk within the file.
     pub index: ChunkIndex,
-    /// The snapshot number that the chunk was written under. Always 0, because snapshots are not implemented.
+    /// The layer of this version of the chunk. Always 0 in a volume that never had a snapshot.
     pub born: crate::SnapshotNumber,
+}
+
+impl ChunkKey {
+    /// The same chunk in another layer.
+    #[must_use]
+    pub fn at(self, born: crate::SnapshotNumber) -> Self {
+        Self { born, ..self }
+    }
 }
 
 impl fmt::Display for ChunkKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}/{}", self.volume, self.inode, self.generation, self.index)
+        write!(f, "{}/{}/{}/{}", self.volume, self.inode, self.generation, self.index)?;
+        if self.born.0 > 0 { write!(f, "/{}", self.born) } else { Ok(()) }
     }
 }
 

@@ -39,6 +39,10 @@ pub enum InjectedBug {
     /// The client commits a file's size before the data below it is durable.
     SizeAheadOfBytes,
 
+    /// The client tells the leader that it has paused for a snapshot while it still buffers changes.
+    PausedBeforeFlush,
+    /// After a pause, the client lets storage nodes with an older map take its writes, which then land in the snapshot.
+    PauseMapForgotten,
     // Metadata server
     /// A mutation is answered when it is proposed, not when it is committed and applied.
     ReplyBeforeCommit,
@@ -116,7 +120,13 @@ pub enum InjectedBug {
     /// session is newer than all sessions in its map.
     MapMinForgotten,
 
+    /// A resync copies only the newest version of each chunk, and so drops those of snapshots.
+    OlderVersionsSkipped,
+    /// A fork of a chunk that a syncing member still lacks is not compared again.
+    ForkNotCompared,
     // Chunk store
+    /// The blocks of a deleted or overwritten version are freed although another version shares them.
+    SharedBlocksFreed,
     /// Bytes in place are overwritten before their record is durable.
     OverwriteBeforeDurable,
     /// A repair overwrites a block without checking its checksum, even if the block was rewritten meanwhile.

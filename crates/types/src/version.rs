@@ -29,7 +29,7 @@ number!(
     Generation(u64), "gen"
 );
 number!(
-    /// Snapshot number of a volume. Always 0, because snapshots are not implemented.
+    /// A layer in the tree that a volume forms with its snapshots and clones.
     SnapshotNumber(u64), "snap"
 );
 number!(

@@ -2,6 +2,7 @@
 //!
 //! The range is split at the chunk's 4 KiB boundaries, and each piece has a CRC-32 (`types::checksum::piece_sums`).
 
+use crate::group::KeyRange;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
     SnapshotNumber, Term, VolumeId,
@@ -27,7 +28,8 @@ pub struct ChunkRequest {
     /// In a request of the metadata service, it is the term in which the sender leads shard 1. A term below the map's
     /// `service_term` is refused.
     pub term: Term,
-    /// Snapshot number of the volume.
+    /// In a request of the metadata service about a [`crate::family::Family`]: for a purge, the layer in which the file
+    /// was deleted; otherwise a layer on the branch of the volume that is meant. A session's layer is in the map.
     pub snapshot: SnapshotNumber,
     /// The group.
     pub group: GroupId,
@@ -144,6 +146,17 @@ pub enum ChunkOp {
         /// The session that wrote.
         session: SessionId,
     },
+    // ---- feature level 2 ----
+    /// Examines the first chunks of a range of one family. Sent by the metadata service. Answer: `Surveyed`.
+    Survey {
+        /// The keys.
+        range: KeyRange,
+    },
+    /// Deletes the versions in a range of one family that no member reads. Sent by the metadata service. Answer: `Done`.
+    Collect {
+        /// The keys.
+        range: KeyRange,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -172,7 +185,7 @@ impl ChunkOp {
             | Self::DeleteVolume { .. }
             | Self::Highest { .. }
             | Self::Allocated { .. }
-            | Self::End { .. } => None,
+            | Self::End { .. } | Self::Survey { .. } | Self::Collect { .. } => None,
         }
     }
 
@@ -183,12 +196,12 @@ impl ChunkOp {
             | Self::Zero { .. }
             | Self::Cut { .. }
             | Self::Delete { .. }
-            | Self::DeleteVolume { .. } => true,
+            | Self::DeleteVolume { .. } | Self::Collect { .. } => true,
             Self::Read { .. }
             | Self::Made { .. }
             | Self::Highest { .. }
             | Self::Allocated { .. }
-            | Self::End { .. } => false,
+            | Self::End { .. } | Self::Survey { .. } => false,
         }
     }
 
@@ -205,6 +218,7 @@ impl ChunkOp {
             | Self::Highest { volume, .. }
             | Self::Allocated { volume, .. }
             | Self::End { volume, .. } => *volume,
+Self::Survey { range } | Self::Collect { range } => range.first.volume,
         }
     }
 }
@@ -246,6 +260,16 @@ pub enum ChunkAnswer {
     End {
         /// The file offset up to which the data is durable. 0 if none is recorded, or the record was cut.
         end: u64,
+    },
+    // ---- feature level 2 ----
+    /// The answer to `Survey`.
+    Surveyed {
+        /// The answer covers the range up to this key.
+        through: ChunkKey,
+        /// What each member alone holds there. Too little while there is garbage.
+        held: crate::snapshot::Held,
+        /// Whether a `Collect` would delete something there.
+        has_garbage: bool,
     },
 }
 

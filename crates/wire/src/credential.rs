@@ -259,13 +259,15 @@ pub struct Publication {
     pub generation: InstanceGeneration,
 }
 
-/// What storage nodes know about credentials. It comes with each update of the map.
+/// What storage nodes know about credentials and snapshots. It comes with each update of the map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapAccess {
     /// The credentials that opened the sessions which the update lists as live.
     pub owners: Vec<(SessionId, CredentialId)>,
     /// Complete in every update.
     pub operators: Operators,
+    /// The families that have changed since the start of a delta. With a full map, all of them.
+    pub families: Vec<crate::family::Family>,
 }
 
 /// The credentials whose rights at a storage node do not come from a session.

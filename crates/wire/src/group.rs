@@ -266,6 +266,17 @@ impl KeyRange {
         Self { first: chunk, last: chunk }
     }
 
+    /// All versions of a chunk.
+    pub fn versions(chunk: ChunkKey) -> Self {
+        Self::chunk(chunk).with_all_versions()
+    }
+
+    /// The range, widened to all versions of its first and its last chunk.
+    #[must_use]
+    pub fn with_all_versions(self) -> Self {
+        Self { first: self.first.at(SnapshotNumber(0)), last: self.last.at(SnapshotNumber(u64::MAX)) }
+    }
+
     /// Chunks of one generation of an inode from an index on.
     pub fn tail(volume: VolumeId, inode: InodeId, generation: Generation, from: ChunkIndex) -> Self {
         Self {
@@ -338,7 +349,8 @@ pub struct Difference {
     pub chunk: ChunkKey,
     /// Its length in bytes; 0 if it is absent.
     pub length: u32,
-    /// The checksum of each 4096-byte block, zero-padded beyond the length.
+    /// The checksum of each 4096-byte block, zero-padded beyond the length. An empty version above layer 0 has one,
+    /// which tells it from an absent version.
     pub sums: Vec<u32>,
     /// Last contended change of each session, in the order in which they were made.
     pub contenders: Vec<Contender>,
@@ -367,6 +379,17 @@ pub struct CopyRun {
     pub length: u32,
     /// Checksums of the range's pieces.
     pub sums: Vec<u32>,
+}
+
+/// The blocks that a version of a chunk shares with an older one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedBlocks {
+    /// The layer of the older version.
+    pub from: SnapshotNumber,
+    /// Ranges of block numbers, sorted and disjoint.
+    pub blocks: Vec<std::ops::Range<u32>>,
+    /// CRC-32 of their checksums. A member whose older version has other ones refuses the change.
+    pub digest: u32,
 }
 
 /// A change, as replicated between members.
@@ -431,4 +454,25 @@ pub enum GroupChange {
     },
     /// A no-op.
     Mark,
+    // ---- feature level 2 ----
+    /// Creates a version of a chunk that shares all blocks with an older one. Does nothing if the version exists.
+    Fork {
+        /// The new version.
+        chunk: ChunkKey,
+        /// The layer of the older one.
+        from: SnapshotNumber,
+    },
+    /// Atomically replaces one member's replica of a version, whatever it held. The payload holds the runs.
+    Replace {
+        /// Which version.
+        chunk: ChunkKey,
+        /// Its length.
+        length: u32,
+        /// The blocks that it shares with an older version.
+        shared: Option<SharedBlocks>,
+        /// Its other written ranges, sorted and disjoint.
+        runs: Vec<CopyRun>,
+        /// The last contended changes, in the order in which they were made.
+        contenders: Vec<Contender>,
+    },
 }

@@ -399,6 +399,9 @@ pub enum Request {
         /// The credential.
         credential: CredentialId,
     },
+    // ---- protocol level 2, either shard ----
+    /// A request about snapshots, clones or rollbacks.
+    Snapshot(Box<crate::snapshot::SnapshotRequest>),
 }
 
 /// A storage node's heartbeat.
@@ -464,6 +467,12 @@ pub enum Event {
     /// An administrator is listing locks: record those that were granted under write leases, then send
     /// [`Query::LocksRecorded`]. Its number is not part of the sequence of the other events, and only grows.
     RecordLocks,
+    /// A snapshot is being prepared: flush what was written so far, also from the kernel's cache, then send
+    /// [`Query::Flushed`]. Numbered like `RecordLocks`.
+    Flush,
+    /// Start no further change, commit everything, release the size reservations, then send [`Query::Paused`].
+    /// Numbered like `RecordLocks`.
+    Pause,
 }
 
 /// The result of a successful request.
@@ -567,6 +576,10 @@ pub enum Response {
     MapV2(MapUpdate, Box<MapAccess>),
     /// Credentials.
     Credentials(Vec<Credential>),
+    /// Snapshots.
+    Snapshots(Vec<crate::snapshot::Snapshot>),
+    /// The result of a survey. `None` while it runs.
+    Held(Option<crate::snapshot::Held>),
 }
 
 /// Why a request failed.
@@ -654,6 +667,24 @@ pub enum MetadataError {
     #[error("{reason}")]
     Denied {
         /// Begins with [`crate::permission::DENIED`], and says what is needed.
+        reason: String,
+    },
+    /// No such snapshot.
+    #[error("no snapshot {name:?}")]
+    NoSnapshot {
+        /// `VOLUME@NAME`
+        name: String,
+    },
+    /// A snapshot of that name exists.
+    #[error("a snapshot {name:?} exists")]
+    SnapshotExists {
+        /// `VOLUME@NAME`
+        name: String,
+    },
+    /// The snapshot was not taken, and the writers go on. Another attempt may succeed.
+    #[error("cannot take the snapshot: {reason}")]
+    SnapshotFailed {
+        /// Names the mount that held it up, if one did.
         reason: String,
     },
 }

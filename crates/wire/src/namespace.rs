@@ -253,6 +253,17 @@ pub enum Query {
         /// The event's number.
         number: u64,
     },
+    /// Tells the leader that the session has done what `Event::Flush` asks for. Answer: `Done`.
+    Flushed {
+        /// The event's number.
+        number: u64,
+    },
+    /// Tells the leader that the session has done what `Event::Pause` asks for, and waits until that pause is over.
+    /// The session must change nothing until it has the answer, `Unpaused`, from this leader or a later one.
+    Paused {
+        /// The event's number.
+        number: u64,
+    },
 }
 
 impl Query {
@@ -269,7 +280,7 @@ impl Query {
             | Self::AwaitOpen { inode, .. }
             | Self::TestLock { inode, .. }
             | Self::AwaitLock { inode, .. } => Some(*inode),
-            Self::StatVolume | Self::ListLeases | Self::LocksRecorded { .. } => None,
+            Self::StatVolume | Self::ListLeases | Self::LocksRecorded { .. } | Self::Flushed { .. } | Self::Paused { .. } => None,
         }
     }
 }
@@ -669,6 +680,11 @@ pub enum Outcome {
     // ---- protocol level 2 ----
     /// Of `Acquire`, `Release` and `ListLeases`.
     Leases(Vec<InodeId>),
+    /// A pause is over.
+    Unpaused {
+        /// The least `map_min` of the session's data requests from now on. An older map would write into the snapshot.
+        map_min: holdfast_types::MapVersion,
+    },
 }
 
 impl Outcome {
@@ -691,6 +707,7 @@ impl Outcome {
             | Self::Numbers { .. }
             | Self::Aborted
             | Self::Leases(_)
+| Self::Unpaused { .. }
             | Self::Conflict(_) => (None, None, &[]),
         };
         one.into_iter().chain(other).chain(entries.iter().filter_map(|entry| entry.attributes.as_ref()))
@@ -777,9 +794,9 @@ pub struct VolumeRecord {
     pub groups: u32,
     /// Version of the placement function.
     pub placement_version: u32,
-    /// The current snapshot number.
+    /// Always 0. Storage nodes take a volume's layer from the map.
     pub snapshot: holdfast_types::SnapshotNumber,
-    /// Volume and snapshot it was cloned from, if any.
+    /// For a clone or a snapshot: its [`crate::family::Family`], and the layer that it started from.
     pub origin: Option<(VolumeId, holdfast_types::SnapshotNumber)>,
     /// Maximum bytes; `None`: limited only by the pool.
     pub bytes_max: Option<u64>,
@@ -875,6 +892,11 @@ pub struct Limits {
 }
 
 impl VolumeRecord {
+    /// The id that stands in the keys of its chunks, and places them.
+    pub fn family(&self) -> VolumeId {
+        self.origin.map_or(self.id, |(family, _)| family)
+    }
+
     /// Its limits.
     pub fn limits(&self) -> Limits {
         Limits { bytes: self.bytes_max, inodes: self.inodes_max }

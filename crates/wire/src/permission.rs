@@ -8,6 +8,7 @@ use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::metadata::Request;
 pub use crate::roles::Roles;
+use crate::snapshot::SnapshotRequest;
 
 /// How every refusal begins.
 pub const DENIED: &str = "permission denied";
@@ -22,6 +23,12 @@ impl Request {
     pub fn roles(&self) -> Roles {
         match self {
             Self::GetMap { .. } => Roles::ALL,
+            Self::Snapshot(request) => match **request {
+                SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => Roles::INSPECT,
+                SnapshotRequest::Create(_) | SnapshotRequest::Delete { .. } | SnapshotRequest::Clone { .. } => Roles::PROVISION,
+                SnapshotRequest::Rollback { .. } => Roles::ADMINISTER,
+                SnapshotRequest::Seal(_) => Roles::METADATA,
+            },
             Self::Status | Self::StatusV2 | Self::ListVolumes => Roles::INSPECT.and(&[Role::Node]),
             Self::DescribeVolume { .. } | Self::DescribeVolumes { .. } => Roles::MANAGE.and(&[Role::Observer]),
             Self::ListHolders { .. } | Self::ListLocks { .. } | Self::ListResumable => Roles::OBSERVE,

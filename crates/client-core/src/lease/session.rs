@@ -75,12 +75,12 @@ impl Session {
     }
 
     pub fn group(&self, inode: InodeId, index: ChunkIndex) -> GroupId {
-        GroupId::of(self.volume().id, inode, index, self.volume().groups)
+        GroupId::of(self.volume().family(), inode, index, self.volume().groups)
     }
 
     pub fn chunk(&self, file: &Attributes, index: ChunkIndex) -> ChunkKey {
         let volume = self.volume();
-        ChunkKey { volume: volume.id, inode: file.inode, generation: file.generation, index, born: volume.snapshot }
+        ChunkKey { volume: volume.family(), inode: file.inode, generation: file.generation, index, born: volume.snapshot }
     }
 
     /// The reply to `Call::Mount`.

@@ -115,7 +115,7 @@ pub(super) fn chunk(
 /// Asks a group where it has data of a file.
 pub(super) fn allocated(cx: &mut Mount, file: (InodeId, Generation), question: Question, purpose: StoragePurpose) {
     let ((inode, generation), Question { name, from, upto }) = (file, question);
-    let op = ChunkOp::Allocated { volume: cx.session.volume().id, inode, generation, from, upto };
+    let op = ChunkOp::Allocated { volume: cx.session.volume().family(), inode, generation, from, upto };
     chunk(cx, (inode, name), op, Vec::new(), purpose);
 }
 

@@ -1,0 +1,1 @@
+//! Backups of volumes, in an S3 bucket or a directory.

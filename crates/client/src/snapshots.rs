@@ -1,0 +1,140 @@
+//! Takes, lists and deletes snapshots, and makes clones and rollbacks from them.
+
+use crate::cluster::{Cluster, RequestError};
+use holdfast_types::{ShardId, VolumeId};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord};
+use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::snapshot::{FLUSH_PATIENCE, Held, NewSnapshot, PAUSE_PATIENCE, Snapshot, SnapshotRequest};
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+/// The longest pause between two requests for a survey's result.
+const POLL_MAX: Duration = Duration::from_millis(250);
+
+/// A cluster's snapshots. Every method fails with [`RequestError`].
+#[derive(Clone, Copy)]
+pub struct Snapshots<'a> {
+    cluster: &'a Cluster,
+    timeout: Duration,
+}
+
+impl<'a> Snapshots<'a> {
+    /// `timeout` is how long each request waits for a leader.
+    pub fn of(cluster: &'a Cluster, timeout: Duration) -> Self {
+        Self { cluster, timeout }
+    }
+
+    /// Takes a snapshot. It may take the mounts' time to flush and pause longer than other requests.
+    pub async fn create(self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, RequestError> {
+        let new = NewSnapshot { volume: self.volume(volume).await?.record.id, name: name.into(), labels, nonce: nonce() };
+        new.check().map_err(|reason| RequestError::Refused(MetadataError::Invalid { reason }))?;
+        // The service would find that out only after it has paused the writers.
+        if let Some(found) = self.find(volume, name).await? {
+            return Err(RequestError::Refused(MetadataError::SnapshotExists { name: found.full_name() }));
+        }
+        let patient = Self { timeout: self.timeout + FLUSH_PATIENCE + PAUSE_PATIENCE, ..self };
+        match patient.ask(SnapshotRequest::Create(new)).await? {
+            Response::Snapshots(mut one) if one.len() == 1 => Ok(one.remove(0)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// All snapshots, or those with a volume name, oldest first.
+    pub async fn list(self, volume: Option<&str>) -> Result<Vec<Snapshot>, RequestError> {
+        let mut all: Vec<Snapshot> = Vec::new();
+        loop {
+            let page = self.page(volume, None, all.last().map_or(VolumeId(0), |last| last.id)).await?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+
+    /// The next snapshots after an id that have these names. Empty only if there are no more.
+    pub async fn page(
+        self,
+        volume: Option<&str>,
+        name: Option<&str>,
+        after: VolumeId,
+    ) -> Result<Vec<Snapshot>, RequestError> {
+        let (volume, name) = (volume.map(str::to_owned), name.map(str::to_owned));
+        match self.ask(SnapshotRequest::List { volume, name, after }).await? {
+            Response::Snapshots(page) => Ok(page),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The snapshot `volume@name`, if it exists.
+    pub async fn find(self, volume: &str, name: &str) -> Result<Option<Snapshot>, RequestError> {
+        Ok(self.page(Some(volume), Some(name), VolumeId(0)).await?.pop())
+    }
+
+    /// Like [`Self::find`], but the snapshot must exist.
+    pub async fn get(self, volume: &str, name: &str) -> Result<Snapshot, RequestError> {
+        let missing = || RequestError::Refused(MetadataError::NoSnapshot { name: format!("{volume}@{name}") });
+        self.find(volume, name).await?.ok_or_else(missing)
+    }
+
+    /// Deletes a snapshot, if it still exists. It must not be mounted.
+    pub async fn delete(self, snapshot: VolumeId) -> Result<(), RequestError> {
+        self.ask(SnapshotRequest::Delete { snapshot }).await.map(drop)
+    }
+
+    /// Creates a volume with the contents of a snapshot.
+    pub async fn clone_volume(
+        self,
+        snapshot: VolumeId,
+        name: &str,
+        (limits, open): (Limits, OpenPolicy),
+        labels: Labels,
+    ) -> Result<VolumeRecord, RequestError> {
+        let request = SnapshotRequest::Clone { snapshot, name: name.into(), limits, open, labels, nonce: nonce() };
+        match self.ask(request).await? {
+            Response::Volume(record) => Ok(record),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Gives a snapshot's volume its contents back. The volume must not be mounted.
+    pub async fn roll_back(self, snapshot: &Snapshot) -> Result<(), RequestError> {
+        let labels_version = self.volume(&snapshot.volume).await?.labels_version;
+        self.ask(SnapshotRequest::Rollback { snapshot: snapshot.id, labels_version, nonce: nonce() }).await.map(drop)
+    }
+
+    /// Surveys the space that each member of a family alone holds. `None` if that takes longer than `patience`.
+    pub async fn measure(self, family: VolumeId, patience: Duration) -> Result<Option<Held>, RequestError> {
+        let (started, mut pause) = (tokio::time::Instant::now(), Duration::from_millis(20));
+        loop {
+            let age_ms_max = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            match self.ask(SnapshotRequest::Measure { family, age_ms_max }).await? {
+                Response::Held(None) if started.elapsed() < patience => tokio::time::sleep(pause).await,
+                Response::Held(held) => return Ok(held),
+                other => return Err(unexpected(&other)),
+            }
+            pause = (pause * 2).min(POLL_MAX);
+        }
+    }
+
+    async fn volume(self, name: &str) -> Result<VolumeFacts, RequestError> {
+        let request = Request::DescribeVolume { name: name.into() };
+        match self.cluster.request(ShardId::CLUSTER, request, self.timeout).await? {
+            Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn ask(self, request: SnapshotRequest) -> Result<Response, RequestError> {
+        self.cluster.request(request.shard(), Request::Snapshot(Box::new(request)), self.timeout).await
+    }
+}
+
+fn nonce() -> u128 {
+    let half = || u128::from(RandomState::new().hash_one(0));
+    half() << 64 | half()
+}
+
+fn unexpected(response: &Response) -> RequestError {
+    RequestError::Malformed(format!("unexpected answer to a request about snapshots: {response:?}"))
+}

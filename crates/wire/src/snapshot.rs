@@ -1,0 +1,184 @@
+//! Requests about snapshots, clones and rollbacks. Feature level 2.
+//!
+//! ```text
+//! each mount that can write                 leader of shard 1                       leader of shard 0
+//!   ◀── Event::Flush ────────────────────── Create
+//!   ── Query::Flushed ─────────────────────▶
+//!   ◀── Event::Pause ────────────────────── all have flushed
+//!   ── Query::Paused ──────────────────────▶ all have paused ── Seal ──────────────▶ the volume gets a new layer
+//!   ◀── Outcome::Unpaused { map_min } ───── commits the snapshot                    lists it
+//! ```
+//! A snapshot has a [`VolumeId`] of its own, and is mounted like a read-only volume named `VOLUME@NAME`.
+
+use crate::namespace::{Labels, Limits, labels_bytes};
+use crate::open::OpenPolicy;
+use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The longest name of a snapshot, in bytes.
+pub const NAME_BYTES_MAX: usize = 128;
+/// The most bytes of a snapshot's labels. Every metadata server keeps them in memory.
+pub const LABELS_BYTES_MAX: usize = 2048;
+/// The most snapshots in a cluster.
+pub const SNAPSHOTS_MAX: usize = 100_000;
+/// How long the mounts may take to flush. They go on writing meanwhile.
+pub const FLUSH_PATIENCE: Duration = Duration::from_secs(15);
+/// How long the writers may be paused before the snapshot fails.
+pub const PAUSE_PATIENCE: Duration = Duration::from_secs(10);
+
+/// A snapshot. It outlives its volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// Its id, never reused. Later snapshots have greater ids.
+    pub id: VolumeId,
+    /// The volume of which it was taken.
+    pub source: VolumeId,
+    /// That volume's name. A later volume may have the same name.
+    pub volume: String,
+    /// Its name. No other snapshot has both names.
+    pub name: String,
+    /// Its [`crate::family::Family`].
+    pub family: VolumeId,
+    /// When it was taken, by the leader's wall clock.
+    pub created: Timestamp,
+    /// What its files count against a volume's limit.
+    pub bytes: u64,
+    /// Its files, directories and symbolic links.
+    pub inodes: u64,
+    /// The volume's limits at the time.
+    pub limits: Limits,
+    /// The volume's open policy at the time.
+    pub open: OpenPolicy,
+    /// Set by the tool that took it.
+    pub labels: Labels,
+}
+
+impl Snapshot {
+    /// `VOLUME@NAME`
+    pub fn full_name(&self) -> String {
+        format!("{}@{}", self.volume, self.name)
+    }
+}
+
+/// Splits `VOLUME@NAME`. Only the volume's name may contain a further `@`.
+pub fn split_name(full: &str) -> Option<(&str, &str)> {
+    full.rsplit_once('@').filter(|(volume, name)| !volume.is_empty() && !name.is_empty())
+}
+
+/// A snapshot that is asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewSnapshot {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The snapshot's name.
+    pub name: String,
+    /// Its labels.
+    pub labels: Labels,
+    /// A random number, by which a retry finds the same snapshot.
+    pub nonce: u128,
+}
+
+impl NewSnapshot {
+    /// Checks the name and the labels.
+    ///
+    /// # Errors
+    /// A message that states the rule.
+    pub fn check(&self) -> Result<(), String> {
+        let name = self.name.as_str();
+        let is_odd = |c: char| c.is_control() || matches!(c, '/' | '@');
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(is_odd) || name.trim() != name {
+            return Err(format!(
+                "cannot name a snapshot {name:?}: choose 1 to {NAME_BYTES_MAX} bytes without '/', '@', control \
+                 characters and outer spaces"
+            ));
+        }
+        match labels_bytes(&self.labels) {
+            bytes if bytes > LABELS_BYTES_MAX => {
+                Err(format!("the labels have {bytes} bytes; a snapshot's limit is {LABELS_BYTES_MAX}"))
+            }
+            _ => crate::namespace::check_labels(&self.labels),
+        }
+    }
+}
+
+/// Asks shard 0 to end a volume's layer, while its writers are paused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seal {
+    /// The snapshot.
+    pub new: NewSnapshot,
+    /// The number of the pause. Unique across leaders.
+    pub pause: u64,
+    /// The paused sessions, ascending. Shard 0 refuses if the volume has other sessions that can write.
+    pub writers: Vec<SessionId>,
+}
+
+/// A request about snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotRequest {
+    /// Takes a snapshot. It goes on after the request's deadline, and a retry gets its result. Answer: `Snapshots` of one.
+    Create(NewSnapshot),
+    /// Sent by shard 1's leader. Answer: `Done`.
+    Seal(Seal),
+    /// Lists snapshots by id. Answer: `Snapshots`, which is empty only if there are no more.
+    List {
+        /// Only those with this volume name.
+        volume: Option<String>,
+        /// Only those with this name.
+        name: Option<String>,
+        /// Start after this id; 0 for the first page.
+        after: VolumeId,
+    },
+    /// Deletes a snapshot that is not mounted. Idempotent. Answer: `Done`.
+    Delete {
+        /// The snapshot.
+        snapshot: VolumeId,
+    },
+    /// Creates a volume with the contents of a snapshot. Answer: `Volume`, also for a retry.
+    Clone {
+        /// The snapshot.
+        snapshot: VolumeId,
+        /// The new volume's name.
+        name: String,
+        /// Its limits.
+        limits: Limits,
+        /// Its default open policy.
+        open: OpenPolicy,
+        /// Its labels.
+        labels: Labels,
+        /// A random number, by which a retry finds the same volume.
+        nonce: u128,
+    },
+    /// Gives an unmounted volume the contents of one of its snapshots. Answer: `Done`, also for a retry.
+    Rollback {
+        /// The snapshot.
+        snapshot: VolumeId,
+        /// The version of the volume's labels. A rollback raises it, so a late duplicate does nothing.
+        labels_version: u64,
+        /// A random number, by which a retry is recognized.
+        nonce: u128,
+    },
+    /// Asks for the space that each member of a family alone holds. Answer: `Held`.
+    Measure {
+        /// The family.
+        family: VolumeId,
+        /// The figures must come from a survey that began at most this long ago. If there is none, one is started.
+        age_ms_max: u64,
+    },
+}
+
+impl SnapshotRequest {
+    /// The shard that answers it.
+    pub fn shard(&self) -> ShardId {
+        match self {
+            Self::Create(_) | Self::Measure { .. } => ShardId::VOLUMES,
+            Self::Seal(_) | Self::List { .. } | Self::Delete { .. } | Self::Clone { .. } | Self::Rollback { .. } => {
+                ShardId::CLUSTER
+            }
+        }
+    }
+}
+
+/// The bytes that removing a member would free, before replication. A member that is not listed holds none.
+pub type Held = BTreeMap<VolumeId, u64>;
