@@ -27,7 +27,8 @@ impl<'a> Snapshots<'a> {
 
     /// Takes a snapshot. It may take the mounts' time to flush and pause longer than other requests.
     pub async fn create(self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, RequestError> {
-        let new = NewSnapshot { volume: self.volume(volume).await?.record.id, name: name.into(), labels, nonce: nonce() };
+        let new =
+            NewSnapshot { volume: self.volume(volume).await?.record.id, name: name.into(), labels, nonce: nonce() };
         new.check().map_err(|reason| RequestError::Refused(MetadataError::Invalid { reason }))?;
         // The service would find that out only after it has paused the writers.
         if let Some(found) = self.find(volume, name).await? {

@@ -147,6 +147,15 @@ pub enum ChunkOp {
         session: SessionId,
     },
     // ---- feature level 2 ----
+    /// Sets disk space aside for a range, so that a full pool does not refuse writes to it. Answer: `Done`.
+    Allocate {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// First byte within the chunk.
+        offset: u32,
+        /// Length in bytes.
+        length: u32,
+    },
     /// Examines the first chunks of a range of one family. Sent by the metadata service. Answer: `Surveyed`.
     Survey {
         /// The keys.
@@ -179,13 +188,16 @@ impl ChunkOp {
             Self::Write { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
+            | Self::Allocate { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => Some(*chunk),
             Self::Delete { .. }
             | Self::DeleteVolume { .. }
             | Self::Highest { .. }
             | Self::Allocated { .. }
-            | Self::End { .. } | Self::Survey { .. } | Self::Collect { .. } => None,
+            | Self::End { .. }
+            | Self::Survey { .. }
+            | Self::Collect { .. } => None,
         }
     }
 
@@ -196,12 +208,15 @@ impl ChunkOp {
             | Self::Zero { .. }
             | Self::Cut { .. }
             | Self::Delete { .. }
-            | Self::DeleteVolume { .. } | Self::Collect { .. } => true,
+            | Self::DeleteVolume { .. }
+            | Self::Allocate { .. }
+            | Self::Collect { .. } => true,
             Self::Read { .. }
             | Self::Made { .. }
             | Self::Highest { .. }
             | Self::Allocated { .. }
-            | Self::End { .. } | Self::Survey { .. } => false,
+            | Self::End { .. }
+            | Self::Survey { .. } => false,
         }
     }
 
@@ -211,6 +226,7 @@ impl ChunkOp {
             Self::Write { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
+            | Self::Allocate { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => chunk.volume,
             Self::Delete { volume, .. }
@@ -218,7 +234,7 @@ impl ChunkOp {
             | Self::Highest { volume, .. }
             | Self::Allocated { volume, .. }
             | Self::End { volume, .. } => *volume,
-Self::Survey { range } | Self::Collect { range } => range.first.volume,
+            Self::Survey { range } | Self::Collect { range } => range.first.volume,
         }
     }
 }

@@ -40,9 +40,10 @@ impl Ancestry {
 
     /// Whether a layer lies on the path.
     pub fn contains(&self, layer: Layer) -> bool {
-        self.0.iter().find(|last| branch(**last) <= branch(layer)).is_some_and(|last| {
-            branch(*last) == branch(layer) && layer <= *last
-        })
+        self.0
+            .iter()
+            .find(|last| branch(**last) <= branch(layer))
+            .is_some_and(|last| branch(*last) == branch(layer) && layer <= *last)
     }
 
     /// The version that the member reads, among ascending `versions`.
@@ -58,7 +59,9 @@ impl Ancestry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FamilyFull {
     /// [`MEMBERS_MAX`]
-    #[error("a volume, its snapshots and their clones number at most {MEMBERS_MAX}; delete some, and purge deleted clones")]
+    #[error(
+        "a volume, its snapshots and their clones number at most {MEMBERS_MAX}; delete some, and purge deleted clones"
+    )]
     Members,
     /// [`DEPTH_MAX`], or the layer numbers are used up.
     #[error("the volume's history of clones and rollbacks is too long; copy its files to a new volume")]

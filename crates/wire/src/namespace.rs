@@ -280,7 +280,11 @@ impl Query {
             | Self::AwaitOpen { inode, .. }
             | Self::TestLock { inode, .. }
             | Self::AwaitLock { inode, .. } => Some(*inode),
-            Self::StatVolume | Self::ListLeases | Self::LocksRecorded { .. } | Self::Flushed { .. } | Self::Paused { .. } => None,
+            Self::StatVolume
+            | Self::ListLeases
+            | Self::LocksRecorded { .. }
+            | Self::Flushed { .. }
+            | Self::Paused { .. } => None,
         }
     }
 }
@@ -707,7 +711,7 @@ impl Outcome {
             | Self::Numbers { .. }
             | Self::Aborted
             | Self::Leases(_)
-| Self::Unpaused { .. }
+            | Self::Unpaused { .. }
             | Self::Conflict(_) => (None, None, &[]),
         };
         one.into_iter().chain(other).chain(entries.iter().filter_map(|entry| entry.attributes.as_ref()))

@@ -25,7 +25,9 @@ impl Request {
             Self::GetMap { .. } => Roles::ALL,
             Self::Snapshot(request) => match **request {
                 SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => Roles::INSPECT,
-                SnapshotRequest::Create(_) | SnapshotRequest::Delete { .. } | SnapshotRequest::Clone { .. } => Roles::PROVISION,
+                SnapshotRequest::Create(_) | SnapshotRequest::Delete { .. } | SnapshotRequest::Clone { .. } => {
+                    Roles::PROVISION
+                }
                 SnapshotRequest::Rollback { .. } => Roles::ADMINISTER,
                 SnapshotRequest::Seal(_) => Roles::METADATA,
             },

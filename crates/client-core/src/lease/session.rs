@@ -80,7 +80,13 @@ impl Session {
 
     pub fn chunk(&self, file: &Attributes, index: ChunkIndex) -> ChunkKey {
         let volume = self.volume();
-        ChunkKey { volume: volume.family(), inode: file.inode, generation: file.generation, index, born: volume.snapshot }
+        ChunkKey {
+            volume: volume.family(),
+            inode: file.inode,
+            generation: file.generation,
+            index,
+            born: volume.snapshot,
+        }
     }
 
     /// The reply to `Call::Mount`.
