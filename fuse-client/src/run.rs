@@ -33,7 +33,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -276,9 +276,10 @@ async fn serve(
         channel: mounted.session.channel(),
         health: health.clone(),
     });
-    let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), aftermath.clone()));
+    let (write_back, events) = mpsc::unbounded_channel();
+    let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), write_back, aftermath.clone()));
     let (barriers, period) = (mounted.barriers.clone(), config.options.delay_of_each_cache());
-    let sync = tokio::spawn(crate::syncfs::every(period, fs.clone(), mounted.mount.clone(), barriers.clone()));
+    let sync = tokio::spawn(crate::syncfs::every(period, events, fs.clone(), mounted.mount.clone(), barriers.clone()));
     let (client, mount) = (fs.volume().clone(), mounted.mount.clone());
     let watch = tokio::spawn(barriers.clone().watch(move || client.is_over(), move || mount.is_detached()));
     let sweep = tokio::spawn(sweep(fs.clone()));
@@ -357,7 +358,13 @@ async fn flush(client: &Client, barriers: &Barriers, deadline: Instant) -> Resul
 }
 
 /// Handles the client's notices that concern the whole mount.
-async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier, aftermath: Arc<Aftermath>) {
+async fn heed<V: Volume>(
+    fs: Shared<V>,
+    mut notices: Notices,
+    notifier: Notifier,
+    write_back: mpsc::UnboundedSender<u64>,
+    aftermath: Arc<Aftermath>,
+) {
     let invalidator = match Invalidator::new(notifier) {
         Ok(invalidator) => Arc::new(invalidator),
         Err(error) => {
@@ -366,25 +373,10 @@ async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier
     };
     while let Some(notice) = notices.recv().await {
         match notice {
-            Notice::StopCaching { event } => {
-                let (inodes, names) = fs.stop_caching();
-                tracing::info!(
-                    inodes = inodes.len(),
-                    names = names.len(),
-                    "volume lease recalled for another mount: caching stops"
-                );
-                let invalidator = invalidator.clone();
-                if let Err(error) = apart(move || invalidator.run(inodes, names)).await {
-                    // Do not confirm. The cluster then treats this mount as unresponsive, which is safe.
-                    tracing::error!(%error, "invalidation failed");
-                    continue;
-                }
-                if let Some(until) = fs.told_before() {
-                    tracing::info!("waiting for the previous worker's kernel cache entries to expire");
-                    tokio::time::sleep_until(until.into()).await;
-                }
-                fs.volume().invalidated(event);
-            }
+            Notice::StopCaching { event } => stop_caching(&fs, invalidator.clone(), event).await,
+            // The receiver is gone only when the session is about to end.
+            Notice::WriteBack { event } if fs.writes_back() => _ = write_back.send(event),
+            Notice::WriteBack { event } => fs.volume().written_back(event),
             Notice::StartCaching => {
                 tracing::info!("volume lease granted: caching starts");
                 fs.start_caching();
@@ -430,6 +422,26 @@ async fn heed<V: Volume>(fs: Shared<V>, mut notices: Notices, notifier: Notifier
             }
         }
     }
+}
+
+/// Empties the kernel's caches, and confirms that.
+async fn stop_caching<V: Volume>(fs: &Shared<V>, invalidator: Arc<Invalidator>, event: u64) {
+    let (inodes, names) = fs.stop_caching();
+    tracing::info!(
+        inodes = inodes.len(),
+        names = names.len(),
+        "volume lease recalled for another mount: caching stops"
+    );
+    if let Err(error) = apart(move || invalidator.run(inodes, names)).await {
+        // Do not confirm. The cluster then treats this mount as unresponsive, which is safe.
+        tracing::error!(%error, "invalidation failed");
+        return;
+    }
+    if let Some(until) = fs.told_before() {
+        tracing::info!("waiting for the previous worker's kernel cache entries to expire");
+        tokio::time::sleep_until(until.into()).await;
+    }
+    fs.volume().invalidated(event);
 }
 
 /// Cancels interrupted calls and drops pages that have no lease.

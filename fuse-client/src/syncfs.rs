@@ -16,6 +16,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
+use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
 /// The subcommand that calls [`syncfs`] on a mount point.
@@ -55,27 +56,40 @@ pub fn syncfs(point: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Makes the kernel write back its dirty pages once per `period`, until the session ends.
-pub(crate) async fn every<V: Volume>(period: Duration, fs: Shared<V>, mount: Mount, barriers: Arc<Barriers>) {
+/// Makes the kernel write back its dirty pages once per `period`, and for each of the `snapshots`' events, until the
+/// session ends. One task does both, because the barriers know one helper process at a time.
+pub(crate) async fn every<V: Volume>(
+    period: Duration,
+    mut snapshots: mpsc::UnboundedReceiver<u64>,
+    fs: Shared<V>,
+    mount: Mount,
+    barriers: Arc<Barriers>,
+) {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let said = std::sync::Once::new();
     while fs.writes_back() && !fs.volume().is_over() {
-        ticks.tick().await;
-        if !fs.may_have_dirty_pages() {
-            continue;
-        }
-        if !run_helper(&mount, &barriers).await {
+        let event = tokio::select! {
+            Some(event) = snapshots.recv() => Some(event),
+            _ = ticks.tick() => None,
+        };
+        let is_started = !fs.may_have_dirty_pages() || run_helper(&mount, &barriers).await;
+        if !is_started {
             said.call_once(|| {
                 tracing::warn!(
                     "the mount point does not lead to the mount: open files are written page by page, which is slow"
                 )
             });
+        }
+        // The helper's write-back does not wait, and skips files while the connection is congested.
+        if !is_started || event.is_some() {
             let fs = fs.clone();
             if let Err(error) = apart(move || fs.launder()).await {
                 tracing::warn!(%error, "the kernel may keep dirty pages for longer than writeback_delay");
+                continue;
             }
         }
+        event.into_iter().for_each(|event| fs.volume().written_back(event));
     }
 }
 

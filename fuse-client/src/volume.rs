@@ -55,6 +55,8 @@ pub trait Volume: Send + Sync + 'static {
     }
     /// Reports that the kernel's cache is empty, as `Notice::StopCaching` with this event requested.
     fn invalidated(&self, event: u64);
+    /// Reports that the kernel has written back its dirty pages, as `Notice::WriteBack` with this event requested.
+    fn written_back(&self, _event: u64) {}
 }
 
 impl Volume for Client {
@@ -108,5 +110,9 @@ impl Volume for Client {
 
     fn invalidated(&self, event: u64) {
         Client::invalidated(self, event);
+    }
+
+    fn written_back(&self, event: u64) {
+        Client::written_back(self, event);
     }
 }

@@ -346,6 +346,46 @@ pub enum Call {
     Unmount,
 }
 
+impl Call {
+    /// Whether it changes data, names or attributes, so that it waits while a snapshot is taken.
+    pub fn is_change(&self) -> bool {
+        match self {
+            Self::SetAttributes { .. }
+            | Self::Create { .. }
+            | Self::CreateUnnamed { .. }
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::RemoveDirectory { .. }
+            | Self::Rename { .. }
+            | Self::Write { .. }
+            | Self::SetWriteTime { .. }
+            | Self::Zero { .. }
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::SetAcl { .. } => true,
+            Self::Mount
+            | Self::Lookup { .. }
+            | Self::GetAttributes { .. }
+            | Self::ReadLink { .. }
+            | Self::Open { .. }
+            | Self::Release { .. }
+            | Self::Flush { .. }
+            | Self::Read { .. }
+            | Self::MarkRead { .. }
+            | Self::Fsync { .. }
+            | Self::SyncAll
+            | Self::Seek { .. }
+            | Self::ReadDirectory { .. }
+            | Self::GetXattr { .. }
+            | Self::ListXattrs { .. }
+            | Self::SetLock { .. }
+            | Self::TestLock { .. }
+            | Self::StatVolume
+            | Self::Unmount => false,
+        }
+    }
+}
+
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {

@@ -9,7 +9,7 @@ use crate::lease::Phase;
 use crate::memory::Memory;
 use crate::ops::kernel::{self, PageLease, Privileges};
 use crate::ops::mount::Mount;
-use crate::ops::{answer, atime, dispatch, end, lease, recover, request, session, settle, sync};
+use crate::ops::{answer, atime, dispatch, end, lease, pause, recover, request, session, settle, sync};
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{FileName, InodeId, Instant, SessionId};
@@ -88,6 +88,7 @@ impl ClientCore {
             Input::MetadataAnswer { ticket, result } => answer::metadata(cx, ticket, result)?,
             Input::ChunkAnswer { ticket, result } => answer::storage(cx, ticket, result)?,
             Input::Invalidated { event } => cx.leases.on_invalidated(event),
+            Input::WrittenBack { event } => pause::flush(cx, event),
             Input::Tick => {}
         }
         Ok(())
@@ -109,6 +110,7 @@ impl ClientCore {
                 atime::send(cx);
             }
             Timer::RecoveryRenew => recover::renew(cx),
+            Timer::ReportPause => cx.pause.repeat_report(),
             Timer::Space => cx.space.request_query(),
             Timer::Leases => lease::release_idle(cx),
         }

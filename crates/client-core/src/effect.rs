@@ -64,6 +64,11 @@ pub enum Input {
         /// Of which notice.
         event: u64,
     },
+    /// The kernel has written back its dirty pages, as `Notice::WriteBack` with this event asked.
+    WrittenBack {
+        /// Of which notice.
+        event: u64,
+    },
 }
 
 /// Why a message has no answer. Its request may or may not take effect.
@@ -147,6 +152,12 @@ pub enum Notice {
     },
     /// The mount has the volume lease again.
     StartCaching,
+    /// A snapshot is being taken. Have the kernel write back its dirty pages, and then pass `WrittenBack`. Only with
+    /// [`crate::Config::times_above`].
+    WriteBack {
+        /// To be repeated in `WrittenBack`.
+        event: u64,
+    },
     /// The session is over, for ever. All calls fail from now on.
     SessionOver {
         /// Why, for the log.

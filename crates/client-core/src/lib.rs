@@ -3,7 +3,7 @@
 //! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
-//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock ─▶ lease, rpc ─▶ sink ─▶ journal
+//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, pause ─▶ lease, rpc ─▶ sink ─▶ journal
 //! ```
 //! Invariants:
 //! * Every accepted call is completed exactly once.
@@ -28,6 +28,7 @@ mod lease;
 mod lock;
 mod namespace;
 mod ops;
+mod pause;
 mod recovery;
 mod rpc;
 mod sink;

@@ -17,6 +17,7 @@ mod lock;
 mod lookup;
 pub(crate) mod mount;
 mod open;
+pub(crate) mod pause;
 mod purpose;
 mod read;
 pub(crate) mod recover;

@@ -44,6 +44,8 @@ pub(crate) enum Timer {
     Space,
     /// A search for idle write leases.
     Leases,
+    /// A server has refused the report of a pause.
+    ReportPause,
 }
 
 pub(crate) struct Sink {

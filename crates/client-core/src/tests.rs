@@ -12,6 +12,7 @@ mod leases;
 mod locks;
 mod losses;
 mod opens;
+mod pause;
 mod races;
 mod reconnect;
 mod retries;

@@ -263,6 +263,11 @@ impl Client {
         self.shared.step(state, Input::Invalidated { event });
     }
 
+    /// Answers `Notice::WriteBack`: the kernel has written back its dirty pages.
+    pub fn written_back(&self, event: u64) {
+        self.shared.step(self.shared.lock(), Input::WrittenBack { event });
+    }
+
     /// Whether the session is live, as far as this mount knows.
     pub fn is_attached(&self) -> bool {
         self.shared.lock().core.is_attached()

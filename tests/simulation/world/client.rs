@@ -415,7 +415,7 @@ impl Sim {
                 self.stats.lost_bytes += lost.iter().map(LostFile::bytes).sum::<u64>();
                 self.stats.early_lost += changes as u64;
             }
-            Notice::Reachable { .. } | Notice::Resumed { .. } => {}
+            Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Resumed { .. } => {}
         }
     }
 

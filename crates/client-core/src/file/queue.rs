@@ -63,6 +63,8 @@ pub(crate) enum Then {
     Reply(Reply),
     /// One more file of `Call::SyncAll` is done.
     SyncAll,
+    /// One more file of the flush before a snapshot is done.
+    SnapshotFlush,
     /// The file is renamed over another.
     Rename(Box<Call>),
     Restart(Box<Call>),

@@ -89,8 +89,12 @@ impl File {
 
     /// Whether the service has everything.
     pub fn is_committed(&self) -> bool {
-        let is_quiet = self.queue.is_idle() && !self.queue.has_appends() && !self.open.is_closing();
-        is_quiet && self.data.is_clean() && !self.needs_commit(false)
+        self.has_committed_changes() && !self.open.is_closing()
+    }
+
+    /// Whether the service has every change of its data and attributes.
+    pub fn has_committed_changes(&self) -> bool {
+        self.queue.is_idle() && !self.queue.has_appends() && self.data.is_clean() && !self.needs_commit(false)
     }
 
     /// Whether the service has everything, and no reservation is held.

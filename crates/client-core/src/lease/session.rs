@@ -8,7 +8,7 @@
 use super::clock::LeaderClock;
 use crate::call::{CallId, Reply};
 use crate::journal::SessionRecord;
-use holdfast_types::{ChunkIndex, ChunkKey, GroupId, InodeId, SessionId};
+use holdfast_types::{ChunkIndex, ChunkKey, GroupId, InodeId, MapVersion, SessionId};
 use holdfast_wire::namespace::{Attributes, VolumeRecord};
 
 /// See the diagram above.
@@ -112,6 +112,11 @@ impl Session {
 
     pub fn on_opened(&mut self, record: SessionRecord) {
         (self.phase, self.id, self.record) = (Phase::Attaching, Some(record.id), Some(record));
+    }
+
+    /// Makes storage nodes with an older map refuse the session's requests.
+    pub fn require_map(&mut self, version: MapVersion) {
+        self.record.iter_mut().for_each(|record| record.map_min = record.map_min.max(version));
     }
 
     pub fn on_attached(&mut self, root: Attributes, event: u64) {

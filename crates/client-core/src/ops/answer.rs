@@ -3,7 +3,7 @@
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{append, async_ops, atime, cache, close, dispatch, lease, lock, lookup, open, read};
-use super::{recover, remove, request, seek, session, setattr, size, write, zero};
+use super::{pause, recover, remove, request, seek, session, setattr, size, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
 use crate::error::{ClientError, End};
@@ -76,7 +76,8 @@ fn of_session(
         SessionPurpose::Replay(origin) => recover::on_replayed(cx, &request, sequence, origin, &answer),
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, answer),
         SessionPurpose::ListLeases => cx.recovery.on_leases(listed().collect()),
-        SessionPurpose::LocksRecorded => {}
+        SessionPurpose::LocksRecorded | SessionPurpose::Flushed => {}
+        SessionPurpose::Paused => pause::on_answer(cx, answer.result),
     }
     Ok(())
 }
@@ -214,7 +215,7 @@ fn of_file(cx: &mut Mount, inode: InodeId, purpose: FilePurpose, result: Result<
         FilePurpose::Overdraw => size::on_overdrawn(cx, inode),
         FilePurpose::AwaitTrim => size::on_trimmed(cx, inode, result.map(drop)),
         FilePurpose::Refresh => size::on_refreshed(cx, inode, result.map(drop)),
-        FilePurpose::Close => close::on_closed(cx, inode),
+        FilePurpose::Close { .. } => close::on_closed(cx, inode),
     }
 }
 

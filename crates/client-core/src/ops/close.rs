@@ -86,14 +86,15 @@ pub(super) fn retire(cx: &mut Mount, inode: InodeId) {
 }
 
 fn send(cx: &mut Mount, inode: InodeId, keep_reading: bool) {
-    let Some(mutation) = cx.files.get_mut(inode).map(|file| file.begin_close(keep_reading)) else { return };
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    let (releases, mutation) = (file.size.is_reserved(), file.begin_close(keep_reading));
     if cx.leases.table.closed(inode) {
         lease::drop_data(cx, vec![inode]);
     }
     if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
         cx.files.on_close_during_create(inode);
     }
-    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Close));
+    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Close { releases }));
 }
 
 pub(super) fn on_closed(cx: &mut Mount, inode: InodeId) {

@@ -8,6 +8,7 @@ use crate::error::ClientError;
 use crate::lease::Phase;
 use crate::sink::{Timer, WaitFor};
 use holdfast_wire::namespace::Mutation;
+use holdfast_wire::snapshot::PAUSE_PATIENCE;
 
 pub(crate) fn accept(cx: &mut Mount, id: CallId, request: u64, call: Call) {
     cx.sink.calls.begin(id, request, &call);
@@ -29,6 +30,9 @@ pub(crate) fn give_up(cx: &mut Mount, id: CallId, error: ClientError) {
 }
 
 pub(crate) fn on_timeout(cx: &mut Mount, id: CallId) {
+    if cx.sink.calls.take_was_paused(id) {
+        return cx.sink.timer_in(PAUSE_PATIENCE, Timer::Call(id));
+    }
     // A call that waits for another host's close does not wait for the cluster.
     match cx.config.soft.filter(|_| cx.sink.calls.open_wait(id).is_some() && !cx.metadata.is_unreachable()) {
         Some(soft) => cx.sink.timer_in(soft, Timer::Call(id)),
@@ -72,6 +76,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
             };
         }
         _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
+        _ if cx.pause.holds_calls() && call.is_change() => return cx.sink.calls.pause(id, call),
         _ => {}
     }
     if !repeat::answer(cx, id, &call) {

@@ -6,6 +6,7 @@ use crate::file::{Buffer, Files, MountLosses, Pages, Reads, Seeks, Space};
 use crate::lease::{Leases, Session, State};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache};
+use crate::pause::{Pause, SnapshotFlush};
 use crate::recovery::{Attempt, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
 use crate::sink::Sink;
@@ -30,6 +31,8 @@ pub(crate) struct Mount {
     pub space: Space,
     pub losses: MountLosses,
     pub locks: Locks,
+    pub flush: SnapshotFlush,
+    pub pause: Pause,
     pub recovery: Recovery,
     pub resume: Option<Box<Attempt>>,
 }
@@ -54,6 +57,8 @@ impl Mount {
             space: Space::new(config.client.exclusive),
             losses: MountLosses::default(),
             locks: Locks::new(config.bugs),
+            flush: SnapshotFlush::default(),
+            pause: Pause::default(),
             recovery: Recovery::default(),
             resume: None,
             config,

@@ -88,6 +88,8 @@ pub(crate) enum SessionPurpose {
     RecoveryRenew,
     ListLeases,
     LocksRecorded,
+    Flushed,
+    Paused,
 }
 
 /// Of a request for which the release of a file's lease waits.
@@ -105,14 +107,17 @@ pub(crate) enum FilePurpose {
     Overdraw,
     AwaitTrim,
     Refresh,
-    Close,
+    /// `releases`: it also releases a size reservation.
+    Close {
+        releases: bool,
+    },
 }
 
 impl Purpose {
     pub fn hold(&self) -> Option<Duration> {
         match self {
             Self::Session(SessionPurpose::Renew { hold }) => Some(*hold),
-            Self::Session(SessionPurpose::RecoveryRenew) => Some(LEASE_RENEWAL),
+            Self::Session(SessionPurpose::RecoveryRenew | SessionPurpose::Paused) => Some(LEASE_RENEWAL),
             Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true })
             | Self::File(_, FilePurpose::Reserve | FilePurpose::ReserveEnd | FilePurpose::AwaitTrim)
             | Self::AwaitOpen(..)
@@ -132,10 +137,11 @@ impl Purpose {
     /// Renewals keep the session alive, other hosts wait for releases and for what holds those up, and long polls must
     /// be in place when their event comes. There are few of each at a time.
     pub fn is_urgent(&self) -> bool {
-        use SessionPurpose::{PollRecalls, RecoveryRenew, Release, ReleaseVolume, Renew, ReportUses};
+        use SessionPurpose::{Flushed, Paused, PollRecalls, RecoveryRenew, Release, ReleaseVolume, Renew, ReportUses};
         matches!(
             self,
             Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReleaseVolume { .. } | ReportUses | Release)
+                | Self::Session(Flushed | Paused)
                 | Self::RecordOpen(_)
                 | Self::AsyncBatch
                 | Self::AwaitLock(_)

@@ -18,6 +18,7 @@ use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SE
 use crate::lease::Scope;
 use crate::lock::unlock_all;
 use crate::memory::{Key, Kind, Memory};
+use crate::pause::Pause;
 use crate::recovery::{Attempt, HELD, Held, Recovery, Stage};
 use crate::rpc::StorageRequest;
 use crate::sink::{Calls, Timer, WaitFor};
@@ -39,6 +40,7 @@ pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Re
         cx.sink.journal.restore_numbers(numbers.read()?);
     }
     (cx.sink.calls, cx.losses) = (Calls::recover(&memory)?, MountLosses::restore(&memory)?);
+    cx.pause = Pause::restore(&memory)?;
     let lost = memory.unquarantined();
     if let Some(held) = memory.get(HELD) {
         // The previous worker was resuming, which this one repeats from the start.

@@ -150,7 +150,7 @@ fn on_unlinked(cx: &mut Mount, attributes: &Attributes, is_orphan: bool, at: Log
             request::mutate(
                 cx,
                 Mutation::Close { inode, keep_reading: false },
-                Purpose::File(inode, FilePurpose::Close),
+                Purpose::File(inode, FilePurpose::Close { releases: false }),
             );
         }
         None => cx.pages.remove_file(inode),

@@ -5,8 +5,8 @@
 //!                      └──refused──▶ the session is over
 //! ```
 //! Invariants:
-//! * The mount starts afresh. Of the old session only the open files, the locks, the unreported errors and the calls in
-//!   flight remain: no page, attribute or name.
+//! * The mount starts afresh. Of the old session only the open files, the locks, the unreported errors, a pause and the
+//!   calls in flight remain: no page, attribute or name.
 //! * Every acknowledged change that the cluster may lack is reported as dropped, before any later sync can succeed.
 //! * No call begins before the last stage, and a new worker repeats all stages from the recovery journal.
 
@@ -170,6 +170,8 @@ fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
         cx.sink.journal.put(HELD, held);
         cx.sink.journal.reserve_numbers();
         cx.losses.record(&mut cx.sink.journal);
+        cx.pause = old.pause.after_session();
+        cx.pause.record(&mut cx.sink.journal);
         cx.sink.calls.session_ended(&mut cx.sink.journal);
         (cx.config.nonce, cx.resume) = (held.nonce, Some(attempt));
         session::open(cx);

@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{atime, lease, lock, open, request};
+use super::{atime, lease, lock, open, pause, request};
 use crate::effect::{Expired, Notice};
 use crate::error::End;
 use crate::file::{File, Record};
@@ -40,6 +40,7 @@ pub(super) fn on_opened(cx: &mut Mount, result: Result<Response, MetadataError>)
 }
 
 pub(super) fn adopt(cx: &mut Mount, record: SessionRecord) {
+    cx.config.read_only |= record.is_of_snapshot();
     cx.metadata.set_session(record.id);
     cx.locks.set_session(record.id);
     cx.session.on_opened(record);
@@ -108,8 +109,10 @@ pub(super) fn on_renewed(cx: &mut Mount, sent_at: Instant, answer: Answer) -> Re
     let (now, is_awaited) = (cx.now(), renew_read_leases(cx, sent_at, (answer.term, answer.applied), recalls));
     cx.leases.extend_session(sent_at, now);
     cx.session.clock.set(time, sent_at, now);
+    pause::on_events(cx, &events);
     for (number, event) in events {
         match event {
+            Event::Flush | Event::Pause => {}
             Event::RecordLocks => lock::on_inspection(cx, number),
             _ if !cx.session.see_event(number) => {}
             Event::StopCaching => recall_volume(cx, number),
@@ -247,7 +250,9 @@ pub(super) fn settle(cx: &mut Mount) {
     if !report_uses(cx) {
         return;
     }
-    if is_leaving {
+    if is_leaving && !cx.sink.calls.parked(&WaitFor::Unpause).is_empty() {
+        // Those calls came first.
+    } else if is_leaving {
         cx.session.detach();
         request::session(cx, Request::Detach, SessionPurpose::Detach);
     } else if let Some(seq) = seq {

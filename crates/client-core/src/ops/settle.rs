@@ -3,7 +3,7 @@
 use super::dispatch::{self, drain};
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{async_ops, close, lease, lock, open, recover, remove, request, resume, session, size, write};
+use super::{async_ops, close, lease, lock, open, pause, recover, remove, request, resume, session, size, write};
 use crate::file::{RECORD_AFTER, Sync, Then};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
@@ -35,6 +35,7 @@ pub(crate) fn run(cx: &mut Mount) {
             break;
         }
     }
+    pause::settle(cx);
     cx.files.journal(&mut cx.sink.journal, &cx.leases);
     cx.locks.journal(&mut cx.sink.journal);
 }
@@ -83,6 +84,7 @@ fn finish_sync(cx: &mut Mount, Sync { id, then, .. }: Sync) {
     match then {
         Then::Reply(reply) => cx.sink.complete(id, Ok(reply)),
         Then::SyncAll => cx.buffer.on_file_synced(&mut cx.sink, id, None),
+        Then::SnapshotFlush => cx.flush.on_synced(),
         Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, id, *call),
         Then::Rename(_) => {}
         Then::Restart(call) => cx.sink.calls.restart(id, *call),

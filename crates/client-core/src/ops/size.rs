@@ -21,7 +21,7 @@ pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
         rights: cx.leases.rights(inode),
         is_delegation: cx.leases.table.rights(Scope::Inode(inode)) == Rights::DELEGATION,
         may_close: close::may_send(cx),
-        is_reclaiming: cx.space.reclaim.is_active(),
+        is_reclaiming: cx.space.reclaim.is_active() || cx.pause.holds_calls(),
         is_refused: cx.space.reclaim.is_refused(inode),
         is_limited: cx.is_limited(),
         spare_bytes: cx.space.spare_bytes(&cx.leases),

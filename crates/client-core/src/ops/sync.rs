@@ -56,6 +56,7 @@ pub(super) fn lose(cx: &mut Mount, inode: InodeId, number: u64, error: ClientErr
     for sync in failed {
         match sync.then {
             Then::SyncAll => cx.buffer.on_file_synced(&mut cx.sink, sync.id, Some(error.clone())),
+            Then::SnapshotFlush => cx.flush.on_synced(),
             Then::Reply(_) | Then::Rename(_) | Then::Restart(_) => cx.sink.report_loss(sync.id, error.clone()),
         }
     }

@@ -137,7 +137,7 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
 // ---- flushing ----
 
 pub(super) fn flush_due(cx: &mut Mount, inode: InodeId, policy: &Policy) {
-    while let Some(file) = cx.files.get(inode) {
+    while let Some(file) = cx.files.get(inode).filter(|_| !cx.pause.is_paused()) {
         let is_urgent = cx.buffer.is_under_pressure() || cx.space.hurries(file);
         let (range, awaits_trim) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
         if awaits_trim {

@@ -16,7 +16,7 @@ use crate::sink::{Calls, Service, Sink, Timer};
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId, ShardId, Term};
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::{NamespaceError, Outcome};
+use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -325,6 +325,10 @@ impl<T: Tag> MetadataRpc<T> {
 
     fn retry(&mut self, sink: &mut Sink, number: u64, attempts: u32, is_urgent: impl Fn(&T) -> bool) {
         if self.may_retry(sink, number, is_urgent) {
+            let is_pause =
+                |pending: &MetadataRequest<T>| matches!(pending.request, Request::Query(Query::Paused { .. }));
+            // The mount's writers wait for that answer.
+            let attempts = if self.requests.get(&number).is_some_and(is_pause) { attempts.min(2) } else { attempts };
             let pause = backoff(sink, attempts);
             sink.timer_in(pause, Timer::RetryMetadata(number));
         }

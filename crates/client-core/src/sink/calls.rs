@@ -32,6 +32,8 @@ pub(crate) enum WaitFor {
     File(InodeId),
     /// The right to grant a file's locks is moving between the mount and the service.
     LockDecider,
+    /// The mount pauses for a snapshot.
+    Unpause,
 }
 
 /// An open that waits for another host's close.
@@ -50,6 +52,8 @@ struct Pending {
     /// It may have taken effect, unless the ended session never got as far as this sequence.
     doubt: Option<Sequence>,
     open_wait: Option<OpenWait>,
+    /// A snapshot has delayed it.
+    was_paused: bool,
 }
 
 #[derive(Default)]
@@ -67,7 +71,8 @@ pub(crate) struct Calls {
 impl Calls {
     pub fn begin(&mut self, id: CallId, request: u64, call: &Call) {
         self.newest_request = self.newest_request.max(request);
-        let old = self.pending.insert(id, Pending { call: call.clone(), request, doubt: None, open_wait: None });
+        let pending = Pending { call: call.clone(), request, doubt: None, open_wait: None, was_paused: false };
+        let old = self.pending.insert(id, pending);
         assert!(old.is_none(), "{id:?} is in use");
     }
 
@@ -95,6 +100,16 @@ impl Calls {
 
     pub fn park(&mut self, reason: WaitFor, id: CallId, call: Call) {
         self.parked.entry(reason).or_default().push((id, call));
+    }
+
+    pub fn pause(&mut self, id: CallId, call: Call) {
+        self.pending.entry(id).and_modify(|pending| pending.was_paused = true);
+        self.park(WaitFor::Unpause, id, call);
+    }
+
+    /// Returns true once after each [`Self::pause`].
+    pub fn take_was_paused(&mut self, id: CallId) -> bool {
+        self.pending.get_mut(&id).is_some_and(|pending| std::mem::take(&mut pending.was_paused))
     }
 
     pub fn parked(&self, reason: &WaitFor) -> &[(CallId, Call)] {

@@ -61,6 +61,11 @@ pub struct Service {
     pub write_leases: Option<BTreeSet<InodeId>>,
     /// The newest inspection of locks, and the newest that the session has confirmed.
     pub inspection: (u64, u64),
+    /// The flush or pause that the leader asks for, and the newest that the session has confirmed.
+    pub snapshot: Option<(u64, Event)>,
+    pub confirmed: u64,
+    /// The `map_min` that the end of a pause brings, and that of the last data request.
+    pub map_min: (MapVersion, MapVersion),
     /// Requests for the map get no answer.
     pub holds_map: bool,
     pub term: u64,
@@ -149,6 +154,9 @@ impl Service {
             wants_back: false,
             write_leases: None,
             inspection: (0, 0),
+            snapshot: None,
+            confirmed: 0,
+            map_min: (MapVersion(1), MapVersion(0)),
             holds_map: false,
             term: 1,
             recalls: Vec::new(),
@@ -485,6 +493,7 @@ impl Service {
                 let mut events: Vec<_> = self.events.iter().filter(|(number, _)| number > seen).cloned().collect();
                 let (asked, confirmed) = self.inspection;
                 events.extend((asked > confirmed).then_some((asked, Event::RecordLocks)));
+                events.extend(self.snapshot.clone().filter(|(number, _)| *number > self.confirmed));
                 if term == Term(self.term) {
                     self.forgotten(*recalled);
                     if *wait && events.is_empty() && self.recalls.is_empty() && self.wanted().is_empty() {
@@ -523,6 +532,17 @@ impl Service {
                     return if self.holder_lives { Some(Err(NamespaceError::Busy.into())) } else { None };
                 }
                 Response::Outcome(Outcome::Done)
+            }
+            Request::Query(Query::Flushed { number }) => {
+                self.confirmed = self.confirmed.max(*number);
+                Response::Outcome(Outcome::Done)
+            }
+            Request::Query(Query::Paused { number }) => {
+                self.confirmed = self.confirmed.max(*number);
+                if self.snapshot == Some((*number, Event::Pause)) {
+                    return Some(Err(MetadataError::Unavailable { reason: "paused".into() }));
+                }
+                Response::Outcome(Outcome::Unpaused { map_min: self.map_min.0 })
             }
             Request::Query(Query::LocksRecorded { number }) => {
                 self.inspection.1 = *number;
@@ -820,6 +840,7 @@ impl Service {
     // ---- storage ----
 
     pub fn chunk(&mut self, node: NodeId, request: &ChunkRequest, payload: &[u8]) -> (ChunkAnswer, Bytes) {
+        self.map_min.1 = request.map_min;
         let view = &self.map.views[request.group.0 as usize];
         if request.epoch != view.epoch {
             let refusal = Refusal::WrongEpoch { asked: request.epoch, current: view.epoch, version: self.map.version };
