@@ -5,7 +5,7 @@ use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
 use crate::level::Level;
-use crate::metadata::{MetadataError, Request, Response};
+use crate::metadata::{Event, MetadataError, Request, Response};
 use crate::upgrade::ClusterStatusV2;
 use std::collections::BTreeMap;
 
@@ -18,11 +18,25 @@ pub fn request_for(server: &Build, request: Request) -> Request {
     }
 }
 
-/// Converts an error to a form that `caller` can decode.
-pub fn error_for(caller: &Build, error: MetadataError) -> MetadataError {
-    match error {
-        MetadataError::Denied { reason } if !caller.speaks(Level::V2) => MetadataError::Invalid { reason },
-        other => other,
+/// Converts a result to a form that `caller` can decode and act on. `None` if it needs no conversion.
+pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
+    let invalid = |reason| Some(Err(MetadataError::Invalid { reason }));
+    match result {
+        _ if caller.speaks(Level::V2) => None,
+        Err(error @ (MetadataError::Denied { .. } | MetadataError::SnapshotExists { .. })) => invalid(error.to_string()),
+        // It would look for the chunks in the wrong groups.
+        Ok(Response::SessionOpened { volume, .. }) if volume.origin.is_some() => {
+            invalid(format!("{:?} is a clone or a snapshot, which release 0.1.0 cannot mount; upgrade this host", volume.name))
+        }
+        // The snapshot fails, and names this mount.
+        Ok(renewed @ Response::Renewed { .. }) => {
+            let mut renewed = renewed.clone();
+            if let Response::Renewed { events, .. } = &mut renewed {
+                events.retain(|(_, event)| !matches!(event, Event::Flush | Event::Pause));
+            }
+            Some(Ok(renewed))
+        }
+        _ => None,
     }
 }
 

@@ -145,6 +145,21 @@ impl Family {
         Ancestry(std::iter::successors(Some(layer), |layer| self.parent(*layer)).collect())
     }
 
+    /// Each volume, its layer, and the first layer of its branch that no other member reads.
+    pub fn private_layers(&self) -> impl Iterator<Item = (VolumeId, Layer, Layer)> + '_ {
+        let shared: BTreeSet<Layer> = self.snapshots.values().chain(self.parents.values()).copied().collect();
+        self.volumes.iter().map(move |(volume, layer)| {
+            let first = Layer(branch(*layer) << BITS);
+            (*volume, *layer, shared.range(first..*layer).next_back().map_or(first, |last| last.next()))
+        })
+    }
+
+    /// The family after its last member has left.
+    #[must_use]
+    pub fn emptied(&self, version: MapVersion) -> Self {
+        Self { version, volumes: BTreeMap::new(), releases: self.releases + 1, ..Self::of(self.id) }
+    }
+
     /// Keeps a volume's layer as a snapshot, and moves the volume to the next layer. Returns the snapshot's layer.
     ///
     /// # Errors

@@ -6,6 +6,7 @@
 use crate::cluster::Cluster;
 use crate::cluster::rights::denied;
 use crate::cluster::servers::is_gone;
+use crate::cluster::snapshots;
 use crate::replica::Replica;
 use crate::requests::check_request;
 use crate::tables::credential::{CredentialRow, OwnerRow};
@@ -194,7 +195,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         Request::Promote { .. } => Ok(()),
         // Every role that may send these reaches all that they can name.
         Request::PublishVolume { .. }
-        | Request::LimitVolume { .. }
+        | Request::Snapshot(_) | Request::LimitVolume { .. }
         | Request::SetOpenPolicy { .. }
         | Request::GetMapV2 { .. }
         | Request::FenceSession { .. }
@@ -284,9 +285,9 @@ impl Door<'_> {
             return Err(denied(format_args!("session {} was opened on another volume", session.0)));
         }
         *read_only |= owner.read_only;
-        if let Some(row) = machine.volumes.get(&owner.volume) {
-            volume.clone_from(&row.record);
-        }
+        if let Some(record) = snapshots::record(machine, owner.volume) {
+*volume = record;
+}
         machine.may_mount(owner.credential, Some(owner.volume), client, *read_only)
     }
 

@@ -5,7 +5,7 @@
 
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence, ServerId,
-    SessionId, Term, Timestamp, VolumeId,
+    SessionId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
@@ -16,6 +16,8 @@ use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
+use holdfast_wire::family::Family;
+use holdfast_wire::snapshot::Seal;
 use serde::{Deserialize, Serialize};
 
 /// An entry of the log.
@@ -81,6 +83,58 @@ pub(crate) enum VolumesCommand {
     ReportUses { session: SessionId, report: UseReport },
     /// Applies a session's `Attach` or `Resume`, and squashes its root.
     Squashed { session: SessionId, attach: Box<VolumesCommand> },
+    /// Changes a family of volumes and snapshots.
+    Family(Box<FamilyCommand>),
+}
+
+/// Shard 1's commands about families. Feature level 2.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum FamilyCommand {
+    /// Follows a change in shard 0.
+    Follow(FamilyChange),
+    /// Follows a seal, and commits its snapshot.
+    Take(TakeSnapshot),
+    /// Removes the garbage among the next `rows` stored rows.
+    Sweep { family: VolumeId, rows: u32 },
+    /// Records the completed purges above layer 0, and the releases whose chunks are gone. Then applies `rest`.
+    Cleaned { purged: Vec<(Content, SnapshotNumber)>, swept: Vec<(VolumeId, u64)>, rest: VolumesCommand },
+}
+
+/// One generation of a file, with the volume in its chunks' keys.
+pub(crate) type Content = (VolumeId, InodeId, Generation);
+
+/// A version of a family, with the records of the volumes that are new to shard 1.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FamilyChange {
+    pub(crate) family: Family,
+    pub(crate) records: Vec<VolumeRecord>,
+}
+
+/// A snapshot to commit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TakeSnapshot {
+    /// The term in which the writers were paused. A later leader releases them, so it is not applied in any other.
+    pub(crate) term: Term,
+    pub(crate) change: FamilyChange,
+    pub(crate) volume: VolumeRecord,
+    pub(crate) snapshot: VolumeRecord,
+    /// The paused sessions, ascending.
+    pub(crate) writers: Vec<SessionId>,
+}
+
+/// Shard 0's commands about snapshots. Feature level 2. All but `Settle` are those of the requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SnapshotCommand {
+    /// Moves a volume to a new layer, and keeps the old one for a pending snapshot.
+    Seal(Seal),
+    /// Lists a pending snapshot with its bytes and inodes, or drops it if shard 1 will never commit it.
+    Settle { snapshot: VolumeId, used: Option<(u64, u64)> },
+    /// Deletes a snapshot.
+    Delete { snapshot: VolumeId },
+    /// Creates a volume from a snapshot.
+    Clone { snapshot: VolumeId, name: String, limits: Limits, open: OpenPolicy, labels: Labels, nonce: u128 },
+    /// Starts a snapshot's volume from it again.
+    Rollback { snapshot: VolumeId, labels_version: u64, nonce: u128 },
 }
 
 /// A byte range that was trimmed from a file.
@@ -162,6 +216,15 @@ pub(crate) enum ClusterCommand {
     AdvanceRetention { clock_ms: u64 },
     /// Changes credentials, or what they hold.
     Access(AccessCommand),
+    /// Changes snapshots, or makes a clone or a rollback.
+    Snapshot(SnapshotCommand),
+}
+
+impl ClusterCommand {
+    /// Whether it may begin to remove a volume's contents.
+    pub(crate) fn may_purge(&self) -> bool {
+        matches!(self, Self::DeleteVolume { .. } | Self::RetainVolume { .. } | Self::PurgeVolume { .. } | Self::PurgeVolumes { .. })
+    }
 }
 
 /// A purge with its event: both take effect or neither.

@@ -529,6 +529,7 @@ impl MetadataCore {
             replica: &mut self.cluster,
             sessions: self.volumes.machine.sessions(),
             dropped: self.volumes.machine.dropped(),
+            families: self.volumes.machine.families(),
             clock: self.clock,
             tokens: &mut self.tokens,
             replies: &mut self.replies,
@@ -580,8 +581,10 @@ impl MetadataCore {
 
     fn forward_answered(&mut self, id: u64, answer: &Answer) {
         // The other results become visible when this server's replica of shard 0 applies them.
-        if let Some(ShardRequest::Fence(session)) = self.forwards.answered(id, answer) {
-            self.on_volumes(|lead, cx| lead.session_fenced(cx, session));
+        match (self.forwards.answered(id, answer), &answer.result) {
+            (Some(ShardRequest::Fence(session)), _) => self.on_volumes(|lead, cx| lead.session_fenced(cx, session)),
+            (Some(ShardRequest::Seal(seal)), Err(error)) => self.volumes_lead.seal_refused(seal.pause, error.clone()),
+            _ => {}
         }
     }
 }

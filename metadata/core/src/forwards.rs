@@ -6,7 +6,8 @@ use crate::replica::Replica;
 use holdfast_types::{ServerId, SessionId, ShardId, Term};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::credential::CredentialId;
-use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
+use holdfast_wire::snapshot::{Seal, SnapshotRequest};
 use holdfast_wire::peer::PeerMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use std::time::Duration;
 const FORWARD_AGAIN_TICKS: u64 = ticks(Duration::from_millis(500));
 
 /// What shard 1's leader asks shard 0's leader to do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ShardRequest {
     /// Fence a session on all storage nodes.
     Fence(SessionId),
@@ -25,11 +26,13 @@ pub(crate) enum ShardRequest {
     Arrived(ServerId, ServerPlace),
     /// Record which credential uses a session that has no owner.
     Bind(SessionId, CredentialId),
+    /// End a volume's layer for a snapshot. A refusal ends this request too.
+    Seal(Box<Seal>),
 }
 
 impl ShardRequest {
     /// Whether the two must not be in flight together.
-    fn duplicates(self, other: Self) -> bool {
+    fn duplicates(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Arrived(server, _), Self::Arrived(other, _)) => server == other,
             _ => self == other,
@@ -39,6 +42,7 @@ impl ShardRequest {
     fn envelope(self) -> Envelope {
         let request = match self {
             Self::Fence(session) => Request::FenceSession { session },
+            Self::Seal(seal) => Request::Snapshot(Box::new(SnapshotRequest::Seal(*seal))),
             Self::Lead(term) => Request::LeadVolumes { term },
             Self::Arrived(server, place) => Request::ServerArrived { server, place },
             Self::Bind(session, credential) => Request::BindSession { session, credential },
@@ -72,12 +76,17 @@ impl Forwards {
 
     /// Sends a request, unless the same one is in flight.
     pub(crate) fn ask(&mut self, request: ShardRequest, cluster: &Replica<Cluster>, tick: u64, out: &mut Vec<Effect>) {
-        if self.waiting.values().any(|forward| forward.request.duplicates(request)) {
+        if self.waiting.values().any(|forward| forward.request.duplicates(&request)) {
             return;
         }
         self.waiting.insert(self.next, Forward { request, sent: None });
         self.next += 1;
         self.send_due(cluster, tick, out);
+    }
+
+    /// Stops repeating the seal of a pause.
+    pub(crate) fn cancel_seal(&mut self, pause: u64) {
+        self.waiting.retain(|_, forward| !matches!(&forward.request, ShardRequest::Seal(seal) if seal.pause == pause));
     }
 
     /// Stops repeating all requests.
@@ -98,7 +107,7 @@ impl Forwards {
                 continue;
             }
             forward.sent = Some(tick);
-            let envelope = forward.request.envelope();
+            let envelope = forward.request.clone().envelope();
             match leader {
                 Some(to) if to == self.me => self.local.push_back((id, envelope)),
                 Some(to) => out.push(Effect::Send { to, message: PeerMessage::Forward { id, envelope } }),
@@ -112,9 +121,11 @@ impl Forwards {
         self.local.pop_front()
     }
 
-    /// Handles an answer, and returns the request if it has succeeded. A failed request is sent again when it is due.
+    /// Handles an answer, and returns the request if it is finished. Any other request is sent again when it is due.
     pub(crate) fn answered(&mut self, id: u64, answer: &Answer) -> Option<ShardRequest> {
-        match (self.waiting.get(&id)?.request, &answer.result) {
+        match (&self.waiting.get(&id)?.request, &answer.result) {
+            (_, Err(MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. })) => None,
+            (ShardRequest::Seal(_), _) |
             (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
             | (ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..), Ok(Response::Done)) => {
                 self.waiting.remove(&id).map(|forward| forward.request)

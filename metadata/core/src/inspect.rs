@@ -4,12 +4,12 @@
 //! read a table's applied position.
 
 use crate::api::LogPosition;
-use crate::command::{ClusterCommand, Command, NodeChange, Proposal, VolumesCommand};
+use crate::command::{ClusterCommand, Command, FamilyCommand, NodeChange, Proposal, VolumesCommand};
 use crate::tables::Row;
 use crate::tables::absence::{self, AbsenceRow};
 use crate::tables::applied::{self, AppliedRow};
 use holdfast_store::{KeyRange, View};
-use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId};
+use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId, VolumeId};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Resume;
@@ -117,6 +117,13 @@ pub enum VolumesEntry {
         /// The session has received every reply below this sequence.
         answered_below: Sequence,
     },
+    /// Commits a snapshot, unless `apply` refuses it. It has succeeded if the snapshot is ever listed.
+    Snapshot {
+        /// The volume.
+        volume: VolumeId,
+        /// The snapshot.
+        snapshot: VolumeId,
+    },
     /// Raises the feature level to 2.
     RaiseLevel,
     /// Anything else, the empty entry of a new term included.
@@ -148,6 +155,11 @@ pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
 
 fn entry_of(command: VolumesCommand) -> Option<VolumesEntry> {
     Some(match command {
+        VolumesCommand::Family(command) => match *command {
+            FamilyCommand::Cleaned { rest, .. } => return entry_of(rest),
+            FamilyCommand::Take(take) => VolumesEntry::Snapshot { volume: take.volume.id, snapshot: take.snapshot.id },
+            FamilyCommand::Follow(_) | FamilyCommand::Sweep { .. } => VolumesEntry::Other,
+        },
         VolumesCommand::Squashed { attach, .. } => return entry_of(*attach),
         VolumesCommand::Mutate { session, sequence, answered_below, mutation, .. } => {
             VolumesEntry::Mutate { session, sequence, answered_below, mutation }

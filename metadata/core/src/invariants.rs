@@ -17,6 +17,7 @@
 use crate::cluster::views::is_valid;
 use crate::command::home;
 use crate::error::{Applied, Fail};
+use crate::logical::Logical;
 use crate::replica::describe;
 use crate::tables::cluster as cluster_rows;
 use crate::tables::deleted::{self, DeletedRow};
@@ -42,7 +43,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// # Errors
 /// A message if a row cannot be read.
 pub fn check(shard: ShardId, view: &dyn View) -> Result<Vec<String>, String> {
-    let found = if shard == ShardId::CLUSTER { check_cluster(view) } else { check_volumes(view) };
+    let found = if shard == ShardId::CLUSTER { check_cluster(view) } else { Logical::new(view).and_then(|view| check_volumes(&view)) };
     found.map_err(|fail: Fail| describe(&fail))
 }
 

@@ -32,6 +32,7 @@ pub mod health;
 mod history;
 pub mod inspect;
 pub mod invariants;
+mod logical;
 mod machine;
 mod monitor;
 mod ops;

@@ -4,6 +4,7 @@ use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
+use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::namespace::check_new_volume_name;
 
 /// Checks a request before any shard sees it. These rules may tighten, unlike those of `apply`, which replays old logs.
@@ -18,6 +19,11 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
             check_name(name).and(check_node(node))
         }
         Request::CreateCredential(new) => check_name(&new.name),
+        Request::Snapshot(request) => match &**request {
+            SnapshotRequest::Create(new) => new.check(),
+            SnapshotRequest::Clone { name, .. } => check_new_volume_name(name),
+            _ => Ok(()),
+        },
         Request::PublishVolume { node, .. } => check_node(node),
         // Every metadata server keeps a session's record in memory.
         Request::OpenSession { client, .. } | Request::Attach { client, .. } => check_client(client),
@@ -47,6 +53,7 @@ fn check_client(client: &ClientRecord) -> Result<(), String> {
 /// The shard that answers a request.
 pub(crate) fn shard_of(request: &Request) -> ShardId {
     match request {
+        Request::Snapshot(request) => request.shard(),
         Request::OpenSession { .. }
         | Request::FenceSession { .. }
         | Request::GetMap { .. }

@@ -2,16 +2,19 @@
 //!
 //! Invariants:
 //! * A failed command leaves no trace: its changes join the pending batch only on success.
+//! * Commands use logical keys. The transaction finds and writes the versions of a family's rows.
 //! * Hot tables are held entirely in memory, so the few rows that every mutation touches cost no read.
 
 use crate::error::{Applied, Fail};
 use crate::tables::Row;
 use crate::tables::hot::{HOT, is_hot};
 use crate::tables::level::{self, LevelRow};
+use crate::tables::versions::{self, MemberRow};
 use bytes::Bytes;
+use holdfast_types::{SnapshotNumber, VolumeId};
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
 use holdfast_wire::level::Level;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// All rows of the hot tables.
@@ -52,18 +55,69 @@ pub(crate) struct Txn<'a> {
     /// The changes before the last `settle`. Later changes are in `own`.
     settled: Batch,
     own: Batch,
+    /// Removals by stored key, which the command does not read again.
+    stored: Batch,
 }
 
 impl<'a> Txn<'a> {
     /// Starts a transaction over a table and the uncommitted changes of earlier commands.
     pub(crate) fn new(view: &'a dyn View, hot: &'a Hot, earlier: &'a Batch) -> Self {
-        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new() }
+        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new(), stored: Batch::new() }
     }
 
-    /// Returns all of the transaction's changes.
-    pub(crate) fn into_batch(mut self) -> Batch {
+    /// Returns all of the transaction's changes, with stored keys.
+    pub(crate) fn into_batch(mut self) -> Applied<Batch> {
         self.settle();
-        self.settled
+        let (mut stored, mut logical) = (std::mem::take(&mut self.stored), BTreeSet::new());
+        for (key, value) in self.settled.iter() {
+            if let Some((_, member)) = self.member_in(key)? {
+                self.write_version(&member, (key, value), &mut stored)?;
+                logical.insert(key.clone());
+            }
+        }
+        if stored.is_empty() {
+            return Ok(self.settled);
+        }
+        for (key, value) in self.settled.into_changes().filter(|(key, _)| !logical.contains(key)) {
+            match value {
+                Some(value) => stored.put(key, value),
+                None => stored.remove(key),
+            }
+        }
+        Ok(stored)
+    }
+
+    /// Writes a row in a member's layer, and removes the older versions that only this member has read.
+    fn write_version(&self, member: &MemberRow, (key, value): (&Bytes, Option<&Bytes>), stored: &mut Batch) -> Applied<()> {
+        let (layer, mut shows) = (member.path.tip(), false);
+        let (own, older) = (member.stored_key(key, layer), member.older(key));
+        if !older.is_empty() && (value.is_none() || self.get_stored(&own)?.is_none()) {
+            for (key, old) in self.stored_range(older, usize::MAX)? {
+                match versions::split(&key).1 {
+                    at if !member.path.contains(at) => {}
+                    at if at >= member.private_from => stored.remove(key),
+                    at => shows = versions::value_of(at, &old).is_some(),
+                }
+            }
+        }
+        match value {
+            Some(value) => stored.put(own, versions::stored_value(layer, value)),
+            None if shows => stored.put(own, versions::TOMBSTONE),
+            None => stored.remove(own),
+        }
+        Ok(())
+    }
+
+    /// The member whose row a logical key names, if that row has versions.
+    fn member_in(&self, key: &[u8]) -> Applied<Option<(VolumeId, MemberRow)>> {
+        let Some(volume) = versions::volume_in(key) else { return Ok(None) };
+        Ok(self.get(&versions::member(volume))?.map(|member| (volume, member)))
+    }
+
+    /// The volume in the keys of a volume's chunks, and the layer that it writes to.
+    pub(crate) fn place_of(&self, volume: VolumeId) -> Applied<(VolumeId, SnapshotNumber)> {
+        let member: Option<MemberRow> = self.get(&versions::member(volume))?;
+        Ok(member.map_or((volume, SnapshotNumber(0)), |member| (member.family, member.path.tip())))
     }
 
     /// Sets a savepoint: `undo` keeps the changes made so far.
@@ -83,8 +137,22 @@ impl<'a> Txn<'a> {
 
     /// A row's bytes.
     pub(crate) fn get_raw(&self, key: &[u8]) -> Applied<Option<Bytes>> {
-        let changed = self.own.get(key).or_else(|| self.settled.get(key));
-        if let Some(change) = changed.or_else(|| self.earlier.get(key)) {
+        if let Some(change) = self.own.get(key).or_else(|| self.settled.get(key)) {
+            return Ok(change.cloned());
+        }
+        let Some((_, member)) = self.member_in(key)? else { return self.get_stored(key) };
+        let layer = member.path.tip();
+        if let Some(own) = self.get_stored(&member.stored_key(key, layer))? {
+            return Ok(versions::value_of(layer, &own));
+        }
+        let older = self.stored_range(member.older(key), usize::MAX)?;
+        let nearest = older.iter().rfind(|(key, _)| member.path.contains(versions::split(key).1));
+        Ok(nearest.and_then(|(key, value)| versions::value_of(versions::split(key).1, value)))
+    }
+
+    /// A stored row, as the earlier commands have left it.
+    fn get_stored(&self, key: &[u8]) -> Applied<Option<Bytes>> {
+        if let Some(change) = self.earlier.get(key) {
             return Ok(change.cloned());
         }
         if is_hot(key) {
@@ -123,34 +191,30 @@ impl<'a> Txn<'a> {
         if limit == 0 || range.is_empty() {
             return Ok(Vec::new());
         }
-        let mut changes: BTreeMap<Bytes, Option<Bytes>> = BTreeMap::new();
-        for batch in [self.earlier, &self.settled, &self.own] {
-            changes.extend(batch.range(&range).map(|(key, value)| (key.clone(), value.cloned())));
+        let member = match &range.start {
+            Bound::Included(key) | Bound::Excluded(key) => self.member_in(key)?.map(|member| (key[0], member)),
+            Bound::Unbounded => None,
+        };
+        let Some((table, (volume, member))) = member else {
+            let changed = overlay(self.view.range(range.clone()), &[self.earlier, &self.settled, &self.own], &range);
+            return Ok(changed.take(limit).collect::<Result<_, _>>()?);
+        };
+        let stored = member.stored_range((table, volume), &range);
+        let rows = member.resolve(volume, range.clone(), overlay(self.view.range(stored.clone()), &[self.earlier], &stored));
+        Ok(overlay(rows, &[&self.settled, &self.own], &range).take(limit).collect::<Result<_, _>>()?)
+    }
+
+    /// At most `limit` stored rows, as the earlier commands have left them.
+    pub(crate) fn stored_range(&self, range: KeyRange, limit: usize) -> Applied<Vec<Pair>> {
+        if range.is_empty() {
+            return Ok(Vec::new());
         }
-        let mut changes: VecDeque<_> = changes.into_iter().collect();
-        let mut stored = self.view.range(range);
-        let mut next = stored.next().transpose()?;
-        let mut found = Vec::new();
-        while found.len() < limit {
-            let pair = match (&next, changes.front()) {
-                (None, None) => break,
-                (Some((key, _)), Some((changed, _))) if changed == key => {
-                    next = stored.next().transpose()?;
-                    changes.pop_front()
-                }
-                (Some((key, _)), Some((changed, _))) if changed < key => changes.pop_front(),
-                (None, Some(_)) => changes.pop_front(),
-                (Some(_), _) => {
-                    let pair = next.take().map(|(key, value)| (key, Some(value)));
-                    next = stored.next().transpose()?;
-                    pair
-                }
-            };
-            if let Some((key, Some(value))) = pair {
-                found.push((key, value));
-            }
-        }
-        Ok(found)
+        Ok(overlay(self.view.range(range.clone()), &[self.earlier], &range).take(limit).collect::<Result<_, _>>()?)
+    }
+
+    /// Removes a stored row. `undo` does not bring it back.
+    pub(crate) fn remove_stored(&mut self, key: Bytes) {
+        self.stored.remove(key);
     }
 
     /// At most `limit` rows that begin with a prefix.
@@ -163,6 +227,26 @@ impl<'a> Txn<'a> {
         let end = KeyRange::prefix(prefix).end;
         self.range(KeyRange { start: Bound::Excluded(after.into()), end }, limit)
     }
+}
+
+/// The rows of a range after the changes of some batches, of which the last wins.
+fn overlay<I: Iterator<Item = Result<Pair, StoreError>>>(
+    rows: I,
+    batches: &[&Batch],
+    range: &KeyRange,
+) -> impl Iterator<Item = Result<Pair, StoreError>> + use<I> {
+    let changes = batches.iter().flat_map(|batch| batch.range(range)).map(|(key, value)| (key.clone(), value.cloned()));
+    let (mut changes, mut rows) = (changes.collect::<BTreeMap<_, _>>().into_iter().peekable(), rows.peekable());
+    std::iter::from_fn(move || {
+        loop {
+            let is_next = |changed: &Bytes, row: Option<&I::Item>| row.is_none_or(|row| row.as_ref().is_ok_and(|row| *changed <= row.0));
+            let Some((key, value)) = changes.next_if(|(changed, _)| is_next(changed, rows.peek())) else { return rows.next() };
+            rows.next_if(|row| row.as_ref().is_ok_and(|row| row.0 == key));
+            if let Some(value) = value {
+                return Some(Ok((key, value)));
+            }
+        }
+    })
 }
 
 /// Decodes a row that we wrote.

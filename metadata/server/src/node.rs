@@ -468,8 +468,10 @@ impl Machine {
 
 /// Encodes an answer in a form that the caller's build can decode.
 fn encode_for(caller: &Responder, answer: &Answer) -> bytes::Bytes {
-    let Err(error) = &answer.result else { return codec::encode(answer) };
-    codec::encode(&Answer { result: Err(compat::error_for(&caller.link().build(), error.clone())), ..answer.clone() })
+    match compat::result_for(&caller.link().build(), &answer.result) {
+        Some(result) => codec::encode(&Answer { result, ..answer.clone() }),
+        None => codec::encode(answer),
+    }
 }
 
 fn log_of<T>(workers: &[T; 2], shard: ShardId) -> &T {

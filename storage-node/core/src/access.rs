@@ -19,7 +19,7 @@ pub(crate) struct Access {
 impl Access {
     /// Follows an update of the map, which has just been applied.
     pub(crate) fn update(&mut self, map: &ClusterMap, access: Option<MapAccess>) {
-        if let Some(MapAccess { owners, operators }) = access {
+        if let Some(MapAccess { owners, operators, .. }) = access {
             self.owners.extend(owners);
             self.operators = operators;
         }

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_wire::chunk::{ChunkOp, Refusal};
-use holdfast_wire::group::{CopyRun, GroupChange};
+use holdfast_wire::group::{CopyRun, GroupChange, SharedBlocks};
 
 /// Whether a range lies within a chunk.
 pub(crate) fn within_chunk(offset: u32, length: u64) -> bool {
@@ -42,8 +42,9 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         }
         ChunkOp::Delete { volume, inode, generation, from } => Change::Delete { volume, inode, generation, from },
         ChunkOp::DeleteVolume { volume } => Change::DeleteVolume { volume },
-        ChunkOp::Read { .. }
-        | ChunkOp::Made { .. }
+        // The primary numbers the deletions that it finds before this mark.
+        ChunkOp::Collect { .. } => Change::Mark,
+        ChunkOp::Allocate { .. } | ChunkOp::Survey { .. } | ChunkOp::Read { .. } | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }
         | ChunkOp::Allocated { .. }
         | ChunkOp::End { .. } => return Err(Refusal::Malformed),
@@ -63,18 +64,35 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
         Change::DeleteChunk { chunk } => GroupChange::DeleteChunk { chunk },
         Change::DeleteVolume { volume } => GroupChange::DeleteVolume { volume },
         Change::Copy { chunk, length, ref runs, ref contenders } => {
-            let mut payload = BytesMut::with_capacity(change.bytes());
-            runs.iter().for_each(|run| payload.extend_from_slice(&run.bytes));
-            let run =
-                |run: &Run| CopyRun { offset: run.offset, length: run.bytes.len() as u32, sums: run.sums.clone() };
-            let runs = runs.iter().map(run).collect();
-            let contenders = contenders.list().to_vec();
-            return (GroupChange::Copy { chunk, length, runs, contenders }, payload.freeze());
+            let ((runs, payload), contenders) = (runs_to_wire(runs), contenders.list().to_vec());
+            return (GroupChange::Copy { chunk, length, runs, contenders }, payload);
+        }
+        Change::Fork { chunk, from } => GroupChange::Fork { chunk, from },
+        Change::Replace { chunk, length, ref shared, ref runs, ref contenders } => {
+            let ((runs, payload), contenders) = (runs_to_wire(runs), contenders.list().to_vec());
+            return (GroupChange::Replace { chunk, length, shared: shared.clone(), runs, contenders }, payload);
         }
         Change::Mark => GroupChange::Mark,
         Change::RepairBlocks { .. } => unreachable!("a disk repairs its own blocks in place"),
     };
     (wire, Bytes::new())
+}
+
+fn runs_to_wire(runs: &[Run]) -> (Vec<CopyRun>, Bytes) {
+    let mut payload = BytesMut::with_capacity(runs.iter().map(|run| run.bytes.len()).sum());
+    runs.iter().for_each(|run| payload.extend_from_slice(&run.bytes));
+    let run = |run: &Run| CopyRun { offset: run.offset, length: run.bytes.len() as u32, sums: run.sums.clone() };
+    (runs.iter().map(run).collect(), payload.freeze())
+}
+
+/// Whether the runs and the shared blocks of a version are whole blocks below its length, and do not overlap.
+fn is_tiled(length: u32, shared: Option<&SharedBlocks>, runs: &[Run]) -> bool {
+    let block = BLOCK_BYTES as u32;
+    let own = runs.iter().map(|run| run.offset / block..(run.offset + run.bytes.len() as u32).div_ceil(block));
+    let mut all: Vec<_> = shared.iter().flat_map(|shared| shared.blocks.clone()).chain(own).collect();
+    all.sort_unstable_by_key(|blocks| blocks.start);
+    all.iter().all(|blocks| blocks.start < blocks.end && blocks.end <= length.div_ceil(block))
+        && all.windows(2).all(|pair| pair[0].end <= pair[1].start)
 }
 
 /// Decodes the runs of a copy. `None` if they are out of order or bounds, or fail their checksums.
@@ -124,5 +142,13 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
             Change::Copy { chunk, length, runs, contenders: Contenders::from_list(contenders)? }
         }
         GroupChange::Mark => Change::Mark,
+        GroupChange::Fork { chunk, from } => (from < chunk.born).then_some(Change::Fork { chunk, from })?,
+        GroupChange::Replace { chunk, length, shared, runs, contenders } => {
+            let runs = runs_from_wire(length, runs, payload)?;
+            if !is_tiled(length, shared.as_ref(), &runs) || shared.as_ref().is_some_and(|shared| shared.from >= chunk.born) {
+                return None;
+            }
+            Change::Replace { chunk, length, shared, runs, contenders: Contenders::from_list(contenders)? }
+        }
     })
 }

@@ -32,11 +32,14 @@
 //!
 //! Readers cannot tell an empty chunk (`Cut` to 0) from an absent one. `Highest` omits empty chunks, and so do `List`
 //! and `BlockSums` unless the chunk has contenders. `Cut` and `Zero` of an absent chunk change only numbers and
-//! contenders. The core does not use `GroupState.complete` (shard 0's `in_sync` decides that): always report true.
+//! contenders. Above layer 0 an empty version hides older ones, so it is listed like any other.
+//! The core does not use `GroupState.complete` (shard 0's `in_sync` decides that): always report true.
 
 pub use crate::contenders::{Contenders, Made};
 use bytes::Bytes;
-use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, OpNumber, Sequence, SessionId, VolumeId};
+use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, OpNumber, Sequence, SessionId, SnapshotNumber, VolumeId};
+use holdfast_wire::family::Ancestry;
+use holdfast_wire::group::SharedBlocks;
 use holdfast_wire::chunk::ByteRange;
 pub use holdfast_wire::group::{KeyRange, Origin};
 
@@ -130,6 +133,26 @@ pub enum Change {
     },
     /// Changes only the last and settled numbers.
     Mark,
+    /// Creates a version that shares all blocks with an older one, and has its contenders. Does nothing if it exists.
+    Fork {
+        /// The new version.
+        chunk: ChunkKey,
+        /// The older one's layer. If it is absent, the new version is empty.
+        from: SnapshotNumber,
+    },
+    /// Replaces a version as a whole. Fails with `BadBlock` if the older version lacks the shared blocks.
+    Replace {
+        /// Which version.
+        chunk: ChunkKey,
+        /// The new length.
+        length: u32,
+        /// The blocks that it shares with an older version.
+        shared: Option<SharedBlocks>,
+        /// Its other written ranges: below the length, sorted and disjoint.
+        runs: Vec<Run>,
+        /// The new contender list.
+        contenders: Contenders,
+    },
 }
 
 /// Bytes of a copy.
@@ -150,7 +173,7 @@ impl Change {
             Self::Write { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
-            | Self::Copy { chunk, .. }
+            | Self::Copy { chunk, .. } | Self::Fork { chunk, .. } | Self::Replace { chunk, .. }
             | Self::RepairBlocks { chunk, .. }
             | Self::DeleteChunk { chunk } => Some(KeyRange::chunk(chunk)),
             Self::Delete { volume, inode, generation, from } => Some(KeyRange::tail(volume, inode, generation, from)),
@@ -159,18 +182,28 @@ impl Change {
         }
     }
 
+    /// A client's change of one chunk, applied to its version in a layer. Other changes stay as they are.
+    #[must_use]
+    pub fn in_layer(&self, born: SnapshotNumber) -> Self {
+        let mut change = self.clone();
+        if let Self::Write { chunk, .. } | Self::Zero { chunk, .. } | Self::Cut { chunk, .. } = &mut change {
+            chunk.born = born;
+        }
+        change
+    }
+
     /// Bytes that it carries.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Write { bytes, .. } => bytes.len(),
-            Self::Copy { runs, .. } => runs.iter().map(|run| run.bytes.len()).sum(),
+            Self::Copy { runs, .. } | Self::Replace { runs, .. } => runs.iter().map(|run| run.bytes.len()).sum(),
             Self::RepairBlocks { blocks, .. } => blocks.iter().map(|(_, bytes)| bytes.len()).sum(),
             Self::Zero { .. }
             | Self::Cut { .. }
             | Self::Delete { .. }
             | Self::DeleteChunk { .. }
             | Self::DeleteVolume { .. }
-            | Self::Mark => 0,
+            | Self::Fork { .. } | Self::Mark => 0,
         }
     }
 }
@@ -290,6 +323,34 @@ pub enum LocalCommand {
         /// Changes at or below this number are not needed, but may be included.
         number: OpNumber,
     },
+    /// A `Read`, `Contended`, `End`, `Highest` or `Allocated` of the versions that a member of a family reads. Outcome:
+    /// that command's, or `Damaged` in place of the error `BadBlock`.
+    Through {
+        /// The member's path.
+        path: Ancestry,
+        /// The command, whose keys name layer 0.
+        command: Box<LocalCommand>,
+    },
+    /// All versions of the first chunks in a range, empty ones too. Outcome: `Versions`.
+    Versions {
+        /// Which group.
+        group: GroupId,
+        /// Which keys.
+        range: KeyRange,
+        /// No further chunk is listed after this many versions.
+        limit: u32,
+        /// Whether to count [`Version::unshared_blocks`].
+        measures: bool,
+    },
+    /// What a version consists of, for copying it. Outcome: `Composition`.
+    Composition {
+        /// Which group.
+        group: GroupId,
+        /// Which version.
+        chunk: ChunkKey,
+        /// The path of its layer. Without one, no block counts as shared.
+        path: Option<Ancestry>,
+    },
 }
 
 /// The result of a command.
@@ -351,6 +412,56 @@ pub enum LocalOutcome {
         /// In any order; may overlap.
         changed: Vec<KeyRange>,
     },
+    /// A read has met a damaged block.
+    Damaged {
+        /// The version that it read.
+        chunk: ChunkKey,
+    },
+    /// Versions in key order.
+    Versions {
+        /// As listed.
+        versions: Vec<Version>,
+        /// The listing covers the range up to this key.
+        through: ChunkKey,
+    },
+    /// A version's parts.
+    Composition {
+        /// `None` if it is absent.
+        found: Option<Composition>,
+    },
+}
+
+/// One version of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version {
+    /// Its key.
+    pub chunk: ChunkKey,
+    /// Its length in bytes.
+    pub length: u32,
+    /// Whether its contender list has entries.
+    pub has_contenders: bool,
+    /// Its blocks that no other version shares, if they were counted.
+    pub unshared_blocks: u32,
+}
+
+impl Version {
+    /// Whether all that it does is hide older versions.
+    pub fn is_tombstone(&self) -> bool {
+        self.length == 0 && !self.has_contenders
+    }
+}
+
+/// The parts of a version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Composition {
+    /// Its length in bytes.
+    pub length: u32,
+    /// The blocks that it shares with the nearest older version on its path.
+    pub shared: Option<SharedBlocks>,
+    /// Its other written blocks, sorted and disjoint.
+    pub own: Vec<std::ops::Range<u32>>,
+    /// Last contended changes.
+    pub contenders: Contenders,
 }
 
 /// The stored state of a group, passed to the core at start.

@@ -227,8 +227,8 @@ impl StorageCore {
         }
     }
 
-    fn update(&mut self, now: Instant, update: MapUpdate, access: Option<MapAccess>, effects: &mut Vec<Effect>) {
-        let sessions_before = self.map.sessions.clone();
+    fn update(&mut self, now: Instant, update: MapUpdate, mut access: Option<MapAccess>, effects: &mut Vec<Effect>) {
+        let (sessions_before, is_full) = (self.map.sessions.clone(), matches!(update, MapUpdate::Full(_)));
         match update {
             MapUpdate::Unchanged => return,
             MapUpdate::Full(map) if map.version <= self.map.version || self.config.lineage.predates(&map) => return,
@@ -241,6 +241,9 @@ impl StorageCore {
                     return ctx.want_map(delta.to);
                 }
             }
+        }
+        if let Some(access) = &mut access {
+            self.node_state.families.update(is_full, std::mem::take(&mut access.families));
         }
         self.node_state.access.update(&self.map, access);
         let mut ended = false;

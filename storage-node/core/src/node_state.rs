@@ -3,6 +3,7 @@
 use crate::access::Access;
 use crate::api::{Config, Counters, Effect};
 use crate::catch_up::Resyncs;
+use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
 use crate::pace::Pace;
 use crate::scrub::Scrubs;
@@ -19,6 +20,7 @@ pub(crate) struct NodeState {
     next_ticket: u64,
     next_token: u64,
     pub(crate) access: Access,
+    pub(crate) families: Families,
     /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.

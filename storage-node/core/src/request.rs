@@ -29,16 +29,19 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     }
     let groups = ctx.map.views.len() as u32;
     let here = |chunk: ChunkKey| {
-        chunk.index.0 <= FILE_BYTES_MAX / CHUNK_BYTES
+        chunk.born.0 == 0 && chunk.index.0 <= FILE_BYTES_MAX / CHUNK_BYTES
             && GroupId::of(chunk.volume, chunk.inode, chunk.index, groups) == request.group
     };
     let sound = match &request.op {
         ChunkOp::Write { chunk, .. } => here(*chunk),
-        ChunkOp::Zero { chunk, .. } | ChunkOp::Cut { chunk, .. } => here(*chunk),
+        ChunkOp::Zero { chunk, .. } | ChunkOp::Cut { chunk, .. } | ChunkOp::Allocate { chunk, .. } => here(*chunk),
         ChunkOp::Read { chunk, offset, length } => {
             here(*chunk) && within_chunk(*offset, u64::from(*length)) && payload.is_empty()
         }
         ChunkOp::Delete { .. } | ChunkOp::DeleteVolume { .. } => true,
+        ChunkOp::Survey { range } | ChunkOp::Collect { range } => {
+            range.first <= range.last && range.first.volume == range.last.volume && *range == range.with_all_versions()
+        }
         ChunkOp::Made { chunk, .. } => here(*chunk) && payload.is_empty(),
         ChunkOp::Highest { .. } | ChunkOp::End { .. } => payload.is_empty(),
         ChunkOp::Allocated { from, upto, .. } => from <= upto && payload.is_empty(),
@@ -65,8 +68,8 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
         return Err(Refusal::OldMap { have });
     }
     let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
-    let foreign = grant.volume != request.op.volume() || !ctx.node_state.access.owns(from, request.session);
-    let whole_volume = matches!(request.op, ChunkOp::DeleteVolume { .. });
+    let foreign = !ctx.node_state.families.is_keyed(grant.volume, request.op.volume()) || !ctx.node_state.access.owns(from, request.session);
+    let whole_volume = matches!(request.op, ChunkOp::DeleteVolume { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. });
     if foreign || whole_volume || (grant.read_only && request.op.is_change()) {
         return Err(Refusal::Forbidden);
     }

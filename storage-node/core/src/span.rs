@@ -1,7 +1,7 @@
-//! What an operation or a read touches, so that overlaps can be found.
+//! What an operation or a read touches, so that overlaps can be found. All versions of a chunk count as one.
 
 use crate::local::{Change, KeyRange};
-use holdfast_types::ChunkKey;
+use holdfast_types::{ChunkKey, SnapshotNumber};
 
 /// Some bytes of one chunk, or all bytes of a range of chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,21 +22,26 @@ pub(crate) enum Span {
 }
 
 impl Span {
+    /// A range of a chunk.
+    pub(crate) fn bytes(chunk: ChunkKey, offset: u32, length: u32) -> Self {
+        Self::Bytes { chunk: chunk.at(SnapshotNumber(0)), from: offset, to: offset.saturating_add(length) }
+    }
+
     /// What a change touches.
     pub(crate) fn of(change: &Change) -> Self {
         match *change {
             Change::Write { chunk, offset, ref bytes, .. } => {
-                Self::Bytes { chunk, from: offset, to: offset.saturating_add(bytes.len() as u32) }
+                Self::bytes(chunk, offset, bytes.len() as u32)
             }
             Change::Zero { chunk, offset, length } => {
-                Self::Bytes { chunk, from: offset, to: offset.saturating_add(length) }
+                Self::bytes(chunk, offset, length)
             }
-            Change::Cut { chunk, length } => Self::Bytes { chunk, from: length, to: u32::MAX },
+            Change::Cut { chunk, length } => Self::bytes(chunk, length, u32::MAX),
             Change::Delete { .. }
             | Change::DeleteChunk { .. }
             | Change::DeleteVolume { .. }
-            | Change::Copy { .. }
-            | Change::RepairBlocks { .. } => change.keys().map_or(Self::Nothing, Self::Keys),
+            | Change::Copy { .. } | Change::Fork { .. } | Change::Replace { .. }
+            | Change::RepairBlocks { .. } => change.keys().map_or(Self::Nothing, |keys| Self::Keys(keys.with_all_versions())),
             Change::Mark => Self::Nothing,
         }
     }
@@ -44,7 +49,7 @@ impl Span {
     /// The chunks it touches.
     pub(crate) fn keys(&self) -> Option<KeyRange> {
         match *self {
-            Self::Bytes { chunk, .. } => Some(KeyRange::chunk(chunk)),
+            Self::Bytes { chunk, .. } => Some(KeyRange::versions(chunk)),
             Self::Keys(range) => Some(range),
             Self::Nothing => None,
         }

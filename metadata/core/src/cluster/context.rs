@@ -8,6 +8,7 @@ use crate::health::Observation;
 use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
 use crate::tables::session::SessionRow;
+use crate::tables::versions::FamilyRow;
 use crate::tables::volume::DroppedRow;
 use holdfast_types::{LogIndex, SessionId, VolumeId};
 use holdfast_wire::health::Health;
@@ -23,6 +24,8 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) sessions: &'a BTreeMap<SessionId, SessionRow>,
     /// The deleted volumes in that replica.
     pub(crate) dropped: &'a BTreeMap<VolumeId, DroppedRow>,
+    /// Shard 1's copies of the families, as applied on this server.
+    pub(crate) families: &'a BTreeMap<VolumeId, FamilyRow>,
     /// The bytes and inodes of a volume in that replica.
     pub(crate) used: &'a dyn Fn(VolumeId) -> (u64, u64),
     /// Completes the leader's observation with what the rest of the server knows, and assesses it.

@@ -15,7 +15,7 @@ use super::steps::blocked_groups;
 use super::subscribers::{Known, Subscribers};
 use super::uptime::Uptime;
 use crate::api::Caller;
-use crate::command::{AccessCommand, ClusterCommand, Command, ViewChange, ViewStep};
+use crate::command::{AccessCommand, ClusterCommand, Command, SnapshotCommand, ViewChange, ViewStep};
 use crate::health::Observation;
 use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
@@ -32,6 +32,7 @@ use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::reach::PathReport;
+use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,6 +62,7 @@ enum Work {
     Events,
     Retention,
     Age,
+    Snapshot,
 }
 
 /// What a read is for.
@@ -79,6 +81,7 @@ enum ReadFor {
     Volumes(Asker),
     Volume(Asker, String),
     Deleted(Asker, VolumeId),
+    Snapshots(Asker, Option<String>, Option<String>, VolumeId),
     VolumesAfter(Asker, String, u32, Scope),
     /// With `true`, only those of node plugins.
     Credentials(Asker, CredentialId, bool),
@@ -196,6 +199,7 @@ impl ClusterLead {
                 let clock_ms = self.retention.clock_ms(cx);
                 self.propose_for(cx, asker, ClusterCommand::RetainVolume { name, seen, clock_ms });
             }
+            Request::Snapshot(request) => self.snapshot_request(cx, asker, *request),
             Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
             Request::UndeleteVolume { volume, name } => {
                 // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
@@ -293,6 +297,22 @@ impl ClusterLead {
             | Request::InspectInodes { .. }
             | Request::ListHolders { .. }
             | Request::ListLocks { .. } => unreachable!("requests for shard 1 are never routed to shard 0"),
+        }
+    }
+
+    fn snapshot_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: SnapshotRequest) {
+        let command = match request {
+            SnapshotRequest::List { volume, name, after } => return self.read(cx, ReadFor::Snapshots(asker, volume, name, after)),
+            SnapshotRequest::Seal(seal) => SnapshotCommand::Seal(seal),
+            SnapshotRequest::Delete { snapshot } => SnapshotCommand::Delete { snapshot },
+            SnapshotRequest::Clone { snapshot, name, limits, open, labels, nonce } => SnapshotCommand::Clone { snapshot, name, limits, open, labels, nonce },
+            SnapshotRequest::Rollback { snapshot, labels_version, nonce } => SnapshotCommand::Rollback { snapshot, labels_version, nonce },
+            SnapshotRequest::Create(_) | SnapshotRequest::Measure { .. } => unreachable!("never routed to shard 0"),
+        };
+        match cx.replica.machine.level().require(Level::V2, "a snapshot") {
+            Ok(()) => self.propose_for(cx, asker, ClusterCommand::Snapshot(command)),
+            Err(error) if cx.replica.is_ready_to_lead() => cx.refuse(asker, error.into()),
+            Err(_) => cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() }),
         }
     }
 
@@ -481,7 +501,7 @@ impl ClusterLead {
             | ReadFor::Volumes(asker)
             | ReadFor::Volume(asker, _)
             | ReadFor::VolumesAfter(asker, ..)
-            | ReadFor::Deleted(asker, _)
+            | ReadFor::Deleted(asker, _) | ReadFor::Snapshots(asker, ..)
             | ReadFor::Credentials(asker, ..)
             | ReadFor::Status(asker) => *asker,
         };
@@ -522,6 +542,7 @@ impl ClusterLead {
                 Some(facts) => Response::VolumeFacts(vec![facts]),
                 None => return cx.refuse(asker, MetadataError::NoVolume { name }),
             },
+            ReadFor::Snapshots(_, volume, name, after) => Response::Snapshots(machine.families.page(volume.as_deref(), name.as_deref(), after)),
             ReadFor::Deleted(_, after) => Response::Deleted(self.retention.page(cx, after)),
             ReadFor::VolumesAfter(_, after, limit, scope) => {
                 let is_seen = |volume| machine.credentials.reaches(&scope, volume);
@@ -624,6 +645,11 @@ impl ClusterLead {
         if let Some(command) = self.nodes.drive(cx, self.in_flight.contains(&Work::Nodes)) {
             self.propose_work(cx, Work::Nodes, command);
         }
+        if !self.in_flight.contains(&Work::Snapshot)
+            && let Some(command) = settled_snapshot(cx)
+        {
+            self.propose_work(cx, Work::Snapshot, ClusterCommand::Snapshot(command));
+        }
         if !self.in_flight.contains(&Work::VolumeGone) {
             let done = |volume| cx.dropped.get(volume) == Some(&DroppedRow::Done);
             let gone = cx.replica.machine.volumes.iter().find(|(volume, row)| row.deleting && done(volume));
@@ -636,6 +662,15 @@ impl ClusterLead {
     fn is_ready(&self, cx: &ClusterContext<'_>) -> bool {
         self.nodes.is_leading() && cx.replica.is_ready_to_lead()
     }
+}
+
+/// The end of a pending snapshot whose seal this server's replica of shard 1 has followed, with the snapshot or without.
+fn settled_snapshot(cx: &ClusterContext<'_>) -> Option<SnapshotCommand> {
+    let is_followed = |family, sealed| cx.families.get(&family).is_some_and(|known| known.family.version >= sealed);
+    let mut pending = cx.replica.machine.families.pending();
+    let snapshot = pending.find(|row| row.pending.is_some_and(|(_, at)| is_followed(row.snapshot.family, at)))?.snapshot.id;
+    // A committed snapshot has a root.
+    Some(SnapshotCommand::Settle { snapshot, used: Some((cx.used)(snapshot)).filter(|(_, inodes)| *inodes > 0) })
 }
 
 /// A group's view, if it has this epoch.

@@ -13,6 +13,7 @@ mod credentials;
 mod deleted;
 mod deltas;
 pub(crate) mod events;
+mod families;
 mod fences;
 mod formation;
 mod gone;
@@ -33,6 +34,7 @@ mod retention;
 pub(crate) mod rights;
 pub(crate) mod servers;
 mod slow;
+pub(crate) mod snapshots;
 mod source;
 pub(crate) mod space;
 mod status;
@@ -57,6 +59,7 @@ use credentials::Credentials;
 use deleted::DeletedVolumes;
 use deltas::{Change, Deltas};
 use events::EventList;
+use families::Families;
 use groups::Groups;
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
@@ -77,6 +80,7 @@ pub(crate) struct Cluster {
     pub(crate) live: BTreeMap<SessionId, LiveRow>,
     pub(crate) volumes: BTreeMap<VolumeId, VolumeEntryRow>,
     pub(crate) deleted: DeletedVolumes,
+    pub(crate) families: Families,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
     pub(crate) events: EventList,
     pub(crate) credentials: Credentials,
@@ -88,6 +92,7 @@ impl Machine for Cluster {
     fn load(view: &dyn TableView) -> Applied<Self> {
         let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
         machine.deleted = DeletedVolumes::load(view)?;
+        machine.families = Families::load(view)?;
         machine.credentials = Credentials::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
@@ -143,6 +148,7 @@ impl Machine for Cluster {
                 self.events.record(txn, events);
                 Response::Done
             }
+            ClusterCommand::Snapshot(command) => snapshots::apply(self, txn, context, command)?,
             ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
@@ -197,6 +203,9 @@ impl Machine for Cluster {
                 Response::Done
             }
         };
+        if command.may_purge() {
+            snapshots::follow_purges(self, txn, context);
+        }
         Ok(Output::done(context.index, response))
     }
 
@@ -234,7 +243,7 @@ impl Cluster {
         client: &ClientRecord,
         (read_only, nonce): (bool, u128),
     ) -> Applied<Response> {
-        let Some(record) = self.volume_named(volume).cloned() else {
+        let Some(record) = snapshots::mountable(self, volume) else {
             // Components start in any order. Before the pool is formed no volume exists, so the caller must retry.
             return Err(Fail::Refused(if self.groups.is_empty() {
                 MetadataError::Unavailable {
@@ -244,8 +253,11 @@ impl Cluster {
                 MetadataError::NoVolume { name: volume.into() }
             }));
         };
-        let opened =
-            |session, row: &LiveRow| Response::SessionOpened { session, volume: record.clone(), map_min: row.opened };
+        if !read_only && self.families.listed(record.id).is_some() {
+            let reason = format!("{volume:?} is a snapshot, which can only be mounted read-only");
+            return Err(Fail::Refused(MetadataError::Invalid { reason }));
+        }
+        let opened = |session, row: &LiveRow| Response::SessionOpened { session, volume: record.clone(), map_min: row.opened };
         let same_volume = || self.live.iter().filter(|(_, row)| row.grant.volume == record.id);
         if let Some((session, row)) = same_volume().find(|(_, row)| row.nonce == nonce) {
             return Ok(opened(*session, row));

@@ -10,7 +10,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::credential::{CredentialRow, OwnerRow};
 use crate::txn::Txn;
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::{MapVersion, SessionId, VolumeId};
 use holdfast_wire::credential::{
     Credential, CredentialId, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope, Standing,
 };
@@ -191,7 +191,7 @@ impl Cluster {
         (volume, client): (&str, &ClientRecord),
         (read_only, nonce): (bool, u128),
     ) -> Applied<Response> {
-        let id = self.volume_named(volume).map(|record| record.id);
+        let id = super::snapshots::mountable(self, volume).map(|record| record.id);
         self.may_mount(by, id, client, read_only).map_err(Fail::Refused)?;
         let earlier = self.live.iter().find(|(_, row)| row.nonce == nonce && Some(row.grant.volume) == id);
         let own = || self.owned().filter(|(_, owner)| owner.credential == by).count();
@@ -280,7 +280,7 @@ impl Cluster {
         wanted.take(LISTED_MAX).map(describe).collect()
     }
 
-    /// What a storage node must know about credentials when it applies an update of the map.
+    /// What a storage node must know about credentials and families when it applies an update of the map.
     pub(super) fn access_for(&self, update: &MapUpdate) -> MapAccess {
         let sessions: Vec<SessionId> = match update {
             MapUpdate::Unchanged => return MapAccess::default(),
@@ -288,7 +288,9 @@ impl Cluster {
             MapUpdate::Delta(delta) => delta.sessions_opened.iter().map(|(session, _)| *session).collect(),
         };
         let owner = |session| Some((session, self.credentials.owner(session)?.credential));
-        MapAccess { owners: sessions.into_iter().filter_map(owner).collect(), operators: self.credentials.operators() }
+        let since = if let MapUpdate::Delta(delta) = update { delta.from } else { MapVersion(0) };
+        let families = self.families.all().filter(|family| family.version > since).cloned().collect();
+        MapAccess { owners: sessions.into_iter().filter_map(owner).collect(), operators: self.credentials.operators(), families }
     }
 }
 

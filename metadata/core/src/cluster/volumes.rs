@@ -88,25 +88,20 @@ impl Cluster {
         if self.volume_named(name).is_some() {
             return Err(Fail::Refused(MetadataError::VolumeExists { name: name.into() }));
         }
+        if self.families.with_full_name(name).is_some() {
+            return Err(Fail::Refused(MetadataError::SnapshotExists { name: name.into() }));
+        }
         let id = self.settings.volume_newest.next();
-        let record = VolumeRecord {
-            id,
-            name: name.into(),
-            groups: self.settings.groups,
-            placement_version: PLACEMENT_VERSION,
-            snapshot: SnapshotNumber(0),
-            origin: None,
-            bytes_max: limits.bytes,
-            inodes_max: limits.inodes,
-            open,
-            limits_version: 0,
-            shard: ShardId::VOLUMES,
-        };
+        let record = self.new_record(id, name, (limits, open));
         self.settings.volume_newest = id;
         txn.put(rows::settings(), &self.settings);
         let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels: labels.clone() };
         self.put_volume(txn, row);
         Ok(Response::Volume(record))
+    }
+
+    pub(super) fn new_record(&self, id: VolumeId, name: &str, (limits, open): (Limits, OpenPolicy)) -> VolumeRecord {
+        VolumeRecord { id, name: name.into(), groups: self.settings.groups, placement_version: PLACEMENT_VERSION, snapshot: SnapshotNumber(0), origin: None, bytes_max: limits.bytes, inodes_max: limits.inodes, open, limits_version: 0, shard: ShardId::VOLUMES }
     }
 
     pub(super) fn label_volume(
@@ -230,7 +225,7 @@ impl Cluster {
         Ok(Response::Done)
     }
 
-    fn put_volume(&mut self, txn: &mut Txn<'_>, row: VolumeEntryRow) {
+    pub(super) fn put_volume(&mut self, txn: &mut Txn<'_>, row: VolumeEntryRow) {
         txn.put(rows::volume(row.record.id), &row);
         self.volumes.insert(row.record.id, row);
     }

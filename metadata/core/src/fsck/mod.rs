@@ -23,6 +23,7 @@ mod tests;
 pub(crate) use tests::found_in;
 
 use crate::error::Applied;
+use crate::logical::Logical;
 use crate::replica::describe;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::purge;
@@ -59,7 +60,8 @@ pub fn inodes_expected(view: &dyn View) -> Result<u64, String> {
 /// A message if the table cannot be read. Earlier findings have already been reported.
 pub fn check_volumes(view: &dyn View, watch: &mut dyn Watch) -> Result<bool, String> {
     let mut run = || -> Applied<bool> {
-        let mut check = Check::new(view, watch)?;
+        let view = Logical::new(view)?;
+        let mut check = Check::new(&view, watch)?;
         let names = match merge::run(&mut check)? {
             Some(names) => names,
             None => return Ok(false),

@@ -244,20 +244,22 @@ impl Op<'_, '_> {
         }
         if row.kind == FileKind::File {
             self.forget_locks(inode)?;
-            self.purge(inode, row);
+            self.purge(inode, row)?;
         }
         self.charge(row.charges(), Charges::default(), -1)
     }
 
     /// Queues the current generation's chunks for purging.
-    fn purge(&mut self, inode: InodeId, row: &InodeRow) {
+    fn purge(&mut self, inode: InodeId, row: &InodeRow) -> Applied<()> {
         if row.trim.is_some() {
             self.txn.remove(purge::trim(self.volume, inode));
         }
         let end = row.end();
         if end > 0 {
-            self.txn.put(purge::purge(self.volume, inode, row.generation), &purge::PurgeRow { end });
+            let (family, layer) = self.txn.place_of(self.volume)?;
+            self.txn.put(purge::purge_in((family, inode, row.generation), layer), &purge::PurgeRow { end });
         }
+        Ok(())
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) fn answer(
             Ok(Outcome::Names(rows.iter().map(|(key, _)| Bytes::copy_from_slice(mark::xattr_name(key))).collect()))
         }
         Query::StatVolume => usage(txn, volume, pool, pool_share),
-        Query::LocksRecorded { .. } => Ok(Outcome::Done),
+        Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => Ok(Outcome::Done),
         Query::ListLeases => {
             let rows = txn.prefix(lease::all_of(session), usize::MAX)?;
             Ok(Outcome::Leases(rows.iter().map(|(key, _)| mark::volume_and_inode(key).1).collect()))

@@ -76,7 +76,7 @@ impl Op<'_, '_> {
         }
         let end = row.end();
         if size == 0 && end > 0 {
-            self.purge(inode, row);
+            self.purge(inode, row)?;
             row.generation = row.generation.max(self.volume_row()?.generation_floor).next();
             row.trim = None;
             row.stale_bound = 0;

@@ -84,7 +84,7 @@ impl<M: Machine> Replica<M> {
         let term = Term(entry.term);
         let mut context = Context { index, term, stamp: proposal.stamp, bugs, counters };
         let outcome = match self.machine.apply(&mut txn, &mut context, &proposal.command) {
-            Ok(output) => return Ok((Some(Outcome::Applied(Box::new(output))), txn.into_batch())),
+            Ok(output) => return Ok((Some(Outcome::Applied(Box::new(output))), txn.into_batch()?)),
             Err(Fail::Refused(error) | Fail::Unkept(error)) => {
                 Outcome::Applied(Box::new(Output { at: index, result: Err(error), repeated: false }))
             }

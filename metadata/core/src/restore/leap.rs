@@ -66,6 +66,11 @@ impl Leap {
         self.over(number, VOLUME)
     }
 
+    /// How far the layers and branches of a family leap: a margin, and one for each second.
+    pub(super) fn layers(self) -> u64 {
+        self.seconds.saturating_add(1 << 16)
+    }
+
     pub(super) fn inode(self, number: u64) -> Option<u64> {
         self.over(number, INODE)
     }

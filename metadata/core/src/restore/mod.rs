@@ -14,6 +14,7 @@
 //!
 //! Like the rest of this crate, the module is pure: it takes and returns encoded rows.
 
+mod families;
 mod groups;
 pub mod leap;
 #[cfg(test)]
@@ -30,7 +31,8 @@ use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::members::{self, MembersRow};
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Row, number_at};
+use crate::tables::versions::{self, FamilyRow};
+use crate::tables::{Row, number_at, snapshot};
 use bytes::Bytes;
 use groups::Known;
 use holdfast_store::{Batch, KeyRange, MemoryTable, StoreError, Table, View};
@@ -38,6 +40,8 @@ use holdfast_types::{
     GroupId, InodeId, LogIndex, MapVersion, NodeId, ServerId, SessionId, ShardId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, ServerPlace, StoragePlace};
+use holdfast_wire::family::Family;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
 use leap::Leap;
@@ -120,6 +124,7 @@ pub struct Survey {
     volumes: BTreeMap<VolumeId, VolumeRecord>,
     /// The volumes that shard 1 has begun to remove.
     purged: BTreeSet<VolumeId>,
+    families: BTreeMap<VolumeId, Family>,
     inodes: u64,
 }
 
@@ -132,6 +137,7 @@ impl Default for Survey {
             attached: 0,
             volumes: BTreeMap::new(),
             purged: BTreeSet::new(),
+            families: BTreeMap::new(),
             inodes: 0,
         }
     }
@@ -224,6 +230,12 @@ impl Survey {
             }
             (ShardId::VOLUMES, volume::DROPPED) if key.len() == 9 => {
                 self.purged.insert(VolumeId(number_at(key, 0)));
+            }
+            (ShardId::VOLUMES, versions::FAMILY) => {
+                let FamilyRow { family, .. } = decode(key, value)?;
+                // Families follow the volumes' rows, which include those of snapshots.
+                family.snapshots().keys().for_each(|snapshot| drop(self.volumes.remove(snapshot)));
+                self.families.insert(family.id, family);
             }
             (ShardId::VOLUMES, volume::VOLUME) => {
                 let row: VolumeRow = decode(key, value)?;
@@ -395,6 +407,8 @@ impl Restoration {
             rows::VOLUME,
             rows::SERVER,
             deleted::DELETED,
+            snapshot::TREE,
+            snapshot::SNAPSHOT,
             // Left out: the views that these rows belong to are replaced.
             rows::LAST_WRITABLE,
         ];
@@ -433,25 +447,35 @@ impl Restoration {
         if !self.outcome.unknown.is_empty() && !plan.accept_unknown {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
-        for (id, row) in volumes(&machine, survey) {
-            batch.put(rows::volume(id), row.encode());
-        }
-        for (id, row) in machine.deleted.rows() {
-            if survey.purged.contains(id) {
-                // Shard 0 lagged shard 1 in a backup that no leader confirmed.
-                batch.put(rows::volume(*id), VolumeEntryRow { deleting: true, ..row.entry.clone() }.encode());
-            } else {
-                // The retention starts again, because the volume may have been undeleted and used after the backup.
-                let since_ms = machine.deleted.retention().clock_ms;
-                batch.put(deleted::key(*id), DeletedRow { since_ms, ..row.clone() }.encode());
-                self.outcome.deleted += 1;
-            }
-        }
+        self.volumes(survey, &machine, Level::from_stored(settings.feature_level), &mut batch);
         for (id, row) in servers(&machine, plan) {
             batch.put(rows::server(id), row.encode());
         }
         self.cluster = batch;
         Ok(())
+    }
+
+    /// Builds shard 0's rows of volumes, families and snapshots.
+    fn volumes(&mut self, survey: &Survey, machine: &Cluster, level: Level, batch: &mut Batch) {
+        let mut entries = volumes(machine, survey);
+        let mut kept = machine.deleted.rows().clone();
+        // Shard 0 lags shard 1 in a backup that no leader confirmed.
+        let mut lost: Vec<VolumeId> = kept.keys().copied().filter(|id| survey.purged.contains(id)).collect();
+        if level >= Level::V2 {
+            let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
+            let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
+            let leap = (MapVersion(self.at[0].index.0), self.leap.layers());
+            lost.extend(families::rebuild(machine, survey.families.clone(), with_data, leap, batch));
+        }
+        for id in lost {
+            let entry = kept.remove(&id).map(|row| row.entry).or_else(|| entries.remove(&id));
+            entries.extend(entry.map(|entry| (id, VolumeEntryRow { deleting: true, ..entry })));
+        }
+        entries.into_iter().for_each(|(id, row)| batch.put(rows::volume(id), row.encode()));
+        // The retention starts again, because the volume may have been undeleted and used after the backup.
+        let since_ms = machine.deleted.retention().clock_ms;
+        self.outcome.deleted = kept.len() as u64;
+        kept.into_iter().for_each(|(id, row)| batch.put(deleted::key(id), DeletedRow { since_ms, ..row }.encode()));
     }
 }
 

@@ -1,21 +1,21 @@
 //! Rows and their keys, one file per record type.
 //!
 //! A key is the table's byte, then big-endian numbers (so that keys sort numerically), then names. Namespace keys end
-//! with a snapshot number, currently always 0. A value is one version byte followed by postcard.
+//! with a layer ([`versions`]). A value is one version byte followed by postcard.
 //!
 //! | byte | shard | key after it | row |
 //! | --- | --- | --- | --- |
 //! | 0x00 | both | – | [`applied::AppliedRow`]: the applied position |
-//! | 0x01 | 1 | volume, inode, snapshot | [`inode::InodeRow`] |
-//! | 0x02 | 1 | volume, parent, name, snapshot | [`entry::EntryRow`] |
-//! | 0x03 | 1 | volume, parent, cookie, snapshot | [`entry::CookieRow`] |
-//! | 0x04 | 1 | volume, inode, name, snapshot | extended attribute: raw bytes |
-//! | 0x05 | 1 | volume, inode, snapshot | symlink target: raw bytes |
+//! | 0x01 | 1 | volume, inode, layer | [`inode::InodeRow`] |
+//! | 0x02 | 1 | volume, parent, name, layer | [`entry::EntryRow`] |
+//! | 0x03 | 1 | volume, parent, cookie, layer | [`entry::CookieRow`] |
+//! | 0x04 | 1 | volume, inode, name, layer | extended attribute: raw bytes |
+//! | 0x05 | 1 | volume, inode, layer | symlink target: raw bytes |
 //! | 0x06 | 1 | volume, inode, session | opener: empty (reader), `w` (writer), or `d`, index and time (delegation) |
 //! | 0x07 | 1 | session, volume, inode | opener by session: the time of the open |
 //! | 0x08 | 1 | volume, inode | orphan: empty, or `n` if it may be given a name |
 //! | 0x09 | 1 | session, volume, inode | size reservation: empty, or the ended writer if the service took it over |
-//! | 0x0a | 1 | volume, inode, generation | [`purge::PurgeRow`] |
+//! | 0x0a | 1 | family, inode, generation, and the layer if it is not 0 | [`purge::PurgeRow`] |
 //! | 0x0b | 1 | volume, inode | [`purge::TrimRow`] |
 //! | 0x0c | 1 | volume | [`volume::VolumeRow`] (hot) |
 //! | 0x0d | 1 | session | [`session::SessionRow`] (hot) |
@@ -35,6 +35,8 @@
 //! | 0x1b | 1 | session, volume, inode | write lease by session: empty |
 //! | 0x1c | 1 | 0 and volume, 1 and session, 2 and position, or 3 | the rows of [`absence`] (hot) |
 //! | 0x1d | 1 | volume, slot | [`absence::UsesRow`] |
+//! | 0x1e | 1 | volume | [`versions::MemberRow`] (hot) |
+//! | 0x1f | 1 | family | [`versions::FamilyRow`] |
 //! | 0x20 | 0 | – | [`cluster::SettingsRow`] |
 //! | 0x21 | 0 | node | [`cluster::NodeRow`] |
 //! | 0x22 | 0 | group | [`cluster::GroupRow`] |
@@ -46,6 +48,8 @@
 //! | 0x28 | 0 | code, NUL, subject | [`event::EventRow`]: the start of an open finding |
 //! | 0x38 | 0 | volume | [`deleted::DeletedRow`] |
 //! | 0x39 | 0 | – | [`deleted::RetentionRow`] |
+//! | 0x3a | 0 | family | [`snapshot::TreeRow`] |
+//! | 0x3b | 0 | snapshot | [`snapshot::SnapshotRow`] |
 //! | 0x30 | 0 | credential | [`credential::CredentialRow`] |
 //! | 0x31 | 0 | session | [`credential::OwnerRow`] |
 //! | 0x32 | 0 | volume, node | [`holdfast_wire::credential::Publication`] |
@@ -69,6 +73,8 @@ pub(crate) mod mark;
 pub(crate) mod members;
 pub(crate) mod purge;
 pub(crate) mod session;
+pub(crate) mod snapshot;
+pub(crate) mod versions;
 pub(crate) mod volume;
 
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! The queues of chunks to remove: whole generations of inodes, and the tails of truncated files.
 
 use super::{Key, Row, number_at};
-use holdfast_types::{Generation, InodeId, VolumeId};
+use holdfast_types::{Generation, InodeId, SnapshotNumber, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// Generations to be purged.
@@ -31,6 +31,18 @@ impl Row for TrimRow {}
 /// Key of a generation to be purged.
 pub(crate) fn purge(volume: VolumeId, inode: InodeId, generation: Generation) -> Vec<u8> {
     Key::of(PURGE).number(volume.0).number(inode.0).number(generation.0).done()
+}
+
+/// Key of a generation of a family's file, which was deleted in a layer.
+pub(crate) fn purge_in((family, inode, generation): (VolumeId, InodeId, Generation), layer: SnapshotNumber) -> Vec<u8> {
+    let mut key = purge(family, inode, generation);
+    key.extend(layer.0.to_be_bytes().into_iter().filter(|_| layer.0 > 0));
+    key
+}
+
+/// The layer in a purge key.
+pub(crate) fn layer_of(key: &[u8]) -> SnapshotNumber {
+    SnapshotNumber(if key.len() > 1 + 3 * 8 { number_at(key, 3) } else { 0 })
 }
 
 /// Decodes a purge key.

@@ -53,6 +53,15 @@ impl VolumesContext<'_> {
         self.cluster.machine.level()
     }
 
+    /// Checks that this shard has the feature level that a feature needs.
+    pub(super) fn require_level(&self, needed: Level, feature: &str) -> Result<(), MetadataError> {
+        self.volumes.machine.level().require(needed, feature).map_err(|error| match self.level() >= needed {
+            // This shard follows shard 0 through its own log, a moment later.
+            true => MetadataError::Unavailable { reason: "the feature level is rising; try again".into() },
+            false => error.into(),
+        })
+    }
+
     /// A new token, which identifies a proposal or read until it completes.
     fn token(&mut self) -> Token {
         *self.tokens += 1;

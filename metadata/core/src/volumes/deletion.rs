@@ -1,5 +1,7 @@
 //! Volume deletion: the rows are removed in bounded steps, then the chunks, and then shard 0 forgets the volume.
 //!
+//! A family's sweep removes the rows and chunks of its members instead.
+//!
 //! ```text
 //! (in use) ──DropVolume──▶ Rows ──DropStep…──▶ Chunks ──Dropped──▶ Done
 //! ```
@@ -8,26 +10,13 @@ use super::rows::rows;
 use crate::error::{Applied, Fail};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, absence, entry, inode, lock, mark, purge};
+use crate::tables::{Key, absence, lock, mark, purge, versions};
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::Response;
 
-/// Tables whose keys begin with the volume.
-const TABLES: [u8; 12] = [
-    absence::USES,
-    inode::INODE,
-    entry::ENTRY,
-    entry::COOKIE,
-    mark::XATTR,
-    mark::SYMLINK,
-    mark::OPENER,
-    mark::ORPHAN,
-    lock::LOCK,
-    purge::PURGE,
-    purge::TRIM,
-    session::GENERATION,
-];
+/// The tables whose keys begin with the volume, other than those that a family shares.
+const OWN: &[u8] = &[absence::USES, mark::OPENER, mark::ORPHAN, lock::LOCK, purge::TRIM, session::GENERATION];
 
 pub(super) fn drop_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Response> {
     let in_use = rows::<SessionRow>(txn, Key::of(session::SESSION).done(), usize::MAX)?;
@@ -46,8 +35,10 @@ pub(super) fn drop_step(txn: &mut Txn<'_>, volume: VolumeId, limit: usize) -> Ap
         return Ok(Response::Done);
     }
     let mut left = limit.max(1);
-    let tables = TABLES.map(|table| Key::of(table).number(volume.0).done());
-    for prefix in tables.into_iter().chain([mark::bounds_in(SessionId::SERVICE, volume)]) {
+    let is_shared = txn.get_raw(&versions::member(volume))?.or(txn.get_raw(&versions::family(volume))?).is_some();
+    let shared = versions::VERSIONED.iter().chain(&[purge::PURGE]).filter(|_| !is_shared);
+    let tables = OWN.iter().chain(shared).map(|table| Key::of(*table).number(volume.0).done());
+    for prefix in tables.chain([mark::bounds_in(SessionId::SERVICE, volume)]) {
         for (key, _) in txn.prefix(prefix, left)? {
             txn.remove(key.to_vec());
             left -= 1;
@@ -56,7 +47,7 @@ pub(super) fn drop_step(txn: &mut Txn<'_>, volume: VolumeId, limit: usize) -> Ap
     if left > 0 {
         txn.remove(volume::key(volume));
         txn.remove(absence::watch(volume));
-        txn.put(volume::dropped(volume), &DroppedRow::Chunks);
+        txn.put(volume::dropped(volume), &if is_shared { DroppedRow::Done } else { DroppedRow::Chunks });
     }
     Ok(Response::Done)
 }

@@ -4,6 +4,7 @@
 
 use super::absences::{self, DETACHED};
 use super::context::VolumesContext;
+use super::following::Following;
 use super::generations::Superseded;
 use super::holders::Inspector;
 use super::inspections::Inspection;
@@ -16,6 +17,7 @@ use super::opens::OpenWaits;
 use super::pending::{Leaving, Purpose, ReadFor, Work};
 use super::purge::Cleaner;
 use super::reply_cache::live;
+use super::snapshotting::Snapshotting;
 use super::waiting::Waiting;
 use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
@@ -34,6 +36,7 @@ use holdfast_wire::namespace::{Outcome as Output, Query};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::resume::FENCED;
+use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -48,6 +51,8 @@ pub(crate) struct VolumesLead {
     waiting: Waiting,
     cleaner: Cleaner,
     measuring: Measuring,
+    following: Following,
+    snapshotting: Snapshotting,
 }
 
 impl VolumesLead {
@@ -56,6 +61,9 @@ impl VolumesLead {
         let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
         if lists || matches!(request, Request::InspectInodes { .. } | Request::AwaitRevocation { .. }) {
             return cx.volumes_read(ReadFor::Inspection(waiter, request));
+        }
+        if let Request::Snapshot(request) = request {
+            return self.snapshot_request(cx, waiter, *request);
         }
         if let Request::EndSession { session } = request {
             return self.end_session(cx, waiter, session);
@@ -73,12 +81,7 @@ impl VolumesLead {
             Request::Mutate(mutation) => {
                 let (needed, feature) =
                     mutation.level_2_feature().map_or((Level::V1, ""), |feature| (Level::V2, feature));
-                if let Err(mut error) = cx.volumes.machine.level().require(needed, feature).map_err(MetadataError::from)
-                {
-                    if cx.level() >= needed {
-                        // This shard follows shard 0 through its own log, a moment later.
-                        error = MetadataError::Unavailable { reason: "the feature level is rising; try again".into() };
-                    }
+                if let Err(error) = cx.require_level(needed, feature) {
                     return cx.refuse(waiter.asker, error);
                 }
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
@@ -114,6 +117,25 @@ impl VolumesLead {
             }
             _ => unreachable!("already answered, or never routed to shard 1"),
         }
+    }
+
+    fn snapshot_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: SnapshotRequest) {
+        if let Err(error) = cx.require_level(Level::V2, "a snapshot") {
+            return cx.refuse(waiter.asker, error);
+        }
+        match request {
+            SnapshotRequest::Create(new) => self.snapshotting.request(cx, waiter, new),
+            SnapshotRequest::Measure { family, age_ms_max } => {
+                let held = self.cleaner.measure(cx, family, Duration::from_millis(age_ms_max));
+                cx.answer(waiter.asker, None, Ok(Response::Held(held)));
+            }
+            _ => unreachable!("never routed to shard 1"),
+        }
+    }
+
+    /// Handles shard 0's refusal to seal a layer.
+    pub(crate) fn seal_refused(&mut self, pause: u64, error: MetadataError) {
+        self.snapshotting.on_refused(pause, error);
     }
 
     /// Ends a session for an administrator. Once applied, the fence covers the namespace as well as data, however far
@@ -179,6 +201,7 @@ impl VolumesLead {
             Event::Deposed => self.volumes_deposed(cx),
             Event::Changed => {
                 let changed = cx.volumes.machine.take_changed();
+                self.snapshotting.look_again();
                 if changed.queues {
                     self.cleaner.rescan();
                 }
@@ -235,6 +258,7 @@ impl VolumesLead {
                 cx.answer(asker, Some(output.at), output.result);
             }
             (Purpose::Answer(asker), Outcome::Lost | Outcome::Wait) => cx.refuse(asker, lost()),
+            (Purpose::Snapshot(number), outcome) => self.snapshotting.on_proposed(cx, number, outcome),
             (Purpose::Attach(session), outcome) => self.waiting.attach_proposed(cx, session, outcome),
             (Purpose::End(leaving), Outcome::Applied(_)) => {
                 self.waiting.end_applied(leaving);
@@ -280,6 +304,11 @@ impl VolumesLead {
                 cx.answer_done(waiter);
                 self.answer_inspections(cx);
             }
+            ReadFor::Query(_, _, Query::Flushed { number }) => {
+                self.snapshotting.flushed(session, number);
+                cx.answer_done(waiter);
+            }
+            ReadFor::Query(_, _, Query::Paused { number }) => self.snapshotting.hold(cx, waiter, session, number),
             ReadFor::Query(_, _, query) => match self.query(cx, session, &query) {
                 Ok(mut response) => match self.leasing.screen(cx, session, &mut response) {
                     Visibility::Current => self.answer_query(cx, waiter, session, &query, Ok(response)),
@@ -379,7 +408,7 @@ impl VolumesLead {
         let unproposed: BTreeSet<_> = lead.cleaner.waiting_mutations().chain(leases.waiting_mutations()).collect();
         let held: Vec<Waiter> = unproposed.into_iter().flat_map(|key| cx.pending.end_mutation(key)).collect();
         let reads = lead.cleaner.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
-        let sessions = lead.waiting.waiters().chain(lead.leasing.waiters());
+        let sessions = lead.waiting.waiters().chain(lead.leasing.waiters()).chain(lead.snapshotting.waiters());
         for waiter in held.into_iter().chain(reads).chain(leases.waiting_queries()).chain(sessions) {
             cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
@@ -397,6 +426,8 @@ impl VolumesLead {
         self.leasing.tick_waiting_queries(cx);
         self.answer_inspections(cx);
         self.measuring.tick(cx);
+        self.snapshotting.tick(cx);
+        self.following.tick(cx);
         self.tick_limits(cx);
         self.leasing.tick_renewals(cx);
         self.waiting.tick_waiting(cx, |cx| {
@@ -449,6 +480,8 @@ impl VolumesLead {
         if !cx.liveness.is_leading() || !cx.volumes.is_ready_to_lead() {
             return;
         }
+        self.snapshotting.drive(cx, &mut self.leasing);
+        self.following.drive(cx, |family| self.snapshotting.is_sealing(family));
         self.waiting.drive_sessions(cx);
         self.cleaner.drive_cleaning(cx);
     }
@@ -477,6 +510,7 @@ impl VolumesLead {
 
     /// Handles a change in shard 0.
     pub(crate) fn sessions_changed(&mut self, cx: &mut VolumesContext<'_>) {
+        self.snapshotting.look_again();
         self.waiting.sessions_changed(cx);
     }
 

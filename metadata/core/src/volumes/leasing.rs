@@ -18,7 +18,7 @@ use holdfast_types::{InodeId, LogIndex, SessionId, Term, Timestamp};
 use holdfast_wire::lease::Leased;
 use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A renewal that waits for an event.
 #[derive(Debug)]
@@ -34,6 +34,8 @@ pub(super) struct Leasing {
     leases: LeaseManager,
     renewing: Vec<Renewing>,
     inspections: Inspections,
+    /// What a snapshot asks of each session, and whether the answer to a renewal has carried it.
+    requests: BTreeMap<SessionId, ((u64, Event), bool)>,
 }
 
 impl Leasing {
@@ -64,6 +66,19 @@ impl Leasing {
         let awaited: Vec<SessionId> = unreported.iter().copied().filter(is_heard).collect();
         self.inspections.push(Inspection { waiter, request, unreported }, &awaited, (cx.volumes.term(), cx.ticks));
         self.ask_for_a_sign(cx, &awaited);
+    }
+
+    /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of each change.
+    pub(super) fn set_requests(&mut self, cx: &mut VolumesContext<'_>, events: BTreeMap<SessionId, (u64, Event)>) {
+        let mut changed: Vec<SessionId> = Vec::new();
+        changed.extend(self.requests.extract_if(.., |session, (old, _)| events.get(session) != Some(old)).map(|old| old.0));
+        for (session, event) in events {
+            self.requests.entry(session).or_insert_with(|| {
+                changed.push(session);
+                (event, false)
+            });
+        }
+        self.ask_for_a_sign(cx, &changed);
     }
 
     /// A session has recorded its locks for the inspections up to a number.
@@ -216,7 +231,7 @@ impl Leasing {
         }
         let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
         let hold =
-            wait && !self.leases.has_recalls_to_send(&view(cx), session) && !self.inspections.has_unsent(session);
+            wait && !self.leases.has_recalls_to_send(&view(cx), session) && !self.inspections.has_unsent(session) && self.requests.get(&session).is_none_or(|(_, is_sent)| *is_sent);
         if hold && events_after(row, seen).is_empty() && !waiter.is_due(cx.now) {
             self.renewing.push(Renewing { waiter, session, seen });
         } else {
@@ -233,6 +248,10 @@ impl Leasing {
         let Some(row) = cx.volumes.machine.sessions().get(&renewing.session) else { return };
         let mut events = events_after(row, renewing.seen);
         events.extend(self.inspections.send(renewing.session));
+        if let Some((event, is_sent)) = self.requests.get_mut(&renewing.session) {
+            events.push(event.clone());
+            *is_sent = true;
+        }
         let caching = row.caching && row.told != Told::Stop;
         let response = Response::Renewed { events, recalls, wanted, caching, now: cx.stamp() };
         cx.answer(asker, None, Ok(response));

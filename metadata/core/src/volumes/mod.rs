@@ -10,6 +10,8 @@
 mod absences;
 pub(crate) mod context;
 mod deletion;
+mod families;
+mod following;
 mod generations;
 mod holders;
 mod inspections;
@@ -26,10 +28,12 @@ mod purge;
 mod reply_cache;
 mod rows;
 mod sessions;
+mod snapshotting;
+mod surveys;
 mod takeovers;
 mod waiting;
 
-use crate::command::{Command, Trimmed, VolumesCommand};
+use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::tables::inode::{self, InodeRow};
@@ -40,6 +44,7 @@ use crate::tables::mark;
 use crate::tables::number_at;
 use crate::tables::purge::{self as queue, TrimRow};
 use crate::tables::session::{self, SessionRow};
+use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
@@ -56,6 +61,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Volumes {
     sessions: BTreeMap<SessionId, SessionRow>,
     dropped: BTreeMap<VolumeId, DroppedRow>,
+    families: BTreeMap<VolumeId, FamilyRow>,
     short_of_room: bool,
     level: Option<Level>,
     /// Files in length recovery, with the session that was writing each.
@@ -99,6 +105,11 @@ impl Volumes {
     /// Sessions that are attached or ending.
     pub(crate) fn sessions(&self) -> &BTreeMap<SessionId, SessionRow> {
         &self.sessions
+    }
+
+    /// This shard's copies of the families.
+    pub(crate) fn families(&self) -> &BTreeMap<VolumeId, FamilyRow> {
+        &self.families
     }
 
     /// Volumes that were deleted.
@@ -181,7 +192,7 @@ impl Volumes {
             self.changed.locks.insert(lock::place(key));
         }
         self.changed.openers |= key[0] == mark::OPENER || (key[0] == lease::LEASE && value.is_none());
-        self.changed.queues |= matches!(key[0], queue::PURGE | queue::TRIM | volume::DROPPED);
+        self.changed.queues |= matches!(key[0], queue::PURGE | queue::TRIM | volume::DROPPED | versions::FAMILY);
         match (key[0], value) {
             (session::SESSION, Some(value)) => {
                 self.sessions.insert(SessionId(number_at(key, 0)), decode(key, value)?);
@@ -197,6 +208,8 @@ impl Volumes {
                 level::ensure_known(found)?;
                 self.level = Some(found);
             }
+            (versions::FAMILY, Some(value)) => drop(self.families.insert(VolumeId(number_at(key, 0)), decode(key, value)?)),
+            (versions::FAMILY, None) => drop(self.families.remove(&VolumeId(number_at(key, 0)))),
             (mark::SHORT_OF_ROOM, value) => self.short_of_room = value.is_some(),
             (lease::LEASE, Some(value)) => {
                 let LeaseRow { session, seq, .. } = decode(key, value)?;
@@ -235,7 +248,7 @@ impl Volumes {
 impl Machine for Volumes {
     fn load(view: &dyn View) -> Applied<Self> {
         let mut machine = Self::default();
-        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, level::LEVEL, mark::OPENER, lease::LEASE]
+        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, level::LEVEL, mark::OPENER, lease::LEASE, versions::FAMILY]
             .map(|table| vec![table]);
         for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE)]) {
             for pair in view.range(KeyRange::prefix(prefix)) {
@@ -246,6 +259,7 @@ impl Machine for Volumes {
         Ok(machine)
     }
 
+    // tidy: long because it has one arm for each command.
     fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
         let Command::Volumes(command) = command else {
             return Err(Fail::Broken("the log of shard 1 holds a command for shard 0".into()));
@@ -278,6 +292,16 @@ impl Machine for Volumes {
                 let row = reply_cache::live(txn, *session)?;
                 absences::reported(txn, context, (*session, &row), report)?
             }
+            VolumesCommand::Family(command) => match &**command {
+                FamilyCommand::Follow(change) => families::follow(txn, change)?,
+                FamilyCommand::Take(take) => families::take_snapshot(txn, context, take)?,
+                FamilyCommand::Sweep { family, rows } => families::sweep(txn, *family, *rows as usize)?,
+                FamilyCommand::Cleaned { purged, swept, rest } => {
+                    purged.iter().for_each(|(content, layer)| txn.remove(queue::purge_in(*content, *layer)));
+                    swept.iter().try_for_each(|(family, releases)| families::chunks_swept(txn, *family, *releases))?;
+                    return self.apply(txn, context, &Command::Volumes(rest.clone()));
+                }
+            },
             VolumesCommand::Recall { session } => sessions::recall(txn, *session)?,
             VolumesCommand::StoppedCaching { session, event, open } => {
                 sessions::stopped_caching(txn, context, (*session, *event), open)?

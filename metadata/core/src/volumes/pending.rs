@@ -27,6 +27,8 @@ pub(super) enum Purpose {
     End(Leaving),
     /// Unparks a session that is renewing.
     Revive(Waiter, SessionId, u64, bool),
+    /// Commits the snapshot of the pause with this number.
+    Snapshot(u64),
     /// The leader's own work.
     Own(Work),
 }
@@ -44,6 +46,8 @@ pub(crate) enum Work {
     Limit(holdfast_types::VolumeId),
     Room,
     Level,
+    Family(holdfast_types::VolumeId),
+    Sweep,
 }
 
 /// What a read is for.

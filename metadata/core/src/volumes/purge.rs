@@ -16,9 +16,10 @@
 use super::context::VolumesContext;
 use super::lengths::{self, groups_of};
 use super::pending::{Purpose, ReadFor, Work};
+use super::surveys::{Survey, Surveys};
 use super::takeovers::Claim;
 use crate::api::{ChunkFailure, Effect, ticks};
-use crate::command::{Measured, Trimmed, VolumesCommand};
+use crate::command::{Content, FamilyCommand, Measured, Trimmed, VolumesCommand};
 use crate::ops::{in_the_way, reserve_waits};
 use crate::replies::Waiter;
 use crate::tables::Key;
@@ -35,6 +36,8 @@ use holdfast_types::{
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
+use holdfast_wire::family::branch;
+use holdfast_wire::snapshot::Held as HeldSpace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -52,8 +55,10 @@ const NO_GENERATION: Generation = Generation(u64::MAX);
 enum Target {
     Length(VolumeId, InodeId),
     Trim(VolumeId, InodeId),
-    Purge(VolumeId, InodeId, Generation),
+    /// With the layer in which the file was deleted.
+    Purge(Content, SnapshotNumber),
     Volume(VolumeId),
+    Family(VolumeId),
 }
 
 impl Target {
@@ -68,14 +73,17 @@ impl Target {
 struct Job {
     left: BTreeMap<GroupId, VecDeque<ChunkOp>>,
     result: Finding,
+    /// See [`ChunkRequest::snapshot`].
+    layer: SnapshotNumber,
 }
 
 /// The result to commit when a job is done.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 enum Finding {
     Nothing,
     Trimmed(TrimRow),
     Measured(Measured),
+    Surveyed(Survey),
 }
 
 #[derive(Debug)]
@@ -101,7 +109,8 @@ pub(super) struct Cleaner {
     in_flight: BTreeMap<u64, InFlight>,
     busy: BTreeSet<GroupId>,
     rest_until: BTreeMap<GroupId, u64>,
-    done: BTreeMap<Target, Finding>,
+    done: BTreeMap<Target, Job>,
+    surveys: Surveys,
     /// The targets of the `Cleaned` command in flight.
     reported: BTreeSet<Target>,
     sequence: u32,
@@ -124,6 +133,15 @@ impl Cleaner {
     /// Makes the next drive scan the queues.
     pub(super) fn rescan(&mut self) {
         (self.look, self.found_new) = (true, true);
+    }
+
+    /// What each member of a family alone holds, if a survey has begun within `age_max`. Otherwise starts one.
+    pub(super) fn measure(&mut self, cx: &VolumesContext<'_>, family: VolumeId, age_max: Duration) -> Option<HeldSpace> {
+        if !cx.volumes.machine.families().contains_key(&family) {
+            return Some(HeldSpace::new());
+        }
+        self.rescan();
+        self.surveys.ask(family, cx.now, age_max)
     }
 
     /// Lets the next burst of purges go.
@@ -202,29 +220,36 @@ impl Cleaner {
         let limit = JOBS_MAX + self.jobs.len() + self.done.len() + self.reported.len();
         let lengths = cx.volumes.machine.unmeasured().iter().filter_map(|((volume, inode), session)| {
             let row: InodeRow = txn.get(&inode::key(*volume, *inode)).ok()??;
-            let job = length_job((*volume, *inode), &row, *session, groups);
-            Some((Target::Length(*volume, *inode), job))
+            let (family, layer) = txn.place_of(*volume).ok()?;
+            let (asked, op) = lengths::question((family, *inode), &row, *session, groups);
+            let file = Measured { volume: *volume, inode: *inode, generation: row.generation, length: row.size };
+            Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &op, Finding::Measured(file)) }))
         });
         // A table that cannot be read halts the replica at its next command.
         let trims = txn.prefix(Key::of(purge::TRIM).done(), limit).unwrap_or_default();
         let purges = txn.prefix(Key::of(purge::PURGE).done(), limit).unwrap_or_default();
         let trims = trims.iter().filter_map(|(key, value)| {
             let (volume, inode) = purge::trim_of(key);
-            Some((Target::Trim(volume, inode), trim_job((volume, inode), decode(key, value).ok()?, groups)))
+            let (family, layer) = txn.place_of(volume).ok()?;
+            Some((Target::Trim(volume, inode), Job { layer, ..trim_job((family, inode), decode(key, value).ok()?, groups) }))
         });
         let purges = purges.iter().filter_map(|(key, value)| {
-            let (volume, inode, generation) = purge::purge_of(key);
+            let (content, layer) = (purge::purge_of(key), purge::layer_of(key));
             let row: PurgeRow = decode(key, value).ok()?;
-            Some((Target::Purge(volume, inode, generation), purge_job((volume, inode, generation), row, groups)))
+            Some((Target::Purge(content, layer), Job { layer, ..purge_job(content, row, groups) }))
         });
         let volumes = cx.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
+        let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
+            let (survey, op) = Survey::begin(row, cx.now);
+            (Target::Family(row.family.id), ask_each((0..groups).map(GroupId), &op, Finding::Surveyed(survey)))
+        });
         let is_new = |target: &Target| {
             !self.jobs.contains_key(target) && !self.done.contains_key(target) && !self.reported.contains(target)
         };
         // One stuck job is enough to keep retrying an unresponsive group.
         let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.is_stuck(job);
-        let found: Vec<_> = lengths.chain(trims).chain(purges).chain(volumes).filter(is_due).take(room).collect();
+        let found: Vec<_> = lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due).take(room).collect();
         // The scan may have stopped before the end of the queues.
         self.found_new = found.len() == room;
         self.jobs.extend(found);
@@ -262,7 +287,9 @@ impl Cleaner {
         let Some(row) = cx.cluster.machine.groups.get(group.0 as usize) else { return };
         let member = row.view.primary;
         // Require the current map version, which includes both the view and this leader's term.
-        let (epoch, map_min) = (row.view.epoch, cx.cluster.machine.version());
+        // This server's shard 0 may lag its shard 1, and an older family would lack a snapshot.
+        let family = cx.volumes.machine.families().get(&op.volume()).map(|row| row.family.version);
+        let (epoch, map_min) = (row.view.epoch, cx.cluster.machine.version().max(family.unwrap_or_default()));
         let Some(node) = cx.cluster.machine.nodes.get(&member.node) else { return };
         let address = node.record.address.clone();
         self.sequence += 1;
@@ -274,7 +301,7 @@ impl Cleaner {
             floor: sequence,
             map_min,
             term: cx.volumes.term(),
-            snapshot: SnapshotNumber(0),
+            snapshot: self.jobs.get(&target).map(|job| job.layer).unwrap_or_default(),
             group,
             epoch,
             contended: false,
@@ -301,7 +328,7 @@ impl Cleaner {
         self.busy.remove(&group);
         self.look = true;
         let end = match result {
-            Ok(ChunkAnswer::Done { .. }) => 0,
+            Ok(ChunkAnswer::Done { .. } | ChunkAnswer::Surveyed { .. }) => 0,
             Ok(ChunkAnswer::End { end }) => end,
             _ => {
                 self.rest_until.insert(group, rest);
@@ -311,7 +338,9 @@ impl Cleaner {
         self.found_new |= self.rest_until.remove(&group).is_some();
         let Some(work) = self.jobs.get_mut(&target) else { return };
         if let Some(ops) = work.left.get_mut(&group) {
-            ops.pop_front();
+            if let (Some(op), Finding::Surveyed(survey), Ok(answer)) = (ops.pop_front(), &mut work.result, result) {
+                ops.extend(survey.on_answer(group, &op, answer));
+            }
             if ops.is_empty() {
                 work.left.remove(&group);
             }
@@ -326,7 +355,7 @@ impl Cleaner {
         if work.left.is_empty()
             && let Some(work) = self.jobs.remove(&target)
         {
-            self.done.insert(target, work.result);
+            self.done.insert(target, work);
         }
     }
 
@@ -353,21 +382,34 @@ impl Cleaner {
         let done = std::mem::take(&mut self.done);
         self.reported = done.keys().copied().collect();
         let (mut purged, mut trimmed, mut measured, mut dropped) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (target, finding) in done {
-            match (target, finding) {
+        let (mut layered, mut swept, families) = (Vec::new(), Vec::new(), cx.volumes.machine.families());
+        for (target, Job { result, layer, .. }) in done {
+            // After a rollback, the same file may need the same work again.
+            let is_moved = |volume| !cx.look(|txn| txn.place_of(volume)).is_ok_and(|now| branch(now.1) == branch(layer));
+            match (target, result) {
+                (Target::Trim(volume, _) | Target::Length(volume, _), _) if is_moved(volume) => {}
                 (Target::Trim(volume, inode), Finding::Trimmed(TrimRow { generation, from, to })) => {
                     trimmed.push(Trimmed { volume, inode, generation, from, to });
                 }
                 (_, Finding::Measured(file)) => measured.push(file),
-                (Target::Trim(..) | Target::Length(..), _) => {}
-                (Target::Purge(volume, inode, generation), _) => purged.push((volume, inode, generation)),
+                (Target::Family(id), Finding::Surveyed(survey)) => {
+                    let releases = self.surveys.finish(id, survey, |id| families.contains_key(id));
+                    swept.extend(releases.map(|releases| (id, releases)));
+                }
+                (Target::Trim(..) | Target::Length(..) | Target::Family(_), _) => {}
+                (Target::Purge(content, SnapshotNumber(0)), _) => purged.push(content),
+                (Target::Purge(content, layer), _) => layered.push((content, layer)),
                 (Target::Volume(volume), _) => dropped.push(volume),
             }
         }
         for volume in dropped {
             cx.propose_own(Work::Drop(volume), VolumesCommand::Dropped { volume });
         }
-        cx.propose_own(Work::Cleaned, VolumesCommand::Cleaned { purged, trimmed, measured });
+        let mut command = VolumesCommand::Cleaned { purged, trimmed, measured };
+        if !layered.is_empty() || !swept.is_empty() {
+            command = VolumesCommand::Family(Box::new(FamilyCommand::Cleaned { purged: layered, swept, rest: command }));
+        }
+        cx.propose_own(Work::Cleaned, command);
     }
 
     /// Retries the requests whose trim has finished or whose conflicting reservation has ended.
@@ -453,13 +495,7 @@ fn purge_job((volume, inode, generation): (VolumeId, InodeId, Generation), row: 
 
 /// A job that sends the same request to each group.
 fn ask_each(groups: impl IntoIterator<Item = GroupId>, op: &ChunkOp, result: Finding) -> Job {
-    Job { left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(), result }
-}
-
-fn length_job((volume, inode): (VolumeId, InodeId), row: &InodeRow, session: SessionId, groups: u32) -> Job {
-    let (asked, op) = lengths::question((volume, inode), row, session, groups);
-    let file = Measured { volume, inode, generation: row.generation, length: row.size };
-    ask_each(asked, &op, Finding::Measured(file))
+    Job { left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(), result, layer: SnapshotNumber(0) }
 }
 
 fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, groups: u32) -> Job {
@@ -479,7 +515,7 @@ fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, groups: u32) -> 
         left.entry(group).or_default().push_back(op);
     }
     left.values_mut().for_each(|ops| ops.push_back(nothing_of(volume, inode)));
-    Job { left, result: Finding::Trimmed(row) }
+    Job { left, result: Finding::Trimmed(row), layer: SnapshotNumber(0) }
 }
 
 /// A request that removes nothing.

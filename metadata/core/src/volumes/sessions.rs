@@ -14,7 +14,7 @@ use crate::tables::lock;
 use crate::tables::mark;
 use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, Told, superseding};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, number_at};
+use crate::tables::{Key, number_at, versions};
 use crate::txn::Txn;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
@@ -43,7 +43,10 @@ pub(super) fn attach(
         let reason = ended.map_or_else(|| "over for long".into(), |row| row.reason);
         return Err(Fail::Unkept(MetadataError::SessionEnded { reason }));
     }
-    if txn.get_raw(&volume::dropped(record.id))?.is_some() {
+    // Without its row, a former member would use the family's rows as its own.
+    let is_in_family = record.origin.is_some() || txn.get_raw(&versions::family(record.id))?.is_some();
+    let has_left = is_in_family && txn.get_raw(&versions::member(record.id))?.is_none();
+    if has_left || txn.get_raw(&volume::dropped(record.id))?.is_some() {
         return Err(Fail::Unkept(MetadataError::NoVolume { name: record.name.clone() }));
     }
     generations::admits(txn, record.id, client)?;
@@ -111,7 +114,7 @@ fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &Sess
     })
 }
 
-fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {
+pub(super) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {
     let root = InodeRow {
         kind: FileKind::Directory,
         mode: 0o755,

@@ -8,11 +8,13 @@ use crate::change;
 use crate::group::base::{Base, Tag};
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::repair::Repairs;
+use crate::families::Requester;
+use crate::group::versions::{Intent, Planning, Step, Versions};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, Term};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, SnapshotNumber, Term};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -23,7 +25,9 @@ pub(crate) struct Waiting {
     pub(crate) id: u64,
     pub(crate) origin: Origin,
     pub(crate) wanted: Wanted,
+    pub(crate) requester: Requester,
     lookup: Lookup,
+    planning: Planning,
     /// When the request times out.
     pub(crate) expires: Instant,
 }
@@ -88,6 +92,7 @@ pub(crate) struct Admission {
     waiting_reads: VecDeque<Waiting>,
     /// The floor and recent changes of each session.
     sessions: BTreeMap<SessionId, Known>,
+    versions: Versions,
 }
 
 impl Admission {
@@ -104,6 +109,7 @@ impl Admission {
     ) -> Result<Option<Waiting>, Refusal> {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
+        let (requester, planning) = (Requester { session, layer: request.snapshot }, Planning::default());
         let known = self.sessions.entry(request.session).or_default();
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
@@ -112,7 +118,7 @@ impl Admission {
             // A node that is cut off would not hear that the session was fenced, or its credential revoked.
             let alone = leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. });
             let wanted = Wanted::Read { op: request.op, alone };
-            return Ok(Some(Waiting { id, origin, wanted, lookup: Lookup::Done, expires }));
+            return Ok(Some(Waiting { id, origin, wanted, requester, lookup: Lookup::Done, planning, expires }));
         }
         if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -125,10 +131,13 @@ impl Admission {
         if self.joins(pipeline, ctx, id, origin, &change) {
             return Ok(None);
         }
-        let mut span = Span::of(&change);
+        let mut span = if let ChunkOp::Collect { range } = request.op { Span::Keys(range) } else { Span::of(&change) };
         let recent = self.sessions.get(&origin.session).and_then(|known| known.recent.get(&origin.sequence));
         let (seen, committed) = (recent.is_some(), recent.is_some_and(|recent| recent.committed));
-        if request.session != SessionId::SERVICE {
+        if request.session == SessionId::SERVICE {
+            // An earlier request that still waits, for a listing or a copy, must not take effect after this one.
+            self.refuse_stale(ctx, |other| other.origin.session == session && other.origin.sequence < request.floor);
+        } else {
             self.in_session_order(ctx, origin, span)?;
         }
         let mut lookup = Lookup::Done;
@@ -138,7 +147,7 @@ impl Admission {
         } else if origin.contended && (request.repeated || seen) {
             lookup = Lookup::Due;
         }
-        Ok(Some(Waiting { id, origin, wanted: Wanted::Change(change, span), lookup, expires }))
+        Ok(Some(Waiting { id, origin, wanted: Wanted::Change(change, span), requester, lookup, planning, expires }))
     }
 
     /// Queues a request, unless the queues are full. `reading` is the number of reads in flight.
@@ -200,6 +209,8 @@ impl Admission {
 
     /// Schedules the lookups in flight again, after their disk commands were abandoned.
     pub(crate) fn look_up_again(&mut self) {
+        self.versions.forget();
+        self.waiting.iter_mut().for_each(|waiting| waiting.planning = Planning::default());
         for waiting in self.waiting.iter_mut().filter(|waiting| waiting.lookup == Lookup::Asked) {
             waiting.lookup = Lookup::Due;
         }
@@ -209,7 +220,7 @@ impl Admission {
     fn joins(&mut self, pipeline: &mut Pipeline, ctx: &mut Ctx<'_>, id: u64, origin: Origin, change: &Change) -> bool {
         let superseded = || Refusal::NotServing { reason: "superseded by a retry of the same request".into() };
         // A mark stands in for a change that was already applied.
-        let same = |other: &Change| other == change || *other == Change::Mark;
+        let same = |other: &Change| other.in_layer(SnapshotNumber(0)) == *change || *other == Change::Mark;
         if let Some(op) = pipeline.index.get(&origin.key()).and_then(|count| pipeline.ops.get_mut(count))
             && same(&op.change)
         {
@@ -246,20 +257,19 @@ impl Admission {
             return Err(Refusal::NotServing { reason: "the session has too many changes above its floor".into() });
         }
         known.recent.entry(sequence).or_insert(Recent { span, committed: false });
-        let mut stale = Vec::new();
-        self.waiting.retain(|waiting| {
-            let other = waiting.origin;
-            let late = other.session == session && other.sequence < sequence && waiting.overlaps(&span);
-            if late {
-                stale.push((waiting.id, waiting.bytes()));
-            }
-            !late
-        });
-        for (id, bytes) in stale {
-            ctx.node_state.bytes -= bytes;
-            ctx.refuse(id, Refusal::StaleSequence);
-        }
+        self.refuse_stale(ctx, |other| other.origin.session == session && other.origin.sequence < sequence && other.overlaps(&span));
         Ok(())
+    }
+
+    fn refuse_stale(&mut self, ctx: &mut Ctx<'_>, is_stale: impl Fn(&Waiting) -> bool) {
+        self.waiting.retain(|waiting| {
+            let is_stale = is_stale(waiting);
+            if is_stale {
+                ctx.node_state.bytes -= waiting.bytes();
+                ctx.refuse(waiting.id, Refusal::StaleSequence);
+            }
+            !is_stale
+        });
     }
 
     /// Takes the oldest queued read.
@@ -267,14 +277,17 @@ impl Admission {
         self.waiting_reads.pop_front()
     }
 
+    /// Handles a listing of versions. The store fails as a whole if it cannot list.
+    pub(crate) fn versions_listed(&mut self, number: u64, result: Result<LocalOutcome, LocalError>) {
+        if let Some(waiting) = self.waiting.iter_mut().find(|waiting| waiting.planning.awaits(number))
+            && let Ok(LocalOutcome::Versions { versions, through }) = result
+        {
+            waiting.planning.on_listed(versions, through);
+        }
+    }
+
     /// Numbers the queued changes that can proceed.
-    pub(crate) fn number_changes(
-        &mut self,
-        pipeline: &mut Pipeline,
-        repairs: &Repairs,
-        base: &mut Base,
-        ctx: &mut Ctx<'_>,
-    ) {
+    pub(crate) fn number_changes(&mut self, pipeline: &mut Pipeline, repairs: &mut Repairs, base: &mut Base, ctx: &mut Ctx<'_>) {
         let mut at = 0;
         while at < self.waiting.len() && pipeline.may_number(base, ctx) {
             let Wanted::Change(change, span) = &self.waiting[at].wanted else { break };
@@ -286,21 +299,75 @@ impl Admission {
                 at += 1;
                 continue;
             }
-            let Some(Waiting { id, origin, wanted: Wanted::Change(change, _), .. }) = self.waiting.remove(at) else {
-                break;
-            };
-            if grows && pipeline.is_low(base, ctx) {
+            let step = if grows && pipeline.is_low(base, ctx) {
                 pipeline.streams.values_mut().for_each(|stream| stream.ask_whether_low(base, ctx));
-                ctx.node_state.bytes -= change.bytes();
-                let refusal = if ctx.node_state.reclaimable {
-                    Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() }
-                } else {
-                    Refusal::NoSpace
-                };
-                ctx.refuse(id, refusal);
+                Err(match ctx.node_state.reclaimable {
+                    true => Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() },
+                    false => Refusal::NoSpace,
+                })
             } else {
-                pipeline.sequence(base, ctx, origin, change, Some(id));
+                self.plan(pipeline, base, ctx, at)
+            };
+            match step {
+                Ok(Some(step)) => self.number((pipeline, repairs), base, ctx, at, step),
+                Ok(None) => at += 1,
+                Err(refusal) => {
+                    let Some(waiting) = self.waiting.remove(at) else { break };
+                    ctx.node_state.bytes -= waiting.bytes();
+                    ctx.refuse(waiting.id, refusal);
+                }
             }
+        }
+    }
+
+    /// The operations that a queued change calls for now. `None` if it waits for its versions.
+    fn plan(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, at: usize) -> Result<Option<Step>, Refusal> {
+        let Waiting { wanted: Wanted::Change(change, span), requester, planning, .. } = &mut self.waiting[at] else {
+            return Ok(None);
+        };
+        let only = |change| Ok(Some(Step { leading: Vec::new(), last: Some(change), reshapes: true }));
+        let family = span.keys().and_then(|keys| Some((keys, ctx.node_state.families.get(keys.first.volume)?)));
+        let Some((keys, readers)) = family else { return only(std::mem::replace(change, Change::Mark)) };
+        let head = requester.member(ctx.map, &readers).and_then(|member| readers.family().volumes().get(&member));
+        let is_service = requester.session == SessionId::SERVICE;
+        let intent = match (&*change, head.copied()) {
+            (Change::Mark, _) => Intent::Collect,
+            (Change::DeleteVolume { .. }, _) => return Err(Refusal::Forbidden),
+            (Change::Delete { from, .. }, _) if is_service && from.0 == 0 => {
+                Intent::Erase { layer: requester.layer, keeps_contenders: false }
+            }
+            (Change::Delete { from, .. }, Some(layer)) => Intent::Erase { layer, keeps_contenders: from.0 > 0 },
+            (_, Some(head)) => Intent::Change(head),
+            // The volume was deleted or rolled back.
+            (_, None) if is_service => return only(Change::Mark),
+            (_, None) => return Err(Refusal::Forbidden),
+        };
+        Ok(self.versions.step((pipeline, base, ctx), &readers, (intent, change, keys), planning))
+    }
+
+    /// Numbers a step's operations. With the last one, the request leaves the queue.
+    fn number(
+        &mut self,
+        (pipeline, repairs): (&mut Pipeline, &mut Repairs),
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        at: usize,
+        Step { leading, last, reshapes }: Step,
+    ) {
+        let last = last.and_then(|change| self.waiting.remove(at).map(|waiting| (change, waiting.origin, Some(waiting.id))));
+        for (change, origin, id) in leading.into_iter().map(|change| (change, Origin::MEMBERS, None)).chain(last) {
+            if let Change::Fork { chunk, from } = change
+                && !ctx.config.bugs.has(InjectedBug::ForkNotCompared)
+            {
+                repairs.on_fork(chunk, from);
+            }
+            let span = Span::of(&change);
+            if let Some(keys) = span.keys().filter(|_| reshapes) {
+                let near = |waiting: &&mut Waiting| waiting.overlaps(&Span::Keys(keys));
+                self.waiting.iter_mut().filter(near).for_each(|waiting| waiting.planning.disturb(keys));
+            }
+            pipeline.sequence(base, ctx, origin, change, id);
+            pipeline.ops.values_mut().next_back().into_iter().for_each(|op| op.reshapes = reshapes);
         }
     }
 
@@ -312,6 +379,7 @@ impl Admission {
         waiting.lookup = Lookup::Asked;
         let (session, sequence) = waiting.origin.key();
         let command = LocalCommand::Contended { group: base.group, chunk: keys.first, session, sequence };
+        let command = waiting.requester.through(ctx.map, &ctx.node_state.families, keys.first.volume, command);
         base.local(ctx, command, Tag::Contended(session, sequence));
     }
 

@@ -67,7 +67,7 @@ impl Adoptions {
         let mut offers = offers.filter_map(|(member, repair)| Some((*member, repair.wanted(chunk)?.clone())));
         let sound = |theirs: &Difference| {
             let blocks = u64::from(theirs.length).div_ceil(BLOCK_BYTES);
-            within_chunk(0, u64::from(theirs.length)) && theirs.sums.len() as u64 == blocks
+            within_chunk(0, u64::from(theirs.length)) && (theirs.sums.len() as u64 == blocks || blocks == 0)
         };
         let Some((from, theirs)) = offers.find(|(_, theirs)| sound(theirs)) else {
             self.refused.retain(|(refused, _)| *refused != chunk);
@@ -83,7 +83,7 @@ impl Adoptions {
     fn ask(&mut self, pipeline: &mut Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
         let Some(Adoption { from, theirs, blocks, id, .. }) = &self.open else { return };
         let (chunk, length) = (theirs.chunk, theirs.length as usize);
-        if blocks.len() < theirs.sums.len() {
+        if length > 0 && blocks.len() < theirs.sums.len() {
             let first = blocks.len();
             let wanted = first..theirs.sums.len().min(first + FETCH_BLOCKS_MAX);
             let blocks = wanted.map(|block| block as u32).collect();
@@ -95,7 +95,7 @@ impl Adoptions {
         let bytes = bytes.freeze();
         let run = (length > 0).then(|| Run { offset: 0, sums: piece_sums(0, &bytes), bytes });
         let Some(contenders) = Contenders::from_list(theirs.contenders.clone()) else { return self.cannot_adopt() };
-        let change = if length == 0 && contenders.is_empty() {
+        let change = if length == 0 && contenders.is_empty() && theirs.sums.is_empty() {
             Change::DeleteChunk { chunk }
         } else {
             Change::Copy { chunk, length: theirs.length, runs: run.into_iter().collect(), contenders }

@@ -23,6 +23,8 @@ pub(crate) enum Tag {
     Read(u64),
     /// A lookup: whether an earlier primary applied a session's change.
     Contended(SessionId, Sequence),
+    /// A listing of versions, for a queued change.
+    Versions(u64),
     /// The locally changed keys, for this primary's reconciliation.
     OwnChanges,
     /// The locally changed keys, for a report to the primary.
@@ -56,7 +58,7 @@ impl Tag {
         match self {
             Self::Own(_) | Self::Item(_) | Self::RepairBlocks(_) | Self::Adopt(_) | Self::Old => true,
             Self::Read(_)
-            | Self::Contended(..)
+            | Self::Contended(..) | Self::Versions(_)
             | Self::OwnChanges
             | Self::ReportChanges
             | Self::RepairList(_)

@@ -24,6 +24,7 @@ pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod stream;
 pub(crate) mod verification;
+mod versions;
 pub(crate) mod watch;
 
 use crate::local::{LocalError, LocalOutcome, Ticket};

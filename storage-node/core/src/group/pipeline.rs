@@ -46,6 +46,8 @@ pub(crate) struct PendingOp {
     pub(crate) span: Span,
     /// The request to answer, if one is still waiting.
     pub(crate) request: Option<u64>,
+    /// It may create or delete a version of a chunk.
+    pub(crate) reshapes: bool,
     /// Durable on this disk.
     pub(crate) local_done: bool,
     /// It was numbered in an older epoch as well, so it may be on the disk already.
@@ -216,7 +218,7 @@ impl Pipeline {
         }
         let span = Span::of(&change);
         let pending =
-            PendingOp { number, origin, change, span, request, local_done: false, again: false, failed: None };
+            PendingOp { number, origin, change, span, request, reshapes: true, local_done: false, again: false, failed: None };
         self.ops.insert(count, pending);
     }
 

@@ -102,7 +102,7 @@ impl Primary {
         while let Some(waiting) = self.admission.next_read() {
             self.reads.start(pipeline, base, ctx, waiting);
         }
-        self.admission.number_changes(pipeline, &self.repairs, base, ctx);
+        self.admission.number_changes(pipeline, &mut self.repairs, base, ctx);
     }
 
     /// Continues in the next view under the same serving primary, by renumbering the pending operations in order.
@@ -345,6 +345,10 @@ impl Primary {
                 if self.admission.looked_up(ctx, (session, sequence), result) {
                     self.pump(base, ctx);
                 }
+            }
+            Tag::Versions(number) => {
+                self.admission.versions_listed(number, result);
+                self.pump(base, ctx);
             }
             Tag::OwnChanges => self.own_changes(base, ctx, result),
             Tag::Adopt(chunk) => {

@@ -16,6 +16,7 @@ use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::verification::Verified;
 use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Made};
 use crate::node_state::Ctx;
+use crate::plan;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -33,6 +34,9 @@ const AWAY_MAX: Duration = Duration::from_secs(600);
 const AWAY_FORGOTTEN: Duration = Duration::from_secs(60);
 /// Most chunks tracked in `away`. Reads of further chunks keep waiting.
 const AWAY_CHUNKS_MAX: usize = 4096;
+
+/// The versions in one answer to a survey: a few milliseconds of work.
+const SURVEYED_MAX: u32 = 1024;
 
 /// A read in flight.
 #[derive(Debug)]
@@ -73,15 +77,15 @@ impl Reads {
     /// Starts the disk read of a request, and a round if it needs one.
     pub(crate) fn start(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
         let Wanted::Read { op, alone } = waiting.wanted else { return };
-        let group = base.group;
+        let (group, family) = (base.group, op.volume());
         let (command, span) = match op {
             ChunkOp::Read { chunk, offset, length } => (
                 LocalCommand::Read { group, chunk, offset, length },
-                Span::Bytes { chunk, from: offset, to: offset.saturating_add(length) },
+                Span::bytes(chunk, offset, length),
             ),
             ChunkOp::Made { chunk, sequence } => (
                 LocalCommand::Contended { group, chunk, session: waiting.origin.session, sequence },
-                Span::Keys(KeyRange::chunk(chunk)),
+                Span::Keys(KeyRange::versions(chunk)),
             ),
             ChunkOp::End { volume, inode, generation, from, session } => (
                 LocalCommand::End { group, volume, inode, generation, from, session },
@@ -99,11 +103,16 @@ impl Reads {
                     Span::Keys(KeyRange { last, ..tail }),
                 )
             }
-            ChunkOp::Write { .. }
-            | ChunkOp::Zero { .. }
+            // Its answer is only advice, so it waits for no operation.
+            ChunkOp::Survey { range } => (LocalCommand::Versions { group, range, limit: SURVEYED_MAX, measures: true }, Span::Nothing),
+            ChunkOp::Collect { .. } | ChunkOp::Allocate { .. } | ChunkOp::Write { .. } | ChunkOp::Zero { .. }
             | ChunkOp::Cut { .. }
             | ChunkOp::Delete { .. }
             | ChunkOp::DeleteVolume { .. } => return,
+        };
+        let command = match command {
+            LocalCommand::Versions { .. } => command,
+            _ => waiting.requester.through(ctx.map, &ctx.node_state.families, family, command),
         };
         self.next += 1;
         let key = self.next;
@@ -177,17 +186,23 @@ impl Reads {
         result: Result<LocalOutcome, LocalError>,
     ) {
         let Some(read) = self.open.get_mut(&key) else { return };
-        if let (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. }) = (&result, &read.command)
-            && read.tries < REPAIRS_MAX
-        {
+        let damaged = match (&result, &read.command) {
+            (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. }) | (Ok(LocalOutcome::Damaged { chunk }), _) => Some(*chunk),
+            _ => None,
+        };
+        if let Some(chunk) = damaged.filter(|_| read.tries < REPAIRS_MAX) {
             // Repair the block from another member. The client only sees a delay.
-            let chunk = *chunk;
             read.tries += 1;
             read.damaged = Some(chunk);
             return checks.verifications.check(base, ctx, chunk);
         }
         let (answer, bytes) = match result {
-            Err(LocalError::BadBlock) => {
+            Ok(LocalOutcome::Versions { versions, through }) => {
+                let readers = ctx.node_state.families.get(through.volume);
+                let (held, has_garbage) = readers.map(|readers| plan::survey(&readers, &versions)).unwrap_or_default();
+                (ChunkAnswer::Surveyed { through, held, has_garbage }, Bytes::new())
+            }
+            Err(LocalError::BadBlock) | Ok(LocalOutcome::Damaged { .. }) => {
                 pipeline.steps_down = true;
                 (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
@@ -224,7 +239,7 @@ impl Reads {
         let lost = |span: &Span| {
             let block = |block: &u32| {
                 let (from, length) = (block * BLOCK_BYTES as u32, BLOCK_BYTES as u32);
-                span.overlaps(&Span::Bytes { chunk, from, to: from + length })
+                span.overlaps(&Span::bytes(chunk, from, length))
             };
             verified.left.iter().any(block)
         };

@@ -9,6 +9,8 @@
 //!   a newer one.
 //! * The member's digests and checksums may be older or newer than the primary's. This is safe because the operations
 //!   in between are also on the stream, and changes are positional: replaying them has no further effect.
+//! * A version above layer 0 is replaced atomically, because a part of it would hide the older one. It shares blocks with
+//!   the older one, which is therefore copied first.
 //! * A copy starts on this group's turn ([`crate::pace`]), which bounds the bytes in flight to a node across all
 //!   groups.
 //! * Under continuous writes, a slightly slower member would never hold all committed operations. Commits therefore
@@ -18,13 +20,13 @@ use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{PendingOp, Phase, Pipeline};
 use crate::local::{
-    self, Change, ChunkSummary, ChunkSums, Contenders, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin,
+    self, Change, ChunkSummary, ChunkSums, Composition, Contenders, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin,
 };
 use crate::node_state::Ctx;
 use crate::pace::{Permit, Turn};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -85,7 +87,7 @@ enum Stage {
     /// Looking up the local checksums.
     Summing,
     /// Reading the differing runs, keyed by offset.
-    Reading { length: u32, runs: BTreeMap<u32, Run>, contenders: Contenders },
+    Reading { length: u32, runs: BTreeMap<u32, Run>, contenders: Contenders, version: Option<Composition> },
 }
 
 impl Repair {
@@ -290,8 +292,9 @@ impl Repairs {
         let can_be_copied = |theirs: &Difference| {
             // A queued change that can proceed goes first, or copies could starve it.
             let gives_way = changes_go_on && is_changed(theirs.chunk);
-            !gives_way
-                && !checks.verifications.is_open(theirs.chunk)
+            let older = theirs.chunk.at(SnapshotNumber(0))..theirs.chunk;
+            let mut open = repair.todo.iter().map(|other| &other.chunk).chain(repair.copying.keys());
+            !gives_way && !open.any(|other| older.contains(other)) && !checks.verifications.is_open(theirs.chunk)
                 && !checks.verifications.failed_lately(theirs.chunk, ctx)
         };
         let Some(at) = repair.todo.iter().position(can_be_copied) else { return };
@@ -314,7 +317,15 @@ impl Repairs {
                 let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.ops.values().any(under_way);
                 if matches!(copying.stage, Stage::Held) && !busy() {
                     copying.stage = Stage::Summing;
-                    let command = LocalCommand::BlockSums { group, chunk: *chunk };
+                    let command = if chunk.born.0 == 0 {
+                        LocalCommand::BlockSums { group, chunk: *chunk }
+                    } else {
+                        // If the member's checksums are of no use, neither are its shared blocks.
+                        let is_whole = copying.theirs.length > 0 && copying.theirs.sums.is_empty();
+                        let readers = ctx.node_state.families.get(chunk.volume).filter(|_| !is_whole);
+                        let path = readers.map(|readers| readers.family().ancestry(chunk.born));
+                        LocalCommand::Composition { group, chunk: *chunk, path }
+                    };
                     base.local(ctx, command, Tag::CopySums(*member, *chunk));
                 }
             }
@@ -333,19 +344,26 @@ impl Repairs {
         let Some(copying) = self.of.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
             return CopyProgress::Waiting;
         };
-        let Ok(LocalOutcome::Sums { found }) = result else {
-            return CopyProgress::Unreadable;
+        let (length, wanted, contenders, version) = match result {
+            Ok(LocalOutcome::Sums { found }) => {
+                let ChunkSums { length, sums, contenders } = found.unwrap_or_default();
+                (length, differing_runs(length, &sums, &copying.theirs), contenders, None)
+            }
+            Ok(LocalOutcome::Composition { found }) => {
+                let (length, own) = found.as_ref().map_or((0, Vec::new()), |found| (found.length, own_runs(found)));
+                (length, own, Contenders::default(), found)
+            }
+            Ok(_) | Err(_) => return CopyProgress::Unreadable,
         };
-        let ChunkSums { length, sums, contenders } = found.unwrap_or_default();
         let mut runs = BTreeMap::new();
-        for (from, run) in differing_runs(length, &sums, &copying.theirs) {
+        for (from, run) in wanted {
             let command = LocalCommand::Read { group: base.group, chunk, offset: from, length: run };
             base.local(ctx, command, Tag::CopyRead(member, chunk, from));
             runs.insert(from, (run, None));
         }
         let bytes: usize = runs.values().map(|(run, _): &Run| *run as usize).sum();
         ctx.node_state.pace.measured(&mut copying.permit, bytes, &ctx.config.limits);
-        copying.stage = Stage::Reading { length, runs, contenders };
+        copying.stage = Stage::Reading { length, runs, contenders, version };
         self.copy_ready(pipeline, base, ctx, member, chunk)
     }
 
@@ -383,14 +401,20 @@ impl Repairs {
             return CopyProgress::Waiting;
         };
         let Some(copying) = repair.copying.get(&chunk) else { return CopyProgress::Waiting };
-        let Stage::Reading { length, runs, contenders } = &copying.stage else { return CopyProgress::Waiting };
+        let Stage::Reading { length, runs, contenders, version } = &copying.stage else { return CopyProgress::Waiting };
         if runs.values().any(|(_, read)| read.is_none()) {
             return CopyProgress::Waiting;
         }
         // Order the copy after every operation already on this stream.
         let number = base.number(OpCount(pipeline.next_count.0 - 1));
         let dropped = ctx.config.bugs.has(InjectedBug::RepairDropped) && base.view.in_sync.contains(&member);
-        let mut copies = if dropped { Vec::new() } else { copy_of(chunk, *length, runs, contenders, &copying.theirs) };
+        let is_older = ctx.config.bugs.has(InjectedBug::OlderVersionsSkipped)
+            && repair.lengths.range(chunk..=KeyRange::versions(chunk).last).count() > 1;
+        let mut copies = match chunk.born.0 {
+            _ if dropped || is_older => Vec::new(),
+            0 => copy_of(chunk, *length, runs, contenders, &copying.theirs),
+            _ => vec![replacement(chunk, version.clone(), runs)],
+        };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
         if ctx.config.bugs.has(InjectedBug::DeletedKept) {
             copies.retain(|change| !deletes(change));
@@ -434,6 +458,18 @@ impl Repairs {
         let Some(repair) = self.of.remove(&member) else { return false };
         repair.copying.keys().for_each(|chunk| self.let_go(*chunk));
         true
+    }
+
+    /// A fork is numbered. A member whose older version is not repaired yet forks the wrong bytes, so the new version is
+    /// compared afterwards.
+    pub(crate) fn on_fork(&mut self, chunk: ChunkKey, from: SnapshotNumber) {
+        let source = chunk.at(from);
+        for repair in self.of.values_mut() {
+            let is_open = repair.wanted(source).is_some() || repair.copying.contains_key(&source);
+            if is_open || repair.ranges.iter().any(|range| range.contains(source)) {
+                repair.ranges.push_back(KeyRange::chunk(chunk));
+            }
+        }
     }
 
     /// Whether a chunk in the range is being copied, and so must not be changed.
@@ -481,6 +517,23 @@ fn copy_of(
         bytes: bytes.clone(),
     };
     cut.into_iter().chain(read.map(write)).collect()
+}
+
+/// The change that replaces a member's version with the local one, whose own blocks were read as `runs`.
+fn replacement(chunk: ChunkKey, version: Option<Composition>, runs: &BTreeMap<u32, Run>) -> Change {
+    let Some(Composition { length, shared, contenders, .. }) = version else { return Change::DeleteChunk { chunk } };
+    let read = |(offset, (_, read)): (&u32, &Run)| read.clone().map(|(bytes, sums)| local::Run { offset: *offset, sums, bytes });
+    Change::Replace { chunk, length, shared, runs: runs.iter().filter_map(read).collect(), contenders }
+}
+
+/// The offset and length of each run of a version's own blocks, split at [`RUN_BYTES_MAX`].
+fn own_runs(version: &Composition) -> Vec<(u32, u32)> {
+    let block = BLOCK_BYTES as u32;
+    let split = |blocks: &std::ops::Range<u32>| {
+        let end = (blocks.end * block).min(version.length);
+        (blocks.start * block..end).step_by(RUN_BYTES_MAX as usize).map(move |from| (from, RUN_BYTES_MAX.min(end - from)))
+    };
+    version.own.iter().flat_map(split).collect()
 }
 
 /// Runs of differing blocks, split at [`RUN_BYTES_MAX`]. If the member's chunk is shorter, the last block is always

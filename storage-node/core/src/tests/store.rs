@@ -109,6 +109,7 @@ pub(crate) fn apply(chunks: &mut BTreeMap<ChunkKey, Vec<u8>>, change: &Change) {
         }
         // The model already holds a damaged block's correct content: see `FakeStore::damaged`.
         Change::RepairBlocks { .. } | Change::Mark => {}
+        Change::Fork { .. } | Change::Replace { .. } => unreachable!("the simulator covers versions"),
     }
 }
 
@@ -134,6 +135,7 @@ fn note(all: &mut BTreeMap<ChunkKey, Contenders>, op: &LocalOp) {
         }
         Change::Copy { chunk, contenders, .. } => drop(all.insert(*chunk, contenders.clone())),
         Change::RepairBlocks { .. } | Change::Mark => {}
+        Change::Fork { .. } | Change::Replace { .. } => unreachable!("the simulator covers versions"),
     }
     all.retain(|_, contenders| !contenders.is_empty());
 }
@@ -309,7 +311,7 @@ impl FakeStore {
             LocalCommand::Contended { group, chunk, session, sequence } => {
                 LocalOutcome::Contended { made: self.contenders(*group, *chunk).made(*session, *sequence) }
             }
-            LocalCommand::End { .. } => unreachable!("not requested"),
+            LocalCommand::End { .. } | LocalCommand::Through { .. } | LocalCommand::Versions { .. } | LocalCommand::Composition { .. } => unreachable!("not requested"),
             LocalCommand::Check { group, chunk } => LocalOutcome::Checked { found: self.check(*group, *chunk) },
             LocalCommand::Blocks { group, chunk, blocks } => {
                 let content = self.content(*group, *chunk);

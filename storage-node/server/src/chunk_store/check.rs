@@ -36,7 +36,7 @@ impl Buffer {
 impl<D: Disk> Reader<D> {
     /// See [`LocalCommand::Check`].
     pub(super) fn check(&self, group: GroupId, chunk: ChunkKey) -> Result<LocalOutcome, Miss> {
-        let row = chunk_row(self.shared.table.as_ref(), group, &chunk)?.filter(|row| !row.is_empty());
+        let row = chunk_row(self.shared.table.as_ref(), group, &chunk)?.filter(|row| !row.is_absent(chunk));
         let Some(row) = row else { return Ok(LocalOutcome::Checked { found: None }) };
         let stored = stored_sums(self.shared.table.as_ref(), group, &chunk, 0..row.blocks())?;
         let mut found = Checked { length: row.length, ..Checked::default() };

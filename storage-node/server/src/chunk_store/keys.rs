@@ -15,6 +15,12 @@ pub(crate) struct Keys {
     pub end: Bytes,
 }
 
+impl From<Keys> for holdfast_store::KeyRange {
+    fn from(keys: Keys) -> Self {
+        Self::between(keys.start, keys.end)
+    }
+}
+
 fn of_chunk(kind: u8, group: GroupId, chunk: &ChunkKey, room: usize) -> BytesMut {
     let mut key = BytesMut::with_capacity(1 + CHUNK_KEY_BYTES + room);
     key.put_u8(kind);

@@ -26,6 +26,7 @@
 //!   ends with a checkpoint, before anything else is written.
 //! * *Replay begins once the journal is open*, because only then are its records durable. Records that a killed process
 //!   left in the page cache would otherwise be applied too early.
+//! * *Shared blocks are never overwritten*: versions of a chunk share blocks, and a write gives such a block new space.
 //! * *A failure is final*: after a failed write, sync or commit every call fails until the store is opened again.
 
 mod check;
@@ -44,10 +45,12 @@ mod record;
 mod recovery;
 mod rows;
 mod shared;
+mod shares;
 mod space;
 mod stage;
 #[cfg(test)]
 pub(crate) mod tests;
+mod versions;
 
 pub use checkpoint::CheckpointJob;
 pub use damage::DamageTotals;
@@ -237,6 +240,7 @@ impl<D: Disk> ChunkStore<D> {
                 self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(op.group, found.0, found.1);
                 Err(LocalError::BadBlock)
             }
+            Err(StageError::OtherBase) => Err(LocalError::BadBlock),
             Err(StageError::Fatal(reason)) => Err(self.shared.fail(reason)),
         }
     }

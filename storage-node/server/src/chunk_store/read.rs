@@ -10,7 +10,7 @@
 //! ```
 
 use super::rows::{BadRow, CHUNK_ROWS, ChunkRow, ROW_BLOCKS, SumsRow, ZERO_SUM};
-use super::{Shared, cause, keys, rows};
+use super::{Shared, cause, keys, rows, versions};
 use crate::chunk_store::layout::BLOCK;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile, Read};
@@ -20,12 +20,15 @@ use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, OpNumber, Sequence, SessionId};
 use holdfast_wire::chunk::{ALLOCATED_RANGES_MAX, ByteRange};
-use std::ops::Bound;
+use holdfast_wire::family::Ancestry;
 use std::sync::{Arc, PoisonError};
 
 /// Most chunks scanned for one `Allocated` reply: a few milliseconds. The limit on ranges is not enough, because
 /// adjacent ranges merge and punched chunks have none.
 const ALLOCATED_CHUNKS_MAX: usize = 512;
+
+/// A chunk, and the path of the member that reads it if it has versions.
+type Target<'a> = (ChunkKey, Option<&'a Ancestry>);
 
 /// Reads a store from any thread. Cheap to clone.
 pub struct Reader<D: Disk> {
@@ -66,7 +69,9 @@ struct Piece<D: Disk> {
 /// The index data needed to turn raw blocks into a read's result.
 struct Plan {
     group: GroupId,
+    /// The version that is read.
     chunk: ChunkKey,
+    path: Option<Ancestry>,
     offset: u32,
     length: u32,
     /// The read's end, within the chunk.
@@ -149,25 +154,34 @@ impl<D: Disk> Reader<D> {
     /// When given `Apply`.
     pub fn serve(&self, command: &LocalCommand) -> Result<LocalOutcome, LocalError> {
         self.shared.check()?;
+        let (command, path) = unwrapped(command);
         match *command {
+            LocalCommand::Through { .. } => panic!("a command has one path"),
+            LocalCommand::Versions { group, range, limit, measures } => {
+                self.or_fail(versions::list(self.shared.table.as_ref(), group, range, (limit as usize, measures)))
+            }
+            LocalCommand::Composition { group, chunk, ref path } => {
+                let found = versions::composition(self.shared.table.snapshot().as_ref(), group, chunk, path.as_ref());
+                self.or_fail(found.map(|found| LocalOutcome::Composition { found }))
+            }
             LocalCommand::Apply(_) => panic!("changes go to the writer"),
-            LocalCommand::Read { group, chunk, offset, length } => self.read(group, chunk, offset, length),
+            LocalCommand::Read { group, chunk, offset, length } => self.read(group, (chunk, path), offset, length),
             LocalCommand::List { group, range, limit } => self.or_fail(self.list(group, range, limit as usize)),
             LocalCommand::BlockSums { group, chunk } => self.or_fail(self.block_sums(group, chunk)),
             LocalCommand::Contended { group, chunk, session, sequence } => {
-                self.or_fail(self.contended(group, chunk, session, sequence))
+                self.or_fail(self.contended(group, (chunk, path), session, sequence))
             }
             LocalCommand::End { group, volume, inode, generation, from, session } => {
                 let range = keys::of_content(b'c', group, (volume, inode, generation), from);
-                self.or_fail(self.end(range, session))
+                self.or_fail(self.end(range, path, session))
             }
             LocalCommand::Highest { group, volume, inode, generation, from } => {
                 let range = keys::of_content(b'c', group, (volume, inode, generation), from);
-                self.or_fail(self.highest(range))
+                self.or_fail(self.highest(range, path))
             }
             LocalCommand::Allocated { group, volume, inode, generation, from, upto } => {
                 let range = keys::of_content(b'c', group, (volume, inode, generation), from);
-                self.or_fail(self.allocated(group, range, upto))
+                self.or_fail(self.allocated(group, (range, path), upto))
             }
             LocalCommand::Check { group, chunk } => self.or_fail(self.check(group, chunk)),
             LocalCommand::Blocks { group, chunk, ref blocks } => self.blocks(group, chunk, blocks),
@@ -202,13 +216,13 @@ impl<D: Disk> Reader<D> {
     /// # Panics
     /// When given `Apply`.
     pub fn attempt(&self, command: &LocalCommand) -> Attempt<D> {
-        let LocalCommand::Read { group, chunk, offset, length } = *command else {
+        let (&LocalCommand::Read { group, chunk, offset, length }, path) = unwrapped(command) else {
             return Attempt::Done(self.serve(command));
         };
         if let Err(error) = self.shared.check() {
             return Attempt::Done(Err(error));
         }
-        let Later { reader, plan, mut buffer, pieces } = match self.later(group, chunk, offset, length) {
+        let Later { reader, plan, mut buffer, pieces } = match self.later(group, (chunk, path), offset, length) {
             Ok(later) => later,
             Err(error) => return Attempt::Done(Err(error)),
         };
@@ -223,14 +237,11 @@ impl<D: Disk> Reader<D> {
     }
 
     /// Prepares a read without fetching its data.
-    pub(super) fn later(
-        &self,
-        group: GroupId,
-        chunk: ChunkKey,
+    pub(super) fn later(&self, group: GroupId, (chunk, path): Target<'_>,
         offset: u32,
         length: u32,
     ) -> Result<Later<D>, LocalError> {
-        let (plan, pieces) = self.or_fail(self.plan(group, chunk, offset, length))?;
+        let (plan, pieces) = self.or_fail(self.plan(group, (chunk, path), offset, length))?;
         let buffer = vec![0; plan.blocks.len() * BLOCK];
         Ok(Later { reader: self.clone(), plan, buffer, pieces })
     }
@@ -277,14 +288,11 @@ impl<D: Disk> Reader<D> {
         });
     }
 
-    pub(super) fn read(
-        &self,
-        group: GroupId,
-        chunk: ChunkKey,
+    pub(super) fn read(&self, group: GroupId, (chunk, path): Target<'_>,
         offset: u32,
         length: u32,
     ) -> Result<LocalOutcome, LocalError> {
-        let Later { plan, mut buffer, pieces, .. } = self.later(group, chunk, offset, length)?;
+        let Later { plan, mut buffer, pieces, .. } = self.later(group, (chunk, path), offset, length)?;
         let read = |piece: &Piece<D>| piece.file.read_at(&mut buffer[piece.within.clone()], piece.offset).is_ok();
         let whole = pieces.iter().all(read);
         self.settle(plan, buffer, whole)
@@ -297,17 +305,22 @@ impl<D: Disk> Reader<D> {
             self.shared.read_well();
             return Ok(plan.data(buffer, sums));
         }
-        let Plan { group, chunk, offset, length, .. } = plan;
+        let Plan { group, chunk, path, offset, length, .. } = plan;
         let _held_off = self.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
-        let again = self.read_held_off(group, chunk, offset, length);
+        // The writer is locked out, so the version stays the same from here on.
+        let chunk = self.or_fail(self.find(group, (chunk, path.as_ref())))?.1;
+        let again = self.read_held_off(group, (chunk, None), offset, length);
         if let Err(Miss::Block(block)) = again {
             self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(group, chunk, block);
+            if path.is_some() {
+                return Ok(LocalOutcome::Damaged { chunk });
+            }
         }
         self.or_fail(again)
     }
 
-    fn read_held_off(&self, group: GroupId, chunk: ChunkKey, offset: u32, length: u32) -> Result<LocalOutcome, Miss> {
-        let (plan, pieces) = self.plan(group, chunk, offset, length)?;
+    fn read_held_off(&self, group: GroupId, (chunk, path): Target<'_>, offset: u32, length: u32) -> Result<LocalOutcome, Miss> {
+        let (plan, pieces) = self.plan(group, (chunk, path), offset, length)?;
         let mut buffer = vec![0; plan.blocks.len() * BLOCK];
         for piece in &pieces {
             let block = plan.blocks.start + (piece.within.start / BLOCK) as u32;
@@ -320,13 +333,27 @@ impl<D: Disk> Reader<D> {
         Ok(plan.data(buffer, sums))
     }
 
+    /// The key and row of the version that is read. Another member may change an older version once this one has forked
+    /// it, so that comes with the snapshot of the index in which it was found.
+    fn find(&self, group: GroupId, (chunk, path): Target<'_>) -> Result<(Option<Arc<dyn View>>, ChunkKey, ChunkRow), Miss> {
+        let own = path.map_or(chunk, |path| chunk.at(path.tip()));
+        match (chunk_row(self.shared.table.as_ref(), group, &own)?, path) {
+            (None, Some(path)) => {
+                let view = self.shared.table.snapshot();
+                let (chunk, row) = versions::resolve(view.as_ref(), group, chunk, path)?.unwrap_or((own, ChunkRow::default()));
+                Ok((Some(view), chunk, row))
+            }
+            (row, _) => Ok((None, own, row.unwrap_or_default())),
+        }
+    }
+
     /// Looks up what a read needs to know, and where its bytes are.
-    fn plan(&self, group: GroupId, chunk: ChunkKey, offset: u32, length: u32) -> Result<(Plan, Vec<Piece<D>>), Miss> {
-        let view = self.shared.table.as_ref();
-        let row = chunk_row(view, group, &chunk)?.unwrap_or_default();
+    fn plan(&self, group: GroupId, (chunk, path): Target<'_>, offset: u32, length: u32) -> Result<(Plan, Vec<Piece<D>>), Miss> {
+        let (snapshot, chunk, row) = self.find(group, (chunk, path))?;
+        let (view, path) = (snapshot.as_deref().unwrap_or(self.shared.table.as_ref()), path.cloned());
         let end = offset.saturating_add(length).min(row.length);
         if offset >= end {
-            let plan = Plan { group, chunk, offset, length, end: offset, blocks: 0..0, stored: Vec::new() };
+            let plan = Plan { group, chunk, path, offset, length, end: offset, blocks: 0..0, stored: Vec::new() };
             return Ok((plan, Vec::new()));
         }
         let blocks = offset / BLOCK as u32..end.div_ceil(BLOCK as u32);
@@ -339,26 +366,15 @@ impl<D: Disk> Reader<D> {
             let file = self.shared.files.open(extent.file).map_err(|_| Miss::Block(from))?;
             pieces.push(Piece { file, offset, within });
         }
-        Ok((Plan { group, chunk, offset, length, end, blocks, stored }, pieces))
+        Ok((Plan { group, chunk, path, offset, length, end, blocks, stored }, pieces))
     }
 
     fn list(&self, group: GroupId, range: KeyRange, limit: usize) -> Result<LocalOutcome, Miss> {
         let view = self.shared.table.snapshot();
-        let wanted = holdfast_store::KeyRange {
-            start: Bound::Included(keys::chunk(group, &range.first)),
-            end: Bound::Included(keys::chunk(group, &range.last)),
-        };
         let mut chunks = Vec::new();
-        for pair in view.range(wanted) {
-            if chunks.len() == limit {
-                break;
-            }
-            let (key, value) = pair?;
-            let row = ChunkRow::decode(&key, &value)?;
-            if row.is_empty() {
-                continue;
-            }
-            let (_, chunk) = keys::parse_chunk(&key).ok_or_else(|| Miss::Index(format!("index key {key:02x?}")))?;
+        let rows = versions::rows(view.as_ref(), versions::index_range(group, range), None);
+        for found in rows.filter(|found| !found.as_ref().is_ok_and(|(chunk, row)| row.is_absent(*chunk))).take(limit) {
+            let (chunk, row) = found?;
             let sums = self.reported_sums(view.as_ref(), group, chunk, &row)?;
             let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_le_bytes()).chain(row.contenders.summed()).collect();
             chunks.push(ChunkSummary { chunk, length: row.length, number: row.number, digest: crc32(&bytes) });
@@ -368,28 +384,24 @@ impl<D: Disk> Reader<D> {
 
     fn block_sums(&self, group: GroupId, chunk: ChunkKey) -> Result<LocalOutcome, Miss> {
         let view = self.shared.table.snapshot();
-        let row = chunk_row(view.as_ref(), group, &chunk)?.filter(|row| !row.is_empty());
+        let row = chunk_row(view.as_ref(), group, &chunk)?.filter(|row| !row.is_absent(chunk));
         let Some(row) = row else { return Ok(LocalOutcome::Sums { found: None }) };
         let sums = self.reported_sums(view.as_ref(), group, chunk, &row)?;
         Ok(LocalOutcome::Sums { found: Some(ChunkSums { length: row.length, sums, contenders: row.contenders }) })
     }
 
-    fn contended(
-        &self,
-        group: GroupId,
-        chunk: ChunkKey,
+    fn contended(&self, group: GroupId, (chunk, path): Target<'_>,
         session: SessionId,
         sequence: Sequence,
     ) -> Result<LocalOutcome, Miss> {
-        let row = chunk_row(self.shared.table.as_ref(), group, &chunk)?.unwrap_or_default();
+        let (_, _, row) = self.find(group, (chunk, path))?;
         Ok(LocalOutcome::Contended { made: row.contenders.made(session, sequence) })
     }
 
-    fn end(&self, range: keys::Keys, session: SessionId) -> Result<LocalOutcome, Miss> {
-        for pair in self.shared.table.range(holdfast_store::KeyRange::between(range.start, range.end)).rev() {
-            let (key, value) = pair?;
-            let end = ChunkRow::decode(&key, &value)?.contenders.end(session);
-            let (_, chunk) = keys::parse_chunk(&key).ok_or_else(|| Miss::Index(format!("index key {key:02x?}")))?;
+    fn end(&self, range: keys::Keys, path: Option<&Ancestry>, session: SessionId) -> Result<LocalOutcome, Miss> {
+        for found in versions::nearest_backwards(versions::rows(self.shared.table.as_ref(), range.into(), path)) {
+            let (chunk, row) = found?;
+            let end = row.contenders.end(session);
             if end > 0 {
                 return Ok(LocalOutcome::End { end: chunk.index.0.saturating_mul(CHUNK_BYTES) + u64::from(end) });
             }
@@ -405,36 +417,27 @@ impl<D: Disk> Reader<D> {
         chunk: ChunkKey,
         row: &ChunkRow,
     ) -> Result<Vec<u32>, Miss> {
-        let stored = stored_sums(view, group, &chunk, 0..row.blocks())?;
+        let stored = stored_sums(view, group, &chunk, 0..row.blocks().max(u32::from(chunk.born.0 > 0)))?;
         let mut sums: Vec<u32> = stored.into_iter().map(|sum| sum.unwrap_or(ZERO_SUM)).collect();
         self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).report(group, chunk, &mut sums);
         Ok(sums)
     }
 
-    fn highest(&self, range: keys::Keys) -> Result<LocalOutcome, Miss> {
-        let mut found: Option<(ChunkIndex, u32)> = None;
-        for pair in self.shared.table.range(holdfast_store::KeyRange::between(range.start, range.end)).rev() {
-            let (key, value) = pair?;
-            let row = ChunkRow::decode(&key, &value)?;
-            let (_, chunk) = keys::parse_chunk(&key).ok_or_else(|| Miss::Index(format!("index key {key:02x?}")))?;
-            if found.is_some_and(|(index, _)| index != chunk.index) {
-                break;
-            }
-            // If a chunk index was written under several snapshots, the longest version counts.
-            if row.length > 0 {
-                found = Some((chunk.index, found.map_or(0, |(_, length)| length).max(row.length)));
-            }
-        }
-        Ok(LocalOutcome::Highest { found })
+    fn highest(&self, range: keys::Keys, path: Option<&Ancestry>) -> Result<LocalOutcome, Miss> {
+        let mut rows = versions::nearest_backwards(versions::rows(self.shared.table.as_ref(), range.into(), path));
+        let found = rows.find(|found| !found.as_ref().is_ok_and(|(_, row)| row.length == 0)).transpose()?;
+        Ok(LocalOutcome::Highest { found: found.map(|(chunk, row)| (chunk.index, row.length)) })
     }
 
-    fn allocated(&self, group: GroupId, range: keys::Keys, upto: ChunkIndex) -> Result<LocalOutcome, Miss> {
+    fn allocated(&self, group: GroupId, (range, path): (keys::Keys, Option<&Ancestry>), upto: ChunkIndex) -> Result<LocalOutcome, Miss> {
         let view = self.shared.table.snapshot();
         let (mut ranges, mut through): (Vec<ByteRange>, _) = (Vec::new(), ChunkIndex(u64::MAX));
         let (mut last, mut chunks) = (None, 0);
-        for pair in view.range(holdfast_store::KeyRange::between(range.start, range.end)) {
-            let (key, value) = pair?;
-            let (_, chunk) = keys::parse_chunk(&key).ok_or_else(|| Miss::Index(format!("index key {key:02x?}")))?;
+        let mut rows = versions::rows(view.as_ref(), range.into(), path).peekable();
+        while let Some((chunk, row)) = rows.next().transpose()? {
+            if matches!(rows.peek(), Some(Ok((newer, _))) if newer.index == chunk.index) {
+                continue;
+            }
             if chunk.index > upto {
                 break;
             }
@@ -444,7 +447,6 @@ impl<D: Disk> Reader<D> {
                 break;
             }
             (last, chunks) = (Some(chunk.index), chunks + 1);
-            let row = ChunkRow::decode(&key, &value)?;
             let written = stored_sums(view.as_ref(), group, &chunk, 0..row.blocks())?;
             let (first, length) = (chunk.index.0.saturating_mul(CHUNK_BYTES), u64::from(row.length));
             for (block, _) in (0..).zip(written).filter(|(_, sum)| sum.is_some()) {
@@ -469,6 +471,14 @@ impl<D: Disk> Reader<D> {
         changed.sort_unstable();
         changed.dedup();
         Ok(LocalOutcome::Changes { changed })
+    }
+}
+
+/// A command without its path, and that path.
+fn unwrapped(command: &LocalCommand) -> (&LocalCommand, Option<&Ancestry>) {
+    match command {
+        LocalCommand::Through { path, command } => (command, Some(path)),
+        other => (other, None),
     }
 }
 

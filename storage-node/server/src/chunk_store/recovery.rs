@@ -15,6 +15,7 @@ use super::options::LIFE_BEFORE_MAX;
 use super::probe::is_of_device;
 use super::record::{Record, decode_checkpoint};
 use super::rows::{self, APPLIED_KEY, CHECKPOINT_KEY, ChunkRow, GroupRow};
+use super::shares::Counts;
 use super::space::{self, FreeSpace, Run};
 use super::stage::{Staged, Writer};
 use super::{ChunkStore, Shared, StoreOptions};
@@ -23,7 +24,7 @@ use holdfast_journal::{Disk, Journal, JournalConfig, Position};
 use holdfast_storage_core::local::KeyRange;
 use holdfast_store::{Batch, Table};
 use holdfast_types::prng::mix;
-use holdfast_types::{GroupId, Incarnation, InjectedBug, OpNumber};
+use holdfast_types::{GroupId, Incarnation, OpNumber};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
@@ -76,7 +77,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
         for position in positions.into_iter().filter(|position| position.0 >= from) {
             replay(&journal, position, table.as_ref(), &mut extents)?;
         }
-        let free = find_free(table.as_ref(), &extents)?;
+        let (free, shares) = find_free(table.as_ref(), &extents)?;
         let (groups, touched) = (load_groups(table.as_ref())?, load_touched(table.as_ref())?);
         let shared = Shared {
             disk,
@@ -93,8 +94,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
         };
         let staged = Staged::default();
         let inline_bytes_max = options.inline_bytes_max;
-        let repair_unchecked = options.bugs.has(InjectedBug::RepairUnchecked);
-        let writer = Writer { table, extents, free, groups, touched, staged, inline_bytes_max, repair_unchecked };
+        let writer = Writer { table, extents, free, shares, groups, touched, staged, inline_bytes_max, bugs: options.bugs };
         let first = options.previous_incarnation.min(stored.incarnation).next();
         let incarnation =
             if stored.ready { Incarnation(stored.incarnation.0 + options.incarnation_step) } else { first };
@@ -227,14 +227,25 @@ fn load<T>(table: &dyn Table, kind: u8, mut take: impl FnMut(&[u8], &[u8]) -> Op
     Ok(rows)
 }
 
-fn find_free<D: Disk>(table: &dyn Table, extents: &Extents<D>) -> Result<FreeSpace, OpenError> {
+/// The free space, and how many further versions share each used block.
+fn find_free<D: Disk>(table: &dyn Table, extents: &Extents<D>) -> Result<(FreeSpace, Counts), OpenError> {
     let chunks = load(table, b'c', |key, value| {
-        keys::parse_chunk(key)?;
-        ChunkRow::decode(key, value).ok()
+        let (group, chunk) = keys::parse_chunk(key)?;
+        Some(((group, KeyRange::versions(chunk).first), ChunkRow::decode(key, value).ok()?))
     })?;
-    let used = chunks.iter().flat_map(|row| &row.extents);
-    let used: Vec<Run> = used.map(|e| Run { file: e.file, start: e.start, blocks: e.blocks }).collect();
-    space::rebuild(extents.sizes(), used).map_err(|run| {
+    let (mut used, mut shares) = (Vec::<Run>::new(), Counts::default());
+    for versions in chunks.chunk_by(|a, b| a.0 == b.0) {
+        let runs = versions.iter().flat_map(|(_, row)| row.runs(0..u32::MAX)).map(|(_, run)| run);
+        if versions.len() == 1 {
+            used.extend(runs);
+            continue;
+        }
+        let mut counts = Counts::default();
+        runs.for_each(|run| counts.add(run, 1));
+        used.extend(counts.all().map(|(run, _)| run));
+        counts.all().filter(|(_, count)| *count > 1).for_each(|(run, count)| shares.add(run, count - 1));
+    }
+    space::rebuild(extents.sizes(), used).map(|free| (free, shares)).map_err(|run| {
         OpenError::Damaged(format!(
             "blocks {}..{} of extent file {} are used twice or do not exist",
             run.start,

@@ -19,10 +19,11 @@
 //! * A checksum covers all 4,096 bytes of its block, including zeros beyond the chunk's length, so it stays valid when
 //!   the chunk grows past a short last block. An unwritten block has no bit and reads as zeros, allocated or not.
 
+use super::space::Run;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_storage_core::local::{Contenders, KeyRange};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS};
-use holdfast_types::{Epoch, OpCount, OpNumber, Sequence, SessionId};
+use holdfast_types::{ChunkKey, Epoch, OpCount, OpNumber, Sequence, SessionId};
 use holdfast_wire::codec;
 use holdfast_wire::group::Contender;
 
@@ -84,9 +85,18 @@ impl ChunkRow {
         self.extents[..after].last().filter(|extent| block < extent.end())
     }
 
-    /// Whether the chunk is equivalent to an absent one.
-    pub fn is_empty(&self) -> bool {
-        self.length == 0 && self.contenders.is_empty()
+    /// The space of a range of blocks, in order, each run with its first block in the chunk.
+    pub fn runs(&self, blocks: std::ops::Range<u32>) -> impl Iterator<Item = (u32, Run)> + '_ {
+        let first = self.extents.partition_point(|extent| extent.end() <= blocks.start);
+        self.extents[first..].iter().map_while(move |extent| {
+            let (from, to) = (extent.at.max(blocks.start), extent.end().min(blocks.end));
+            (from < to).then(|| (from, Run { file: extent.file, start: extent.start + (from - extent.at), blocks: to - from }))
+        })
+    }
+
+    /// Whether the chunk is equivalent to an absent one. An empty version above layer 0 is not: it hides older ones.
+    pub fn is_absent(&self, chunk: ChunkKey) -> bool {
+        chunk.born.0 == 0 && self.length == 0 && self.contenders.is_empty()
     }
 
     /// Blocks that have space.

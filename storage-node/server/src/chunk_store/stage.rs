@@ -9,6 +9,7 @@ use super::keys::{self, Keys};
 use super::layout::{self, BLOCK, BLOCKS, Piece};
 use super::record::{Placed, Record};
 use super::rows::{self, BadRow, CHUNK_ROWS, ChunkRow, Extent, GroupRow, ROW_BLOCKS, SumsRow};
+use super::shares::Counts;
 use super::space::{FreeSpace, Run};
 use bytes::Bytes;
 use holdfast_journal::Disk;
@@ -16,7 +17,8 @@ use holdfast_storage_core::local::{Change, Contenders, KeyRange, LocalOp, Run as
 use holdfast_store::{Batch, StoreError, Table};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkKey, GroupId, OpNumber};
+use holdfast_types::{ChunkKey, GroupId, InjectedBug, InjectedBugs, OpNumber, SnapshotNumber};
+use holdfast_wire::group::SharedBlocks;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,6 +37,8 @@ pub(crate) enum StageError {
     NoSpace,
     /// This block was to be changed in part, but fails verification.
     BadBlock((ChunkKey, u32)),
+    /// The version was to share blocks that the older version does not have here.
+    OtherBase,
     /// The index or the disk failed or is corrupt, which fails the store.
     Fatal(String),
 }
@@ -74,6 +78,8 @@ struct Draft {
     /// The keys of the rows in `ranges`, because the table removes rows one by one.
     removed: Vec<Bytes>,
     taken: Vec<Run>,
+    /// Space that one more version refers to.
+    shared: Vec<Run>,
     freed: Vec<Run>,
     fresh: Vec<Placed>,
 }
@@ -83,13 +89,14 @@ pub(crate) struct Writer<D: Disk> {
     pub table: Arc<dyn Table>,
     pub extents: Extents<D>,
     pub free: FreeSpace,
+    /// For each block, the number of versions that refer to it, less one.
+    pub shares: Counts,
     pub groups: BTreeMap<GroupId, GroupRow>,
     /// The unsettled list: keys that operations above each group's settled number touched.
     pub touched: BTreeMap<GroupId, BTreeMap<OpNumber, Vec<KeyRange>>>,
     pub staged: Staged,
     pub inline_bytes_max: usize,
-    /// An injected bug.
-    pub repair_unchecked: bool,
+    pub bugs: InjectedBugs,
 }
 
 /// Sums rows of one chunk, read when needed.
@@ -194,6 +201,10 @@ impl<D: Disk> Writer<D> {
                 self.draft_copy(op, *chunk, *length, (runs, contenders), draft)
             }
             Change::RepairBlocks { chunk, blocks } => self.draft_repair(op.group, *chunk, blocks, draft),
+            Change::Fork { chunk, from } => self.draft_fork(op, *chunk, *from, draft),
+            Change::Replace { chunk, length, shared, runs, contenders } => {
+                self.draft_replace(op, (*chunk, *length), shared.as_ref(), (runs, contenders), draft)
+            }
             Change::Mark => Ok(()),
         }
     }
@@ -211,7 +222,7 @@ impl<D: Disk> Writer<D> {
         let mut pieces = Vec::with_capacity(blocks.len());
         for (at, bytes) in blocks.iter().filter(|(at, bytes)| bytes.len() == BLOCK && row.extent_of(*at).is_some()) {
             let stored = sums.get(*at)?;
-            if self.repair_unchecked && stored.is_some() {
+            if self.bugs.has(InjectedBug::RepairUnchecked) && stored.is_some() {
                 sums.set(*at, crc32(bytes))?;
             } else if stored != Some(crc32(bytes)) {
                 continue;
@@ -269,12 +280,87 @@ impl<D: Disk> Writer<D> {
             draft.fresh.extend(layout::place(&row.extents, pieces));
             return Ok(());
         }
+        for shared in self.shared_within(row, blocks.clone()) {
+            draft.freed.extend(layout::carve(&mut row.extents, shared));
+        }
         for gap in layout::uncovered(&row.extents, blocks) {
             let reach = layout::reach(&row.extents, row.allocated(), &gap);
             let runs = self.take(reach - gap.start, gap.len() as u32, draft)?;
             layout::insert(&mut row.extents, gap.start, &runs);
         }
         draft.places.extend(layout::place(&row.extents, pieces));
+        Ok(())
+    }
+
+    /// The blocks of a range that another version shares.
+    fn shared_within(&self, row: &ChunkRow, blocks: Range<u32>) -> Vec<Range<u32>> {
+        let runs = row.runs(blocks).filter(|_| !self.shares.is_empty());
+        let parts = runs.flat_map(|(at, run)| {
+            let shared = self.shares.parts(run).into_iter().filter(|(_, others)| *others > 0);
+            shared.map(move |(part, _)| at + (part.start - run.start)..at + (part.end() - run.start))
+        });
+        parts.collect()
+    }
+
+    /// Places single blocks that were changed in part.
+    fn place_each(&mut self, row: &mut ChunkRow, pieces: &[Piece], draft: &mut Draft) -> Result<(), StageError> {
+        pieces.chunks(1).try_for_each(|piece| self.place(row, piece[0].at..piece[0].at + 1, 0, piece, draft))
+    }
+
+    fn draft_fork(&mut self, op: &LocalOp, chunk: ChunkKey, from: SnapshotNumber, draft: &mut Draft) -> Result<(), StageError> {
+        if self.chunk_row(op.group, &chunk)?.is_some() {
+            return Ok(());
+        }
+        let mut row = self.chunk_row(op.group, &chunk.at(from))?.unwrap_or_default();
+        let blocks = row.blocks();
+        layout::carve(&mut row.extents, blocks..BLOCKS);
+        for number in 0..blocks.div_ceil(ROW_BLOCKS) {
+            let sums = self.get(&keys::sums(op.group, &chunk.at(from), number))?;
+            draft.rows.extend(sums.map(|sums| (keys::sums(op.group, &chunk, number), Some(sums))));
+        }
+        draft.shared.extend(row.runs(0..BLOCKS).map(|(_, run)| run));
+        row.number = op.number;
+        draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
+        Ok(())
+    }
+
+    fn draft_replace(
+        &mut self,
+        op: &LocalOp,
+        (chunk, length): (ChunkKey, u32),
+        shared: Option<&SharedBlocks>,
+        (runs, contenders): (&[CopyRun], &Contenders),
+        draft: &mut Draft,
+    ) -> Result<(), StageError> {
+        let (block, old) = (BLOCK as u32, self.chunk_row(op.group, &chunk)?.unwrap_or_default());
+        draft.freed.extend(old.runs(0..BLOCKS).map(|(_, run)| run));
+        let mut row = ChunkRow { length, number: op.number, extents: Vec::new(), contenders: contenders.clone() };
+        let mut sums = self.sums(op.group, chunk);
+        sums.clear(0..old.blocks())?;
+        if let Some(SharedBlocks { from, blocks, digest }) = shared {
+            let base = self.chunk_row(op.group, &chunk.at(*from))?.unwrap_or_default();
+            let (mut base_sums, mut found) = (self.sums(op.group, chunk.at(*from)), Vec::new());
+            for at in blocks.iter().flat_map(Range::clone) {
+                found.push(base_sums.get(at)?);
+                found[found.len() - 1].map_or(Ok(()), |sum| sums.set(at, sum))?;
+            }
+            if super::versions::digest(found.into_iter()) != *digest {
+                return Err(StageError::OtherBase);
+            }
+            for (at, run) in blocks.iter().flat_map(|blocks| base.runs(blocks.clone())) {
+                layout::insert(&mut row.extents, at, &[run]);
+                draft.shared.push(run);
+            }
+        }
+        let whole = runs.iter().map(|run| self.whole_blocks(&row, &mut sums, run.offset, (&run.bytes, &run.sums)));
+        let pieces = whole.collect::<Result<Vec<_>, _>>()?;
+        draft.rows = sums.into_rows();
+        for (run, pieces) in runs.iter().zip(pieces) {
+            let blocks = run.offset / block..(run.offset + run.bytes.len() as u32).div_ceil(block);
+            // Always to fresh extents, which preallocate nothing and keep the record small.
+            self.place(&mut row, blocks, usize::MAX, &pieces, draft)?;
+        }
+        draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
     }
 
@@ -306,7 +392,7 @@ impl<D: Disk> Writer<D> {
             pieces.push(self.whole_blocks(&row, &mut sums, run.offset, (&run.bytes, &run.sums))?);
         }
         let sums = sums.into_rows();
-        draft.places = layout::place(&row.extents, &ends);
+        self.place_each(&mut row, &ends, draft)?;
         // The copy is one record, so its total size decides whether the data goes through the journal.
         let total = runs.iter().map(|run| run.bytes.len()).sum();
         for (run, pieces) in runs.iter().zip(pieces) {
@@ -440,7 +526,7 @@ impl<D: Disk> Writer<D> {
             }
         }
         let sums = sums.into_rows();
-        draft.places = layout::place(&row.extents, &pieces);
+        self.place_each(&mut row, &pieces, draft)?;
         if cut {
             // Free the preallocated space too.
             draft.freed.extend(layout::carve(&mut row.extents, from.div_ceil(block)..BLOCKS));
@@ -564,7 +650,10 @@ impl<D: Disk> Writer<D> {
             }
         }
         fresh.extend(draft.fresh);
-        freed.extend(draft.freed);
+        if !self.bugs.has(InjectedBug::SharedBlocksFreed) {
+            draft.shared.into_iter().for_each(|run| self.shares.add(run, 1));
+        }
+        freed.extend(draft.freed.into_iter().flat_map(|run| self.shares.release(run)));
         let record = Record { rows: draft.rows, ranges: draft.ranges, places: draft.places };
         *bytes += record.bytes();
         records.push(record);

@@ -19,6 +19,7 @@ use crate::tables::session::{Phase, SessionRow, Told, superseding};
 use crate::txn::Txn;
 use crate::volumes::absences;
 use crate::volumes::context::VolumesContext;
+use crate::volumes::following;
 use crate::volumes::generations::{self, superseded};
 use crate::volumes::measuring::PATIENCE_TICKS;
 use crate::volumes::pending::{Purpose, Work};
@@ -177,10 +178,10 @@ impl Newcomers {
         volumes: &BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>>,
     ) {
         let Some(attaching) = self.attaching.get(&session) else { return };
-        if attaching.proposed {
-            return;
-        }
-        let none = Vec::new();
+        if attaching.proposed || !following::is_current(cx, attaching.volume) {
+return;
+}
+let none = Vec::new();
         let others = volumes.get(&attaching.volume).unwrap_or(&none);
         let is_attached = others.iter().any(|(other, _)| *other == session);
         let client = attaching.client.clone();

@@ -1,0 +1,240 @@
+//! Applies shard 0's commands about snapshots, clones and rollbacks.
+//!
+//! ```text
+//! Seal ──▶ pending ──shard 1 has committed it──▶ listed ──Delete──▶ gone
+//!             └──shard 1 has followed the family without it──▶ gone
+//! ```
+//! Invariant: a family's members are its pending and listed snapshots, and its volumes that are not being purged.
+
+use super::Cluster;
+use super::deltas::Change;
+use crate::command::SnapshotCommand;
+use crate::error::{Applied, Fail};
+use crate::machine::Context;
+use crate::tables::cluster::VolumeEntryRow;
+use crate::tables::snapshot::SnapshotRow;
+use crate::txn::Txn;
+use holdfast_types::{MapVersion, SessionId, SnapshotNumber, VolumeId};
+use holdfast_wire::family::{Family, FamilyFull};
+use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
+use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::snapshot::{SNAPSHOTS_MAX, Seal, Snapshot};
+
+/// Applies a command.
+pub(super) fn apply(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    command: &SnapshotCommand,
+) -> Applied<Response> {
+    match command {
+        SnapshotCommand::Seal(request) => seal(cluster, txn, context, request)?,
+        SnapshotCommand::Settle { snapshot, used } => settle(cluster, txn, context, *snapshot, *used),
+        SnapshotCommand::Delete { snapshot } => {
+            if let Some(found) = cluster.families.listed(*snapshot) {
+                require_unmounted(cluster, *snapshot, found.full_name())?;
+                remove(cluster, txn, context, *snapshot);
+            }
+        }
+        SnapshotCommand::Clone { snapshot, name, limits, open, labels, nonce } => {
+            return clone(cluster, txn, context, (*snapshot, *nonce), name, (*limits, *open, labels)).map(Response::Volume);
+        }
+        SnapshotCommand::Rollback { snapshot, labels_version, nonce } => {
+            roll_back(cluster, txn, context, (*snapshot, *nonce), *labels_version)?;
+        }
+    }
+    Ok(Response::Done)
+}
+
+/// Removes the volumes that are being purged from their families.
+pub(super) fn follow_purges(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>) {
+    let purged = cluster.volumes.values().filter(|row| row.deleting).map(|row| (row.record.family(), row.record.id));
+    for (family, volume) in purged.collect::<Vec<_>>() {
+        leave(cluster, txn, context, family, volume);
+    }
+}
+
+/// The volume with this name, or else the snapshot as a volume.
+pub(crate) fn mountable(cluster: &Cluster, name: &str) -> Option<VolumeRecord> {
+    let snapshot = || cluster.families.with_full_name(name).map(|snapshot| record_of(cluster, snapshot));
+    cluster.volume_named(name).cloned().or_else(snapshot)
+}
+
+/// The record of a volume, deleted or not, or of a snapshot, pending or not.
+pub(crate) fn record(cluster: &Cluster, id: VolumeId) -> Option<VolumeRecord> {
+    let entry = cluster.volumes.get(&id).or_else(|| cluster.deleted.rows().get(&id).map(|row| &row.entry));
+    let snapshot = || cluster.families.snapshots().get(&id).map(|row| record_of(cluster, &row.snapshot));
+    entry.map(|entry| entry.record.clone()).or_else(snapshot)
+}
+
+/// A volume's sessions that can write, ascending.
+pub(crate) fn writers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item = SessionId> + '_ {
+    cluster.live.iter().filter(move |(_, row)| row.grant.volume == volume && !row.grant.read_only).map(|(id, _)| *id)
+}
+
+fn record_of(cluster: &Cluster, snapshot: &Snapshot) -> VolumeRecord {
+    let layer = cluster.families.get(snapshot.family).and_then(|family| family.layer(snapshot.id)).unwrap_or_default();
+    let record = cluster.new_record(snapshot.id, &snapshot.full_name(), (snapshot.limits, OpenPolicy::default()));
+    VolumeRecord { origin: Some((snapshot.family, layer)), ..record }
+}
+
+fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request: &Seal) -> Applied<()> {
+    let Seal { new, pause, writers: paused } = request;
+    let record = &in_use(cluster, new.volume)?.record;
+    let is_retry = cluster.families.named(&record.name, &new.name).is_some_and(|row| row.nonce == new.nonce);
+    if is_retry || cluster.families.pending().any(|row| row.pending.is_some_and(|(other, _)| other == *pause)) {
+        return Ok(());
+    }
+    let id = cluster.settings.volume_newest.next();
+    let snapshot = Snapshot {
+        id,
+        source: record.id,
+        volume: record.name.clone(),
+        name: new.name.clone(),
+        family: record.family(),
+        created: context.stamp,
+        bytes: 0,
+        inodes: 0,
+        limits: record.limits(),
+        open: record.open,
+        labels: new.labels.clone(),
+    };
+    require_free(cluster, &snapshot)?;
+    if cluster.families.snapshots().len() >= SNAPSHOTS_MAX {
+        return Err(invalid(format!("a cluster has at most {SNAPSHOTS_MAX} snapshots; delete some")));
+    }
+    // It could write with a map that lacks the new layer.
+    if let Some(session) = writers(cluster, record.id).find(|session| !paused.contains(session)) {
+        let reason = format!("session {} has mounted the volume meanwhile", session.0);
+        return Err(Fail::Refused(MetadataError::SnapshotFailed { reason }));
+    }
+    let mut family = cluster.families.get(snapshot.family).cloned().unwrap_or_else(|| Family::of(record.id));
+    family.seal(record.id, id).map_err(full)?;
+    cluster.settings.volume_newest = id;
+    let pending = Some((*pause, MapVersion(context.index.0)));
+    cluster.families.put_snapshot(txn, SnapshotRow { snapshot, nonce: new.nonce, pending });
+    publish(cluster, txn, context, family, None);
+    Ok(())
+}
+
+/// Lists a pending snapshot with its bytes and inodes, or drops it.
+fn settle(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId, used: Option<(u64, u64)>) {
+    let Some(row) = cluster.families.snapshots().get(&id).filter(|row| row.pending.is_some()).cloned() else { return };
+    match used.filter(|_| require_free(cluster, &row.snapshot).is_ok()) {
+        Some((bytes, inodes)) => {
+            let snapshot = Snapshot { bytes, inodes, ..row.snapshot };
+            cluster.families.put_snapshot(txn, SnapshotRow { snapshot, pending: None, ..row });
+        }
+        None => remove(cluster, txn, context, id),
+    }
+}
+
+fn clone(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    (snapshot, nonce): (VolumeId, u128),
+    name: &str,
+    (limits, open, labels): (Limits, OpenPolicy, &Labels),
+) -> Applied<VolumeRecord> {
+    if let Some(made) = cluster.volume_named(name).filter(|made| cluster.families.has_nonce(made.family(), nonce)) {
+        return Ok(made.clone());
+    }
+    let (_, mut family) = listed(cluster, snapshot)?;
+    let (id, layer) = (cluster.settings.volume_newest.next(), family.layer(snapshot).unwrap_or(SnapshotNumber(0)));
+    family.branch_from(snapshot, id).map_err(full)?;
+    cluster.create_volume(txn, name, (limits, open), labels)?;
+    let mut entry = cluster.volumes[&id].clone();
+    entry.record.origin = Some((family.id, layer));
+    let record = entry.record.clone();
+    cluster.put_volume(txn, entry);
+    publish(cluster, txn, context, family, Some(nonce));
+    Ok(record)
+}
+
+fn roll_back(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    (id, nonce): (VolumeId, u128),
+    labels_version: u64,
+) -> Applied<()> {
+    let (snapshot, mut family) = listed(cluster, id)?;
+    if cluster.families.has_nonce(family.id, nonce) {
+        return Ok(());
+    }
+    let name = snapshot.full_name();
+    let mut entry = in_use(cluster, snapshot.source).cloned().map_err(|_| {
+        invalid(format!("the volume of snapshot {name:?} was deleted; make a new one with `volume create NEW --from`"))
+    })?;
+    require_unmounted(cluster, snapshot.source, entry.record.name.clone())?;
+    if entry.labels_version != labels_version {
+        return Err(invalid("the volume was changed during the request; nothing was rolled back".into()));
+    }
+    family.branch_from(id, snapshot.source).map_err(full)?;
+    entry.labels_version += 1;
+    cluster.put_volume(txn, entry);
+    publish(cluster, txn, context, family, Some(nonce));
+    Ok(())
+}
+
+fn remove(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId) {
+    if let Some(row) = cluster.families.take_snapshot(txn, id) {
+        leave(cluster, txn, context, row.snapshot.family, id);
+    }
+}
+
+fn leave(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, family: VolumeId, member: VolumeId) {
+    if let Some(mut family) = cluster.families.get(family).filter(|family| family.layer(member).is_some()).cloned() {
+        family.remove(member);
+        publish(cluster, txn, context, family, None);
+    }
+}
+
+/// Stores a family in a new version of the map.
+fn publish(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, mut family: Family, nonce: Option<u128>) {
+    family.version = MapVersion(context.index.0);
+    if cluster.version() < family.version {
+        cluster.publish(txn, context, Change::default());
+    }
+    if family.is_empty() {
+        // Only a full map tells the storage nodes that a family is gone.
+        cluster.deltas.forget();
+    }
+    cluster.families.put_family(txn, family, nonce);
+}
+
+fn listed(cluster: &Cluster, id: VolumeId) -> Applied<(Snapshot, Family)> {
+    let found = cluster.families.listed(id).and_then(|found| Some((found.clone(), cluster.families.get(found.family)?.clone())));
+    found.ok_or_else(|| Fail::Refused(MetadataError::NoSnapshot { name: format!("of id {}", id.0) }))
+}
+
+fn in_use(cluster: &Cluster, volume: VolumeId) -> Applied<&VolumeEntryRow> {
+    let row = cluster.volumes.get(&volume).filter(|row| !row.deleting);
+    row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {}", volume.0) }))
+}
+
+fn require_free(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
+    let name = snapshot.full_name();
+    match (cluster.volume_named(&name), cluster.families.with_full_name(&name)) {
+        (Some(_), _) => Err(Fail::Refused(MetadataError::VolumeExists { name })),
+        (_, Some(_)) => Err(Fail::Refused(MetadataError::SnapshotExists { name })),
+        (None, None) => Ok(()),
+    }
+}
+
+fn require_unmounted(cluster: &Cluster, id: VolumeId, name: String) -> Applied<()> {
+    match cluster.live.values().filter(|row| row.grant.volume == id).count() as u32 {
+        0 => Ok(()),
+        sessions => Err(Fail::Refused(MetadataError::Busy { name, sessions })),
+    }
+}
+
+fn full(error: FamilyFull) -> Fail {
+    invalid(error.to_string())
+}
+
+fn invalid(reason: String) -> Fail {
+    Fail::Refused(MetadataError::Invalid { reason })
+}

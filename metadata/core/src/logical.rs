@@ -1,0 +1,89 @@
+//! Shard 1's table as if every volume and snapshot had rows of its own, for the checks that read all of it.
+
+use crate::error::Applied;
+use crate::tables::versions::{self, FAMILY, MEMBER, MemberRow, VERSIONED};
+use crate::tables::{Key, number_at};
+use crate::txn::decode;
+use bytes::Bytes;
+use holdfast_store::{KeyRange, Pair, Pairs, StoreError, View};
+use holdfast_types::VolumeId;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// A view with logical keys. Its ranges over tables with versions can be read only forwards.
+pub(crate) struct Logical<'a> {
+    stored: &'a dyn View,
+    /// The members, and `None` for a family whose first volume has left it.
+    members: BTreeMap<VolumeId, Option<MemberRow>>,
+}
+
+impl<'a> Logical<'a> {
+    /// `stored` must not change meanwhile.
+    pub(crate) fn new(stored: &'a dyn View) -> Applied<Self> {
+        let mut members = BTreeMap::new();
+        for table in [FAMILY, MEMBER] {
+            for pair in stored.range(KeyRange::prefix(vec![table])) {
+                let (key, value) = pair?;
+                members.insert(VolumeId(number_at(&key, 0)), (table == MEMBER).then(|| decode(&key, &value)).transpose()?);
+            }
+        }
+        Ok(Self { stored, members })
+    }
+}
+
+impl View for Logical<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if versions::volume_in(key).is_none_or(|volume| !self.members.contains_key(&volume)) {
+            return self.stored.get(key);
+        }
+        Ok(self.range(KeyRange::between(key.to_vec(), [versions::split(key).0, &[1]].concat())).next().transpose()?.map(|pair| pair.1))
+    }
+
+    fn range(&self, range: KeyRange) -> Pairs {
+        let (mut parts, mut rest) = (Vec::<Box<dyn Iterator<Item = _> + Send>>::new(), range.clone());
+        let mut tables = VERSIONED.to_vec();
+        tables.sort_unstable();
+        for table in tables.into_iter().filter(|table| overlaps(&range, &[*table])) {
+            for (volume, member) in &self.members {
+                let prefix = Key::of(table).number(volume.0).done();
+                if !overlaps(&range, &prefix) {
+                    continue;
+                }
+                parts.push(self.stored.range(KeyRange { start: rest.start, end: Bound::Excluded(prefix.into()) }));
+                rest.start = Bound::Included(Key::of(table).number(volume.0 + 1).done().into());
+                if let Some(member) = member {
+                    let stored = self.stored.range(member.stored_range((table, *volume), &range));
+                    parts.push(Box::new(member.clone().resolve(*volume, range.clone(), stored)));
+                }
+            }
+        }
+        if parts.is_empty() {
+            return self.stored.range(range);
+        }
+        parts.push(self.stored.range(rest));
+        Box::new(Forwards(parts.into_iter().flatten()))
+    }
+}
+
+/// Whether a range may have keys with a prefix.
+fn overlaps(range: &KeyRange, prefix: &[u8]) -> bool {
+    let own = KeyRange::prefix(prefix.to_vec());
+    !KeyRange { start: range.start.clone(), end: own.end }.is_empty()
+        && !KeyRange { start: own.start, end: range.end.clone() }.is_empty()
+}
+
+struct Forwards<I>(I);
+
+impl<I: Iterator<Item = Result<Pair, StoreError>>> Iterator for Forwards<I> {
+    type Item = I::Item;
+
+    fn next(&mut self) -> Option<I::Item> {
+        self.0.next()
+    }
+}
+
+impl<I: Iterator<Item = Result<Pair, StoreError>>> DoubleEndedIterator for Forwards<I> {
+    fn next_back(&mut self) -> Option<I::Item> {
+        Some(Err(StoreError::Failed("rows with versions cannot be read backwards".into())))
+    }
+}

@@ -1,0 +1,351 @@
+//! Takes snapshots on shard 1's leader. `docs/design-snapshots.md` explains the steps.
+//!
+//! ```text
+//! Queued ──▶ Flushing ──▶ Pausing ──▶ Sealing ──▶ Committing ──▶ Listing ──▶ answered
+//!    ▲                                   └──a mount came or went──┴──▶ the writers go on, and it starts over
+//!    └───────────────────────────────────────────────────────────────────┘
+//! ```
+//! * A paused session is released only when no command of its pause can be committed any more.
+//! * One snapshot of a family is taken at a time. A snapshot recalls no lease and ends no session.
+
+use super::context::VolumesContext;
+use super::leasing::Leasing;
+use super::pending::Purpose;
+use super::{families, following};
+use crate::api::ticks;
+use crate::cluster::snapshots;
+use crate::command::{FamilyCommand, TakeSnapshot, VolumesCommand};
+use crate::forwards::ShardRequest;
+use crate::replica::Outcome as Proposed;
+use crate::replies::Waiter;
+use crate::tables::session::{Phase, SessionRow};
+use crate::tables::versions::{self, MemberRow};
+use holdfast_types::{SessionId, VolumeId};
+use holdfast_wire::metadata::{Event, MetadataError, Response};
+use holdfast_wire::namespace::Outcome;
+use holdfast_wire::snapshot::{FLUSH_PATIENCE, NewSnapshot, PAUSE_PATIENCE, Seal, Snapshot};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The most snapshots that are queued or being taken.
+const ATTEMPTS_MAX: usize = 1024;
+/// How often a snapshot starts over because the volume's mounts have changed.
+const ROUNDS_MAX: u32 = 5;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Stage {
+    Queued,
+    Flushing,
+    Pausing,
+    Sealing(Vec<SessionId>),
+    Committing(VolumeId),
+    Listing(VolumeId),
+}
+
+/// One request, from its arrival until its result.
+#[derive(Debug)]
+struct Attempt {
+    new: NewSnapshot,
+    family: VolumeId,
+    stage: Stage,
+    /// The number of the event that the writers must acknowledge.
+    number: u64,
+    acknowledged: BTreeSet<SessionId>,
+    /// The tick at which the stage fails.
+    until: u64,
+    rounds: u32,
+    /// A refusal of the seal or the commit, until the next drive.
+    refusal: Option<MetadataError>,
+    waiters: Vec<Waiter>,
+}
+
+/// What an attempt does next.
+enum Next {
+    Wait,
+    Enter(Stage),
+    Finish(Result<Snapshot, MetadataError>),
+}
+
+/// The snapshots in progress.
+#[derive(Debug, Default)]
+pub(super) struct Snapshotting {
+    attempts: Vec<Attempt>,
+    /// The paused sessions, each with the number of its pause.
+    paused: Vec<(Waiter, SessionId, u64)>,
+    /// The latest results, for the retries of their requests.
+    results: VecDeque<(u128, Result<Snapshot, MetadataError>)>,
+    count: u32,
+    /// Something has happened that an attempt may wait for.
+    look: bool,
+}
+
+impl Snapshotting {
+    /// All waiting requests.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.attempts.iter().flat_map(|attempt| attempt.waiters.iter().copied()).chain(self.paused.iter().map(|one| one.0))
+    }
+
+    pub(super) fn look_again(&mut self) {
+        self.look = !self.attempts.is_empty();
+    }
+
+    /// Whether following a family now would keep its snapshot from being committed.
+    pub(super) fn is_sealing(&self, family: VolumeId) -> bool {
+        self.attempts.iter().any(|one| one.family == family && matches!(one.stage, Stage::Sealing(_) | Stage::Committing(_)))
+    }
+
+    /// Starts a snapshot, or joins the request that this one repeats.
+    pub(super) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, new: NewSnapshot) {
+        if let Some((_, result)) = self.results.iter().find(|(nonce, _)| *nonce == new.nonce) {
+            return cx.answer(waiter.asker, None, result.clone().map(|one| Response::Snapshots(vec![one])));
+        }
+        if let Some(attempt) = self.attempts.iter_mut().find(|attempt| attempt.new.nonce == new.nonce) {
+            return attempt.waiters.push(waiter);
+        }
+        let cluster = &cx.cluster.machine;
+        let Some(family) = cluster.volumes.get(&new.volume).map(|row| row.record.family()) else {
+            let error = match new.volume > cluster.settings.volume_newest {
+                true => MetadataError::Unavailable { reason: "the volume is not known here yet; try again".into() },
+                false => MetadataError::NoVolume { name: format!("of id {}", new.volume.0) },
+            };
+            return cx.refuse(waiter.asker, error);
+        };
+        if self.attempts.len() >= ATTEMPTS_MAX {
+            return cx.refuse(waiter.asker, MetadataError::Unavailable { reason: "too many snapshots are queued".into() });
+        }
+        let (stage, until, waiters) = (Stage::Queued, cx.ticks + ticks(FLUSH_PATIENCE), vec![waiter]);
+        let acknowledged = BTreeSet::new();
+        self.attempts.push(Attempt { new, family, stage, number: 0, acknowledged, until, rounds: 0, refusal: None, waiters });
+        self.look = true;
+    }
+
+    pub(super) fn flushed(&mut self, session: SessionId, number: u64) {
+        self.acknowledge(session, |attempt| attempt.number == number && attempt.stage == Stage::Flushing);
+    }
+
+    fn acknowledge(&mut self, session: SessionId, is_meant: impl Fn(&Attempt) -> bool) {
+        if let Some(attempt) = self.attempts.iter_mut().find(|attempt| is_meant(attempt)) {
+            attempt.acknowledged.insert(session);
+            self.look = true;
+        }
+    }
+
+    /// Holds a paused session's query, after leadership is confirmed, until its pause is over.
+    pub(super) fn hold(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, number: u64) {
+        self.acknowledge(session, |attempt| attempt.is_paused(number));
+        self.paused.push((waiter, session, number));
+        self.release(cx);
+    }
+
+    /// Takes shard 0's refusal of a seal.
+    pub(super) fn on_refused(&mut self, number: u64, error: MetadataError) {
+        if let Some(attempt) = self.attempts.iter_mut().find(|one| one.number == number && matches!(one.stage, Stage::Sealing(_))) {
+            (attempt.refusal, self.look) = (Some(error), true);
+        }
+    }
+
+    pub(super) fn on_proposed(&mut self, cx: &mut VolumesContext<'_>, number: u64, outcome: Proposed) {
+        let Some(attempt) = self.attempts.iter_mut().find(|attempt| attempt.number == number) else { return };
+        let Stage::Committing(id) = attempt.stage else { return };
+        self.look = true;
+        match outcome {
+            Proposed::Applied(output) => match output.result {
+                Ok(_) => attempt.stage = Stage::Listing(id),
+                Err(error) => attempt.refusal = Some(error),
+            },
+            Proposed::Wait => attempt.refusal = Some(failed("another volume of its family is being rolled back or purged".into())),
+            Proposed::Lost => {
+                // A later leader may still commit it, so the sessions must ask again.
+                let lost = || MetadataError::Unavailable { reason: "leadership was lost".into() };
+                self.paused.extract_if(.., |one| one.2 == number).for_each(|one| cx.refuse(one.0.asker, lost()));
+                attempt.refusal = Some(failed("the leader changed".into()));
+            }
+        }
+    }
+
+    /// Answers the requests that have reached their deadline. Their attempts go on.
+    pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
+        let now = cx.now;
+        let requests = self.attempts.iter_mut().flat_map(|one| one.waiters.extract_if(.., move |waiter| waiter.is_due(now)));
+        let due: Vec<Waiter> = requests.chain(self.paused.extract_if(.., |one| one.0.is_due(now)).map(|one| one.0)).collect();
+        for waiter in due {
+            cx.refuse(waiter.asker, MetadataError::Unavailable { reason: "the snapshot is still being taken".into() });
+        }
+        self.look_again();
+    }
+
+    /// Advances every attempt as far as possible.
+    pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) {
+        if !std::mem::take(&mut self.look) {
+            return;
+        }
+        let mut at = 0;
+        while at < self.attempts.len() {
+            let family = self.attempts[at].family;
+            let is_busy = self.attempts.iter().any(|other| other.family == family && other.is_active());
+            match self.attempts[at].next(cx, is_busy) {
+                Next::Wait => at += 1,
+                Next::Enter(stage) => self.enter(cx, at, stage),
+                Next::Finish(result) => {
+                    let Attempt { new, number, waiters, .. } = self.attempts.remove(at);
+                    cx.forwards.cancel_seal(number);
+                    for waiter in waiters {
+                        cx.answer(waiter.asker, None, result.clone().map(|one| Response::Snapshots(vec![one])));
+                    }
+                    self.results.truncate(ATTEMPTS_MAX);
+                    self.results.push_front((new.nonce, result));
+                    at = 0;
+                }
+            }
+        }
+        let events = self.attempts.iter().flat_map(|attempt| attempt.events(cx)).collect::<BTreeMap<_, _>>();
+        leasing.set_requests(cx, events);
+        self.release(cx);
+    }
+
+    fn enter(&mut self, cx: &mut VolumesContext<'_>, at: usize, stage: Stage) {
+        let attempt = &mut self.attempts[at];
+        match &stage {
+            Stage::Queued | Stage::Flushing | Stage::Pausing => {
+                cx.forwards.cancel_seal(attempt.number);
+                self.count = self.count.wrapping_add(1);
+                // Above every number of every earlier leader.
+                attempt.number = cx.volumes.term().0 << 32 | u64::from(self.count);
+                attempt.until = cx.ticks + ticks(if stage == Stage::Pausing { PAUSE_PATIENCE } else { FLUSH_PATIENCE });
+                attempt.acknowledged.clear();
+            }
+            Stage::Sealing(writers) => {
+                let seal = Seal { new: attempt.new.clone(), pause: attempt.number, writers: writers.clone() };
+                cx.forwards.ask(ShardRequest::Seal(Box::new(seal)), cx.cluster, cx.ticks, cx.out);
+            }
+            Stage::Committing(id) => match attempt.command(cx, *id) {
+                Some(take) => {
+                    let command = VolumesCommand::Family(Box::new(FamilyCommand::Take(take)));
+                    cx.propose_volumes(Purpose::Snapshot(attempt.number), command);
+                }
+                None => attempt.refusal = Some(MetadataError::NoVolume { name: format!("of id {}", attempt.new.volume.0) }),
+            },
+            Stage::Listing(_) => {}
+        }
+        attempt.stage = stage;
+    }
+
+    /// Answers the sessions whose pause is over.
+    fn release(&mut self, cx: &mut VolumesContext<'_>) {
+        let attempts = &self.attempts;
+        for (waiter, session, _) in self.paused.extract_if(.., |one| !attempts.iter().any(|attempt| attempt.is_paused(one.2))) {
+            let answer = cx.look(|txn| {
+                let member: Option<MemberRow> = txn.get(&versions::member(super::reply_cache::live(txn, session)?.volume))?;
+                let family = member.and_then(|member| cx.volumes.machine.families().get(&member.family));
+                Ok(Response::Outcome(Outcome::Unpaused { map_min: family.map(|row| row.family.version).unwrap_or_default() }))
+            });
+            cx.answer(waiter.asker, None, answer);
+        }
+    }
+}
+
+impl Attempt {
+    fn is_active(&self) -> bool {
+        !matches!(self.stage, Stage::Queued | Stage::Listing(_))
+    }
+
+    fn is_paused(&self, number: u64) -> bool {
+        self.number == number && matches!(self.stage, Stage::Pausing | Stage::Sealing(_) | Stage::Committing(_))
+    }
+
+    fn writers<'a>(&self, cx: &'a VolumesContext<'_>) -> impl Iterator<Item = (SessionId, &'a SessionRow)> + use<'a> {
+        let (volume, sessions) = (self.new.volume, cx.volumes.machine.sessions());
+        sessions.iter().filter(move |(_, row)| row.volume == volume && !row.read_only).map(|(id, row)| (*id, row))
+    }
+
+    /// The events that the writers have yet to acknowledge.
+    fn events(&self, cx: &VolumesContext<'_>) -> Vec<(SessionId, (u64, Event))> {
+        let event = match self.stage {
+            Stage::Flushing => Event::Flush,
+            Stage::Pausing => Event::Pause,
+            Stage::Queued | Stage::Sealing(_) | Stage::Committing(_) | Stage::Listing(_) => return Vec::new(),
+        };
+        let awaited = self.writers(cx).filter(|(session, _)| !self.acknowledged.contains(session));
+        awaited.map(|(session, _)| (session, (self.number, event.clone()))).collect()
+    }
+
+    /// `is_busy`: a snapshot of the family is being taken.
+    fn next(&mut self, cx: &VolumesContext<'_>, is_busy: bool) -> Next {
+        let families = &cx.cluster.machine.families;
+        let volume = cx.cluster.machine.volumes.get(&self.new.volume).map(|row| &row.record.name);
+        let listed = volume.and_then(|volume| families.named(volume, &self.new.name)).filter(|row| row.nonce == self.new.nonce);
+        let is_late = cx.ticks >= self.until;
+        let wait = |reason: &str| if is_late { Next::Finish(Err(failed(reason.into()))) } else { Next::Wait };
+        match (&self.stage, self.refusal.take(), listed) {
+            (_, Some(MetadataError::SnapshotFailed { .. }), _) if self.rounds < ROUNDS_MAX => {
+                self.rounds += 1;
+                Next::Enter(Stage::Queued)
+            }
+            (_, Some(error), _) => Next::Finish(Err(error)),
+            (Stage::Committing(_), ..) => Next::Wait,
+            (Stage::Listing(id), ..) => match families.snapshots().get(id) {
+                Some(row) if row.pending.is_some() => Next::Wait,
+                Some(row) => Next::Finish(Ok(row.snapshot.clone())),
+                None => Next::Finish(Err(failed("it was deleted at once, or its name was taken meanwhile".into()))),
+            },
+            (_, _, Some(row)) => Next::Finish(Ok(row.snapshot.clone())),
+            // An earlier leader may have committed it.
+            (Stage::Queued, ..) if families.pending().any(|row| row.nonce == self.new.nonce) => Next::Wait,
+            (Stage::Queued, ..) if is_busy || !following::is_current(cx, self.new.volume) => {
+                wait("other snapshots of the volume or its clones take too long")
+            }
+            (Stage::Queued, ..) => Next::Enter(Stage::Flushing),
+            (Stage::Flushing | Stage::Pausing, ..) => self.await_writers(cx, is_late),
+            (Stage::Sealing(_), ..) => match families.pending().find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
+                Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
+                None => wait("the cluster's metadata shard has no leader"),
+            },
+        }
+    }
+
+    fn await_writers(&self, cx: &VolumesContext<'_>, is_late: bool) -> Next {
+        let hold_up = |session: SessionId, why: &str, is_final: bool| {
+            let client = cx.volumes.machine.sessions().get(&session).map(|row| &row.client);
+            let client = client.or_else(|| cx.cluster.machine.live.get(&session).map(|row| &row.client));
+            let at = client.map_or_else(String::new, |client| format!(" at {}:{}", client.host, client.mount_point));
+            let reason = format!("the mount{at} (session {0}) {why}; if it is dead, run `holdfast admin fence {0}`", session.0);
+            if is_final { Next::Finish(Err(failed(reason))) } else { Next::Wait }
+        };
+        let awaited = || self.writers(cx).filter(|(session, row)| row.phase == Phase::Attached && !self.acknowledged.contains(session));
+        if let Some((session, _)) = awaited().find(|(session, row)| cx.is_session_silent(*session, row)) {
+            return hold_up(session, "does not respond", true);
+        }
+        if let Some((session, _)) = awaited().next() {
+            return hold_up(session, "did not flush in time, or runs release 0.1.0 and must be upgraded", is_late);
+        }
+        if let Some((session, _)) = self.writers(cx).find(|(_, row)| row.phase != Phase::Attached) {
+            return hold_up(session, "has ended, and a storage node has not acknowledged that", is_late);
+        }
+        let writers: Vec<SessionId> = self.writers(cx).map(|(session, _)| session).collect();
+        if let Some(session) = snapshots::writers(&cx.cluster.machine, self.new.volume).find(|id| !writers.contains(id)) {
+            return hold_up(session, "has not finished mounting", is_late);
+        }
+        if self.stage == Stage::Flushing {
+            return Next::Enter(Stage::Pausing);
+        }
+        match cx.look(|txn| families::is_quiet(txn, self.new.volume, &writers)) {
+            Ok(true) => Next::Enter(Stage::Sealing(writers)),
+            Ok(false) | Err(_) if !is_late => Next::Wait,
+            Ok(false) | Err(_) => Next::Finish(Err(failed("storage nodes have not finished a truncation; see `holdfast admin status`".into()))),
+        }
+    }
+
+    fn command(&self, cx: &VolumesContext<'_>, id: VolumeId) -> Option<TakeSnapshot> {
+        let (cluster, Stage::Sealing(writers)) = (&cx.cluster.machine, &self.stage) else { return None };
+        Some(TakeSnapshot {
+            term: cx.volumes.term(),
+            change: following::change(cx, cluster.families.get(self.family)?.clone()),
+            volume: snapshots::record(cluster, self.new.volume)?,
+            snapshot: snapshots::record(cluster, id)?,
+            writers: writers.clone(),
+        })
+    }
+}
+
+fn failed(reason: String) -> MetadataError {
+    MetadataError::SnapshotFailed { reason }
+}

@@ -1,0 +1,175 @@
+//! Finds the versions that a queued change of a family's chunks applies to.
+//!
+//! ```text
+//! Due ──▶ Listing ──▶ Listed ──▶ numbered: a fork and the change, or the deletions of one page ──more left──▶ Due
+//! ```
+//! * An operation *reshapes* a chunk if it may create or delete a version. A chunk is planned only from a listing that
+//!   no such operation overlapped, so every decision rests on committed versions.
+//! * After a volume's first write to a chunk, its later ones need no listing.
+
+use crate::group::base::{Base, Tag};
+use crate::group::pipeline::Pipeline;
+use crate::local::{Change, KeyRange, LocalCommand, Version};
+use crate::node_state::Ctx;
+use crate::plan;
+use holdfast_types::{ChunkKey, SnapshotNumber as Layer};
+use holdfast_wire::family::Readers;
+use std::collections::BTreeMap;
+
+/// The versions in one listing, which bounds the operations of one step. By eye: a quarter of the window.
+const LISTED_MAX: u32 = 128;
+/// The chunks that a group remembers as writable. With 256 groups, they cover 512 GiB.
+const WRITABLE_MAX: usize = 512;
+
+/// What a request wants done to a family's chunks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// Change one chunk of the volume that writes to this layer.
+    Change(Layer),
+    /// Remove a range from the members whose path contains the layer.
+    Erase { layer: Layer, keeps_contenders: bool },
+    /// Delete garbage.
+    Collect,
+}
+
+/// One request's progress.
+#[derive(Debug, Default)]
+pub(crate) struct Planning {
+    /// The keys before this one are done.
+    cursor: Option<ChunkKey>,
+    stage: Stage,
+    /// What was reshaped while the listing was made, or since.
+    disturbed: Vec<KeyRange>,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Due,
+    Listing(u64),
+    Listed(Vec<Version>, ChunkKey),
+}
+
+/// The operations to number for a request.
+#[derive(Debug)]
+pub(crate) struct Step {
+    /// They come first, and belong to no request.
+    pub(crate) leading: Vec<Change>,
+    /// It answers the request. Without it, the request stays in the queue.
+    pub(crate) last: Option<Change>,
+    pub(crate) reshapes: bool,
+}
+
+impl Planning {
+    /// Takes a listing. Returns whether this request has asked for it.
+    pub(crate) fn awaits(&self, number: u64) -> bool {
+        matches!(self.stage, Stage::Listing(own) if own == number)
+    }
+
+    pub(crate) fn on_listed(&mut self, versions: Vec<Version>, through: ChunkKey) {
+        self.stage = Stage::Listed(versions, through);
+    }
+
+    /// Notes an operation that reshapes these keys of the request's range.
+    pub(crate) fn disturb(&mut self, keys: KeyRange) {
+        if !matches!(self.stage, Stage::Due) {
+            self.disturbed.push(keys);
+        }
+    }
+}
+
+/// The primary's part of all plannings.
+#[derive(Debug, Default)]
+pub(crate) struct Versions {
+    /// For a chunk in a volume's layer: the layer of the version that only this volume reads.
+    writable: BTreeMap<ChunkKey, Layer>,
+    listings: u64,
+}
+
+impl Versions {
+    /// Forgets what it knows, because an operation that was numbered may not have been applied.
+    pub(crate) fn forget(&mut self) {
+        self.writable.clear();
+    }
+
+    /// Advances a request whose change is to `keys`. Returns `None` while it waits for the disk or for commits.
+    pub(crate) fn step(
+        &mut self,
+        (pipeline, base, ctx): (&Pipeline, &mut Base, &mut Ctx<'_>),
+        readers: &Readers,
+        (intent, change, keys): (Intent, &Change, KeyRange),
+        planning: &mut Planning,
+    ) -> Option<Step> {
+        if let (Intent::Change(head), Change::Write { chunk, .. }) = (intent, change)
+            && let Some(born) = self.writable.get(&chunk.at(head))
+        {
+            return Some(Step { leading: Vec::new(), last: Some(change.in_layer(*born)), reshapes: false });
+        }
+        let rest = KeyRange { first: planning.cursor.unwrap_or(keys.first), ..keys };
+        if matches!(planning.stage, Stage::Due) {
+            self.list(pipeline, base, ctx, rest, planning);
+        }
+        if !matches!(planning.stage, Stage::Listed(..)) {
+            return None;
+        }
+        let Stage::Listed(listed, through) = std::mem::take(&mut planning.stage) else { return None };
+        let disturbed = std::mem::take(&mut planning.disturbed);
+        let (leading, last) = match intent {
+            Intent::Change(_) if !disturbed.is_empty() => (Vec::new(), None),
+            Intent::Change(head) => {
+                let (born, fork) = plan::writable(readers, head, &listed);
+                (fork.into_iter().collect(), Some(change.in_layer(born)))
+            }
+            Intent::Erase { .. } | Intent::Collect => {
+                let (mut changes, again) = page(readers, intent, &listed, &disturbed);
+                let again = again.map(|key| key.max(rest.first)).filter(|key| *key <= through);
+                planning.cursor = again.or(rest.after(through).map(|after| after.first));
+                let last = planning.cursor.is_none().then(|| changes.pop().unwrap_or(Change::Mark));
+                (changes, last)
+            }
+        };
+        for keys in leading.iter().chain(&last).filter_map(Change::keys).map(KeyRange::with_all_versions) {
+            self.writable.extract_if(keys.first..=keys.last, |_, _| true).for_each(drop);
+        }
+        if let (Intent::Change(head), Some(Change::Write { chunk, .. })) = (intent, &last) {
+            if self.writable.len() >= WRITABLE_MAX {
+                self.writable.pop_first();
+            }
+            self.writable.insert(chunk.at(head), chunk.born);
+        }
+        Some(Step { leading, last, reshapes: true })
+    }
+
+    /// Starts a listing, unless its first chunk is being reshaped.
+    fn list(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, range: KeyRange, planning: &mut Planning) {
+        let reshaped = pipeline.ops.values().filter(|op| op.reshapes).filter_map(|op| op.span.keys());
+        let disturbed: Vec<KeyRange> = reshaped.filter(|keys| keys.overlaps(&range)).collect();
+        if disturbed.iter().any(|keys| keys.contains(range.first)) {
+            return;
+        }
+        self.listings += 1;
+        (planning.stage, planning.disturbed) = (Stage::Listing(self.listings), disturbed);
+        let command = LocalCommand::Versions { group: base.group, range, limit: LISTED_MAX, measures: false };
+        base.local(ctx, command, Tag::Versions(self.listings));
+    }
+}
+
+/// The changes for one listing of a range, and the first key that must be listed again.
+fn page(readers: &Readers, intent: Intent, listed: &[Version], disturbed: &[KeyRange]) -> (Vec<Change>, Option<ChunkKey>) {
+    // An erasure must also remove a chunk whose creation is in flight.
+    let mut again = disturbed.iter().map(|keys| keys.first).min().filter(|_| intent != Intent::Collect);
+    let mut all = Vec::new();
+    for versions in plan::by_chunk(listed) {
+        let (key, changes) = (plan::first_key(versions), match intent {
+            Intent::Erase { layer, keeps_contenders } => plan::erase(readers, layer, keeps_contenders, versions),
+            Intent::Change(_) | Intent::Collect => plan::collect(readers, versions),
+        });
+        let is_disturbed = disturbed.iter().any(|keys| keys.contains(key));
+        let uncovers = intent == Intent::Collect && versions.len() > 1 && versions.iter().any(Version::is_tombstone);
+        if !changes.is_empty() && (is_disturbed || uncovers) {
+            again = Some(again.map_or(key, |again| again.min(key)));
+        }
+        all.extend(changes.into_iter().filter(|_| !is_disturbed));
+    }
+    (all, again)
+}

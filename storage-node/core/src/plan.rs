@@ -1,0 +1,147 @@
+//! Turns a change of a family's chunks into changes of their versions. `docs/design-snapshots.md` explains the rules.
+//!
+//! Every function takes the committed versions of one chunk, ascending.
+
+use crate::local::{Change, Contenders, Version};
+use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::{ChunkKey, SnapshotNumber as Layer, VolumeId};
+use holdfast_wire::family::Readers;
+use holdfast_wire::snapshot::Held;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Splits a listing into the versions of each chunk.
+pub(crate) fn by_chunk(listed: &[Version]) -> impl Iterator<Item = &[Version]> {
+    listed.chunk_by(|a, b| a.chunk.at(Layer(0)) == b.chunk.at(Layer(0)))
+}
+
+fn layers(versions: &[Version]) -> Vec<Layer> {
+    versions.iter().map(|version| version.chunk.born).collect()
+}
+
+fn find(versions: &[Version], layer: Layer) -> Option<&Version> {
+    versions.iter().find(|version| version.chunk.born == layer)
+}
+
+/// The layer in which the volume at `head` may change a chunk, and the fork that must come first.
+pub(crate) fn writable(readers: &Readers, head: Layer, versions: &[Version]) -> (Layer, Option<Change>) {
+    let layers = layers(versions);
+    let Some(own) = readers.family().ancestry(head).resolve(&layers) else { return (head, None) };
+    if own == head || readers.of(&layers).all(|(_, path, read)| read != own || path.tip() == head) {
+        return (own, None);
+    }
+    (head, Some(Change::Fork { chunk: versions[0].chunk.at(head), from: own }))
+}
+
+/// Removes a chunk from the members whose path contains `layer`. With `keeps_contenders`, `layer` is a volume's.
+pub(crate) fn erase(readers: &Readers, layer: Layer, keeps_contenders: bool, versions: &[Version]) -> Vec<Change> {
+    let (layers, path, chunk) = (layers(versions), readers.family().ancestry(layer), versions[0].chunk);
+    let own = path.resolve(&layers).and_then(|own| find(versions, own));
+    if keeps_contenders && own.is_some_and(|own| own.has_contenders) {
+        let (born, fork) = writable(readers, layer, versions);
+        return fork.into_iter().chain([Change::Cut { chunk: chunk.at(born), length: 0 }]).collect();
+    }
+    let others = readers.of(&layers).filter(|(_, path, _)| !path.contains(layer));
+    let kept: Vec<Layer> = others.map(|(_, _, read)| read).collect::<BTreeSet<_>>().into_iter().collect();
+    let shows = path.resolve(&kept).and_then(|below| find(versions, below)).is_some_and(|below| !below.is_tombstone());
+    let tombstone = (shows && !find(versions, layer).is_some_and(Version::is_tombstone)).then(|| Change::Replace {
+        chunk: chunk.at(layer),
+        length: 0,
+        shared: None,
+        runs: Vec::new(),
+        contenders: Contenders::default(),
+    });
+    let gone = layers.into_iter().filter(|version| kept.binary_search(version).is_err() && !(shows && *version == layer));
+    tombstone.into_iter().chain(gone.map(|version| Change::DeleteChunk { chunk: chunk.at(version) })).collect()
+}
+
+/// Deletes the versions that no member needs.
+pub(crate) fn collect(readers: &Readers, versions: &[Version]) -> Vec<Change> {
+    let garbage = readers.garbage(&layers(versions), |layer| find(versions, layer).is_some_and(Version::is_tombstone));
+    garbage.into_iter().map(|layer| Change::DeleteChunk { chunk: versions[0].chunk.at(layer) }).collect()
+}
+
+/// What each member alone holds of the listed chunks, and whether they include garbage.
+pub(crate) fn survey(readers: &Readers, listed: &[Version]) -> (Held, bool) {
+    let (mut held, mut has_garbage) = (Held::new(), false);
+    for versions in by_chunk(listed) {
+        has_garbage = has_garbage || !collect(readers, versions).is_empty();
+        let mut sole: BTreeMap<Layer, Option<VolumeId>> = BTreeMap::new();
+        for (member, _, read) in readers.of(&layers(versions)) {
+            sole.entry(read).and_modify(|sole| *sole = None).or_insert(Some(member));
+        }
+        for version in versions.iter().filter(|version| version.unshared_blocks > 0) {
+            if let Some(Some(member)) = sole.get(&version.chunk.born) {
+                *held.entry(*member).or_default() += u64::from(version.unshared_blocks) * BLOCK_BYTES;
+            }
+        }
+    }
+    (held, has_garbage)
+}
+
+/// The first key of a chunk's versions.
+pub(crate) fn first_key(versions: &[Version]) -> ChunkKey {
+    versions[0].chunk.at(Layer(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::{ChunkIndex, Generation, InodeId};
+    use holdfast_wire::family::Family;
+
+    const VOLUME: VolumeId = VolumeId(1);
+
+    fn key(layer: u64) -> ChunkKey {
+        ChunkKey { volume: VOLUME, inode: InodeId(2), generation: Generation(1), index: ChunkIndex(0), born: Layer(layer) }
+    }
+
+    fn stored(layers: &[(u64, u32)]) -> Vec<Version> {
+        let version = |(layer, blocks): &(u64, u32)| Version {
+            chunk: key(*layer),
+            length: blocks * 4096,
+            has_contenders: false,
+            unshared_blocks: *blocks,
+        };
+        layers.iter().map(version).collect()
+    }
+
+    /// The volume writes to layer 2. Snapshots 10 and 11 end at layers 0 and 1.
+    fn family(without: &[u64]) -> Readers {
+        let mut family = Family::of(VOLUME);
+        [10, 11].into_iter().for_each(|id| _ = family.seal(VOLUME, VolumeId(id)).unwrap());
+        without.iter().for_each(|id| family.remove(VolumeId(*id)));
+        Readers::new(family)
+    }
+
+    #[test]
+    fn a_write_forks_only_a_version_that_another_member_reads() {
+        let fork = Change::Fork { chunk: key(2), from: Layer(1) };
+        assert_eq!(writable(&family(&[]), Layer(2), &stored(&[(0, 1), (1, 1)])), (Layer(2), Some(fork)));
+        assert_eq!(writable(&family(&[11]), Layer(2), &stored(&[(0, 1), (1, 1)])), (Layer(1), None));
+        assert_eq!(writable(&family(&[]), Layer(2), &[]), (Layer(2), None));
+    }
+
+    #[test]
+    fn a_purge_leaves_only_what_earlier_snapshots_read() {
+        let (readers, versions) = (family(&[]), stored(&[(0, 1), (1, 2), (2, 3)]));
+        let changes = erase(&readers, Layer(1), false, &versions);
+        assert!(matches!(changes[0], Change::Replace { chunk, length: 0, .. } if chunk == key(1)));
+        assert_eq!(changes[1..], [Change::DeleteChunk { chunk: key(2) }]);
+        assert_eq!(erase(&readers, Layer(1), false, &stored(&[(0, 1), (1, 0)])), [], "a repetition does nothing");
+        assert_eq!(erase(&readers, Layer(0), false, &versions).len(), 3, "deleted before the first snapshot");
+    }
+
+    #[test]
+    fn a_tombstone_goes_only_after_the_version_that_it_hides() {
+        let readers = family(&[10]);
+        assert_eq!(collect(&readers, &stored(&[(0, 1), (1, 0)])), [Change::DeleteChunk { chunk: key(0) }]);
+        assert_eq!(collect(&readers, &stored(&[(1, 0)])), [Change::DeleteChunk { chunk: key(1) }]);
+    }
+
+    #[test]
+    fn a_snapshot_holds_what_only_it_reads() {
+        let (held, has_garbage) = survey(&family(&[]), &stored(&[(0, 3), (1, 0)]));
+        assert_eq!((held, has_garbage), (Held::from([(VolumeId(10), 3 * 4096)]), false));
+        assert_eq!(survey(&family(&[]), &stored(&[(0, 3), (2, 0)])).0, Held::new(), "two snapshots share it");
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads the index for the versions of chunks: which one a member reads, and which blocks they share.
+
+use super::keys;
+use super::read::{Miss, chunk_row, stored_sums};
+use super::rows::{ChunkRow, ZERO_SUM};
+use super::shares::Counts;
+use holdfast_storage_core::local::{Composition, KeyRange, LocalOutcome, Version};
+use holdfast_store::View;
+use holdfast_types::checksum::crc32;
+use holdfast_types::{ChunkKey, GroupId, SnapshotNumber as Layer};
+use holdfast_wire::family::Ancestry;
+use holdfast_wire::group::SharedBlocks;
+use std::ops::{Bound, Range};
+
+/// A chunk's key and row.
+pub(super) type Found = (ChunkKey, ChunkRow);
+
+/// The index keys of the chunk rows in a range.
+pub(super) fn index_range(group: GroupId, range: KeyRange) -> holdfast_store::KeyRange {
+    holdfast_store::KeyRange {
+        start: Bound::Included(keys::chunk(group, &range.first)),
+        end: Bound::Included(keys::chunk(group, &range.last)),
+    }
+}
+
+/// The chunk rows of a range. With a path, only the versions in its layers.
+pub(super) fn rows<'a>(
+    view: &dyn View,
+    range: holdfast_store::KeyRange,
+    path: Option<&'a Ancestry>,
+) -> impl DoubleEndedIterator<Item = Result<Found, Miss>> + use<'a> {
+    let decode = move |pair: Result<holdfast_store::Pair, holdfast_store::StoreError>| -> Result<Option<Found>, Miss> {
+        let (key, value) = pair?;
+        let (_, chunk) = keys::parse_chunk(&key).ok_or_else(|| Miss::Index(format!("index key {key:02x?}")))?;
+        if path.is_some_and(|path| !path.contains(chunk.born)) {
+            return Ok(None);
+        }
+        Ok(Some((chunk, ChunkRow::decode(&key, &value)?)))
+    };
+    view.range(range).filter_map(move |pair| decode(pair).transpose())
+}
+
+/// The version of each chunk that a path reads, from the last chunk to the first.
+pub(super) fn nearest_backwards(
+    rows: impl DoubleEndedIterator<Item = Result<Found, Miss>>,
+) -> impl Iterator<Item = Result<Found, Miss>> {
+    let mut last = None;
+    rows.rev().filter(move |row| row.as_ref().map_or(true, |(chunk, _)| last.replace(chunk.index) != Some(chunk.index)))
+}
+
+/// The version of a chunk that a path reads.
+pub(super) fn resolve(view: &dyn View, group: GroupId, chunk: ChunkKey, path: &Ancestry) -> Result<Option<Found>, Miss> {
+    let range = KeyRange { first: chunk.at(Layer(0)), last: chunk.at(path.tip()) };
+    rows(view, index_range(group, range), Some(path)).next_back().transpose()
+}
+
+/// See [`holdfast_storage_core::local::LocalCommand::Versions`].
+pub(super) fn list(
+    view: &dyn View,
+    group: GroupId,
+    range: KeyRange,
+    (limit, measures): (usize, bool),
+) -> Result<LocalOutcome, Miss> {
+    let (mut versions, mut open, mut through) = (Vec::new(), Vec::<Found>::new(), range.last);
+    for found in rows(view, index_range(group, range), None) {
+        let found = found?;
+        if let Some(last) = open.last().map(|last| KeyRange::versions(last.0).last).filter(|last| *last < found.0) {
+            describe(&std::mem::take(&mut open), measures, &mut versions);
+            if versions.len() >= limit {
+                through = last;
+                break;
+            }
+        }
+        open.push(found);
+    }
+    describe(&open, measures, &mut versions);
+    Ok(LocalOutcome::Versions { versions, through })
+}
+
+/// Appends all versions of one chunk.
+fn describe(found: &[Found], measures: bool, versions: &mut Vec<Version>) {
+    let mut counts = Counts::default();
+    let used = |row: &ChunkRow| row.runs(0..if measures { row.blocks() } else { 0 }).collect::<Vec<_>>();
+    found.iter().flat_map(|(_, row)| used(row)).for_each(|(_, run)| counts.add(run, 1));
+    for (chunk, row) in found {
+        let parts = used(row).into_iter().flat_map(|(_, run)| counts.parts(run));
+        let unshared_blocks = parts.filter(|(_, count)| *count == 1).map(|(part, _)| part.blocks).sum();
+        let has_contenders = !row.contenders.is_empty();
+        versions.push(Version { chunk: *chunk, length: row.length, has_contenders, unshared_blocks });
+    }
+}
+
+/// See [`holdfast_storage_core::local::LocalCommand::Composition`].
+pub(super) fn composition(
+    view: &dyn View,
+    group: GroupId,
+    chunk: ChunkKey,
+    path: Option<&Ancestry>,
+) -> Result<Option<Composition>, Miss> {
+    let Some(row) = chunk_row(view, group, &chunk)? else { return Ok(None) };
+    let older = KeyRange { first: chunk.at(Layer(0)), last: chunk.at(Layer(chunk.born.0.saturating_sub(1))) };
+    let base = path.and_then(|path| rows(view, index_range(group, older), Some(path)).next_back()).transpose()?;
+    let sums = stored_sums(view, group, &chunk, 0..row.blocks())?;
+    let base_sums = match &base {
+        Some((key, _)) => stored_sums(view, group, key, 0..row.blocks())?,
+        None => Vec::new(),
+    };
+    let place = |row: &ChunkRow, block: u32| row.runs(block..block + 1).next();
+    let (mut blocks, mut own) = (Vec::new(), Vec::new());
+    for (block, sum) in (0..).zip(&sums).filter(|(_, sum)| sum.is_some()) {
+        let is_shared = base.as_ref().is_some_and(|(_, base)| place(base, block) == place(&row, block))
+            && base_sums[block as usize] == *sum;
+        let ranges: &mut Vec<Range<u32>> = if is_shared { &mut blocks } else { &mut own };
+        match ranges.last_mut().filter(|last| last.end == block) {
+            Some(last) => last.end += 1,
+            None => ranges.push(block..block + 1),
+        }
+    }
+    let digest = digest(blocks.iter().flat_map(Range::clone).map(|block| sums[block as usize]));
+    let shared = base.filter(|_| !blocks.is_empty()).map(|(key, _)| SharedBlocks { from: key.born, blocks, digest });
+    Ok(Some(Composition { length: row.length, shared, own, contenders: row.contenders }))
+}
+
+/// See [`SharedBlocks::digest`].
+pub(super) fn digest(sums: impl Iterator<Item = Option<u32>>) -> u32 {
+    crc32(&sums.flat_map(|sum| sum.unwrap_or(ZERO_SUM).to_le_bytes()).collect::<Vec<u8>>())
+}
