@@ -195,7 +195,7 @@ fn check_credentials(fixtures: &mut Fixtures) {
     let credential =
         Credential { id, name: name(), scope, standing, created, seconds_left, sessions: 4, extensions: extensions() };
     let operators = Operators { issued: [(id, Role::Observer)].into(), revoked: vec![CredentialId::ADMIN] };
-    let access = Box::new(MapAccess { owners: vec![(SessionId(6), id)], operators });
+    let access = Box::new(MapAccess { owners: vec![(SessionId(6), id)], operators, ..MapAccess::default() });
     fixtures.check("answer.credentials", &samples::answer(Ok(Response::Credentials(vec![credential]))));
     fixtures.check("answer.map-v2", &samples::answer(Ok(Response::MapV2(MapUpdate::Unchanged, access))));
     fixtures.check("answer.denied", &samples::answer(Err(MetadataError::Denied { reason: name() })));

@@ -23,11 +23,14 @@ pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> O
     let invalid = |reason| Some(Err(MetadataError::Invalid { reason }));
     match result {
         _ if caller.speaks(Level::V2) => None,
-        Err(error @ (MetadataError::Denied { .. } | MetadataError::SnapshotExists { .. })) => invalid(error.to_string()),
-        // It would look for the chunks in the wrong groups.
-        Ok(Response::SessionOpened { volume, .. }) if volume.origin.is_some() => {
-            invalid(format!("{:?} is a clone or a snapshot, which release 0.1.0 cannot mount; upgrade this host", volume.name))
+        Err(error @ (MetadataError::Denied { .. } | MetadataError::SnapshotExists { .. })) => {
+            invalid(error.to_string())
         }
+        // It would look for the chunks in the wrong groups.
+        Ok(Response::SessionOpened { volume, .. }) if volume.origin.is_some() => invalid(format!(
+            "{:?} is a clone or a snapshot, which release 0.1.0 cannot mount; upgrade this host",
+            volume.name
+        )),
         // The snapshot fails, and names this mount.
         Ok(renewed @ Response::Renewed { .. }) => {
             let mut renewed = renewed.clone();

@@ -195,7 +195,8 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         Request::Promote { .. } => Ok(()),
         // Every role that may send these reaches all that they can name.
         Request::PublishVolume { .. }
-        | Request::Snapshot(_) | Request::LimitVolume { .. }
+        | Request::Snapshot(_)
+        | Request::LimitVolume { .. }
         | Request::SetOpenPolicy { .. }
         | Request::GetMapV2 { .. }
         | Request::FenceSession { .. }
@@ -286,8 +287,8 @@ impl Door<'_> {
         }
         *read_only |= owner.read_only;
         if let Some(record) = snapshots::record(machine, owner.volume) {
-*volume = record;
-}
+            *volume = record;
+        }
         machine.may_mount(owner.credential, Some(owner.volume), client, *read_only)
     }
 

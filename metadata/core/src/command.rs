@@ -10,13 +10,13 @@ use holdfast_types::{
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
 use holdfast_wire::events::ClusterEvent;
+use holdfast_wire::family::Family;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
-use holdfast_wire::family::Family;
 use holdfast_wire::snapshot::Seal;
 use serde::{Deserialize, Serialize};
 
@@ -223,7 +223,13 @@ pub(crate) enum ClusterCommand {
 impl ClusterCommand {
     /// Whether it may begin to remove a volume's contents.
     pub(crate) fn may_purge(&self) -> bool {
-        matches!(self, Self::DeleteVolume { .. } | Self::RetainVolume { .. } | Self::PurgeVolume { .. } | Self::PurgeVolumes { .. })
+        matches!(
+            self,
+            Self::DeleteVolume { .. }
+                | Self::RetainVolume { .. }
+                | Self::PurgeVolume { .. }
+                | Self::PurgeVolumes { .. }
+        )
     }
 }
 

@@ -7,8 +7,8 @@ use holdfast_types::{ServerId, SessionId, ShardId, Term};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
-use holdfast_wire::snapshot::{Seal, SnapshotRequest};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::snapshot::{Seal, SnapshotRequest};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -125,8 +125,8 @@ impl Forwards {
     pub(crate) fn answered(&mut self, id: u64, answer: &Answer) -> Option<ShardRequest> {
         match (&self.waiting.get(&id)?.request, &answer.result) {
             (_, Err(MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. })) => None,
-            (ShardRequest::Seal(_), _) |
-            (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
+            (ShardRequest::Seal(_), _)
+            | (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
             | (ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..), Ok(Response::Done)) => {
                 self.waiting.remove(&id).map(|forward| forward.request)
             }

@@ -43,7 +43,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// # Errors
 /// A message if a row cannot be read.
 pub fn check(shard: ShardId, view: &dyn View) -> Result<Vec<String>, String> {
-    let found = if shard == ShardId::CLUSTER { check_cluster(view) } else { Logical::new(view).and_then(|view| check_volumes(&view)) };
+    let found = if shard == ShardId::CLUSTER {
+        check_cluster(view)
+    } else {
+        Logical::new(view).and_then(|view| check_volumes(&view))
+    };
     found.map_err(|fail: Fail| describe(&fail))
 }
 

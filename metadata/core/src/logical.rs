@@ -24,7 +24,8 @@ impl<'a> Logical<'a> {
         for table in [FAMILY, MEMBER] {
             for pair in stored.range(KeyRange::prefix(vec![table])) {
                 let (key, value) = pair?;
-                members.insert(VolumeId(number_at(&key, 0)), (table == MEMBER).then(|| decode(&key, &value)).transpose()?);
+                members
+                    .insert(VolumeId(number_at(&key, 0)), (table == MEMBER).then(|| decode(&key, &value)).transpose()?);
             }
         }
         Ok(Self { stored, members })
@@ -36,7 +37,11 @@ impl View for Logical<'_> {
         if versions::volume_in(key).is_none_or(|volume| !self.members.contains_key(&volume)) {
             return self.stored.get(key);
         }
-        Ok(self.range(KeyRange::between(key.to_vec(), [versions::split(key).0, &[1]].concat())).next().transpose()?.map(|pair| pair.1))
+        Ok(self
+            .range(KeyRange::between(key.to_vec(), [versions::split(key).0, &[1]].concat()))
+            .next()
+            .transpose()?
+            .map(|pair| pair.1))
     }
 
     fn range(&self, range: KeyRange) -> Pairs {

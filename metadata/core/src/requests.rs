@@ -4,8 +4,8 @@ use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
-use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::namespace::check_new_volume_name;
+use holdfast_wire::snapshot::SnapshotRequest;
 
 /// Checks a request before any shard sees it. These rules may tighten, unlike those of `apply`, which replays old logs.
 pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), String> {

@@ -11,8 +11,8 @@ use crate::tables::hot::{HOT, is_hot};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::versions::{self, MemberRow};
 use bytes::Bytes;
-use holdfast_types::{SnapshotNumber, VolumeId};
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
+use holdfast_types::{SnapshotNumber, VolumeId};
 use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -88,7 +88,12 @@ impl<'a> Txn<'a> {
     }
 
     /// Writes a row in a member's layer, and removes the older versions that only this member has read.
-    fn write_version(&self, member: &MemberRow, (key, value): (&Bytes, Option<&Bytes>), stored: &mut Batch) -> Applied<()> {
+    fn write_version(
+        &self,
+        member: &MemberRow,
+        (key, value): (&Bytes, Option<&Bytes>),
+        stored: &mut Batch,
+    ) -> Applied<()> {
         let (layer, mut shows) = (member.path.tip(), false);
         let (own, older) = (member.stored_key(key, layer), member.older(key));
         if !older.is_empty() && (value.is_none() || self.get_stored(&own)?.is_none()) {
@@ -200,7 +205,8 @@ impl<'a> Txn<'a> {
             return Ok(changed.take(limit).collect::<Result<_, _>>()?);
         };
         let stored = member.stored_range((table, volume), &range);
-        let rows = member.resolve(volume, range.clone(), overlay(self.view.range(stored.clone()), &[self.earlier], &stored));
+        let rows =
+            member.resolve(volume, range.clone(), overlay(self.view.range(stored.clone()), &[self.earlier], &stored));
         Ok(overlay(rows, &[&self.settled, &self.own], &range).take(limit).collect::<Result<_, _>>()?)
     }
 
@@ -239,8 +245,12 @@ fn overlay<I: Iterator<Item = Result<Pair, StoreError>>>(
     let (mut changes, mut rows) = (changes.collect::<BTreeMap<_, _>>().into_iter().peekable(), rows.peekable());
     std::iter::from_fn(move || {
         loop {
-            let is_next = |changed: &Bytes, row: Option<&I::Item>| row.is_none_or(|row| row.as_ref().is_ok_and(|row| *changed <= row.0));
-            let Some((key, value)) = changes.next_if(|(changed, _)| is_next(changed, rows.peek())) else { return rows.next() };
+            let is_next = |changed: &Bytes, row: Option<&I::Item>| {
+                row.is_none_or(|row| row.as_ref().is_ok_and(|row| *changed <= row.0))
+            };
+            let Some((key, value)) = changes.next_if(|(changed, _)| is_next(changed, rows.peek())) else {
+                return rows.next();
+            };
             rows.next_if(|row| row.as_ref().is_ok_and(|row| row.0 == key));
             if let Some(value) = value {
                 return Some(Ok((key, value)));

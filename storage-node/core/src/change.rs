@@ -44,7 +44,10 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         ChunkOp::DeleteVolume { volume } => Change::DeleteVolume { volume },
         // The primary numbers the deletions that it finds before this mark.
         ChunkOp::Collect { .. } => Change::Mark,
-        ChunkOp::Allocate { .. } | ChunkOp::Survey { .. } | ChunkOp::Read { .. } | ChunkOp::Made { .. }
+        ChunkOp::Allocate { .. }
+        | ChunkOp::Survey { .. }
+        | ChunkOp::Read { .. }
+        | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }
         | ChunkOp::Allocated { .. }
         | ChunkOp::End { .. } => return Err(Refusal::Malformed),
@@ -145,7 +148,9 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
         GroupChange::Fork { chunk, from } => (from < chunk.born).then_some(Change::Fork { chunk, from })?,
         GroupChange::Replace { chunk, length, shared, runs, contenders } => {
             let runs = runs_from_wire(length, runs, payload)?;
-            if !is_tiled(length, shared.as_ref(), &runs) || shared.as_ref().is_some_and(|shared| shared.from >= chunk.born) {
+            if !is_tiled(length, shared.as_ref(), &runs)
+                || shared.as_ref().is_some_and(|shared| shared.from >= chunk.born)
+            {
                 return None;
             }
             Change::Replace { chunk, length, shared, runs, contenders: Contenders::from_list(contenders)? }

@@ -25,7 +25,13 @@ impl Requester {
     }
 
     /// Makes a command read that member's versions, if the chunks of `family` have versions.
-    pub(crate) fn through(self, map: &ClusterMap, families: &Families, family: VolumeId, command: LocalCommand) -> LocalCommand {
+    pub(crate) fn through(
+        self,
+        map: &ClusterMap,
+        families: &Families,
+        family: VolumeId,
+        command: LocalCommand,
+    ) -> LocalCommand {
         let Some(readers) = families.0.get(&family) else { return command };
         // Only the metadata service can ask about a member that has left, and it ignores the answer.
         let path = self.member(map, readers).and_then(|member| readers.path(member).cloned());

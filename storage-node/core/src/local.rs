@@ -37,10 +37,12 @@
 
 pub use crate::contenders::{Contenders, Made};
 use bytes::Bytes;
-use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, OpNumber, Sequence, SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{
+    ChunkIndex, ChunkKey, Generation, GroupId, InodeId, OpNumber, Sequence, SessionId, SnapshotNumber, VolumeId,
+};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::family::Ancestry;
 use holdfast_wire::group::SharedBlocks;
-use holdfast_wire::chunk::ByteRange;
 pub use holdfast_wire::group::{KeyRange, Origin};
 
 /// A numbered change of one group.
@@ -173,7 +175,9 @@ impl Change {
             Self::Write { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
-            | Self::Copy { chunk, .. } | Self::Fork { chunk, .. } | Self::Replace { chunk, .. }
+            | Self::Copy { chunk, .. }
+            | Self::Fork { chunk, .. }
+            | Self::Replace { chunk, .. }
             | Self::RepairBlocks { chunk, .. }
             | Self::DeleteChunk { chunk } => Some(KeyRange::chunk(chunk)),
             Self::Delete { volume, inode, generation, from } => Some(KeyRange::tail(volume, inode, generation, from)),
@@ -203,7 +207,8 @@ impl Change {
             | Self::Delete { .. }
             | Self::DeleteChunk { .. }
             | Self::DeleteVolume { .. }
-            | Self::Fork { .. } | Self::Mark => 0,
+            | Self::Fork { .. }
+            | Self::Mark => 0,
         }
     }
 }

@@ -50,7 +50,8 @@ pub(crate) fn erase(readers: &Readers, layer: Layer, keeps_contenders: bool, ver
         runs: Vec::new(),
         contenders: Contenders::default(),
     });
-    let gone = layers.into_iter().filter(|version| kept.binary_search(version).is_err() && !(shows && *version == layer));
+    let gone =
+        layers.into_iter().filter(|version| kept.binary_search(version).is_err() && !(shows && *version == layer));
     tombstone.into_iter().chain(gone.map(|version| Change::DeleteChunk { chunk: chunk.at(version) })).collect()
 }
 
@@ -92,7 +93,13 @@ mod tests {
     const VOLUME: VolumeId = VolumeId(1);
 
     fn key(layer: u64) -> ChunkKey {
-        ChunkKey { volume: VOLUME, inode: InodeId(2), generation: Generation(1), index: ChunkIndex(0), born: Layer(layer) }
+        ChunkKey {
+            volume: VOLUME,
+            inode: InodeId(2),
+            generation: Generation(1),
+            index: ChunkIndex(0),
+            born: Layer(layer),
+        }
     }
 
     fn stored(layers: &[(u64, u32)]) -> Vec<Version> {

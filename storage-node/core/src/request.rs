@@ -29,7 +29,8 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     }
     let groups = ctx.map.views.len() as u32;
     let here = |chunk: ChunkKey| {
-        chunk.born.0 == 0 && chunk.index.0 <= FILE_BYTES_MAX / CHUNK_BYTES
+        chunk.born.0 == 0
+            && chunk.index.0 <= FILE_BYTES_MAX / CHUNK_BYTES
             && GroupId::of(chunk.volume, chunk.inode, chunk.index, groups) == request.group
     };
     let sound = match &request.op {
@@ -68,8 +69,10 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
         return Err(Refusal::OldMap { have });
     }
     let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
-    let foreign = !ctx.node_state.families.is_keyed(grant.volume, request.op.volume()) || !ctx.node_state.access.owns(from, request.session);
-    let whole_volume = matches!(request.op, ChunkOp::DeleteVolume { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. });
+    let foreign = !ctx.node_state.families.is_keyed(grant.volume, request.op.volume())
+        || !ctx.node_state.access.owns(from, request.session);
+    let whole_volume =
+        matches!(request.op, ChunkOp::DeleteVolume { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. });
     if foreign || whole_volume || (grant.read_only && request.op.is_change()) {
         return Err(Refusal::Forbidden);
     }

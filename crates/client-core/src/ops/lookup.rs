@@ -115,7 +115,11 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),
             Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
-            Outcome::Early { .. } | Outcome::Numbers { .. } | Outcome::Aborted | Outcome::Leases(_) => {
+            Outcome::Early { .. }
+            | Outcome::Numbers { .. }
+            | Outcome::Aborted
+            | Outcome::Leases(_)
+            | Outcome::Unpaused { .. } => {
                 return Err(ClientError::Protocol { detail: "an answer that no call waits for" });
             }
         })

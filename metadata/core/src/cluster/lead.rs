@@ -302,11 +302,17 @@ impl ClusterLead {
 
     fn snapshot_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: SnapshotRequest) {
         let command = match request {
-            SnapshotRequest::List { volume, name, after } => return self.read(cx, ReadFor::Snapshots(asker, volume, name, after)),
+            SnapshotRequest::List { volume, name, after } => {
+                return self.read(cx, ReadFor::Snapshots(asker, volume, name, after));
+            }
             SnapshotRequest::Seal(seal) => SnapshotCommand::Seal(seal),
             SnapshotRequest::Delete { snapshot } => SnapshotCommand::Delete { snapshot },
-            SnapshotRequest::Clone { snapshot, name, limits, open, labels, nonce } => SnapshotCommand::Clone { snapshot, name, limits, open, labels, nonce },
-            SnapshotRequest::Rollback { snapshot, labels_version, nonce } => SnapshotCommand::Rollback { snapshot, labels_version, nonce },
+            SnapshotRequest::Clone { snapshot, name, limits, open, labels, nonce } => {
+                SnapshotCommand::Clone { snapshot, name, limits, open, labels, nonce }
+            }
+            SnapshotRequest::Rollback { snapshot, labels_version, nonce } => {
+                SnapshotCommand::Rollback { snapshot, labels_version, nonce }
+            }
             SnapshotRequest::Create(_) | SnapshotRequest::Measure { .. } => unreachable!("never routed to shard 0"),
         };
         match cx.replica.machine.level().require(Level::V2, "a snapshot") {
@@ -501,7 +507,8 @@ impl ClusterLead {
             | ReadFor::Volumes(asker)
             | ReadFor::Volume(asker, _)
             | ReadFor::VolumesAfter(asker, ..)
-            | ReadFor::Deleted(asker, _) | ReadFor::Snapshots(asker, ..)
+            | ReadFor::Deleted(asker, _)
+            | ReadFor::Snapshots(asker, ..)
             | ReadFor::Credentials(asker, ..)
             | ReadFor::Status(asker) => *asker,
         };
@@ -542,7 +549,9 @@ impl ClusterLead {
                 Some(facts) => Response::VolumeFacts(vec![facts]),
                 None => return cx.refuse(asker, MetadataError::NoVolume { name }),
             },
-            ReadFor::Snapshots(_, volume, name, after) => Response::Snapshots(machine.families.page(volume.as_deref(), name.as_deref(), after)),
+            ReadFor::Snapshots(_, volume, name, after) => {
+                Response::Snapshots(machine.families.page(volume.as_deref(), name.as_deref(), after))
+            }
             ReadFor::Deleted(_, after) => Response::Deleted(self.retention.page(cx, after)),
             ReadFor::VolumesAfter(_, after, limit, scope) => {
                 let is_seen = |volume| machine.credentials.reaches(&scope, volume);
@@ -668,7 +677,8 @@ impl ClusterLead {
 fn settled_snapshot(cx: &ClusterContext<'_>) -> Option<SnapshotCommand> {
     let is_followed = |family, sealed| cx.families.get(&family).is_some_and(|known| known.family.version >= sealed);
     let mut pending = cx.replica.machine.families.pending();
-    let snapshot = pending.find(|row| row.pending.is_some_and(|(_, at)| is_followed(row.snapshot.family, at)))?.snapshot.id;
+    let snapshot =
+        pending.find(|row| row.pending.is_some_and(|(_, at)| is_followed(row.snapshot.family, at)))?.snapshot.id;
     // A committed snapshot has a root.
     Some(SnapshotCommand::Settle { snapshot, used: Some((cx.used)(snapshot)).filter(|(_, inodes)| *inodes > 0) })
 }

@@ -257,7 +257,8 @@ impl Cluster {
             let reason = format!("{volume:?} is a snapshot, which can only be mounted read-only");
             return Err(Fail::Refused(MetadataError::Invalid { reason }));
         }
-        let opened = |session, row: &LiveRow| Response::SessionOpened { session, volume: record.clone(), map_min: row.opened };
+        let opened =
+            |session, row: &LiveRow| Response::SessionOpened { session, volume: record.clone(), map_min: row.opened };
         let same_volume = || self.live.iter().filter(|(_, row)| row.grant.volume == record.id);
         if let Some((session, row)) = same_volume().find(|(_, row)| row.nonce == nonce) {
             return Ok(opened(*session, row));

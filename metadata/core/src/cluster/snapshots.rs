@@ -38,7 +38,8 @@ pub(super) fn apply(
             }
         }
         SnapshotCommand::Clone { snapshot, name, limits, open, labels, nonce } => {
-            return clone(cluster, txn, context, (*snapshot, *nonce), name, (*limits, *open, labels)).map(Response::Volume);
+            return clone(cluster, txn, context, (*snapshot, *nonce), name, (*limits, *open, labels))
+                .map(Response::Volume);
         }
         SnapshotCommand::Rollback { snapshot, labels_version, nonce } => {
             roll_back(cluster, txn, context, (*snapshot, *nonce), *labels_version)?;
@@ -206,7 +207,10 @@ fn publish(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, mut 
 }
 
 fn listed(cluster: &Cluster, id: VolumeId) -> Applied<(Snapshot, Family)> {
-    let found = cluster.families.listed(id).and_then(|found| Some((found.clone(), cluster.families.get(found.family)?.clone())));
+    let found = cluster
+        .families
+        .listed(id)
+        .and_then(|found| Some((found.clone(), cluster.families.get(found.family)?.clone())));
     found.ok_or_else(|| Fail::Refused(MetadataError::NoSnapshot { name: format!("of id {}", id.0) }))
 }
 

@@ -101,7 +101,19 @@ impl Cluster {
     }
 
     pub(super) fn new_record(&self, id: VolumeId, name: &str, (limits, open): (Limits, OpenPolicy)) -> VolumeRecord {
-        VolumeRecord { id, name: name.into(), groups: self.settings.groups, placement_version: PLACEMENT_VERSION, snapshot: SnapshotNumber(0), origin: None, bytes_max: limits.bytes, inodes_max: limits.inodes, open, limits_version: 0, shard: ShardId::VOLUMES }
+        VolumeRecord {
+            id,
+            name: name.into(),
+            groups: self.settings.groups,
+            placement_version: PLACEMENT_VERSION,
+            snapshot: SnapshotNumber(0),
+            origin: None,
+            bytes_max: limits.bytes,
+            inodes_max: limits.inodes,
+            open,
+            limits_version: 0,
+            shard: ShardId::VOLUMES,
+        }
     }
 
     pub(super) fn label_volume(

@@ -8,6 +8,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::purge::{self, TrimRow};
 use crate::tables::session::{self, Phase, SessionRow};
+use crate::tables::versions::{self, MemberRow};
 use crate::tables::{mark, number_at};
 use holdfast_store::KeyRange;
 use holdfast_types::prng::mix;
@@ -269,7 +270,10 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
         check.found(format!("{volume}/{number}: links {}, orphan {orphan}, open {opened}", row.links));
     }
     while let Some((key, _)) = cursors.purges.take(at)? {
-        if purge::purge_of(&key).2 >= row.generation {
+        // The queue belongs to the family, so it also has the purges of clones and of rolled-back layers.
+        let member: Option<MemberRow> = get(check.view, &versions::member(volume))?;
+        let is_own = member.is_none_or(|member| member.path.contains(purge::layer_of(&key)));
+        if is_own && purge::purge_of(&key).2 >= row.generation {
             check.found(format!("{volume}/{number}: its current content is queued for removal"));
         }
     }

@@ -5,9 +5,9 @@
 //! is used twice.
 
 use crate::cluster::Cluster;
+use crate::tables::Row;
 use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::snapshot::{self, SnapshotRow, TreeRow};
-use crate::tables::Row;
 use holdfast_store::Batch;
 use holdfast_types::{MapVersion, VolumeId};
 use holdfast_wire::family::Family;

@@ -108,7 +108,8 @@ impl MemberRow {
     pub(crate) fn stored_range(&self, (table, volume): (u8, VolumeId), range: &KeyRange) -> KeyRange {
         let all = KeyRange::prefix(Key::of(table).number(self.family.0).done());
         let own = |key: &Bytes| {
-            (key.first() == Some(&table) && volume_in(key) == Some(volume)).then(|| with_volume(key, self.family).into())
+            (key.first() == Some(&table) && volume_in(key) == Some(volume))
+                .then(|| with_volume(key, self.family).into())
         };
         let start = match &range.start {
             Bound::Included(key) | Bound::Excluded(key) => own(key).map(Bound::Included),

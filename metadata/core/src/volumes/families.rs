@@ -48,7 +48,8 @@ pub(super) fn follow(txn: &mut Txn<'_>, change: &FamilyChange) -> Applied<Respon
         }
     }
     for (member, layer) in new.snapshots().iter().filter(|(member, _)| old.layer(**member).is_none()) {
-        let row = MemberRow { family: new.id, path: new.ancestry(*layer), private_from: *layer, new_from: InodeId(u64::MAX) };
+        let row =
+            MemberRow { family: new.id, path: new.ancestry(*layer), private_from: *layer, new_from: InodeId(u64::MAX) };
         txn.put(versions::member(*member), &row);
     }
     for (member, layer, private_from) in new.private_layers() {
@@ -78,7 +79,8 @@ fn start(txn: &mut Txn<'_>, volume: VolumeId, origin: Option<VolumeId>, records:
     row.record = record.clone();
     if let Some(own) = own {
         // Inode numbers are never reused.
-        (row.inode_next, row.generation_floor) = (row.inode_next.max(own.inode_next), row.generation_floor.max(own.generation_floor));
+        (row.inode_next, row.generation_floor) =
+            (row.inode_next.max(own.inode_next), row.generation_floor.max(own.generation_floor));
     }
     txn.put(volume::key(volume), &row);
     Ok(())
@@ -162,7 +164,12 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
 }
 
 /// Removes an orphan from a new snapshot.
-fn leave_out(txn: &mut Txn<'_>, (volume, snapshot): (VolumeId, VolumeId), inode: InodeId, totals: &mut VolumeRow) -> Applied<()> {
+fn leave_out(
+    txn: &mut Txn<'_>,
+    (volume, snapshot): (VolumeId, VolumeId),
+    inode: InodeId,
+    totals: &mut VolumeRow,
+) -> Applied<()> {
     let row = crate::ops::find_inode(txn, volume, inode)?;
     let bytes = u128::from(row.charges().bytes);
     ensure!(totals.bytes_used >= bytes && totals.inodes_used > 0, "{volume}: totals fall below zero");
@@ -182,7 +189,8 @@ fn leave_out(txn: &mut Txn<'_>, (volume, snapshot): (VolumeId, VolumeId), inode:
 pub(super) fn sweep(txn: &mut Txn<'_>, id: VolumeId, rows: usize) -> Applied<Response> {
     let Some(mut row) = txn.get::<FamilyRow>(&versions::family(id))? else { return Ok(Response::Done) };
     let mut tables = VERSIONED.iter().map(|table| Bytes::from(Key::of(*table).number(id.0).done()));
-    let (releases, from) = row.sweep.take().or_else(|| Some((row.family.releases(), tables.clone().next()?))).unwrap_or_default();
+    let (releases, from) =
+        row.sweep.take().or_else(|| Some((row.family.releases(), tables.clone().next()?))).unwrap_or_default();
     let Some(table) = tables.find(|prefix| from.starts_with(prefix)) else {
         return Err(Fail::Broken(format!("the sweep of {id} is outside its tables")));
     };
@@ -216,7 +224,8 @@ fn collect(txn: &mut Txn<'_>, readers: &Readers, stored: &[Pair]) {
     let find = |version: Layer| stored.iter().find(|pair| layer(pair) == version);
     let mut left: Vec<Layer> = stored.iter().map(layer).collect();
     loop {
-        let garbage = readers.garbage(&left, |at| find(at).is_some_and(|pair| versions::value_of(at, &pair.1).is_none()));
+        let garbage =
+            readers.garbage(&left, |at| find(at).is_some_and(|pair| versions::value_of(at, &pair.1).is_none()));
         if garbage.is_empty() {
             return;
         }

@@ -24,7 +24,10 @@ impl Following {
         let families = cx.volumes.machine.families();
         let due = families.values().find(|row| row.sweep.is_some() || row.rows_swept < row.family.releases());
         if let Some(family) = due.map(|row| row.family.id) {
-            cx.propose_own(Work::Sweep, VolumesCommand::Family(Box::new(FamilyCommand::Sweep { family, rows: SWEPT_ROWS })));
+            cx.propose_own(
+                Work::Sweep,
+                VolumesCommand::Family(Box::new(FamilyCommand::Sweep { family, rows: SWEPT_ROWS })),
+            );
         }
     }
 
@@ -41,9 +44,13 @@ impl Following {
         });
         let emptied = emptied.map(|family| family.emptied(cluster.version()));
         let changed = cluster.families.all().filter(is_newer).cloned().chain(emptied);
-        let changes: Vec<FamilyChange> = changed.filter(|family| !is_sealing(family.id)).map(|family| change(cx, family)).collect();
+        let changes: Vec<FamilyChange> =
+            changed.filter(|family| !is_sealing(family.id)).map(|family| change(cx, family)).collect();
         for change in changes {
-            cx.propose_own(Work::Family(change.family.id), VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))));
+            cx.propose_own(
+                Work::Family(change.family.id),
+                VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))),
+            );
         }
     }
 }

@@ -71,7 +71,9 @@ impl Leasing {
     /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of each change.
     pub(super) fn set_requests(&mut self, cx: &mut VolumesContext<'_>, events: BTreeMap<SessionId, (u64, Event)>) {
         let mut changed: Vec<SessionId> = Vec::new();
-        changed.extend(self.requests.extract_if(.., |session, (old, _)| events.get(session) != Some(old)).map(|old| old.0));
+        changed.extend(
+            self.requests.extract_if(.., |session, (old, _)| events.get(session) != Some(old)).map(|old| old.0),
+        );
         for (session, event) in events {
             self.requests.entry(session).or_insert_with(|| {
                 changed.push(session);
@@ -230,8 +232,10 @@ impl Leasing {
             return cx.refuse(waiter.asker, error);
         }
         let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
-        let hold =
-            wait && !self.leases.has_recalls_to_send(&view(cx), session) && !self.inspections.has_unsent(session) && self.requests.get(&session).is_none_or(|(_, is_sent)| *is_sent);
+        let hold = wait
+            && !self.leases.has_recalls_to_send(&view(cx), session)
+            && !self.inspections.has_unsent(session)
+            && self.requests.get(&session).is_none_or(|(_, is_sent)| *is_sent);
         if hold && events_after(row, seen).is_empty() && !waiter.is_due(cx.now) {
             self.renewing.push(Renewing { waiter, session, seen });
         } else {

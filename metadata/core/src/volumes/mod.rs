@@ -208,7 +208,9 @@ impl Volumes {
                 level::ensure_known(found)?;
                 self.level = Some(found);
             }
-            (versions::FAMILY, Some(value)) => drop(self.families.insert(VolumeId(number_at(key, 0)), decode(key, value)?)),
+            (versions::FAMILY, Some(value)) => {
+                drop(self.families.insert(VolumeId(number_at(key, 0)), decode(key, value)?))
+            }
             (versions::FAMILY, None) => drop(self.families.remove(&VolumeId(number_at(key, 0)))),
             (mark::SHORT_OF_ROOM, value) => self.short_of_room = value.is_some(),
             (lease::LEASE, Some(value)) => {
@@ -248,8 +250,16 @@ impl Volumes {
 impl Machine for Volumes {
     fn load(view: &dyn View) -> Applied<Self> {
         let mut machine = Self::default();
-        let tables = [session::SESSION, volume::DROPPED, mark::SHORT_OF_ROOM, level::LEVEL, mark::OPENER, lease::LEASE, versions::FAMILY]
-            .map(|table| vec![table]);
+        let tables = [
+            session::SESSION,
+            volume::DROPPED,
+            mark::SHORT_OF_ROOM,
+            level::LEVEL,
+            mark::OPENER,
+            lease::LEASE,
+            versions::FAMILY,
+        ]
+        .map(|table| vec![table]);
         for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE)]) {
             for pair in view.range(KeyRange::prefix(prefix)) {
                 let (key, value) = pair?;

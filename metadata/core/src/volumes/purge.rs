@@ -34,9 +34,9 @@ use holdfast_types::{
     VolumeId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::family::branch;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
-use holdfast_wire::family::branch;
 use holdfast_wire::snapshot::Held as HeldSpace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -136,7 +136,12 @@ impl Cleaner {
     }
 
     /// What each member of a family alone holds, if a survey has begun within `age_max`. Otherwise starts one.
-    pub(super) fn measure(&mut self, cx: &VolumesContext<'_>, family: VolumeId, age_max: Duration) -> Option<HeldSpace> {
+    pub(super) fn measure(
+        &mut self,
+        cx: &VolumesContext<'_>,
+        family: VolumeId,
+        age_max: Duration,
+    ) -> Option<HeldSpace> {
         if !cx.volumes.machine.families().contains_key(&family) {
             return Some(HeldSpace::new());
         }
@@ -231,7 +236,10 @@ impl Cleaner {
         let trims = trims.iter().filter_map(|(key, value)| {
             let (volume, inode) = purge::trim_of(key);
             let (family, layer) = txn.place_of(volume).ok()?;
-            Some((Target::Trim(volume, inode), Job { layer, ..trim_job((family, inode), decode(key, value).ok()?, groups) }))
+            Some((
+                Target::Trim(volume, inode),
+                Job { layer, ..trim_job((family, inode), decode(key, value).ok()?, groups) },
+            ))
         });
         let purges = purges.iter().filter_map(|(key, value)| {
             let (content, layer) = (purge::purge_of(key), purge::layer_of(key));
@@ -249,7 +257,8 @@ impl Cleaner {
         };
         // One stuck job is enough to keep retrying an unresponsive group.
         let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.is_stuck(job);
-        let found: Vec<_> = lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due).take(room).collect();
+        let found: Vec<_> =
+            lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due).take(room).collect();
         // The scan may have stopped before the end of the queues.
         self.found_new = found.len() == room;
         self.jobs.extend(found);
@@ -385,7 +394,8 @@ impl Cleaner {
         let (mut layered, mut swept, families) = (Vec::new(), Vec::new(), cx.volumes.machine.families());
         for (target, Job { result, layer, .. }) in done {
             // After a rollback, the same file may need the same work again.
-            let is_moved = |volume| !cx.look(|txn| txn.place_of(volume)).is_ok_and(|now| branch(now.1) == branch(layer));
+            let is_moved =
+                |volume| !cx.look(|txn| txn.place_of(volume)).is_ok_and(|now| branch(now.1) == branch(layer));
             match (target, result) {
                 (Target::Trim(volume, _) | Target::Length(volume, _), _) if is_moved(volume) => {}
                 (Target::Trim(volume, inode), Finding::Trimmed(TrimRow { generation, from, to })) => {
@@ -407,7 +417,8 @@ impl Cleaner {
         }
         let mut command = VolumesCommand::Cleaned { purged, trimmed, measured };
         if !layered.is_empty() || !swept.is_empty() {
-            command = VolumesCommand::Family(Box::new(FamilyCommand::Cleaned { purged: layered, swept, rest: command }));
+            command =
+                VolumesCommand::Family(Box::new(FamilyCommand::Cleaned { purged: layered, swept, rest: command }));
         }
         cx.propose_own(Work::Cleaned, command);
     }
@@ -495,7 +506,11 @@ fn purge_job((volume, inode, generation): (VolumeId, InodeId, Generation), row: 
 
 /// A job that sends the same request to each group.
 fn ask_each(groups: impl IntoIterator<Item = GroupId>, op: &ChunkOp, result: Finding) -> Job {
-    Job { left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(), result, layer: SnapshotNumber(0) }
+    Job {
+        left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(),
+        result,
+        layer: SnapshotNumber(0),
+    }
 }
 
 fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, groups: u32) -> Job {

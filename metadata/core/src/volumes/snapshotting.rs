@@ -81,7 +81,10 @@ pub(super) struct Snapshotting {
 impl Snapshotting {
     /// All waiting requests.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
-        self.attempts.iter().flat_map(|attempt| attempt.waiters.iter().copied()).chain(self.paused.iter().map(|one| one.0))
+        self.attempts
+            .iter()
+            .flat_map(|attempt| attempt.waiters.iter().copied())
+            .chain(self.paused.iter().map(|one| one.0))
     }
 
     pub(super) fn look_again(&mut self) {
@@ -90,7 +93,9 @@ impl Snapshotting {
 
     /// Whether following a family now would keep its snapshot from being committed.
     pub(super) fn is_sealing(&self, family: VolumeId) -> bool {
-        self.attempts.iter().any(|one| one.family == family && matches!(one.stage, Stage::Sealing(_) | Stage::Committing(_)))
+        self.attempts
+            .iter()
+            .any(|one| one.family == family && matches!(one.stage, Stage::Sealing(_) | Stage::Committing(_)))
     }
 
     /// Starts a snapshot, or joins the request that this one repeats.
@@ -110,11 +115,22 @@ impl Snapshotting {
             return cx.refuse(waiter.asker, error);
         };
         if self.attempts.len() >= ATTEMPTS_MAX {
-            return cx.refuse(waiter.asker, MetadataError::Unavailable { reason: "too many snapshots are queued".into() });
+            return cx
+                .refuse(waiter.asker, MetadataError::Unavailable { reason: "too many snapshots are queued".into() });
         }
         let (stage, until, waiters) = (Stage::Queued, cx.ticks + ticks(FLUSH_PATIENCE), vec![waiter]);
         let acknowledged = BTreeSet::new();
-        self.attempts.push(Attempt { new, family, stage, number: 0, acknowledged, until, rounds: 0, refusal: None, waiters });
+        self.attempts.push(Attempt {
+            new,
+            family,
+            stage,
+            number: 0,
+            acknowledged,
+            until,
+            rounds: 0,
+            refusal: None,
+            waiters,
+        });
         self.look = true;
     }
 
@@ -138,7 +154,9 @@ impl Snapshotting {
 
     /// Takes shard 0's refusal of a seal.
     pub(super) fn on_refused(&mut self, number: u64, error: MetadataError) {
-        if let Some(attempt) = self.attempts.iter_mut().find(|one| one.number == number && matches!(one.stage, Stage::Sealing(_))) {
+        if let Some(attempt) =
+            self.attempts.iter_mut().find(|one| one.number == number && matches!(one.stage, Stage::Sealing(_)))
+        {
             (attempt.refusal, self.look) = (Some(error), true);
         }
     }
@@ -152,7 +170,9 @@ impl Snapshotting {
                 Ok(_) => attempt.stage = Stage::Listing(id),
                 Err(error) => attempt.refusal = Some(error),
             },
-            Proposed::Wait => attempt.refusal = Some(failed("another volume of its family is being rolled back or purged".into())),
+            Proposed::Wait => {
+                attempt.refusal = Some(failed("another volume of its family is being rolled back or purged".into()))
+            }
             Proposed::Lost => {
                 // A later leader may still commit it, so the sessions must ask again.
                 let lost = || MetadataError::Unavailable { reason: "leadership was lost".into() };
@@ -165,8 +185,10 @@ impl Snapshotting {
     /// Answers the requests that have reached their deadline. Their attempts go on.
     pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
         let now = cx.now;
-        let requests = self.attempts.iter_mut().flat_map(|one| one.waiters.extract_if(.., move |waiter| waiter.is_due(now)));
-        let due: Vec<Waiter> = requests.chain(self.paused.extract_if(.., |one| one.0.is_due(now)).map(|one| one.0)).collect();
+        let requests =
+            self.attempts.iter_mut().flat_map(|one| one.waiters.extract_if(.., move |waiter| waiter.is_due(now)));
+        let due: Vec<Waiter> =
+            requests.chain(self.paused.extract_if(.., |one| one.0.is_due(now)).map(|one| one.0)).collect();
         for waiter in due {
             cx.refuse(waiter.asker, MetadataError::Unavailable { reason: "the snapshot is still being taken".into() });
         }
@@ -222,7 +244,9 @@ impl Snapshotting {
                     let command = VolumesCommand::Family(Box::new(FamilyCommand::Take(take)));
                     cx.propose_volumes(Purpose::Snapshot(attempt.number), command);
                 }
-                None => attempt.refusal = Some(MetadataError::NoVolume { name: format!("of id {}", attempt.new.volume.0) }),
+                None => {
+                    attempt.refusal = Some(MetadataError::NoVolume { name: format!("of id {}", attempt.new.volume.0) })
+                }
             },
             Stage::Listing(_) => {}
         }
@@ -232,11 +256,16 @@ impl Snapshotting {
     /// Answers the sessions whose pause is over.
     fn release(&mut self, cx: &mut VolumesContext<'_>) {
         let attempts = &self.attempts;
-        for (waiter, session, _) in self.paused.extract_if(.., |one| !attempts.iter().any(|attempt| attempt.is_paused(one.2))) {
+        for (waiter, session, _) in
+            self.paused.extract_if(.., |one| !attempts.iter().any(|attempt| attempt.is_paused(one.2)))
+        {
             let answer = cx.look(|txn| {
-                let member: Option<MemberRow> = txn.get(&versions::member(super::reply_cache::live(txn, session)?.volume))?;
+                let member: Option<MemberRow> =
+                    txn.get(&versions::member(super::reply_cache::live(txn, session)?.volume))?;
                 let family = member.and_then(|member| cx.volumes.machine.families().get(&member.family));
-                Ok(Response::Outcome(Outcome::Unpaused { map_min: family.map(|row| row.family.version).unwrap_or_default() }))
+                Ok(Response::Outcome(Outcome::Unpaused {
+                    map_min: family.map(|row| row.family.version).unwrap_or_default(),
+                }))
             });
             cx.answer(waiter.asker, None, answer);
         }
@@ -272,7 +301,8 @@ impl Attempt {
     fn next(&mut self, cx: &VolumesContext<'_>, is_busy: bool) -> Next {
         let families = &cx.cluster.machine.families;
         let volume = cx.cluster.machine.volumes.get(&self.new.volume).map(|row| &row.record.name);
-        let listed = volume.and_then(|volume| families.named(volume, &self.new.name)).filter(|row| row.nonce == self.new.nonce);
+        let listed =
+            volume.and_then(|volume| families.named(volume, &self.new.name)).filter(|row| row.nonce == self.new.nonce);
         let is_late = cx.ticks >= self.until;
         let wait = |reason: &str| if is_late { Next::Finish(Err(failed(reason.into()))) } else { Next::Wait };
         match (&self.stage, self.refusal.take(), listed) {
@@ -295,10 +325,12 @@ impl Attempt {
             }
             (Stage::Queued, ..) => Next::Enter(Stage::Flushing),
             (Stage::Flushing | Stage::Pausing, ..) => self.await_writers(cx, is_late),
-            (Stage::Sealing(_), ..) => match families.pending().find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
-                Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
-                None => wait("the cluster's metadata shard has no leader"),
-            },
+            (Stage::Sealing(_), ..) => {
+                match families.pending().find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
+                    Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
+                    None => wait("the cluster's metadata shard has no leader"),
+                }
+            }
         }
     }
 
@@ -307,10 +339,14 @@ impl Attempt {
             let client = cx.volumes.machine.sessions().get(&session).map(|row| &row.client);
             let client = client.or_else(|| cx.cluster.machine.live.get(&session).map(|row| &row.client));
             let at = client.map_or_else(String::new, |client| format!(" at {}:{}", client.host, client.mount_point));
-            let reason = format!("the mount{at} (session {0}) {why}; if it is dead, run `holdfast admin fence {0}`", session.0);
+            let reason =
+                format!("the mount{at} (session {0}) {why}; if it is dead, run `holdfast admin fence {0}`", session.0);
             if is_final { Next::Finish(Err(failed(reason))) } else { Next::Wait }
         };
-        let awaited = || self.writers(cx).filter(|(session, row)| row.phase == Phase::Attached && !self.acknowledged.contains(session));
+        let awaited = || {
+            self.writers(cx)
+                .filter(|(session, row)| row.phase == Phase::Attached && !self.acknowledged.contains(session))
+        };
         if let Some((session, _)) = awaited().find(|(session, row)| cx.is_session_silent(*session, row)) {
             return hold_up(session, "does not respond", true);
         }
@@ -321,7 +357,8 @@ impl Attempt {
             return hold_up(session, "has ended, and a storage node has not acknowledged that", is_late);
         }
         let writers: Vec<SessionId> = self.writers(cx).map(|(session, _)| session).collect();
-        if let Some(session) = snapshots::writers(&cx.cluster.machine, self.new.volume).find(|id| !writers.contains(id)) {
+        if let Some(session) = snapshots::writers(&cx.cluster.machine, self.new.volume).find(|id| !writers.contains(id))
+        {
             return hold_up(session, "has not finished mounting", is_late);
         }
         if self.stage == Stage::Flushing {
@@ -330,7 +367,9 @@ impl Attempt {
         match cx.look(|txn| families::is_quiet(txn, self.new.volume, &writers)) {
             Ok(true) => Next::Enter(Stage::Sealing(writers)),
             Ok(false) | Err(_) if !is_late => Next::Wait,
-            Ok(false) | Err(_) => Next::Finish(Err(failed("storage nodes have not finished a truncation; see `holdfast admin status`".into()))),
+            Ok(false) | Err(_) => Next::Finish(Err(failed(
+                "storage nodes have not finished a truncation; see `holdfast admin status`".into(),
+            ))),
         }
     }
 

@@ -74,7 +74,12 @@ impl Surveys {
     }
 
     /// Keeps a survey's result. Returns the releases that have no garbage left, if that is known.
-    pub(super) fn finish(&mut self, family: VolumeId, survey: Survey, exists: impl Fn(&VolumeId) -> bool) -> Option<u64> {
+    pub(super) fn finish(
+        &mut self,
+        family: VolumeId,
+        survey: Survey,
+        exists: impl Fn(&VolumeId) -> bool,
+    ) -> Option<u64> {
         self.wanted.retain(|other, since| exists(other) && (*other != family || *since > survey.began));
         self.results.insert(family, (survey.began, survey.held));
         self.results.retain(|other, _| exists(other));

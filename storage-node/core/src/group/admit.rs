@@ -5,10 +5,10 @@
 //! * The queues are bounded. A request that waits too long is refused with the reason.
 
 use crate::change;
+use crate::families::Requester;
 use crate::group::base::{Base, Tag};
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::repair::Repairs;
-use crate::families::Requester;
 use crate::group::versions::{Intent, Planning, Step, Versions};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::node_state::Ctx;
@@ -257,7 +257,9 @@ impl Admission {
             return Err(Refusal::NotServing { reason: "the session has too many changes above its floor".into() });
         }
         known.recent.entry(sequence).or_insert(Recent { span, committed: false });
-        self.refuse_stale(ctx, |other| other.origin.session == session && other.origin.sequence < sequence && other.overlaps(&span));
+        self.refuse_stale(ctx, |other| {
+            other.origin.session == session && other.origin.sequence < sequence && other.overlaps(&span)
+        });
         Ok(())
     }
 
@@ -287,7 +289,13 @@ impl Admission {
     }
 
     /// Numbers the queued changes that can proceed.
-    pub(crate) fn number_changes(&mut self, pipeline: &mut Pipeline, repairs: &mut Repairs, base: &mut Base, ctx: &mut Ctx<'_>) {
+    pub(crate) fn number_changes(
+        &mut self,
+        pipeline: &mut Pipeline,
+        repairs: &mut Repairs,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+    ) {
         let mut at = 0;
         while at < self.waiting.len() && pipeline.may_number(base, ctx) {
             let Wanted::Change(change, span) = &self.waiting[at].wanted else { break };
@@ -321,7 +329,13 @@ impl Admission {
     }
 
     /// The operations that a queued change calls for now. `None` if it waits for its versions.
-    fn plan(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, at: usize) -> Result<Option<Step>, Refusal> {
+    fn plan(
+        &mut self,
+        pipeline: &Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        at: usize,
+    ) -> Result<Option<Step>, Refusal> {
         let Waiting { wanted: Wanted::Change(change, span), requester, planning, .. } = &mut self.waiting[at] else {
             return Ok(None);
         };
@@ -354,7 +368,8 @@ impl Admission {
         at: usize,
         Step { leading, last, reshapes }: Step,
     ) {
-        let last = last.and_then(|change| self.waiting.remove(at).map(|waiting| (change, waiting.origin, Some(waiting.id))));
+        let last =
+            last.and_then(|change| self.waiting.remove(at).map(|waiting| (change, waiting.origin, Some(waiting.id))));
         for (change, origin, id) in leading.into_iter().map(|change| (change, Origin::MEMBERS, None)).chain(last) {
             if let Change::Fork { chunk, from } = change
                 && !ctx.config.bugs.has(InjectedBug::ForkNotCompared)

@@ -58,7 +58,8 @@ impl Tag {
         match self {
             Self::Own(_) | Self::Item(_) | Self::RepairBlocks(_) | Self::Adopt(_) | Self::Old => true,
             Self::Read(_)
-            | Self::Contended(..) | Self::Versions(_)
+            | Self::Contended(..)
+            | Self::Versions(_)
             | Self::OwnChanges
             | Self::ReportChanges
             | Self::RepairList(_)

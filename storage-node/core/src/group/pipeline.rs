@@ -217,8 +217,17 @@ impl Pipeline {
             self.index.insert(origin.key(), count);
         }
         let span = Span::of(&change);
-        let pending =
-            PendingOp { number, origin, change, span, request, reshapes: true, local_done: false, again: false, failed: None };
+        let pending = PendingOp {
+            number,
+            origin,
+            change,
+            span,
+            request,
+            reshapes: true,
+            local_done: false,
+            again: false,
+            failed: None,
+        };
         self.ops.insert(count, pending);
     }
 

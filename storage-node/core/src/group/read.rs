@@ -79,10 +79,9 @@ impl Reads {
         let Wanted::Read { op, alone } = waiting.wanted else { return };
         let (group, family) = (base.group, op.volume());
         let (command, span) = match op {
-            ChunkOp::Read { chunk, offset, length } => (
-                LocalCommand::Read { group, chunk, offset, length },
-                Span::bytes(chunk, offset, length),
-            ),
+            ChunkOp::Read { chunk, offset, length } => {
+                (LocalCommand::Read { group, chunk, offset, length }, Span::bytes(chunk, offset, length))
+            }
             ChunkOp::Made { chunk, sequence } => (
                 LocalCommand::Contended { group, chunk, session: waiting.origin.session, sequence },
                 Span::Keys(KeyRange::versions(chunk)),
@@ -104,8 +103,13 @@ impl Reads {
                 )
             }
             // Its answer is only advice, so it waits for no operation.
-            ChunkOp::Survey { range } => (LocalCommand::Versions { group, range, limit: SURVEYED_MAX, measures: true }, Span::Nothing),
-            ChunkOp::Collect { .. } | ChunkOp::Allocate { .. } | ChunkOp::Write { .. } | ChunkOp::Zero { .. }
+            ChunkOp::Survey { range } => {
+                (LocalCommand::Versions { group, range, limit: SURVEYED_MAX, measures: true }, Span::Nothing)
+            }
+            ChunkOp::Collect { .. }
+            | ChunkOp::Allocate { .. }
+            | ChunkOp::Write { .. }
+            | ChunkOp::Zero { .. }
             | ChunkOp::Cut { .. }
             | ChunkOp::Delete { .. }
             | ChunkOp::DeleteVolume { .. } => return,
@@ -187,7 +191,8 @@ impl Reads {
     ) {
         let Some(read) = self.open.get_mut(&key) else { return };
         let damaged = match (&result, &read.command) {
-            (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. }) | (Ok(LocalOutcome::Damaged { chunk }), _) => Some(*chunk),
+            (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. })
+            | (Ok(LocalOutcome::Damaged { chunk }), _) => Some(*chunk),
             _ => None,
         };
         if let Some(chunk) = damaged.filter(|_| read.tries < REPAIRS_MAX) {

@@ -20,7 +20,8 @@ use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{PendingOp, Phase, Pipeline};
 use crate::local::{
-    self, Change, ChunkSummary, ChunkSums, Composition, Contenders, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin,
+    self, Change, ChunkSummary, ChunkSums, Composition, Contenders, KeyRange, LocalCommand, LocalError, LocalOutcome,
+    Origin,
 };
 use crate::node_state::Ctx;
 use crate::pace::{Permit, Turn};
@@ -294,7 +295,9 @@ impl Repairs {
             let gives_way = changes_go_on && is_changed(theirs.chunk);
             let older = theirs.chunk.at(SnapshotNumber(0))..theirs.chunk;
             let mut open = repair.todo.iter().map(|other| &other.chunk).chain(repair.copying.keys());
-            !gives_way && !open.any(|other| older.contains(other)) && !checks.verifications.is_open(theirs.chunk)
+            !gives_way
+                && !open.any(|other| older.contains(other))
+                && !checks.verifications.is_open(theirs.chunk)
                 && !checks.verifications.failed_lately(theirs.chunk, ctx)
         };
         let Some(at) = repair.todo.iter().position(can_be_copied) else { return };
@@ -522,7 +525,9 @@ fn copy_of(
 /// The change that replaces a member's version with the local one, whose own blocks were read as `runs`.
 fn replacement(chunk: ChunkKey, version: Option<Composition>, runs: &BTreeMap<u32, Run>) -> Change {
     let Some(Composition { length, shared, contenders, .. }) = version else { return Change::DeleteChunk { chunk } };
-    let read = |(offset, (_, read)): (&u32, &Run)| read.clone().map(|(bytes, sums)| local::Run { offset: *offset, sums, bytes });
+    let read = |(offset, (_, read)): (&u32, &Run)| {
+        read.clone().map(|(bytes, sums)| local::Run { offset: *offset, sums, bytes })
+    };
     Change::Replace { chunk, length, shared, runs: runs.iter().filter_map(read).collect(), contenders }
 }
 
@@ -531,7 +536,9 @@ fn own_runs(version: &Composition) -> Vec<(u32, u32)> {
     let block = BLOCK_BYTES as u32;
     let split = |blocks: &std::ops::Range<u32>| {
         let end = (blocks.end * block).min(version.length);
-        (blocks.start * block..end).step_by(RUN_BYTES_MAX as usize).map(move |from| (from, RUN_BYTES_MAX.min(end - from)))
+        (blocks.start * block..end)
+            .step_by(RUN_BYTES_MAX as usize)
+            .map(move |from| (from, RUN_BYTES_MAX.min(end - from)))
     };
     version.own.iter().flat_map(split).collect()
 }

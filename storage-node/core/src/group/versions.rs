@@ -141,7 +141,14 @@ impl Versions {
     }
 
     /// Starts a listing, unless its first chunk is being reshaped.
-    fn list(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, range: KeyRange, planning: &mut Planning) {
+    fn list(
+        &mut self,
+        pipeline: &Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        range: KeyRange,
+        planning: &mut Planning,
+    ) {
         let reshaped = pipeline.ops.values().filter(|op| op.reshapes).filter_map(|op| op.span.keys());
         let disturbed: Vec<KeyRange> = reshaped.filter(|keys| keys.overlaps(&range)).collect();
         if disturbed.iter().any(|keys| keys.contains(range.first)) {
@@ -155,15 +162,23 @@ impl Versions {
 }
 
 /// The changes for one listing of a range, and the first key that must be listed again.
-fn page(readers: &Readers, intent: Intent, listed: &[Version], disturbed: &[KeyRange]) -> (Vec<Change>, Option<ChunkKey>) {
+fn page(
+    readers: &Readers,
+    intent: Intent,
+    listed: &[Version],
+    disturbed: &[KeyRange],
+) -> (Vec<Change>, Option<ChunkKey>) {
     // An erasure must also remove a chunk whose creation is in flight.
     let mut again = disturbed.iter().map(|keys| keys.first).min().filter(|_| intent != Intent::Collect);
     let mut all = Vec::new();
     for versions in plan::by_chunk(listed) {
-        let (key, changes) = (plan::first_key(versions), match intent {
-            Intent::Erase { layer, keeps_contenders } => plan::erase(readers, layer, keeps_contenders, versions),
-            Intent::Change(_) | Intent::Collect => plan::collect(readers, versions),
-        });
+        let (key, changes) = (
+            plan::first_key(versions),
+            match intent {
+                Intent::Erase { layer, keeps_contenders } => plan::erase(readers, layer, keeps_contenders, versions),
+                Intent::Change(_) | Intent::Collect => plan::collect(readers, versions),
+            },
+        );
         let is_disturbed = disturbed.iter().any(|keys| keys.contains(key));
         let uncovers = intent == Intent::Collect && versions.len() > 1 && versions.iter().any(Version::is_tombstone);
         if !changes.is_empty() && (is_disturbed || uncovers) {

@@ -353,7 +353,7 @@ fn a_session_serves_only_its_credential_and_the_service_only_current_servers() {
     let (own, other) = (CredentialId(1 << 32), CredentialId(1 << 33));
     let newer = ClusterMap { version: MapVersion(10), servers: [(ServerId(2), "m2:1".into())].into(), ..map(1) };
     let operators = Operators { revoked: vec![CredentialId::CLIENT], ..Operators::default() };
-    let access = Box::new(MapAccess { owners: vec![(SessionId(3), own)], operators });
+    let access = Box::new(MapAccess { owners: vec![(SessionId(3), own)], operators, ..MapAccess::default() });
     step(&mut core, Input::MapWithAccess(MapUpdate::Full(Box::new(newer)), access));
     // Session 4 is from before the upgrade, and has no owner.
     for (id, (from, session, is_admitted)) in (1..).zip([

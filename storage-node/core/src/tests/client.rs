@@ -275,7 +275,9 @@ impl Client {
                 }
                 None
             }
-            ChunkAnswer::Made { .. } | ChunkAnswer::End { .. } => unreachable!("not requested"),
+            ChunkAnswer::Made { .. } | ChunkAnswer::End { .. } | ChunkAnswer::Surveyed { .. } => {
+                unreachable!("not requested")
+            }
             ChunkAnswer::Highest { found } => {
                 let open = self.open.remove(&key)?;
                 let ChunkOp::Highest { from, .. } = open.op else { panic!("highest for {:?}", open.op) };
@@ -418,5 +420,6 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
             chunk.inode == client.inode && chunk.index >= *from && client.group(chunk) == group
         }
         ChunkOp::DeleteVolume { .. } => true,
+        ChunkOp::Allocate { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. } => unreachable!("not requested"),
     }
 }

@@ -311,7 +311,10 @@ impl FakeStore {
             LocalCommand::Contended { group, chunk, session, sequence } => {
                 LocalOutcome::Contended { made: self.contenders(*group, *chunk).made(*session, *sequence) }
             }
-            LocalCommand::End { .. } | LocalCommand::Through { .. } | LocalCommand::Versions { .. } | LocalCommand::Composition { .. } => unreachable!("not requested"),
+            LocalCommand::End { .. }
+            | LocalCommand::Through { .. }
+            | LocalCommand::Versions { .. }
+            | LocalCommand::Composition { .. } => unreachable!("not requested"),
             LocalCommand::Check { group, chunk } => LocalOutcome::Checked { found: self.check(*group, *chunk) },
             LocalCommand::Blocks { group, chunk, blocks } => {
                 let content = self.content(*group, *chunk);

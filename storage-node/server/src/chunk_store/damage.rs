@@ -91,7 +91,9 @@ fn replaces(change: &Change, at: u32) -> bool {
             at >= length.div_ceil(block) || runs.iter().any(|run| touches(run.offset, run.bytes.len()))
         }
         Change::RepairBlocks { blocks, .. } => blocks.iter().any(|(block, _)| *block == at),
-        Change::Replace { .. } | Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => true,
+        Change::Replace { .. } | Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => {
+            true
+        }
         Change::Fork { .. } | Change::Mark => false,
     }
 }

@@ -237,7 +237,10 @@ impl<D: Disk> Reader<D> {
     }
 
     /// Prepares a read without fetching its data.
-    pub(super) fn later(&self, group: GroupId, (chunk, path): Target<'_>,
+    pub(super) fn later(
+        &self,
+        group: GroupId,
+        (chunk, path): Target<'_>,
         offset: u32,
         length: u32,
     ) -> Result<Later<D>, LocalError> {
@@ -288,7 +291,10 @@ impl<D: Disk> Reader<D> {
         });
     }
 
-    pub(super) fn read(&self, group: GroupId, (chunk, path): Target<'_>,
+    pub(super) fn read(
+        &self,
+        group: GroupId,
+        (chunk, path): Target<'_>,
         offset: u32,
         length: u32,
     ) -> Result<LocalOutcome, LocalError> {
@@ -319,7 +325,13 @@ impl<D: Disk> Reader<D> {
         self.or_fail(again)
     }
 
-    fn read_held_off(&self, group: GroupId, (chunk, path): Target<'_>, offset: u32, length: u32) -> Result<LocalOutcome, Miss> {
+    fn read_held_off(
+        &self,
+        group: GroupId,
+        (chunk, path): Target<'_>,
+        offset: u32,
+        length: u32,
+    ) -> Result<LocalOutcome, Miss> {
         let (plan, pieces) = self.plan(group, (chunk, path), offset, length)?;
         let mut buffer = vec![0; plan.blocks.len() * BLOCK];
         for piece in &pieces {
@@ -335,12 +347,17 @@ impl<D: Disk> Reader<D> {
 
     /// The key and row of the version that is read. Another member may change an older version once this one has forked
     /// it, so that comes with the snapshot of the index in which it was found.
-    fn find(&self, group: GroupId, (chunk, path): Target<'_>) -> Result<(Option<Arc<dyn View>>, ChunkKey, ChunkRow), Miss> {
+    fn find(
+        &self,
+        group: GroupId,
+        (chunk, path): Target<'_>,
+    ) -> Result<(Option<Arc<dyn View>>, ChunkKey, ChunkRow), Miss> {
         let own = path.map_or(chunk, |path| chunk.at(path.tip()));
         match (chunk_row(self.shared.table.as_ref(), group, &own)?, path) {
             (None, Some(path)) => {
                 let view = self.shared.table.snapshot();
-                let (chunk, row) = versions::resolve(view.as_ref(), group, chunk, path)?.unwrap_or((own, ChunkRow::default()));
+                let (chunk, row) =
+                    versions::resolve(view.as_ref(), group, chunk, path)?.unwrap_or((own, ChunkRow::default()));
                 Ok((Some(view), chunk, row))
             }
             (row, _) => Ok((None, own, row.unwrap_or_default())),
@@ -348,7 +365,13 @@ impl<D: Disk> Reader<D> {
     }
 
     /// Looks up what a read needs to know, and where its bytes are.
-    fn plan(&self, group: GroupId, (chunk, path): Target<'_>, offset: u32, length: u32) -> Result<(Plan, Vec<Piece<D>>), Miss> {
+    fn plan(
+        &self,
+        group: GroupId,
+        (chunk, path): Target<'_>,
+        offset: u32,
+        length: u32,
+    ) -> Result<(Plan, Vec<Piece<D>>), Miss> {
         let (snapshot, chunk, row) = self.find(group, (chunk, path))?;
         let (view, path) = (snapshot.as_deref().unwrap_or(self.shared.table.as_ref()), path.cloned());
         let end = offset.saturating_add(length).min(row.length);
@@ -390,7 +413,10 @@ impl<D: Disk> Reader<D> {
         Ok(LocalOutcome::Sums { found: Some(ChunkSums { length: row.length, sums, contenders: row.contenders }) })
     }
 
-    fn contended(&self, group: GroupId, (chunk, path): Target<'_>,
+    fn contended(
+        &self,
+        group: GroupId,
+        (chunk, path): Target<'_>,
         session: SessionId,
         sequence: Sequence,
     ) -> Result<LocalOutcome, Miss> {
@@ -429,7 +455,12 @@ impl<D: Disk> Reader<D> {
         Ok(LocalOutcome::Highest { found: found.map(|(chunk, row)| (chunk.index, row.length)) })
     }
 
-    fn allocated(&self, group: GroupId, (range, path): (keys::Keys, Option<&Ancestry>), upto: ChunkIndex) -> Result<LocalOutcome, Miss> {
+    fn allocated(
+        &self,
+        group: GroupId,
+        (range, path): (keys::Keys, Option<&Ancestry>),
+        upto: ChunkIndex,
+    ) -> Result<LocalOutcome, Miss> {
         let view = self.shared.table.snapshot();
         let (mut ranges, mut through): (Vec<ByteRange>, _) = (Vec::new(), ChunkIndex(u64::MAX));
         let (mut last, mut chunks) = (None, 0);

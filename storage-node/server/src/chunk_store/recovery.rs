@@ -94,7 +94,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
         };
         let staged = Staged::default();
         let inline_bytes_max = options.inline_bytes_max;
-        let writer = Writer { table, extents, free, shares, groups, touched, staged, inline_bytes_max, bugs: options.bugs };
+        let writer =
+            Writer { table, extents, free, shares, groups, touched, staged, inline_bytes_max, bugs: options.bugs };
         let first = options.previous_incarnation.min(stored.incarnation).next();
         let incarnation =
             if stored.ready { Incarnation(stored.incarnation.0 + options.incarnation_step) } else { first };

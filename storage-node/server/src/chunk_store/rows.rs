@@ -90,7 +90,8 @@ impl ChunkRow {
         let first = self.extents.partition_point(|extent| extent.end() <= blocks.start);
         self.extents[first..].iter().map_while(move |extent| {
             let (from, to) = (extent.at.max(blocks.start), extent.end().min(blocks.end));
-            (from < to).then(|| (from, Run { file: extent.file, start: extent.start + (from - extent.at), blocks: to - from }))
+            (from < to)
+                .then(|| (from, Run { file: extent.file, start: extent.start + (from - extent.at), blocks: to - from }))
         })
     }
 

@@ -86,7 +86,8 @@ mod tests {
     fn counts_match_one_counter_for_each_block() {
         let (mut prng, mut counts, mut model) = (Prng::new(7), Counts::default(), [[0u32; 48]; 2]);
         for _ in 0..5000 {
-            let run = Run { file: prng.below(2) as u32, start: prng.below(32) as u32, blocks: 1 + prng.below(16) as u32 };
+            let run =
+                Run { file: prng.below(2) as u32, start: prng.below(32) as u32, blocks: 1 + prng.below(16) as u32 };
             let own = &mut model[run.file as usize];
             let blocks = |runs: Vec<Run>| runs.iter().flat_map(|run| run.start..run.end()).collect::<Vec<_>>();
             if prng.below(5) < 2 {
@@ -99,7 +100,7 @@ mod tests {
             }
             let parts = counts.parts(Run { start: 0, blocks: 48, ..run });
             let found: Vec<u32> = parts.iter().flat_map(|(part, count)| (0..part.blocks).map(|_| *count)).collect();
-            assert_eq!(found, own);
+            assert_eq!(found, *own);
         }
     }
 }

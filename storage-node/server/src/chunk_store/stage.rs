@@ -307,7 +307,13 @@ impl<D: Disk> Writer<D> {
         pieces.chunks(1).try_for_each(|piece| self.place(row, piece[0].at..piece[0].at + 1, 0, piece, draft))
     }
 
-    fn draft_fork(&mut self, op: &LocalOp, chunk: ChunkKey, from: SnapshotNumber, draft: &mut Draft) -> Result<(), StageError> {
+    fn draft_fork(
+        &mut self,
+        op: &LocalOp,
+        chunk: ChunkKey,
+        from: SnapshotNumber,
+        draft: &mut Draft,
+    ) -> Result<(), StageError> {
         if self.chunk_row(op.group, &chunk)?.is_some() {
             return Ok(());
         }

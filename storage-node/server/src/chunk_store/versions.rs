@@ -49,7 +49,12 @@ pub(super) fn nearest_backwards(
 }
 
 /// The version of a chunk that a path reads.
-pub(super) fn resolve(view: &dyn View, group: GroupId, chunk: ChunkKey, path: &Ancestry) -> Result<Option<Found>, Miss> {
+pub(super) fn resolve(
+    view: &dyn View,
+    group: GroupId,
+    chunk: ChunkKey,
+    path: &Ancestry,
+) -> Result<Option<Found>, Miss> {
     let range = KeyRange { first: chunk.at(Layer(0)), last: chunk.at(path.tip()) };
     rows(view, index_range(group, range), Some(path)).next_back().transpose()
 }

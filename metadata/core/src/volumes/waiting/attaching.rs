@@ -179,9 +179,9 @@ impl Newcomers {
     ) {
         let Some(attaching) = self.attaching.get(&session) else { return };
         if attaching.proposed || !following::is_current(cx, attaching.volume) {
-return;
-}
-let none = Vec::new();
+            return;
+        }
+        let none = Vec::new();
         let others = volumes.get(&attaching.volume).unwrap_or(&none);
         let is_attached = others.iter().any(|(other, _)| *other == session);
         let client = attaching.client.clone();

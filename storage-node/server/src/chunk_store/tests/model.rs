@@ -52,6 +52,7 @@ impl Model {
                 }
                 content.resize(*length as usize, 0);
             }
+            Change::Fork { .. } | Change::Replace { .. } => unreachable!("this model has one version of each chunk"),
             // A repair does not change the logical content.
             Change::RepairBlocks { .. } | Change::Mark => {}
         }
@@ -83,6 +84,7 @@ impl Model {
             Change::Copy { chunk, contenders, .. } => {
                 self.contenders.insert((group, *chunk), contenders.clone());
             }
+            Change::Fork { .. } | Change::Replace { .. } => unreachable!("this model has one version of each chunk"),
             // A repair does not change the contenders.
             Change::RepairBlocks { .. } | Change::Mark => {}
         }

@@ -119,7 +119,7 @@ fn data(result: Result<LocalOutcome, LocalError>) -> Result<Bytes, LocalError> {
 fn all_together(reader: &Reader<DirectoryDisk>, commands: &[LocalCommand]) -> Vec<Result<Bytes, LocalError>> {
     let read = |command: &LocalCommand| match *command {
         LocalCommand::Read { group, chunk, offset, length } => {
-            reader.later(group, chunk, offset, length).expect("rows")
+            reader.later(group, (chunk, None), offset, length).expect("rows")
         }
         _ => panic!("only reads"),
     };
