@@ -28,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("client", &["client-core", "rpc", "config", "telemetry"]),
     ("mounts", &[]),
     ("volume", &["client", "mounts"]),
+    ("backup", &["client"]),
     ("metadata-core", &["wire", "store"]),
     ("metadata-server", &["metadata-core", "journal", "rpc", "telemetry", "config"]),
     ("storage-core", &["wire", "store"]),

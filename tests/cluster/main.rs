@@ -52,5 +52,6 @@ mod two_mounts;
 mod undelete;
 mod up;
 mod upgrade;
+mod volume_backup;
 mod write_back;
 mod zombies;

@@ -124,6 +124,12 @@ impl Run<'_> {
                 }
             }
         }
+        if self.chosen.iter().any(|suite| suite.name == "cluster") {
+            match needs::s3_server(target) {
+                Ok(program) => environment.push(("HOLDFAST_TEST_RCLONE", program.to_string_lossy().into_owned())),
+                Err(error) => println!("    {error:#}"),
+            }
+        }
         if extent == Extent::Long && self.chosen.iter().any(|suite| suite.name == "posix") {
             match needs::old_kernel(target) {
                 Ok(folder) => environment.push(("HOLDFAST_TEST_KERNEL", folder.to_string_lossy().into_owned())),

@@ -46,6 +46,7 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Volume(_) => ("volume", Roles::ADMINISTER),
         AdminCommand::Storage(StorageCommand::List | StorageCommand::Wait) => ("storage", Roles::INSPECT),
         AdminCommand::Storage(_) => ("storage", Roles::ADMINISTER),
+        AdminCommand::Backup(_) => ("backup", Roles::ADMINISTER),
         AdminCommand::Metadata(MetadataCommand::Backup { .. }) => ("metadata backup", Roles::ADMINISTER),
         AdminCommand::Metadata(_) => ("metadata", Roles::ADMINISTER),
         AdminCommand::Ca(CaCommand::Status) => ("ca status", Roles::OBSERVE),

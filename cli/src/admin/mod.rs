@@ -25,6 +25,7 @@ mod storage;
 mod token;
 mod upgrade;
 mod volume;
+mod volume_backup;
 
 use crate::args::{Admin, AdminCommand, MetadataCommand};
 use crate::error::format_chain;
@@ -56,12 +57,18 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         // Needs only the file, not a cluster.
         return backup::verify(file, output);
     }
+    let prompt = Prompt::new(admin.yes);
+    match admin.command {
+        AdminCommand::Backup(command) if !volume_backup::needs_cluster(&command) => {
+            return volume_backup::run(None, command, prompt, output).await;
+        }
+        _ => {}
+    }
     let path = admin.cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
     let mut file = ClusterFile::load(&path)?;
     layout::prefer_admin_certificate(&mut file);
     let cluster = Cluster::connect(&file)?;
     authorize::check(&file, &cluster, &admin.command).await?;
-    let prompt = Prompt::new(admin.yes);
     prompt.before(&cluster, &admin.command).await?;
     match admin.command {
         AdminCommand::Status => status::run(&file, &cluster, output).await,
@@ -75,6 +82,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, prompt, output).await,
         AdminCommand::Volume(command) => volume::run(&cluster, command, prompt, output).await,
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
+        AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
             admission::proceed(&cluster, &without, output).await
         }

@@ -1,5 +1,6 @@
 //! The arguments of `holdfast admin`.
 
+use super::backup::BackupCommand;
 use super::certificates::{CaCommand, TokenCommand};
 use super::console::Loopback;
 use super::credential::CredentialCommand;
@@ -84,6 +85,9 @@ pub enum AdminCommand {
     /// Create, list and revoke the credentials of mounts, plugins and operators.
     #[command(subcommand)]
     Credential(CredentialCommand),
+    /// Back up volumes to S3 or a directory, and list, verify, restore and prune those backups.
+    #[command(subcommand)]
+    Backup(BackupCommand),
     /// Add, remove, replace, back up and restore metadata servers.
     #[command(subcommand)]
     Metadata(MetadataCommand),

@@ -1,6 +1,7 @@
 //! The command line, which the README and scripts rely on. The doc comments here are the `--help` texts.
 
 mod admin;
+mod backup;
 mod certificates;
 mod cluster;
 mod console;
@@ -12,6 +13,7 @@ mod top;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
+pub use backup::{BackupCommand, KeepArguments, RepositoryArguments};
 pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Up};
 pub use console::{ConsoleAddress, Loopback};

@@ -1,1 +1,52 @@
-//! Backups of volumes, in an S3 bucket or a directory.
+//! Backups of volumes, in an S3 bucket or a directory. [`Repository`] is the entry point.
+//!
+//! | layer | modules |
+//! | --- | --- |
+//! | commands | `create`, `restore`, `verify`, `prune` |
+//! | volumes | `volume` (two traits), `cluster` (their implementation) |
+//! | blobs | `reader`, `writer`, `cursor` |
+//! | objects | `bucket`, `presence`, `store`, `location` |
+//! | no I/O | `format`, `index`, `keep` |
+//!
+//! Invariants:
+//! * A backup is listed only once all its blobs are durable in packs that no prune may delete (see `prune`).
+//! * There are no locks. Any process may be killed or paused at any point, and clocks affect only efficiency.
+//! * The bucket's contents are untrusted: everything is bounded before it is decoded, and checked against its hash.
+
+mod bucket;
+mod cluster;
+mod control;
+mod create;
+mod cursor;
+mod error;
+mod format;
+mod index;
+mod keep;
+mod location;
+mod presence;
+mod previous;
+mod prune;
+mod reader;
+mod repository;
+mod restore;
+mod store;
+mod verify;
+mod volume;
+mod walk;
+mod writer;
+
+pub use bucket::{Listing, Traffic};
+pub use cluster::remove_abandoned_snapshots;
+pub use control::{Control, Phase, Progress};
+pub use create::Created;
+pub use error::{Error, Result};
+pub use format::{Backup, BackupId, Origin};
+pub use keep::Keep;
+pub use location::{Options, directory_of};
+pub use prune::{ABANDON_AFTER, Prune, Pruned};
+pub use repository::{NewBackup, Repository, Restore};
+pub use restore::Restored;
+pub use verify::{Affected, Verified};
+
+#[cfg(test)]
+mod tests;

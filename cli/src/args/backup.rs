@@ -1,0 +1,123 @@
+//! The arguments of `holdfast admin backup`.
+
+use clap::{Args, Subcommand};
+use holdfast_config::{Size, Span};
+use std::path::PathBuf;
+
+/// Where backups are, and how to open them.
+#[derive(Clone, Debug, Args)]
+pub struct RepositoryArguments {
+    /// `s3://BUCKET/PREFIX`, or a directory. S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
+    /// from ~/.aws/credentials.
+    pub url: String,
+    /// The URL of an S3 server other than Amazon's. By default AWS_ENDPOINT_URL.
+    #[arg(long, value_name = "URL")]
+    pub endpoint: Option<String>,
+    /// The bucket's region. By default AWS_REGION, or us-east-1.
+    #[arg(long)]
+    pub region: Option<String>,
+    /// Without other S3 credentials, ask the cloud's instance metadata service for some.
+    #[arg(long)]
+    pub instance_credentials: bool,
+    /// A file with the encryption key, which may instead be in HOLDFAST_BACKUP_KEY. The first backup to a URL decides
+    /// whether all are encrypted.
+    #[arg(long, env = "HOLDFAST_BACKUP_KEY_FILE", value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+}
+
+/// How many backups of each volume `prune` keeps.
+#[derive(Clone, Copy, Debug, Args)]
+#[group(id = "keep", multiple = true)]
+pub struct KeepArguments {
+    /// Keep the N newest backups.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub keep_last: Option<u32>,
+    /// Keep the newest backup of each of the last N hours that have one.
+    #[arg(long, value_name = "N")]
+    pub keep_hourly: Option<u32>,
+    /// The same for days, in UTC.
+    #[arg(long, value_name = "N")]
+    pub keep_daily: Option<u32>,
+    /// The same for weeks, from Monday.
+    #[arg(long, value_name = "N")]
+    pub keep_weekly: Option<u32>,
+    /// The same for months.
+    #[arg(long, value_name = "N")]
+    pub keep_monthly: Option<u32>,
+}
+
+/// The subcommands of `holdfast admin backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Back up a volume while it is in use, or one of its snapshots. Only new data is sent.
+    ///
+    /// If it is interrupted, run it again: what has arrived is not sent twice.
+    Create {
+        /// The volume, or one of its snapshots.
+        #[arg(value_name = "VOLUME[@NAME]")]
+        volume: String,
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// The size of the objects to write, up to 64 MiB. By default 4 to 32 MiB, by the volume's size.
+        #[arg(long, value_name = "SIZE")]
+        pack_size: Option<Size>,
+    },
+    /// List the complete backups, oldest first. Needs no cluster.
+    List {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// Only the backups of this volume.
+        #[arg(long, value_name = "NAME")]
+        volume: Option<String>,
+    },
+    /// Read and check backups, and name the files that damage affects. Needs no cluster.
+    ///
+    /// Exits with 1 if a backup cannot be restored in full. The next backup sends damaged data again.
+    Verify {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// Ids, or the beginnings of ids. By default all backups.
+        #[arg(value_name = "ID")]
+        ids: Vec<String>,
+        /// Only check that the files' data is present; do not read it.
+        #[arg(long)]
+        quick: bool,
+    },
+    /// Restore a backup as a new volume, in any cluster. It never overwrites a volume.
+    ///
+    /// The volume appears once it is complete and durable. If the command is interrupted, run it again.
+    Restore {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// A backup's id, or a volume's name for its newest backup. Optional if all backups are of one volume.
+        #[arg(value_name = "ID|VOLUME[@NAME]")]
+        backup: Option<String>,
+        /// The new volume's name. By default the name of the volume that was backed up.
+        #[arg(long = "as", value_name = "NEW-NAME")]
+        new_name: Option<String>,
+        /// Restore a damaged backup with holes in place of the lost data, name those files, and exit with 1.
+        #[arg(long)]
+        salvage: bool,
+    },
+    /// Remove backups by id or by rules, and delete the data that no backup needs. Needs no cluster.
+    ///
+    /// It is safe beside any other command. Without ids and rules, it removes no backup.
+    Prune {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// The backups to remove: ids, or the beginnings of ids.
+        #[arg(value_name = "ID", conflicts_with = "keep")]
+        ids: Vec<String>,
+        #[command(flatten)]
+        keep: KeepArguments,
+        /// Apply the rules only to this volume.
+        #[arg(long, value_name = "NAME", requires = "keep")]
+        volume: Option<String>,
+        /// Only show which backups would be removed.
+        #[arg(long)]
+        dry_run: bool,
+        /// Delete what an unfinished backup has sent once it has been silent for this long.
+        #[arg(long, value_name = "DURATION", default_value = "10m")]
+        abandon_after: Span,
+    },
+}

@@ -1,0 +1,247 @@
+//! An open repository's objects: its configuration, its markers and its manifests.
+//!
+//! Invariant: a backup is complete exactly if its manifest and its marker in [`Folder::Backups`] both exist.
+
+use crate::control::compute;
+use crate::error::{Error, Result};
+use crate::format::{Backup, BackupId, CONFIGS, Config, Folder, Keys, Manifest, PACK_BYTES_MAX};
+use crate::keep;
+use crate::location::Options;
+use crate::store::{Listed, Store};
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::ops::Range;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The most small requests in flight. Enough to hide the latency of a distant server.
+pub const REQUESTS: usize = 32;
+/// The largest configuration or manifest. Labels take 16 KiB at most.
+const SMALL_BYTES_MAX: u64 = 256 << 10;
+
+/// The bytes of objects that have travelled, without the protocol's overhead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    /// To the repository.
+    pub sent: u64,
+    /// From the repository.
+    pub received: u64,
+}
+
+/// A repository's complete backups.
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// Oldest first. No clock affects the order.
+    pub backups: Vec<Backup>,
+    /// Those whose manifest is damaged or missing.
+    pub unreadable: Vec<BackupId>,
+}
+
+pub struct Bucket {
+    store: Arc<dyn Store>,
+    config: Config,
+    keys: Keys,
+    /// The copies of the configuration that are damaged or missing.
+    bad_configs: Vec<&'static str>,
+    pack_bytes: Option<u64>,
+    sent: AtomicU64,
+    received: AtomicU64,
+}
+
+impl Bucket {
+    pub async fn open(store: Arc<dyn Store>, options: &Options) -> Result<Self> {
+        if options.pack_bytes.is_some_and(|bytes| !(1024..=PACK_BYTES_MAX).contains(&bytes)) {
+            return Err(Error::Invalid("the pack size must be between 1 KiB and 64 MiB".into()));
+        }
+        let (mut config, mut bad_configs) = read_config(&*store).await?;
+        if config.is_none() {
+            start(&*store, options).await?;
+            (config, bad_configs) = read_config(&*store).await?;
+        }
+        let config = config.ok_or_else(|| lost_config(&*store))?;
+        let (locked, key) = (config.clone(), options.key.clone());
+        let keys = compute(usize::MAX, move || locked.unlock(key.as_deref())).await??;
+        if options.create {
+            for path in std::mem::take(&mut bad_configs) {
+                store.put(path, config.encode()).await?;
+            }
+        }
+        let (sent, received) = Default::default();
+        Ok(Self { store, config, keys, bad_configs, pack_bytes: options.pack_bytes, sent, received })
+    }
+
+    pub fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    pub fn bad_configs(&self) -> &[&'static str] {
+        &self.bad_configs
+    }
+
+    /// Fails if the configuration was replaced, as two first backups can do on a server without conditional writes.
+    pub async fn check_config(&self) -> Result<()> {
+        if read_config(&*self.store).await?.0.as_ref() == Some(&self.config) {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!("the repository at {} was replaced meanwhile; try again", self.store.url())))
+    }
+
+    /// The size of packs for this much data: few objects for a large volume, and little to resend for a small one.
+    pub fn pack_bytes(&self, data_bytes: u64) -> u64 {
+        self.pack_bytes.unwrap_or((data_bytes / 1024).clamp(4 << 20, 32 << 20))
+    }
+
+    pub fn traffic(&self) -> Traffic {
+        Traffic { sent: self.sent.load(Relaxed), received: self.received.load(Relaxed) }
+    }
+
+    pub async fn put(&self, path: String, bytes: Bytes) -> Result<()> {
+        self.sent.fetch_add(bytes.len() as u64, Relaxed);
+        self.store.put(&path, bytes).await
+    }
+
+    pub async fn get_range(&self, path: String, range: Range<u64>) -> Result<Option<Bytes>> {
+        self.received.fetch_add(range.end - range.start, Relaxed);
+        self.store.get_range(&path, range).await
+    }
+
+    pub async fn exists(&self, path: String) -> Result<bool> {
+        Ok(self.store.get(&path, 0).await?.is_some())
+    }
+
+    /// The objects of a folder whose names are ours.
+    pub async fn list<T: FromStr>(&self, folder: Folder) -> Result<Vec<(T, Listed)>> {
+        let listed = self.store.list(folder).await?;
+        Ok(listed.into_iter().filter_map(|object| Some((object.name.parse().ok()?, object))).collect())
+    }
+
+    pub async fn names<T: FromStr + Ord>(&self, folder: Folder) -> Result<BTreeSet<T>> {
+        Ok(self.list::<T>(folder).await?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// Writes markers, durably.
+    pub async fn mark(&self, folder: Folder, names: &[impl Display + Sync]) -> Result<()> {
+        let puts: Vec<_> = names.iter().map(|name| self.put(folder.path(name), Bytes::new()).boxed()).collect();
+        stream::iter(puts).buffer_unordered(REQUESTS).boxed().try_collect().await
+    }
+
+    /// Deletes objects, durably.
+    pub async fn delete(&self, folder: Folder, names: &[impl Display + Sync]) -> Result<()> {
+        let delete = |path: String| async move { self.store.delete(&path).await }.boxed();
+        let deletes: Vec<_> = names.iter().map(|name| delete(folder.path(name))).collect();
+        stream::iter(deletes).buffer_unordered(REQUESTS).boxed().try_collect::<()>().await?;
+        self.sync(folder).await
+    }
+
+    pub async fn sync(&self, folder: Folder) -> Result<()> {
+        self.store.sync(folder).await
+    }
+
+    pub async fn sweep(&self, folder: Folder, before_ms: i64) -> Result<()> {
+        self.store.sweep(folder, before_ms).await
+    }
+
+    pub async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {
+        let path = Folder::Manifests.path(manifest.backup.id);
+        let sealed = self.keys.seal_object(&path, manifest);
+        self.put(path, sealed).await
+    }
+
+    /// A manifest, whether or not its backup is complete. Fails with `NoBackup` or `Damaged`.
+    pub async fn manifest(&self, id: BackupId) -> Result<Manifest> {
+        let path = Folder::Manifests.path(id);
+        let Some(sealed) = self.store.get(&path, SMALL_BYTES_MAX).await? else {
+            // Removal deletes the marker first.
+            let is_lost = self.is_complete(id).await?;
+            return Err(if is_lost {
+                Error::Damaged(format!("{path} is missing"))
+            } else {
+                Error::NoBackup(id.to_string())
+            });
+        };
+        self.received.fetch_add(sealed.len() as u64, Relaxed);
+        let manifest: Option<Manifest> = self.keys.open_object(&path, &sealed, SMALL_BYTES_MAX as usize);
+        manifest.filter(|manifest| manifest.backup.id == id).ok_or_else(|| Error::Damaged(format!("{path} is damaged")))
+    }
+
+    pub async fn is_complete(&self, id: BackupId) -> Result<bool> {
+        self.exists(Folder::Backups.path(id)).await
+    }
+
+    /// Like [`Self::manifest`], for a complete backup.
+    pub async fn complete_manifest(&self, id: BackupId) -> Result<Manifest> {
+        if self.is_complete(id).await? { self.manifest(id).await } else { Err(Error::NoBackup(id.to_string())) }
+    }
+
+    /// Removes backups durably, and leaves their data.
+    pub async fn remove(&self, ids: &[BackupId]) -> Result<()> {
+        self.delete(Folder::Backups, ids).await?;
+        self.delete(Folder::Manifests, ids).await
+    }
+
+    pub async fn listing(&self) -> Result<Listing> {
+        let ids = self.names::<BackupId>(Folder::Backups).await?;
+        let reads: Vec<_> = ids.into_iter().map(|id| async move { (id, self.manifest(id).await) }.boxed()).collect();
+        let (mut reads, mut listing) = (stream::iter(reads).buffered(REQUESTS).boxed(), Listing::default());
+        while let Some((id, read)) = reads.next().await {
+            match read {
+                Ok(manifest) => listing.backups.push(manifest.backup),
+                Err(Error::Damaged(_)) => listing.unreadable.push(id),
+                Err(Error::NoBackup(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        keep::sort(&mut listing.backups);
+        Ok(listing)
+    }
+}
+
+/// The first sound copy of the configuration, and the copies that differ from it.
+async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static str>)> {
+    let (mut copies, mut newer) = (Vec::new(), None);
+    for path in CONFIGS {
+        let bytes = store.get(path, SMALL_BYTES_MAX).await?.unwrap_or_default();
+        copies.push(Config::decode(&bytes).unwrap_or_else(|error| {
+            newer = Some(error);
+            None
+        }));
+    }
+    let config = copies.iter().flatten().next().cloned();
+    let bad = CONFIGS.into_iter().zip(copies).filter(|(_, copy)| *copy != config).map(|(path, _)| path).collect();
+    match newer {
+        Some(error) if config.is_none() => Err(error),
+        _ => Ok((config, bad)),
+    }
+}
+
+/// Writes the configuration of a new repository, unless another process is quicker.
+async fn start(store: &dyn Store, options: &Options) -> Result<()> {
+    /// One process, such as the scheduler, must not race with itself.
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _turn = TURN.lock().await;
+    if !store.list(Folder::Manifests).await?.is_empty() {
+        return Ok(());
+    }
+    if !options.create {
+        return Err(Error::NoRepository(store.url().into()));
+    }
+    let key = options.key.clone();
+    let config = compute(usize::MAX, move || Config::new(key.as_deref())).await?.encode();
+    match store.get(CONFIGS[0], SMALL_BYTES_MAX).await? {
+        None => store.put_new(CONFIGS[0], config).await,
+        // An interrupted write left it, and no backup depends on it.
+        Some(found) if Config::decode(&found)?.is_none() => store.put(CONFIGS[0], config).await,
+        Some(_) => Ok(()),
+    }
+}
+
+fn lost_config(store: &dyn Store) -> Error {
+    Error::Damaged(format!(
+        "{}/{} and its copy are damaged or missing, so no backup there can be read; put one back, or use a new URL",
+        store.url(),
+        CONFIGS[0]
+    ))
+}

@@ -1,0 +1,147 @@
+//! The snapshot that a backup reads, and the temporary snapshots that killed backups have left.
+
+use super::checksums::Checksums;
+use super::session::{BACKUP_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, delete, unexpected};
+use super::source::SnapshotSource;
+use crate::error::{Error, Result};
+use crate::format::{Origin, random};
+use crate::volume::Source;
+use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
+use holdfast_types::{Timestamp, VolumeId};
+use holdfast_wire::admin::{SessionState, SessionStatus};
+use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::namespace::Labels;
+use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// The label of a temporary snapshot. Its value is the process id and the [`process_table`] of its backup.
+const TEMPORARY_LABEL: &str = "holdfast.io/temporary";
+/// How long a backup's session may be absent or silent before the backup counts as killed. If it is alive, it fails.
+const SILENT_SECONDS_MAX: i64 = 120;
+
+pub struct Reading<'a> {
+    file: &'a ClusterFile,
+    cluster: Cluster,
+    snapshot: Snapshot,
+    is_temporary: bool,
+    session: Option<Session>,
+}
+
+impl<'a> Reading<'a> {
+    /// Finds a snapshot, or takes a temporary one. [`Self::end`] must follow.
+    pub async fn begin(file: &'a ClusterFile, volume: &str, name: Option<&str>) -> Result<Self> {
+        let cluster = Cluster::connect(file)?;
+        match remove_abandoned_snapshots(&cluster).await {
+            Err(error @ Error::Cluster(RequestError::Unavailable { .. })) => return Err(error),
+            Err(error) => tracing::warn!(%error, "cannot delete the snapshots of interrupted backups"),
+            Ok(_) => {}
+        }
+        let snapshots = Snapshots::of(&cluster, LEADER_TIMEOUT);
+        let snapshot = match name {
+            Some(name) => snapshots.get(volume, name).await?,
+            None => {
+                let owner = format!("{} {}", std::process::id(), process_table().unwrap_or_default());
+                let name = format!("backup-{:016x}", u64::from_le_bytes(random()));
+                snapshots.create(volume, &name, Labels::from([(TEMPORARY_LABEL.into(), owner)])).await?
+            }
+        };
+        Ok(Self { file, cluster, snapshot, is_temporary: name.is_none(), session: None })
+    }
+
+    pub async fn open(&mut self) -> Result<(Arc<dyn Source>, Origin)> {
+        let snapshot = &self.snapshot;
+        let session = self.session.insert(Session::open(self.file, &snapshot.full_name(), snapshot.id, true).await?);
+        let origin = Origin {
+            cluster: self.file.cluster,
+            volume: snapshot.volume.clone(),
+            source: snapshot.source,
+            family: snapshot.family,
+            snapshot: snapshot.id,
+            name: (!self.is_temporary).then(|| snapshot.name.clone()),
+            taken: snapshot.created,
+            bytes: snapshot.bytes,
+            limits: snapshot.limits,
+            open: snapshot.open,
+        };
+        let checksums = match session.volume.origin {
+            Some((family, layer)) => Checksums::collect(&self.cluster, family, layer).await,
+            None => Err("the snapshot has no layer".into()),
+        };
+        if let Err(reason) = &checksums {
+            tracing::warn!(reason, "cannot tell which files are unchanged, so every file is read");
+        }
+        let source: Arc<dyn Source> = Arc::new(SnapshotSource::new(session, &origin, checksums.ok()));
+        Ok((source, origin))
+    }
+
+    /// Ends the session, and deletes a temporary snapshot.
+    pub async fn end(self) {
+        if let Some(session) = self.session {
+            session.close().await;
+        }
+        if self.is_temporary
+            && let Err(error) = delete_snapshot(&self.cluster, self.snapshot.id).await
+        {
+            let snapshot = self.snapshot.full_name();
+            tracing::warn!(%error, snapshot, "cannot delete the temporary snapshot; a later backup will");
+        }
+    }
+}
+
+async fn delete_snapshot(cluster: &Cluster, snapshot: VolumeId) -> Result<(), RequestError> {
+    delete(cluster, snapshot, Request::Snapshot(Box::new(SnapshotRequest::Delete { snapshot }))).await.map(drop)
+}
+
+/// Names the processes that this one can see: those of its user, its namespace and this boot.
+fn process_table() -> Option<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let (namespace, process) = (std::fs::metadata("/proc/self/ns/pid").ok()?, std::fs::metadata("/proc/self").ok()?);
+    Some(format!("{}/{}/{}", boot.trim(), namespace.ino(), process.uid()))
+}
+
+/// Whether the owner of a temporary snapshot is known to have exited.
+fn has_exited(owner: &str) -> bool {
+    owner.split_once(' ').is_some_and(|(pid, table)| {
+        Some(table) == process_table().as_deref()
+            && pid.parse::<u32>().is_ok_and(|pid| matches!(std::fs::exists(format!("/proc/{pid}")), Ok(false)))
+    })
+}
+
+/// Deletes the temporary snapshots of killed backups, ends their sessions, and returns how many snapshots it deleted.
+/// Every backup does this first. A backup from this host counts as killed at once, and any other after two minutes.
+///
+/// # Errors
+/// If the cluster does not answer, or the certificate lacks the role administrator.
+pub async fn remove_abandoned_snapshots(cluster: &Cluster) -> Result<usize> {
+    let snapshots = Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?;
+    let sessions = match ask(cluster, Request::Status).await? {
+        Response::Status(status) => status.sessions,
+        other => return Err(unexpected(&other).into()),
+    };
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
+    let is_old = |time: Timestamp| now.saturating_sub(time.seconds) > SILENT_SECONDS_MAX;
+    let is_dead = |session: &SessionStatus| matches!(session.state, SessionState::Silent { since } if is_old(since));
+    let mut deleted = 0;
+    for snapshot in snapshots {
+        let (own, others): (Vec<SessionStatus>, Vec<SessionStatus>) = sessions
+            .iter()
+            .filter(|session| session.volume == snapshot.id)
+            .cloned()
+            .partition(|session| session.mount_point == BACKUP_MOUNT_POINT);
+        let is_abandoned = |owner: &String| has_exited(owner) || (is_old(snapshot.created) && own.iter().all(is_dead));
+        if others.is_empty() && snapshot.labels.get(TEMPORARY_LABEL).is_some_and(is_abandoned) {
+            delete_snapshot(cluster, snapshot.id).await?;
+            deleted += 1;
+            continue;
+        }
+        // Such a session would keep a named snapshot from being deleted.
+        for session in own {
+            if is_dead(&session) {
+                ask(cluster, Request::FenceSession { session: session.id }).await?;
+            }
+        }
+    }
+    Ok(deleted)
+}

@@ -1,0 +1,123 @@
+//! A session without a kernel above it, and the requests that go with one.
+
+use crate::control::joined;
+use crate::error::{Error, Result};
+use holdfast_client::{
+    Call, Client, ClientError, Cluster, ClusterFile, MountError, MountOptions, Notice, Notices, Reply, RequestError,
+};
+use holdfast_types::{MapVersion, ShardId, VolumeId};
+use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
+use holdfast_wire::namespace::{Attributes, VolumeRecord};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+/// How long a request waits for a leader.
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a call waits for the cluster. It rides out an election or a restart.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a session that has nothing worth keeping may take to end. After that it is fenced.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What `admin sessions` shows as the mount point.
+pub const BACKUP_MOUNT_POINT: &str = "(backup)";
+const RESTORE_MOUNT_POINT: &str = "(restore)";
+
+pub struct Session {
+    pub client: Client,
+    pub volume: VolumeRecord,
+    pub root: Attributes,
+    /// Ends with the session, and says whether all changes are durable.
+    watcher: JoinHandle<Result<(), ClientError>>,
+}
+
+impl Session {
+    /// Opens a session on a snapshot or, exclusively, on a volume. `id` guards against a reused name.
+    pub async fn open(file: &ClusterFile, name: &str, id: VolumeId, read_only: bool) -> Result<Self> {
+        let record = ClientRecord {
+            host: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into(),
+            pid: std::process::id(),
+            mount_point: if read_only { BACKUP_MOUNT_POINT } else { RESTORE_MOUNT_POINT }.into(),
+            exclusive: !read_only,
+            ..ClientRecord::default()
+        };
+        let options =
+            MountOptions { read_only, relatime: false, soft: Some(CALL_TIMEOUT), ..MountOptions::new(name, record) };
+        let connected = tokio::time::timeout(CALL_TIMEOUT, Client::connect(file, options)).await;
+        let (client, notices) = connected.map_err(|_| MountError::Client(ClientError::TimedOut))??;
+        let watcher = tokio::spawn(watch(client.clone(), notices));
+        match client.ask(Call::Mount).await {
+            Ok(Reply::Mounted { volume, root, .. }) if volume.id == id => Ok(Self { client, volume, root, watcher }),
+            other => {
+                client.call(Call::Unmount, drop);
+                let reason = format!("{name:?} was replaced meanwhile; try again");
+                Err(MountError::Client(other.err().unwrap_or(ClientError::Refused { reason })).into())
+            }
+        }
+    }
+
+    /// Ends the session. On success, every change that it has made is durable.
+    pub async fn commit(mut self) -> Result<()> {
+        let failed = |source| Error::File { action: "restore", path: "/".into(), source };
+        self.client.sync_all().await.map_err(failed)?;
+        self.client.unmount().await.map_err(failed)?;
+        joined((&mut self.watcher).await)?.map_err(failed)
+    }
+
+    /// Ends the session if that is quick.
+    pub async fn close(self) {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.client.unmount()).await;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // Once the last clone of the client is gone, the session is no longer renewed.
+        self.watcher.abort();
+    }
+}
+
+async fn watch(client: Client, mut notices: Notices) -> Result<(), ClientError> {
+    let mut verdict = Ok(());
+    while let Some(notice) = notices.recv().await {
+        match notice {
+            Notice::StopCaching { event } => client.invalidated(event),
+            Notice::WriteLost { error, .. } | Notice::ChangeLost { error, .. } => verdict = verdict.and(Err(error)),
+            Notice::Dropped { .. } => verdict = verdict.and(Err(ClientError::Dropped)),
+            Notice::SessionOver { unmounted: true, lost_bytes: 0, lost_changes: 0, .. } => return verdict,
+            Notice::SessionOver { reason, .. } => return Err(ClientError::SessionOver { reason }),
+            _ => {}
+        }
+    }
+    Err(ClientError::Internal)
+}
+
+pub async fn ask(cluster: &Cluster, request: Request) -> Result<Response, RequestError> {
+    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await
+}
+
+pub fn unexpected(response: &Response) -> RequestError {
+    RequestError::Malformed(format!("the leader sent an unexpected response: {response:?}"))
+}
+
+pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap, RequestError> {
+    match ask(cluster, Request::GetMap { have: MapVersion(0), wait: false }).await? {
+        Response::Map(MapUpdate::Full(map)) => Ok(*map),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Sends a request that deletes a temporary volume or snapshot. Fences its sessions if they are in the way.
+pub async fn delete(cluster: &Cluster, id: VolumeId, request: Request) -> Result<Response, RequestError> {
+    match ask(cluster, request.clone()).await {
+        Err(RequestError::Refused(MetadataError::Busy { .. })) => {
+            let mut sessions = ask_map(cluster).await?.sessions;
+            sessions.retain(|_, grant| grant.volume == id);
+            for session in sessions.into_keys() {
+                ask(cluster, Request::FenceSession { session }).await?;
+            }
+            ask(cluster, request).await
+        }
+        answer => answer,
+    }
+}

@@ -1,0 +1,114 @@
+//! A new volume as the target of a restore.
+
+use super::session::Session;
+use crate::format::Entry;
+use crate::volume::{Answer, Sink};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply};
+use holdfast_types::{FileName, InodeId, Timestamp};
+use holdfast_wire::acl;
+use holdfast_wire::namespace::{NewNode, SetAttributes, SetTime, XattrMode};
+use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub struct VolumeSink {
+    client: Client,
+    root: InodeId,
+    handles: Mutex<HashMap<InodeId, HandleId>>,
+}
+
+impl VolumeSink {
+    pub fn new(session: &Session) -> Self {
+        Self { client: session.client.clone(), root: session.root.inode, handles: Mutex::default() }
+    }
+
+    fn handles(&self) -> MutexGuard<'_, HashMap<InodeId, HandleId>> {
+        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Sink for VolumeSink {
+    fn root(&self) -> InodeId {
+        self.root
+    }
+
+    fn make<'a>(&'a self, parent: InodeId, name: &'a FileName, entry: &'a Entry) -> Answer<'a, InodeId> {
+        async move {
+            let open = (entry.node == NewNode::File).then(|| OpenMode { write: true, ..OpenMode::default() });
+            // The set-id bits come last, because a directory's children would inherit its group.
+            let (name, node, mode, uid, gid) =
+                (name.clone(), entry.node.clone(), entry.mode & 0o777, entry.uid, entry.gid);
+            let call = Call::Create { parent, name, node, mode, umask: 0, uid, gid, exclusive: true, open };
+            let Reply::Created { attributes, handle, .. } = self.client.ask(call).await? else {
+                return Err(ClientError::Protocol { detail: "the reply does not match the call" });
+            };
+            self.handles().extend(handle.map(|handle| (attributes.inode, handle)));
+            Ok(attributes.inode)
+        }
+        .boxed()
+    }
+
+    fn write(&self, inode: InodeId, offset: u64, data: Bytes) -> Answer<'_, ()> {
+        let (handle, length) = (self.handles().get(&inode).copied(), data.len());
+        async move {
+            let written = self.client.write(handle.ok_or(ClientError::BadHandle)?, offset, data).await?;
+            if written as usize == length { Ok(()) } else { Err(ClientError::NoSpace) }
+        }
+        .boxed()
+    }
+
+    fn close(&self, inode: InodeId, extend_to: Option<u64>) -> Answer<'_, ()> {
+        let handle = self.handles().remove(&inode);
+        async move {
+            let handle = handle.ok_or(ClientError::BadHandle)?;
+            if extend_to.is_some() {
+                self.client
+                    .set_attributes(inode, SetAttributes { size: extend_to, ..SetAttributes::default() })
+                    .await?;
+            }
+            self.client.flush(handle).await?;
+            self.client.release(handle).await
+        }
+        .boxed()
+    }
+
+    fn set_xattr(&self, inode: InodeId, name: Bytes, value: Bytes) -> Answer<'_, ()> {
+        let call = match &name[..] {
+            acl::ACCESS | acl::DEFAULT => Call::SetAcl {
+                inode,
+                default: name[..] == *acl::DEFAULT,
+                value: Some(value),
+                clear_set_group_id: false,
+            },
+            _ => Call::SetXattr { inode, name, value, mode: XattrMode::Set },
+        };
+        async move { self.client.ask(call).await.map(drop) }.boxed()
+    }
+
+    fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
+        async move {
+            for name in [OPEN_XATTR, OPEN_WAIT_XATTR] {
+                if let Some(value) = entry.open.and_then(|policy| policy.attribute(name)) {
+                    self.client.set_xattr(inode, Bytes::from_static(name), value.into(), XattrMode::Set).await?;
+                }
+            }
+            let is_root = inode == self.root;
+            let set = SetAttributes {
+                mode: Some(entry.mode).filter(|_| !matches!(entry.node, NewNode::Symlink(_))),
+                uid: is_root.then_some(entry.uid),
+                gid: is_root.then_some(entry.gid),
+                atime: Some(SetTime::At(atime)),
+                mtime: Some(SetTime::At(entry.mtime)),
+                ..SetAttributes::default()
+            };
+            self.client.set_attributes(inode, set).await.map(drop)
+        }
+        .boxed()
+    }
+
+    fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()> {
+        async move { self.client.link(inode, parent, name).await.map(drop) }.boxed()
+    }
+}

@@ -1,0 +1,162 @@
+//! A snapshot as the source of a backup.
+//!
+//! Invariant: an inode's version is new after a rollback, in a clone, and in a volume or cluster that reuses a name.
+
+use super::checksums::Checksums;
+use super::session::Session;
+use crate::format::Origin;
+use crate::volume::{Answer, Source, SourceFile, Stat};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, Seek};
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::family::branch;
+use holdfast_wire::namespace::Attributes;
+use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR, OpenPolicy};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The entries of one request.
+const PAGE: u32 = 2000;
+
+pub struct SnapshotSource {
+    client: Client,
+    root: Attributes,
+    open: OpenPolicy,
+    /// What all versions depend on.
+    lineage: blake3::Hasher,
+    checksums: Option<Checksums>,
+}
+
+impl SnapshotSource {
+    /// Without checksums, no inode has a version.
+    pub fn new(session: &Session, origin: &Origin, checksums: Option<Checksums>) -> Self {
+        let branch = session.volume.origin.map(|(_, layer)| branch(layer));
+        let mut lineage = blake3::Hasher::new();
+        hash(&mut lineage, &(origin.cluster, origin.source, branch, origin.open));
+        Self { client: session.client.clone(), root: session.root.clone(), open: origin.open, lineage, checksums }
+    }
+
+    fn stat(&self, attributes: &Attributes) -> Stat {
+        let Attributes { inode, kind, mode, uid, gid, rdev, links, size, atime, mtime, sparse, xattrs, .. } =
+            *attributes;
+        let Attributes { ctime, btime, generation, cuts, .. } = *attributes;
+        let version = self.checksums.as_ref().and_then(|checksums| {
+            let (mut hasher, data) = (self.lineage.clone(), checksums.of(inode, generation));
+            hash(&mut hasher, &(inode, generation, cuts, size, mtime, ctime, btime, data));
+            hasher.finalize().as_bytes().first_chunk().copied()
+        });
+        Stat { inode, kind, mode, uid, gid, rdev, links, size, atime, mtime, sparse, xattrs, version }
+    }
+}
+
+fn hash(hasher: &mut blake3::Hasher, value: &impl serde::Serialize) {
+    hasher.update(&postcard::to_stdvec(value).expect("numbers can be encoded"));
+}
+
+impl Source for SnapshotSource {
+    fn root(&self) -> Stat {
+        self.stat(&self.root)
+    }
+
+    fn list(&self, directory: InodeId) -> Answer<'_, Vec<(FileName, Stat)>> {
+        async move {
+            let (mut all, mut after) = (Vec::new(), 0);
+            loop {
+                let (entries, is_end) = self.client.read_directory(directory, after, PAGE).await?;
+                for entry in entries {
+                    let attributes = match entry.attributes {
+                        Some(attributes) => attributes,
+                        None => self.client.attributes(entry.inode).await?,
+                    };
+                    all.push((entry.name, self.stat(&attributes)));
+                    after = entry.cookie;
+                }
+                if is_end {
+                    return Ok(all);
+                }
+            }
+        }
+        .boxed()
+    }
+
+    fn read_link(&self, inode: InodeId) -> Answer<'_, Bytes> {
+        self.client.read_link(inode).boxed()
+    }
+
+    fn xattrs(&self, inode: InodeId) -> Answer<'_, Vec<(Bytes, Bytes)>> {
+        async move {
+            let mut all = Vec::new();
+            for name in self.client.xattrs(inode).await? {
+                all.push((name.clone(), self.client.xattr(inode, name).await?));
+            }
+            Ok(all)
+        }
+        .boxed()
+    }
+
+    fn policy(&self, inode: InodeId) -> Answer<'_, Option<OpenPolicy>> {
+        async move {
+            let mut policy = OpenPolicy::default();
+            for name in [OPEN_XATTR, OPEN_WAIT_XATTR] {
+                let value = self.client.xattr(inode, Bytes::from_static(name)).await?;
+                let unknown = |_| ClientError::Protocol { detail: "an open policy is unknown to this release" };
+                policy.set_attribute(name, &value).map_err(unknown)?;
+            }
+            Ok(Some(policy).filter(|policy| *policy != self.open))
+        }
+        .boxed()
+    }
+
+    fn open(&self, inode: InodeId) -> Answer<'_, Arc<dyn SourceFile>> {
+        async move {
+            let opened = self.client.open(inode, OpenMode { keep_atime: true, ..OpenMode::default() }).await?;
+            Ok(Arc::new(File { client: self.client.clone(), handle: opened.handle }) as Arc<dyn SourceFile>)
+        }
+        .boxed()
+    }
+}
+
+struct File {
+    client: Client,
+    handle: HandleId,
+}
+
+impl File {
+    async fn seek(&self, offset: u64, seek: Seek) -> Result<Option<u64>, ClientError> {
+        match self.client.ask(Call::Seek { handle: self.handle, offset, seek }).await? {
+            Reply::Position(position) => Ok(position),
+            _ => Err(ClientError::Protocol { detail: "the reply does not match the call" }),
+        }
+    }
+}
+
+impl SourceFile for File {
+    fn extents(&self) -> Answer<'_, Vec<Range<u64>>> {
+        async move {
+            let (mut extents, mut end) = (Vec::new(), 0);
+            while let Some(start) = self.seek(end, Seek::Data).await? {
+                let hole = self.seek(start, Seek::Hole).await?.filter(|hole| *hole > start);
+                end = hole.ok_or(ClientError::Protocol { detail: "a snapshot's holes have changed" })?;
+                extents.push(start..end);
+            }
+            Ok(extents)
+        }
+        .boxed()
+    }
+
+    fn read(&self, range: Range<u64>) -> Answer<'_, Bytes> {
+        async move {
+            let length = (range.end - range.start) as u32;
+            let data = self.client.read(self.handle, range.start, length).await?;
+            if data.len() == length as usize { Ok(data) } else { Err(ClientError::Stale) }
+        }
+        .boxed()
+    }
+}
+
+impl Drop for File {
+    fn drop(&mut self) {
+        self.client.call(Call::Release { handle: self.handle }, drop);
+    }
+}

@@ -1,0 +1,136 @@
+//! The volume that a restore fills, under a temporary name.
+//!
+//! Invariant: the wanted name appears in one step, as a clone of the finished volume. That step fails if the name is
+//! taken. So no failure leaves a partial volume under that name, and nothing but a staging volume is ever deleted.
+
+use super::session::{LEADER_TIMEOUT, Session, ask, ask_map, delete, unexpected};
+use super::sink::VolumeSink;
+use crate::error::{Error, Result};
+use crate::format::{Origin, random};
+use crate::volume::Sink;
+use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::{Labels, VolumeFacts, check_new_volume_name};
+use std::sync::Arc;
+
+/// The label of a staging volume. Its value is the wanted name.
+const STAGING_LABEL: &str = "holdfast.io/restoring";
+/// The characters of the wanted name in the temporary one, each of up to four bytes.
+const NAME_CHARS_MAX: usize = 24;
+
+pub struct Staging<'a> {
+    file: &'a ClusterFile,
+    cluster: Cluster,
+    wanted: &'a str,
+    temporary: String,
+    session: Option<Session>,
+}
+
+impl<'a> Staging<'a> {
+    /// Checks the name, and deletes what earlier restores to it have left. [`Self::end`] must follow.
+    pub async fn begin(file: &'a ClusterFile, wanted: &'a str) -> Result<Self> {
+        check_new_volume_name(wanted).map_err(Error::Invalid)?;
+        let cluster = Cluster::connect(file)?;
+        let level = ask_map(&cluster).await?.level();
+        level.require(Level::V2, "a restore").map_err(|error| Error::Invalid(error.to_string()))?;
+        let mut is_taken = false;
+        for volume in volumes(&cluster).await? {
+            is_taken |= volume.record.name == wanted;
+            if is_staging(&volume, wanted) {
+                discard(&cluster, &volume).await?;
+            }
+        }
+        if is_taken {
+            return Err(Error::VolumeExists(wanted.into()));
+        }
+        let temporary = format!("{}{:08x}", prefix(wanted), u32::from_le_bytes(random()));
+        Ok(Self { file, cluster, wanted, temporary, session: None })
+    }
+
+    /// Creates the volume. It has no limits, because a volume may hold more than its limits allow.
+    pub async fn open(&mut self) -> Result<Arc<dyn Sink>> {
+        let (name, labels) = (self.temporary.clone(), Labels::from([(STAGING_LABEL.into(), self.wanted.into())]));
+        let (limits, open) = Default::default();
+        let id = match ask(&self.cluster, Request::CreateVolume { name, limits, open, labels }).await {
+            Ok(Response::Volume(record)) => record.id,
+            Ok(other) => return Err(unexpected(&other).into()),
+            // The answer to an earlier attempt was lost.
+            Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => self.describe().await?.record.id,
+            Err(error) => return Err(error.into()),
+        };
+        let session = self.session.insert(Session::open(self.file, &self.temporary, id, false).await?);
+        Ok(Arc::new(VolumeSink::new(session)))
+    }
+
+    async fn describe(&self) -> Result<VolumeFacts, RequestError> {
+        match ask(&self.cluster, Request::DescribeVolume { name: self.temporary.clone() }).await? {
+            Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Makes all that was written durable, and ends the session.
+    pub async fn sync(&mut self) -> Result<()> {
+        self.session.take().expect("the volume is open").commit().await
+    }
+
+    /// Creates the wanted volume.
+    pub async fn publish(&self, origin: &Origin) -> Result<()> {
+        let snapshots = Snapshots::of(&self.cluster, LEADER_TIMEOUT);
+        let snapshot = snapshots.create(&self.temporary, "restored", Labels::new()).await?;
+        match snapshots.clone_volume(snapshot.id, self.wanted, (origin.limits, origin.open), Labels::new()).await {
+            Ok(_) => Ok(()),
+            Err(RequestError::Refused(MetadataError::VolumeExists { name })) => Err(Error::VolumeExists(name)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Deletes the staging volume.
+    pub async fn end(mut self) {
+        if let Some(session) = self.session.take() {
+            session.close().await;
+        }
+        match async { discard(&self.cluster, &self.describe().await?).await }.await {
+            Ok(()) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => {}
+            Err(error) => tracing::warn!(%error, volume = self.temporary, "cannot delete the temporary volume"),
+        }
+    }
+}
+
+fn prefix(wanted: &str) -> String {
+    format!("{}.incomplete-restore-", wanted.chars().take(NAME_CHARS_MAX).collect::<String>())
+}
+
+/// The name counts too, because an operator may have undeleted the volume under another to keep it.
+fn is_staging(volume: &VolumeFacts, wanted: &str) -> bool {
+    volume.labels.get(STAGING_LABEL).is_some_and(|name| name == wanted)
+        && volume.record.name.starts_with(&prefix(wanted))
+}
+
+async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>, RequestError> {
+    let mut all: Vec<VolumeFacts> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.record.name.clone()).unwrap_or_default();
+        match ask(cluster, Request::DescribeVolumes { after, limit: 1000 }).await? {
+            Response::VolumeFacts(page) if page.is_empty() => return Ok(all),
+            Response::VolumeFacts(page) => all.extend(page),
+            other => return Err(unexpected(&other)),
+        }
+    }
+}
+
+/// Deletes and purges a staging volume and its snapshots. A restore that still writes to it fails.
+async fn discard(cluster: &Cluster, volume: &VolumeFacts) -> Result<(), RequestError> {
+    let (id, name, snapshots) = (volume.record.id, &volume.record.name, Snapshots::of(cluster, LEADER_TIMEOUT));
+    for snapshot in snapshots.list(Some(name)).await? {
+        snapshots.delete(snapshot.id).await?;
+    }
+    let request = Request::DeleteVolume { name: name.clone(), seen: Some((id, volume.labels_version)) };
+    match delete(cluster, id, request).await {
+        Ok(Response::Done) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => {}
+        Ok(other) => return Err(unexpected(&other)),
+        Err(error) => return Err(error),
+    }
+    ask(cluster, Request::PurgeVolume { volume: id }).await.map(drop)
+}

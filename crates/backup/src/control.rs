@@ -1,0 +1,78 @@
+//! Progress reports and cancellation of a command, and where its CPU work runs.
+
+use crate::error::{Error, Result};
+use holdfast_types::size::KIB;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::task::JoinError;
+
+/// Less work than this runs on the calling thread, because a hand-over would cost more.
+const INLINE_BYTES_MAX: u64 = 64 * KIB;
+
+/// What a command is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Backing up a snapshot.
+    Backup,
+    /// Writing a volume.
+    Restore,
+    /// Reading packs to check them.
+    Verify,
+    /// Copying the data that is still needed out of packs.
+    Compact,
+}
+
+/// How far a phase is. It starts again from 0 if it must be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The phase.
+    pub phase: Phase,
+    /// Bytes done.
+    pub done: u64,
+    /// The estimated bytes of the whole phase.
+    pub total: u64,
+    /// Inodes done, in a backup or a restore.
+    pub inodes: u64,
+}
+
+/// The caller's hold on a running command. The default reports nothing and never cancels.
+#[derive(Clone, Default)]
+pub struct Control {
+    /// Called often. It must not block.
+    pub progress: Option<Arc<dyn Fn(Progress) + Send + Sync>>,
+    /// Once this is true, the command cleans up in the cluster and fails with [`Error::Cancelled`]. Dropping the
+    /// command's future is safe too, but leaves the cleanup to a later command.
+    pub cancel: Option<watch::Receiver<bool>>,
+}
+
+impl Control {
+    pub(crate) fn report(&self, progress: Progress) {
+        if let Some(report) = &self.progress {
+            report(progress);
+        }
+    }
+
+    /// Runs `work` until it ends or is cancelled.
+    pub(crate) async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let Some(mut cancel) = self.cancel.clone() else { return work.await };
+        let cancelled = async move { cancel.wait_for(|is_cancelled| *is_cancelled).await.is_ok() };
+        tokio::select! {
+            biased;
+            true = cancelled => Err(Error::Cancelled),
+            result = work => result,
+        }
+    }
+}
+
+/// Runs CPU work on `bytes` bytes without holding up the runtime's other tasks.
+pub(crate) async fn compute<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    if bytes as u64 <= INLINE_BYTES_MAX { Ok(work()) } else { joined(tokio::task::spawn_blocking(work).await) }
+}
+
+/// A task's result. Its panic continues here.
+pub(crate) fn joined<T>(result: Result<T, JoinError>) -> Result<T> {
+    result.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => Error::Cancelled,
+    })
+}

@@ -1,0 +1,346 @@
+//! Makes a backup.
+//!
+//! ```text
+//! walk ──▶ describe inodes ──▶ read, hash and seal segments ──▶ build trees, fill packs ──▶ commit
+//! ```
+//! The two middle stages run many steps at once, and keep their order. `prune` explains the commit.
+
+use crate::bucket::Bucket;
+use crate::control::{Control, Phase, Progress, compute};
+use crate::error::{Error, Result};
+use crate::format::{
+    Backup, BackupId, Blocks, Entry, Folder, Id, Manifest, Origin, Record, Root, RunId, Segment, Trail, TreeBuilder,
+    random,
+};
+use crate::index::Index;
+use crate::presence::Presence;
+use crate::previous::Previous;
+use crate::reader::{Form, Reader};
+use crate::volume::{Source, SourceFile, Stat};
+use crate::walk::{Found, Walk, unreadable};
+use crate::writer::{Kind, Writer};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::prng::mix;
+use holdfast_types::{FileName, Timestamp};
+use holdfast_wire::namespace::{FileKind, Labels, NewNode};
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Another attempt is needed only if a prune or damage takes data away meanwhile.
+const ATTEMPTS: u32 = 5;
+/// The most inodes and the most records in flight. Each record holds at most one segment.
+const INODES: usize = 64;
+const RECORDS: usize = 96;
+/// The average values of a leaf. A changed file costs one leaf of records, and each leaf an entry in the index.
+const RECORDS_PER_LEAF: u64 = 16;
+const ATIMES_PER_LEAF: u64 = 64;
+
+/// A finished backup.
+#[derive(Clone, Debug)]
+pub struct Created {
+    /// The backup.
+    pub backup: Backup,
+    /// The bytes that were read from the snapshot. The other files were known to be unchanged.
+    pub bytes_read: u64,
+}
+
+/// A record with its key in the tree, and the sealed blobs that it adds.
+struct Item {
+    key: u64,
+    record: Record,
+    atime: Option<Timestamp>,
+    blobs: Vec<(Kind, Id, Bytes)>,
+}
+
+impl Item {
+    fn new(key: u64, record: Record) -> Self {
+        Self { key, record, atime: None, blobs: Vec::new() }
+    }
+}
+
+/// A file that is being read.
+struct OpenFile {
+    file: Arc<dyn SourceFile>,
+    stat: Stat,
+    trail: Trail,
+}
+
+enum Step {
+    Ready(Box<Item>),
+    Read(Arc<OpenFile>, u64, Blocks),
+}
+
+impl From<Item> for Step {
+    fn from(item: Item) -> Self {
+        Self::Ready(Box::new(item))
+    }
+}
+
+/// One pass over the snapshot.
+struct Pass {
+    source: Arc<dyn Source>,
+    reader: Arc<Reader>,
+    /// As of the start of the pass.
+    index: Arc<Index>,
+    previous: Previous,
+    /// The blobs that the backup refers to.
+    used: Mutex<HashSet<Id>>,
+    bytes_read: AtomicU64,
+}
+
+pub async fn create(
+    bucket: &Arc<Bucket>,
+    source: Arc<dyn Source>,
+    origin: &Origin,
+    labels: &Labels,
+    control: &Control,
+) -> Result<Created> {
+    let presence = Presence::begin(bucket, Some(bucket.keys().id(origin.volume.as_bytes()).prefix())).await?;
+    let (interrupted, reader, mut bytes_read) = (presence.of_subject().await?, Reader::open(bucket).await?, 0);
+    for _ in 0..ATTEMPTS {
+        let backups = bucket.listing().await?.backups;
+        let previous = load_previous(bucket, &reader, &backups, origin).await?;
+        let (source, index) = (Arc::clone(&source), reader.refresh().await?);
+        let (used, read) = Default::default();
+        let pass = Arc::new(Pass { source, reader: Arc::clone(&reader), index, previous, used, bytes_read: read });
+        let backup = Backup {
+            id: BackupId(u64::from_le_bytes(random())),
+            sequence: backups.iter().map(|backup| backup.sequence.saturating_add(1)).max().unwrap_or(0),
+            origin: origin.clone(),
+            labels: labels.clone(),
+            bytes: 0,
+            inodes: 0,
+        };
+        let manifest = write(bucket, &pass, presence.run(), backup, control).await?;
+        bytes_read += pass.bytes_read.load(Relaxed);
+        if commit(bucket, &pass, &manifest).await? {
+            presence.end(interrupted).await;
+            return Ok(Created { backup: manifest.backup, bytes_read });
+        }
+        tracing::info!("some of the backup's data was pruned or found damaged meanwhile; sending it again");
+        bucket.remove(&[manifest.backup.id]).await?;
+    }
+    Err(Error::Contended(ATTEMPTS))
+}
+
+async fn load_previous(bucket: &Bucket, reader: &Arc<Reader>, backups: &[Backup], origin: &Origin) -> Result<Previous> {
+    let Some(id) = Previous::choose(backups, origin).map(|backup| backup.id) else { return Ok(Previous::default()) };
+    match async { Previous::load(reader, &bucket.manifest(id).await?, origin).await }.await {
+        Err(Error::NoBackup(_)) => Ok(Previous::default()),
+        Err(Error::Damaged(reason)) => {
+            tracing::warn!(backup = %id, reason, "the previous backup is unusable, so every file is read");
+            Ok(Previous::default())
+        }
+        result => result,
+    }
+}
+
+/// Stores every blob of a backup durably.
+async fn write(
+    bucket: &Arc<Bucket>,
+    pass: &Arc<Pass>,
+    run: RunId,
+    mut backup: Backup,
+    control: &Control,
+) -> Result<Manifest> {
+    let mut writer = Writer::new(bucket, run, backup.origin.bytes);
+    let mut records = TreeBuilder::new(bucket.keys().clone(), RECORDS_PER_LEAF);
+    let mut atimes = TreeBuilder::new(bucket.keys().clone(), ATIMES_PER_LEAF);
+    let mut items = pass.items();
+    while let Some(Item { key, record, atime, mut blobs }) = items.try_next().await? {
+        let leaves = [records.push(key, &record), atime.and_then(|atime| atimes.push(key, &atime))];
+        blobs.extend(leaves.into_iter().filter_map(|leaf| pass.seal_if_new(Kind::Metadata, leaf?)));
+        for (kind, id, sealed) in blobs {
+            writer.add(kind, id, &sealed).await?;
+        }
+        backup.inodes += u64::from(atime.is_some());
+        if let Record::Segment(segment) = &record {
+            backup.bytes += segment.blocks.bytes();
+        }
+        let total = backup.origin.bytes.max(backup.bytes);
+        control.report(Progress { phase: Phase::Backup, done: backup.bytes, total, inodes: backup.inodes });
+    }
+    let (records, atimes) =
+        (finish_tree(pass, &mut writer, records).await?, finish_tree(pass, &mut writer, atimes).await?);
+    writer.finish().await?;
+    Ok(Manifest { backup, run, records, atimes })
+}
+
+async fn finish_tree(pass: &Pass, writer: &mut Writer, tree: TreeBuilder) -> Result<Root> {
+    let (root, blobs) = tree.finish();
+    for blob in blobs {
+        if let Some((kind, id, sealed)) = pass.seal_if_new(Kind::Metadata, blob) {
+            writer.add(kind, id, &sealed).await?;
+        }
+    }
+    Ok(root)
+}
+
+/// Returns whether the backup is now complete and durable. If not, the caller must remove it.
+async fn commit(bucket: &Bucket, pass: &Pass, manifest: &Manifest) -> Result<bool> {
+    let id = manifest.backup.id;
+    bucket.check_config().await?;
+    bucket.put_manifest(manifest).await?;
+    let index = pass.reader.refresh().await?;
+    let is_whole = pass.used.lock().unwrap_or_else(PoisonError::into_inner).iter().all(|id| index.is_stored(id));
+    if !is_whole {
+        return Ok(false);
+    }
+    bucket.sync(Folder::Packs).await?;
+    bucket.mark(Folder::Backups, &[id]).await?;
+    // In this order, because a prune deletes the manifest before its marker.
+    Ok(!bucket.exists(Folder::Aborted.path(id)).await? && bucket.exists(Folder::Manifests.path(id)).await?)
+}
+
+/// The key of an inode's record. Those of its segments and attributes have further numbers.
+fn key(stat: &Stat, number: u64) -> u64 {
+    mix(stat.inode.0).wrapping_add(number)
+}
+
+impl Pass {
+    fn items(self: &Arc<Self>) -> BoxStream<'static, Result<Item>> {
+        let (describing, reading) = (Arc::clone(self), Arc::clone(self));
+        let step =
+            |mut walk: Walk| async move { Ok::<_, Error>(walk.next().await?.map(|found| (found, walk))) }.boxed();
+        stream::try_unfold(Walk::new(Arc::clone(&self.source)), step)
+            .map_ok(move |found| Arc::clone(&describing).describe(found).boxed())
+            .try_buffered(INODES)
+            .map_ok(|steps: Vec<Step>| stream::iter(steps).map(Ok::<Step, Error>))
+            .try_flatten()
+            .map_ok(move |step| Arc::clone(&reading).perform(step).boxed())
+            .try_buffered(RECORDS)
+            .boxed()
+    }
+
+    /// Notes that the backup refers to a blob. Returns whether the caller must store it.
+    fn claim(&self, id: &Id) -> bool {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner).insert(*id) && !self.index.is_stored(id)
+    }
+
+    fn seal_if_new(&self, kind: Kind, (id, plain): (Id, Bytes)) -> Option<(Kind, Id, Bytes)> {
+        self.claim(&id).then(|| (kind, id, self.reader.keys().seal_blob(&plain)))
+    }
+
+    fn is_stored(&self, segment: &Segment) -> bool {
+        segment.blobs().all(|id| self.index.is_stored(id))
+    }
+
+    /// The item of a segment whose blobs are all stored or claimed.
+    fn refer(&self, stat: &Stat, segment: Segment) -> Item {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner).extend(segment.blobs());
+        Item::new(key(stat, segment.index + 1), Record::Segment(segment))
+    }
+
+    async fn describe(self: Arc<Self>, found: Found) -> Result<Vec<Step>> {
+        let (mut steps, stat, trail) = match found {
+            Found::Link(name, inode, trail) => {
+                return Ok(vec![Item::new(trail.hash(), Record::Link { name, inode }).into()]);
+            }
+            Found::Leave(stat, trail) => (vec![Item::new(key(&stat, u64::MAX), Record::Leave).into()], stat, trail),
+            Found::Entry(name, stat, trail) => {
+                let entry = Item::new(key(&stat, 0), Record::Entry(self.entry(name, &stat, &trail).await?));
+                let mut steps: Vec<Step> = vec![Item { atime: Some(stat.atime), ..entry }.into()];
+                match stat.kind {
+                    FileKind::Directory => return Ok(steps),
+                    FileKind::File if stat.size > 0 => steps.extend(self.segments(&stat, &trail).await?),
+                    _ => {}
+                }
+                (steps, stat, trail)
+            }
+        };
+        if stat.xattrs {
+            let mut xattrs = self.source.xattrs(stat.inode).await.map_err(unreadable(&trail))?;
+            xattrs.sort_unstable();
+            for (number, (name, value)) in (1u64 << 62..).zip(xattrs) {
+                steps.push(Item::new(key(&stat, number), Record::Xattr { name, value }).into());
+            }
+        }
+        Ok(steps)
+    }
+
+    async fn entry(&self, name: Option<FileName>, stat: &Stat, trail: &Trail) -> Result<Entry> {
+        let Stat { inode, kind, mode, uid, gid, mtime, version, .. } = *stat;
+        let node = match kind {
+            FileKind::File => NewNode::File,
+            FileKind::Directory => NewNode::Directory,
+            FileKind::Symlink => NewNode::Symlink(self.source.read_link(inode).await.map_err(unreadable(trail))?),
+            FileKind::Fifo => NewNode::Fifo,
+            FileKind::Socket => NewNode::Socket,
+            FileKind::CharDevice => NewNode::CharDevice(stat.rdev),
+            FileKind::BlockDevice => NewNode::BlockDevice(stat.rdev),
+        };
+        let open = match (self.previous.unchanged(stat), kind) {
+            (Some(unchanged), _) => unchanged.open,
+            (None, FileKind::File | FileKind::Directory) => {
+                self.source.policy(inode).await.map_err(unreadable(trail))?
+            }
+            (None, _) => None,
+        };
+        let size = if kind == FileKind::File { stat.size } else { 0 };
+        let linked = stat.links > 1 && kind != FileKind::Directory;
+        Ok(Entry { name, inode, node, mode, uid, gid, size, mtime, linked, open, version })
+    }
+
+    async fn segments(&self, stat: &Stat, trail: &Trail) -> Result<Vec<Step>> {
+        if let Some(unchanged) = self.previous.unchanged(stat)
+            && unchanged.segments.iter().all(|segment| self.is_stored(segment))
+        {
+            return Ok(unchanged.segments.iter().map(|segment| self.refer(stat, segment.clone()).into()).collect());
+        }
+        let file = self.source.open(stat.inode).await.map_err(unreadable(trail))?;
+        let segments = match stat.sparse {
+            true => Blocks::of_extents(&file.extents().await.map_err(unreadable(trail))?),
+            false => Blocks::of_extents(std::slice::from_ref(&(0..stat.size))),
+        };
+        let file = Arc::new(OpenFile { file, stat: stat.clone(), trail: trail.clone() });
+        Ok(segments.into_iter().map(|(index, blocks)| Step::Read(Arc::clone(&file), index, blocks)).collect())
+    }
+
+    async fn perform(self: Arc<Self>, step: Step) -> Result<Item> {
+        let (file, index, blocks) = match step {
+            Step::Ready(item) => return Ok(*item),
+            Step::Read(file, index, blocks) => (file, index, blocks),
+        };
+        let data = file.read(index, blocks).await?;
+        self.bytes_read.fetch_add(data.len() as u64, Relaxed);
+        let (keys, hashed) = (self.reader.keys().clone(), data.clone());
+        let content = compute(data.len(), move || keys.id(&hashed)).await?;
+        let base = self.previous.base(file.stat.inode, &file.trail, index);
+        let is_same = |old: &&Segment| (old.content, old.blocks) == (content, blocks) && self.is_stored(old);
+        if let Some(same) = base.filter(is_same).or_else(|| self.previous.patched(&content).filter(is_same)) {
+            return Ok(self.refer(&file.stat, Segment { index, ..same.clone() }));
+        }
+        let base = match base.and_then(|base| base.sums.map(|sums| (base, sums))) {
+            Some((base, sums)) if !self.index.is_stored(&content) && self.index.is_stored(&sums) => {
+                self.reader.fetch(&[sums], Form::Plain).await?.remove(&sums).map(|sums| (base.clone(), sums))
+            }
+            _ => None,
+        };
+        let (pass, bytes) = (Arc::clone(&self), data.len());
+        let encode = move || {
+            let (mut segment, base) = (Segment::whole(index, blocks, content), base.as_ref().map(|(a, b)| (a, &b[..])));
+            let (sums, part) = segment.encode(pass.reader.keys(), &data, base, |id| pass.index.is_stored(id));
+            let new = [(Kind::Metadata, sums), (Kind::Data, part)];
+            let blobs = new.into_iter().filter_map(|(kind, blob)| pass.seal_if_new(kind, blob?)).collect();
+            Item { blobs, ..pass.refer(&file.stat, segment) }
+        };
+        compute(bytes, encode).await
+    }
+}
+
+impl OpenFile {
+    /// The bytes of a segment's blocks.
+    async fn read(&self, index: u64, blocks: Blocks) -> Result<Bytes> {
+        let extents = blocks.extents(index, self.stat.size);
+        let (start, end) = (extents[0].start, extents[extents.len() - 1].end);
+        let span = self.file.read(start..end).await.map_err(unreadable(&self.trail))?;
+        if extents.len() == 1 {
+            return Ok(span);
+        }
+        let slices = extents.iter().map(|extent| &span[(extent.start - start) as usize..(extent.end - start) as usize]);
+        Ok(slices.collect::<Vec<_>>().concat().into())
+    }
+}

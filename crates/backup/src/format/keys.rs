@@ -1,0 +1,219 @@
+//! A repository's configuration and keys: hashing, compression and encryption.
+//!
+//! ```text
+//! payload:    0 | bytes                  or  1 | length u32 | zstd frame
+//! encrypted:  salt (16) | AES-256-GCM of the payload | tag (16)        the key is a hash of the salt, the nonce zero
+//! blob:       the payload, or the encrypted payload                    checked against its id
+//! object:     the same, then a hash of the object's name and those bytes (32)
+//! ```
+//!
+//! Invariant: every hash is keyed. With encryption, no hash reveals whether the repository holds a known file.
+
+use crate::error::{Error, Result};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::pbkdf2;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
+
+const FORMAT: u64 = 1;
+/// OWASP's figure for PBKDF2-HMAC-SHA256.
+const ITERATIONS: u32 = 600_000;
+/// Keeps a forged configuration from costing more than some seconds.
+const ITERATIONS_MAX: u32 = 20_000_000;
+/// The largest blob, before compression.
+pub const BLOB_BYTES_MAX: usize = 1 << 20;
+/// zstd's default level.
+const LEVEL: i32 = 3;
+const SALT_BYTES: usize = 16;
+
+/// Random bytes from the operating system.
+pub fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system has a source of randomness");
+    bytes
+}
+
+/// The keyed BLAKE3 hash of a blob's plain bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Id(pub [u8; 32]);
+
+impl Id {
+    /// Its first 64 bits.
+    pub fn prefix(&self) -> u64 {
+        u64::from_be_bytes(*self.0.first_chunk().expect("an id has 32 bytes"))
+    }
+}
+
+/// The only object that is never encrypted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Config {
+    format: u64,
+    salt: String,
+    /// Of PBKDF2. 0: the repository is not encrypted.
+    iterations: u32,
+    /// Tells a wrong key from damage.
+    key_check: String,
+    checksum: String,
+}
+
+impl Config {
+    /// The configuration of a new repository.
+    pub fn new(secret: Option<&[u8]>) -> Self {
+        let (salt, iterations) = (hex(random()), secret.map_or(0, |_| ITERATIONS));
+        let mut config = Self { format: FORMAT, salt, iterations, key_check: String::new(), checksum: String::new() };
+        config.key_check = key_check(&config.master(secret));
+        config.checksum = config.checksum();
+        config
+    }
+
+    /// `None` if it is damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Option<Self>> {
+        let Ok(value) = serde_json::from_slice::<serde_json::Value>(bytes) else { return Ok(None) };
+        if let Some(format) = value["format"].as_u64().filter(|format| *format > FORMAT) {
+            return Err(Error::Format(format));
+        }
+        let is_sound = |config: &Self| config.checksum == config.checksum() && config.iterations <= ITERATIONS_MAX;
+        Ok(serde_json::from_value(value).ok().filter(is_sound))
+    }
+
+    pub fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).expect("it has only strings and numbers").into()
+    }
+
+    /// Derives the keys, which takes a tenth of a second with encryption.
+    pub fn unlock(&self, secret: Option<&[u8]>) -> Result<Keys> {
+        match (self.iterations > 0, secret) {
+            (true, None) => Err(Error::Key("the backups are encrypted; pass --key-file or set HOLDFAST_BACKUP_KEY")),
+            // Going on would let whoever can write to the bucket turn encryption off.
+            (false, Some(_)) => Err(Error::Key(
+                "a key is given, but this repository is not encrypted; omit the key, or use a new URL for encrypted \
+                 backups",
+            )),
+            (is_encrypted, _) => {
+                let master = self.master(secret);
+                if key_check(&master) != self.key_check {
+                    return Err(Error::Key("wrong encryption key; use the key of this repository's first backup"));
+                }
+                Ok(Keys {
+                    blob: blake3::derive_key("holdfast backup 1 blob", &master),
+                    object: blake3::derive_key("holdfast backup 1 object", &master),
+                    cipher: is_encrypted.then(|| blake3::derive_key("holdfast backup 1 cipher", &master)),
+                })
+            }
+        }
+    }
+
+    fn master(&self, secret: Option<&[u8]>) -> [u8; 32] {
+        let mut master = *blake3::hash(self.salt.as_bytes()).as_bytes();
+        if let Some((iterations, secret)) = NonZeroU32::new(self.iterations).zip(secret) {
+            pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, self.salt.as_bytes(), secret, &mut master);
+        }
+        master
+    }
+
+    fn checksum(&self) -> String {
+        let Self { format, salt, iterations, key_check, .. } = self;
+        hex(*blake3::hash(format!("{format} {salt} {iterations} {key_check}").as_bytes()).as_bytes())
+    }
+}
+
+fn key_check(master: &[u8; 32]) -> String {
+    hex(blake3::derive_key("holdfast backup 1 check", master))
+}
+
+fn hex(bytes: [u8; 32]) -> String {
+    blake3::Hash::from_bytes(bytes).to_hex().to_string()
+}
+
+/// The keys of an open repository.
+#[derive(Clone)]
+pub struct Keys {
+    blob: [u8; 32],
+    object: [u8; 32],
+    cipher: Option<[u8; 32]>,
+}
+
+impl Keys {
+    pub fn is_encrypted(&self) -> bool {
+        self.cipher.is_some()
+    }
+
+    pub fn id(&self, plain: &[u8]) -> Id {
+        Id(*blake3::keyed_hash(&self.blob, plain).as_bytes())
+    }
+
+    pub fn seal_blob(&self, plain: &[u8]) -> Bytes {
+        assert!(plain.len() <= BLOB_BYTES_MAX, "a blob of {} bytes could not be read back", plain.len());
+        self.seal(plain).into()
+    }
+
+    /// `None` if it is damaged.
+    pub fn open_blob(&self, id: &Id, sealed: &[u8]) -> Option<Bytes> {
+        self.open(sealed, BLOB_BYTES_MAX).filter(|plain| self.id(plain) == *id).map(Bytes::from)
+    }
+
+    /// Seals a value so that it is valid only under this name.
+    pub fn seal_object(&self, name: &str, value: &impl Serialize) -> Bytes {
+        let mut sealed = self.seal(&postcard::to_stdvec(value).expect("the format's types can be encoded"));
+        let hash = self.object_hash(name, &sealed);
+        sealed.extend_from_slice(hash.as_bytes());
+        sealed.into()
+    }
+
+    /// `None` if it is damaged, or its plain form has more than `limit` bytes.
+    pub fn open_object<T: DeserializeOwned>(&self, name: &str, bytes: &[u8], limit: usize) -> Option<T> {
+        let (sealed, hash) = bytes.split_last_chunk::<32>()?;
+        if self.object_hash(name, sealed) != *hash {
+            return None;
+        }
+        postcard::from_bytes(&self.open(sealed, limit)?).ok()
+    }
+
+    fn object_hash(&self, name: &str, sealed: &[u8]) -> blake3::Hash {
+        blake3::Hasher::new_keyed(&self.object).update(name.as_bytes()).update(&[0]).update(sealed).finalize()
+    }
+
+    fn seal(&self, plain: &[u8]) -> Vec<u8> {
+        let mut payload = match zstd::bulk::compress(plain, LEVEL) {
+            Ok(frame) if frame.len() + 4 < plain.len() => {
+                [&[1][..], &(plain.len() as u32).to_le_bytes()[..], &frame[..]].concat()
+            }
+            Ok(_) | Err(_) => [&[0][..], plain].concat(),
+        };
+        let Some(cipher) = &self.cipher else { return payload };
+        let salt = random::<SALT_BYTES>();
+        let (key, nonce) = one_time_key(cipher, &salt);
+        let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut payload).expect("it is far below 64 GiB");
+        [&salt[..], &payload[..], tag.as_ref()].concat()
+    }
+
+    fn open(&self, sealed: &[u8], limit: usize) -> Option<Vec<u8>> {
+        let mut buffer;
+        let payload = match &self.cipher {
+            None => sealed,
+            Some(cipher) => {
+                let (salt, rest) = sealed.split_first_chunk::<SALT_BYTES>()?;
+                let (key, nonce) = one_time_key(cipher, salt);
+                buffer = rest.to_vec();
+                &*key.open_in_place(nonce, Aad::empty(), &mut buffer).ok()?
+            }
+        };
+        match payload.split_first()? {
+            (0, plain) if plain.len() <= limit => Some(plain.to_vec()),
+            (1, rest) => {
+                let (length, frame) = rest.split_first_chunk::<4>()?;
+                let length = Some(u32::from_le_bytes(*length) as usize).filter(|length| *length <= limit)?;
+                zstd::bulk::decompress(frame, length).ok().filter(|plain| plain.len() == length)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A key for each message, because GCM's random nonces would limit a repository to 2^32 blobs.
+fn one_time_key(cipher: &[u8; 32], salt: &[u8; SALT_BYTES]) -> (LessSafeKey, Nonce) {
+    let key = UnboundKey::new(&AES_256_GCM, blake3::keyed_hash(cipher, salt).as_bytes()).expect("it has 256 bits");
+    (LessSafeKey::new(key), Nonce::assume_unique_for_key([0; 12]))
+}

@@ -1,0 +1,19 @@
+//! Format 1 of a repository, which `docs/formats.md` describes. Nothing here does I/O.
+//!
+//! The serialized types are frozen, and `fixtures/format-1.txt` holds a sample. A change needs a new format number.
+
+mod keys;
+mod manifest;
+mod names;
+mod pack;
+mod record;
+mod segment;
+mod tree;
+
+pub use keys::{Config, Id, Keys, random};
+pub use manifest::{Backup, Manifest, Origin};
+pub use names::{BackupId, CONFIGS, Folder, PackName, RunId, RunName};
+pub use pack::{PACK_BYTES_MAX, PackBuilder, Slot, read_table};
+pub use record::{Entry, Outline, Record, Trail, Version};
+pub use segment::{BLOCK_BYTES, Blocks, SEGMENT_BYTES, Segment};
+pub use tree::{LEAF_HEADER_BYTES, Root, TreeBuilder, children};

@@ -1,0 +1,114 @@
+//! The order of backups, and the rules that choose which of them to keep.
+//!
+//! Invariant: neither reads a clock. Only a newer backup can displace an older one, and the newest always stays.
+
+use crate::format::{Backup, BackupId};
+use std::collections::BTreeMap;
+
+const DAY: i64 = 86_400;
+
+/// Sorts backups, oldest first: as they were made, but those of one volume as their snapshots were taken.
+pub fn sort(backups: &mut [Backup]) {
+    backups.sort_by_key(|backup| (backup.sequence, backup.origin.taken, backup.id));
+    let mut volumes: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+    for (at, backup) in backups.iter().enumerate() {
+        volumes.entry((backup.origin.cluster, backup.origin.source)).or_default().push(at);
+    }
+    for places in volumes.into_values() {
+        let mut own: Vec<Backup> = places.iter().map(|at| backups[*at].clone()).collect();
+        own.sort_by_key(|backup| backup.origin.snapshot);
+        places.into_iter().zip(own).for_each(|(at, backup)| backups[at] = backup);
+    }
+}
+
+/// How many backups of each volume to keep. A rule for a period keeps the newest backup of each of the last periods that
+/// have one. Periods are in UTC, and weeks start on Monday.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Keep {
+    /// The newest backups.
+    pub last: u32,
+    /// Hours.
+    pub hourly: u32,
+    /// Days.
+    pub daily: u32,
+    /// Weeks.
+    pub weekly: u32,
+    /// Calendar months.
+    pub monthly: u32,
+}
+
+impl Keep {
+    /// The backups that no rule keeps, among backups in the order of [`crate::Listing`]. Each volume name of each
+    /// cluster counts separately.
+    pub fn expired(&self, backups: &[Backup]) -> Vec<BackupId> {
+        let mut volumes: BTreeMap<_, Vec<&Backup>> = BTreeMap::new();
+        for backup in backups.iter().rev() {
+            volumes.entry((backup.origin.cluster, &backup.origin.volume)).or_default().push(backup);
+        }
+        let mut expired = Vec::new();
+        for newest_first in volumes.into_values() {
+            let mut rules = [self.last.max(1), self.hourly, self.daily, self.weekly, self.monthly].map(|n| (n, None));
+            for (at, backup) in (0..).zip(newest_first) {
+                let seconds = backup.origin.taken.seconds;
+                let day = seconds.div_euclid(DAY);
+                let periods = [at, seconds.div_euclid(3600), day, (day + 3).div_euclid(7), month(day)];
+                let mut is_kept = false;
+                for ((left, last), period) in rules.iter_mut().zip(periods) {
+                    if *left > 0 && *last != Some(period) {
+                        (*left, *last, is_kept) = (*left - 1, Some(period), true);
+                    }
+                }
+                expired.extend((!is_kept).then_some(backup.id));
+            }
+        }
+        expired
+    }
+}
+
+/// The number of the Gregorian month in which a day since 1970 lies. Years start in March, after the leap day.
+fn month(day: i64) -> i64 {
+    let since_year_0 = day + 719_468;
+    let (era, day_of_era) = (since_year_0.div_euclid(146_097), since_year_0.rem_euclid(146_097));
+    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
+    (era * 400 + year) * 12 + (5 * day_of_year + 2) / 153
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::Origin;
+    use holdfast_types::{Timestamp, VolumeId};
+
+    /// 2024-01-01, a Monday.
+    const NEW_YEAR: i64 = 19_723;
+
+    fn backup(id: u64, day: i64) -> Backup {
+        let taken = Timestamp { seconds: (NEW_YEAR + day) * DAY, nanos: 0 };
+        let origin = Origin { taken, snapshot: VolumeId(id), ..Origin::default() };
+        Backup { id: BackupId(id), sequence: id, origin, labels: BTreeMap::new(), bytes: 0, inodes: 0 }
+    }
+
+    fn kept(keep: Keep, backups: &[Backup]) -> Vec<u64> {
+        let expired = keep.expired(backups);
+        backups.iter().filter(|backup| !expired.contains(&backup.id)).map(|backup| backup.id.0).collect()
+    }
+
+    #[test]
+    fn each_rule_keeps_the_newest_of_its_periods() {
+        let daily: Vec<Backup> = (0..=65).map(|day| backup(day, day as i64)).collect();
+        assert_eq!(kept(Keep { daily: 2, weekly: 3, ..Keep::default() }, &daily), [55, 62, 64, 65]);
+        assert_eq!(kept(Keep { monthly: 9, ..Keep::default() }, &daily), [30, 59, 65]);
+        assert_eq!(kept(Keep::default(), &daily), [65]);
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_make_an_old_backup_the_newest() {
+        let mut backups = [backup(2, 1), backup(1, 9000), backup(3, 2), backup(0, 0)];
+        backups[3].sequence = 4;
+        sort(&mut backups);
+        assert_eq!(backups.each_ref().map(|backup| backup.id.0), [0, 1, 2, 3]);
+        backups[0].origin.volume = "other".into();
+        assert_eq!(kept(Keep { last: 2, ..Keep::default() }, &backups), [0, 2, 3]);
+    }
+}

@@ -1,0 +1,136 @@
+//! A repository: all backups at one URL. Joins the commands to a cluster.
+
+use crate::bucket::{Bucket, Listing, Traffic};
+use crate::cluster::{Reading, Staging};
+use crate::control::Control;
+use crate::create::{Created, create};
+use crate::error::{Error, Result};
+use crate::format::BackupId;
+use crate::location::{Location, Options};
+use crate::prune::{Prune, Pruned, prune};
+use crate::restore::{Restored, restore};
+use crate::verify::{Verified, verify};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use holdfast_client::ClusterFile;
+use holdfast_wire::namespace::{Labels, check_labels};
+use std::sync::Arc;
+
+/// A backup to make.
+#[derive(Clone, Debug, Default)]
+pub struct NewBackup {
+    /// The volume's name.
+    pub volume: String,
+    /// The name of one of its snapshots. `None` takes a temporary one.
+    pub snapshot: Option<String>,
+    /// Stored with the backup, so that a tool can recognize its own.
+    pub labels: Labels,
+}
+
+/// A restore to make.
+#[derive(Clone, Debug)]
+pub struct Restore {
+    /// The backup.
+    pub backup: BackupId,
+    /// The new volume's name.
+    pub volume: String,
+    /// Leaves holes where file data is damaged, instead of failing.
+    pub salvage: bool,
+}
+
+/// The backups at one URL. Any number of processes may use them at once. Every method fails with [`Error`].
+///
+/// The futures are boxed so that they are compiled once, here.
+#[derive(Clone)]
+pub struct Repository {
+    bucket: Arc<Bucket>,
+}
+
+impl Repository {
+    /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or a plain path, and checks the credentials and the key.
+    pub fn open<'a>(url: &'a str, options: &'a Options) -> BoxFuture<'a, Result<Self>> {
+        async move {
+            let store = Location::parse(url)?.connect(options).await?;
+            Ok(Self { bucket: Arc::new(Bucket::open(store, options).await?) })
+        }
+        .boxed()
+    }
+
+    /// Whether names, data and hashes are encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.bucket.keys().is_encrypted()
+    }
+
+    /// The bytes that have travelled since [`Self::open`].
+    pub fn traffic(&self) -> Traffic {
+        self.bucket.traffic()
+    }
+
+    /// The complete backups.
+    pub fn list(&self) -> BoxFuture<'_, Result<Listing>> {
+        self.bucket.listing().boxed()
+    }
+
+    /// Backs up a snapshot. On success the backup is durable and listed. After a failure, the next call sends only what
+    /// is still missing. The certificate needs the role administrator.
+    pub fn create<'a>(
+        &'a self,
+        cluster: &'a ClusterFile,
+        new: &'a NewBackup,
+        control: &'a Control,
+    ) -> BoxFuture<'a, Result<Created>> {
+        async move {
+            check_labels(&new.labels).map_err(Error::Invalid)?;
+            let mut reading = Reading::begin(cluster, &new.volume, new.snapshot.as_deref()).await?;
+            let work = async {
+                let (source, origin) = reading.open().await?;
+                create(&self.bucket, source, &origin, &new.labels, control).await
+            };
+            let created = control.guard(work).await;
+            reading.end().await;
+            created
+        }
+        .boxed()
+    }
+
+    /// Restores a backup as a new volume, which appears under its name only once it is complete and durable.
+    pub fn restore<'a>(
+        &'a self,
+        cluster: &'a ClusterFile,
+        wanted: &'a Restore,
+        control: &'a Control,
+    ) -> BoxFuture<'a, Result<Restored>> {
+        async move {
+            let manifest = self.bucket.complete_manifest(wanted.backup).await?;
+            let mut staging = Staging::begin(cluster, &wanted.volume).await?;
+            let work = async {
+                let sink = staging.open().await?;
+                let restored = restore(&self.bucket, &manifest, sink, wanted.salvage, control).await?;
+                staging.sync().await.map(|()| restored)
+            };
+            let restored = match control.guard(work).await {
+                Ok(restored) => staging.publish(&manifest.backup.origin).await.map(|()| restored),
+                Err(error) => Err(error),
+            };
+            staging.end().await;
+            restored
+        }
+        .boxed()
+    }
+
+    /// Reads and checks all that these backups need. `quick` only checks that their file data is present. Later backups
+    /// do not build on damage that this finds.
+    pub fn verify<'a>(
+        &'a self,
+        backups: &'a [BackupId],
+        quick: bool,
+        control: &'a Control,
+    ) -> BoxFuture<'a, Result<Verified>> {
+        control.guard(verify(&self.bucket, backups, quick, control)).boxed()
+    }
+
+    /// Removes backups, and then the data that no backup needs.
+    pub fn prune<'a>(&'a self, wanted: &'a Prune, control: &'a Control) -> BoxFuture<'a, Result<Pruned>> {
+        control.guard(prune(&self.bucket, wanted, control)).boxed()
+    }
+}

@@ -1,0 +1,264 @@
+//! The operations that a repository needs from S3 or a directory.
+//!
+//! The store must be strongly consistent: a read or a listing reflects each change that returned before it began. A
+//! write need not be atomic, and a listing need not be one instant.
+
+use crate::control::joined;
+use crate::error::{Error, Result};
+use crate::format::{CONFIGS, Folder};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryStreamExt};
+use object_store::aws::AmazonS3;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path as ObjectPath;
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutMode};
+use std::fs::{DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long the first request may take.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An object in a listing.
+#[derive(Clone, Debug)]
+pub struct Listed {
+    /// Without its folder.
+    pub name: String,
+    pub bytes: u64,
+    /// Milliseconds since 1970, by the store's clock.
+    pub modified_ms: i64,
+}
+
+pub trait Store: Send + Sync {
+    /// The repository's URL, for messages.
+    fn url(&self) -> &str;
+    /// Writes an object, which is durable on return.
+    fn put<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>>;
+    /// Like `put`, but leaves an existing object alone if the store can.
+    fn put_new<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>>;
+    /// Reads an object. `None` if it does not exist. One above `limit` bytes reads as empty.
+    fn get<'a>(&'a self, path: &'a str, limit: u64) -> BoxFuture<'a, Result<Option<Bytes>>>;
+    /// Reads a part of an object. `None` if the object does not exist.
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Option<Bytes>>>;
+    fn list(&self, folder: Folder) -> BoxFuture<'_, Result<Vec<Listed>>>;
+    /// Deletes an object, if it exists. That is durable after `sync`.
+    fn delete<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<()>>;
+    /// Makes the folder's current listing durable, whichever process changed it.
+    fn sync(&self, folder: Folder) -> BoxFuture<'_, Result<()>>;
+    /// Deletes what interrupted writes left in a folder before a time, and no listing shows.
+    fn sweep(&self, folder: Folder, before_ms: i64) -> BoxFuture<'_, Result<()>>;
+}
+
+/// A bucket or a directory.
+pub struct Remote {
+    objects: Box<dyn ObjectStore>,
+    prefix: String,
+    url: String,
+    directory: Option<PathBuf>,
+}
+
+impl Remote {
+    pub fn s3(s3: AmazonS3, bucket: &str, prefix: &str) -> Self {
+        let url = format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned();
+        Self { objects: Box::new(s3), prefix: prefix.into(), url, directory: None }
+    }
+
+    pub async fn directory(path: PathBuf, create: bool) -> Result<Self> {
+        let (url, wanted) = (path.display().to_string(), path.clone());
+        let unusable = |reason: String| Error::Invalid(format!("cannot use the directory {url}: {reason}"));
+        if create {
+            let made = joined(tokio::task::spawn_blocking(move || make_directory(&wanted)).await)?;
+            made.map_err(|error| unusable(error.to_string()))?;
+        }
+        match std::fs::metadata(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(Error::NoRepository(url)),
+            Err(error) => return Err(unusable(error.to_string())),
+            Ok(found) if !found.is_dir() => return Err(unusable("it is not a directory".into())),
+            Ok(_) => {}
+        }
+        let local = LocalFileSystem::new_with_prefix(&path).map_err(|error| unusable(error.to_string()))?;
+        Ok(Self { objects: Box::new(local.with_fsync(true)), prefix: String::new(), url, directory: Some(path) })
+    }
+
+    /// Checks that the server answers, has the bucket and accepts the credentials.
+    pub async fn probe(&self) -> Result<()> {
+        let reason = format!("the server did not answer within {PROBE_TIMEOUT:?}; check the endpoint");
+        let silent = Error::Store { action: "list", object: self.url.clone(), reason };
+        tokio::time::timeout(PROBE_TIMEOUT, self.list(Folder::Running)).await.map_err(|_| silent)?.map(drop)
+    }
+
+    fn locate(&self, path: &str) -> ObjectPath {
+        ObjectPath::parse(format!("{}/{path}", self.prefix)).expect("the prefix was checked, and the names are ours")
+    }
+
+    fn failed(&self, action: &'static str, path: &str, error: &(dyn std::error::Error + 'static)) -> Error {
+        Error::Store { action, object: format!("{}/{path}", self.url), reason: explain(error) }
+    }
+
+    /// Reads at most `limit` bytes.
+    async fn read(&self, path: &str, range: Option<Range<u64>>, limit: u64) -> Result<Option<Bytes>> {
+        let read = async {
+            let found = self.objects.get_opts(&self.locate(path), GetOptions::new().with_range(range)).await?;
+            if found.range.end.saturating_sub(found.range.start) > limit {
+                Ok(Bytes::new())
+            } else {
+                found.bytes().await
+            }
+        };
+        match read.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed("read", path, &error)),
+        }
+    }
+
+    /// Runs `work` on a folder, if the store is a directory and has that folder.
+    async fn in_folder(
+        &self,
+        folder: Folder,
+        work: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let Some(path) = self.directory.as_ref().map(|directory| directory.join(folder.name())) else { return Ok(()) };
+        match joined(tokio::task::spawn_blocking(move || work(&path)).await)? {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(self.failed("sync", folder.name(), &error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+}
+
+impl Store for Remote {
+    fn url(&self) -> &str {
+        &self.url
+    }
+
+    fn put<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
+        async move {
+            // A file system that was unmounted must not be replaced by its mount point.
+            if let Some(directory) = self.directory.as_ref().filter(|_| !CONFIGS.contains(&path))
+                && !CONFIGS.iter().any(|config| directory.join(config).exists())
+            {
+                return Err(Error::NoRepository(self.url.clone()));
+            }
+            let put = self.objects.put(&self.locate(path), bytes.into()).await;
+            put.map(drop).map_err(|error| self.failed("write", path, &error))
+        }
+        .boxed()
+    }
+
+    fn put_new<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
+        async move {
+            let put = self.objects.put_opts(&self.locate(path), bytes.clone().into(), PutMode::Create.into()).await;
+            match put {
+                Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+                // Some servers lack conditional writes, and some file systems hard links.
+                Err(_) => match self.get(path, 0).await? {
+                    Some(_) => Ok(()),
+                    None => self.put(path, bytes).await,
+                },
+            }
+        }
+        .boxed()
+    }
+
+    fn get<'a>(&'a self, path: &'a str, limit: u64) -> BoxFuture<'a, Result<Option<Bytes>>> {
+        self.read(path, None, limit).boxed()
+    }
+
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Option<Bytes>>> {
+        let limit = range.end - range.start;
+        self.read(path, Some(range), limit).boxed()
+    }
+
+    fn list(&self, folder: Folder) -> BoxFuture<'_, Result<Vec<Listed>>> {
+        async move {
+            let (prefix, mut all) = (self.locate(folder.name()), Vec::new());
+            let (mut listing, start) = (self.objects.list(Some(&prefix)), format!("{prefix}/"));
+            while let Some(object) = listing.try_next().await.map_err(|e| self.failed("list", folder.name(), &e))? {
+                if let Some(name) = object.location.as_ref().strip_prefix(&start) {
+                    let modified_ms = object.last_modified.timestamp_millis();
+                    all.push(Listed { name: name.into(), bytes: object.size, modified_ms });
+                }
+            }
+            Ok(all)
+        }
+        .boxed()
+    }
+
+    fn delete<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<()>> {
+        async move {
+            match self.objects.delete(&self.locate(path)).await {
+                Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+                Err(error) => Err(self.failed("delete", path, &error)),
+            }
+        }
+        .boxed()
+    }
+
+    fn sync(&self, folder: Folder) -> BoxFuture<'_, Result<()>> {
+        // The second sync covers a folder whose creator was killed.
+        let sync = |path: &Path| File::open(path)?.sync_all().and_then(|()| File::open(path.join(".."))?.sync_all());
+        self.in_folder(folder, sync).boxed()
+    }
+
+    fn sweep(&self, folder: Folder, before_ms: i64) -> BoxFuture<'_, Result<()>> {
+        let before = std::time::UNIX_EPOCH + Duration::from_millis(before_ms.try_into().unwrap_or(0));
+        let sweep = move |path: &Path| -> io::Result<()> {
+            for entry in std::fs::read_dir(path)? {
+                let entry = entry?;
+                if is_staged(&entry.file_name().to_string_lossy()) && entry.metadata()?.modified()? < before {
+                    std::fs::remove_file(entry.path())?;
+                }
+            }
+            Ok(())
+        };
+        self.in_folder(folder, sweep).boxed()
+    }
+}
+
+/// Whether `object_store` would give this name to one of our objects until it is complete.
+fn is_staged(name: &str) -> bool {
+    let is_ours = |name: &str| name.len() >= 16 && name.bytes().all(|c| c.is_ascii_hexdigit() || c == b'-');
+    name.split_once('#').is_some_and(|(name, number)| is_ours(name) && number.parse::<u32>().is_ok())
+}
+
+/// Creates a directory durably. Only its owner may enter it, because it holds every user's files.
+fn make_directory(path: &Path) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
+    for directory in missing.into_iter().rev() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        File::open(directory.join(".."))?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// The cause of a failure, with its remedy. It omits the server's answer, which may repeat a session token.
+fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+    let text = error.to_string();
+    let between = |open: &str, close: &str| Some(text.split_once(open)?.1.split_once(close)?.0);
+    let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string();
+    let code = between("<Code>", "</Code>").unwrap_or_default();
+    let remedy = match code {
+        "NoSuchBucket" => "create the bucket, or correct the URL",
+        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "set the bucket's region with --region or AWS_REGION",
+        "RequestTimeTooSkewed" => "correct this host's clock",
+        "ExpiredToken" => "renew the S3 credentials",
+        _ if root.contains("incorrectly configured region") => "set the bucket's region with --region or AWS_REGION",
+        _ if code.contains("AccessKey") || code.contains("Signature") || root.contains("status code: 403") => {
+            "the server refuses the S3 credentials; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
+        }
+        _ if text.contains("error sending request") => "check the endpoint, and that the server is running",
+        _ => "",
+    };
+    let cause = match between("<Message>", "</Message>") {
+        _ if code.is_empty() => root,
+        Some(message) => format!("{code} ({message})"),
+        None => code.to_owned(),
+    };
+    let cause: String = cause.chars().take(400).collect();
+    if remedy.is_empty() { cause } else { format!("{cause}: {remedy}") }
+}

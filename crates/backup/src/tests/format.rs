@@ -1,0 +1,154 @@
+//! The frozen sample of format 1, and input that has the right hashes but that no backup would write.
+
+use super::model::{ROOT, Volume, name, noise};
+use super::world::{Process, World};
+use crate::format::{Blocks, CONFIGS, Entry, Folder, Id, PackBuilder, Record, Root, RunId, Segment, TreeBuilder};
+use crate::{BackupId, Error, Options, Repository};
+use bytes::Bytes;
+use holdfast_types::{InodeId, Timestamp};
+use holdfast_wire::namespace::NewNode;
+use holdfast_wire::open::{OpenPolicy, OpenRule};
+use std::path::Path;
+
+/// Two states of a volume, which use every kind of record.
+fn history() -> [Volume; 2] {
+    let mut volume = Volume::new();
+    let file = volume.file("file", &b"compresses well ".repeat(1000));
+    volume.change(file).write(5 << 20, &noise(0, 10));
+    volume.change(file).open = Some(OpenPolicy { rule: OpenRule::SingleWriter, wait: 9 });
+    (volume.change(file).owner, volume.change(file).mtime) = ((0o4755, 1, 2), Timestamp { seconds: -3, nanos: 4 });
+    let directory = volume.add(ROOT, name("tree"), NewNode::Directory);
+    volume.change(directory).xattrs.insert("user.a".into(), "b".into());
+    volume.add_name(directory, name("link"), file);
+    let nodes = [NewNode::Symlink("../file".into()), NewNode::Socket, NewNode::CharDevice(5), NewNode::BlockDevice(6)];
+    for (number, node) in nodes.into_iter().chain(std::iter::repeat_n(NewNode::Fifo, 30)).enumerate() {
+        volume.add(directory, name(&number.to_string()), node);
+    }
+    let first = volume.clone();
+    volume.change(file).write(5000, b"patched");
+    volume.change(file).atime = Timestamp { seconds: 7, nanos: 8 };
+    [first, volume]
+}
+
+/// Each line is `KEY PATH HEX`, where the key `-` means none. Never change the file.
+#[tokio::test]
+async fn repositories_of_format_1_restore() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1.txt");
+    let text = std::fs::read_to_string(fixture).unwrap();
+    for key in ["-", "passphrase"] {
+        let mut world = World::new(1 << 20);
+        world.options = Options { key: (key != "-").then(|| key.into()), ..Options::default() };
+        for (path, hex) in text.lines().filter_map(|line| line.strip_prefix(key)?.trim_start().split_once('=')) {
+            let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+            world.objects().insert(path.into(), (0..hex.len()).step_by(2).map(byte).collect());
+        }
+        let process = world.open().await;
+        let ids = process.ids().await;
+        assert_eq!(ids.len(), 2);
+        for (id, volume) in ids.into_iter().zip(history()) {
+            assert!(process.holds(id, &volume).await, "{key}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn write_fixture() {
+    let mut text = String::new();
+    for key in ["-", "passphrase"] {
+        let mut world = World::new(1 << 20);
+        world.options.key = (key != "-").then(|| key.into());
+        let process = world.open().await;
+        for volume in history() {
+            process.back_up(&volume).await.unwrap();
+        }
+        for (path, bytes) in world.objects().iter() {
+            text += &format!("{key} {path}={}\n", bytes.iter().map(|b| format!("{b:02x}")).collect::<String>());
+        }
+    }
+    std::fs::write("/tmp/backup-format-1.txt", text).unwrap();
+}
+
+#[tokio::test]
+async fn a_later_format_is_refused() {
+    let world = World::new(1 << 20);
+    world.objects().extend(CONFIGS.map(|path| (path.to_owned(), Bytes::from(r#"{"format":2}"#))));
+    assert!(matches!(world.try_open().await, Err(Error::Format(2))));
+}
+
+/// Replaces the records of a sound backup with a tree of these blobs.
+async fn forge(process: &Process, records: Root, blobs: Vec<(Id, Bytes)>) -> BackupId {
+    let (bucket, mut volume, mut pack) = (&process.bucket, Volume::new(), PackBuilder::default());
+    volume.file("a", b"data");
+    let id = process.back_up(&volume).await.unwrap().backup.id;
+    blobs.into_iter().for_each(|(id, plain)| pack.add(id, &bucket.keys().seal_blob(&plain)));
+    let (name, bytes) = pack.finish(bucket.keys(), RunId(0));
+    bucket.put(Folder::Packs.path(name), bytes).await.unwrap();
+    let mut manifest = bucket.manifest(id).await.unwrap();
+    manifest.records = records;
+    bucket.put_manifest(&manifest).await.unwrap();
+    id
+}
+
+#[tokio::test]
+async fn forged_records_are_refused() {
+    let process = World::new(1 << 20).open().await;
+    let entry = |text: Option<&str>, node, size| {
+        let (name, (mode, uid, gid, mtime, linked, open, version)) = (text.map(name), Default::default());
+        Record::Entry(Entry { name, inode: InodeId(1), node, mode, uid, gid, size, mtime, linked, open, version })
+    };
+    let (root, file) = (entry(None, NewNode::Directory, 0), |size| entry(Some("a"), NewNode::File, size));
+    let content = process.bucket.keys().id(b"data");
+    let data = |index| Record::Segment(Segment::whole(index, Blocks::from_iter([0]), content));
+    let cases = [
+        (true, vec![root.clone(), file(4), data(0), Record::Leave]),
+        (false, vec![root.clone(), file(4), data(0)]),
+        (false, vec![file(4), Record::Leave]),
+        (false, vec![root.clone(), Record::Leave, Record::Leave]),
+        (false, vec![root.clone(), Record::Leave, file(0)]),
+        (false, vec![root.clone(), data(0), Record::Leave]),
+        (false, vec![root.clone(), file(3), data(0), Record::Leave]),
+        (false, vec![root.clone(), file(4), data(0), data(0), Record::Leave]),
+        (false, vec![root.clone(), file(4), data(u64::MAX), Record::Leave]),
+        (false, vec![root.clone(), file(u64::MAX), Record::Leave]),
+        (false, vec![root.clone(), Record::Link { name: name("a"), inode: InodeId(1) }, Record::Leave]),
+        (false, vec![root.clone(), Record::Xattr { name: "a".into(), value: "b".into() }, Record::Leave]),
+    ];
+    for (is_sound, records) in cases {
+        let mut tree = TreeBuilder::new(process.bucket.keys().clone(), 2);
+        let mut blobs: Vec<_> = (0..).zip(&records).filter_map(|(key, record)| tree.push(key, record)).collect();
+        let (top, rest) = tree.finish();
+        blobs.extend(rest);
+        let restored = process.restore(forge(&process, top, blobs).await, true).await;
+        assert!(matches!((is_sound, restored), (true, Ok(_)) | (false, Err(Error::Damaged(_)))), "{records:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_few_forged_blobs_cannot_unfold_into_many() {
+    let process = World::new(1 << 20).open().await;
+    let (keys, mut blobs) = (process.bucket.keys(), vec![(Id([0; 32]), Bytes::from("leaf"))]);
+    for height in 0..9 {
+        let node = Bytes::from(blobs[height].0.0.repeat(256));
+        blobs.push((keys.id(&node), node));
+    }
+    let id = forge(&process, Root { id: blobs[9].0, height: 9 }, blobs).await;
+    assert!(process.restore(id, false).await.map(drop).unwrap_err().to_string().contains("more parts"));
+    let bomb = [&[1, 255, 255, 255, 255][..], &zstd::bulk::compress(&[0; 99], 1).unwrap()[..]].concat();
+    assert_eq!(keys.open_blob(&keys.id(&[0; 99]), &bomb), None);
+}
+
+#[tokio::test]
+async fn only_a_backup_starts_a_repository_and_a_prune_deletes_only_its_own() {
+    let folder = tempfile::tempdir().unwrap();
+    let (path, reading) = (folder.path().join("new/repository"), Options::default());
+    let url = path.to_str().unwrap();
+    assert!(matches!(Repository::open(url, &reading).await, Err(Error::NoRepository(_))) && !path.exists());
+    let repository = Repository::open(url, &Options { create: true, ..Options::default() }).await.unwrap();
+    let (staged, foreign) = (path.join("packs/0123456789abcdef-00#1"), path.join("packs/notes#1"));
+    std::fs::create_dir(path.join("packs")).unwrap();
+    for file in [&staged, &foreign] {
+        std::fs::File::create(file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    repository.prune(&crate::Prune::default(), &crate::Control::default()).await.unwrap();
+    assert!(!staged.exists() && foreign.exists());
+}

@@ -1,0 +1,153 @@
+//! Commands that run beside each other, are paused, and are killed.
+
+use super::model::{Volume, noise};
+use super::world::{Process, World};
+use crate::{ABANDON_AFTER, BackupId, Error};
+use holdfast_types::prng::Prng;
+use tokio::task::JoinHandle;
+
+/// Files of 3 KB, of which a pack holds four.
+fn volume(files: impl IntoIterator<Item = u64>) -> Volume {
+    let mut volume = Volume::new();
+    for file in files {
+        let inode = volume.file(&format!("{file:02}"), &noise(file, 3000));
+        // Other files have had this number.
+        (0..file).for_each(|_| _ = volume.change(inode));
+    }
+    volume
+}
+
+/// A repository with an old backup, and a newer one that needs half of each of the old one's packs.
+async fn two_backups() -> (World, BackupId, (BackupId, Volume)) {
+    let (world, half) = (World::new(10_000), volume((0..8).step_by(2)));
+    let process = world.open().await;
+    let old = process.back_up(&volume(0..8)).await.unwrap().backup.id;
+    (world, old, (process.back_up(&half).await.unwrap().backup.id, half))
+}
+
+/// A command that runs only when it is allowed to, and is killed when this is dropped.
+struct Running<T>(Process, JoinHandle<T>);
+
+impl<T: Send + 'static> Running<T> {
+    async fn start<F: Future<Output = T> + Send + 'static>(world: &World, command: impl FnOnce(Process) -> F) -> Self {
+        let process = world.open().await;
+        drop(process.allow(0));
+        Self(process.clone(), tokio::spawn(command(process)))
+    }
+
+    /// Returns the result if the command ends within these steps.
+    async fn run(&mut self, steps: u64) -> Option<T> {
+        let paused = self.0.allow(steps);
+        tokio::select! {
+            result = &mut self.1 => Some(result.unwrap()),
+            () = paused => None,
+        }
+    }
+}
+
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        self.1.abort();
+    }
+}
+
+/// Checks that every listed backup is whole, also after a last prune, which must leave no marker.
+async fn check(world: &World, kept: &(BackupId, Volume), context: &str) {
+    let process = world.open().await;
+    for _ in 0..2 {
+        assert!(process.holds(kept.0, &kept.1).await, "{context}");
+        assert!(process.verify().await.damaged.is_empty(), "{context}");
+        process.prune(&[]).await.unwrap();
+    }
+    let is_marker = |path: &&String| ["condemned/", "aborted/", "running/"].iter().any(|start| path.starts_with(start));
+    assert_eq!(world.objects().keys().find(is_marker), None, "{context}");
+}
+
+#[tokio::test]
+async fn a_killed_backup_is_whole_or_not_listed_and_is_resumed() {
+    let (start, _, kept) = two_backups().await;
+    let (new, mut least_sent) = (volume(10..40), u64::MAX);
+    for steps in 0.. {
+        let (world, copy) = (start.fork(), new.clone());
+        let mut running = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
+        if running.run(steps).await.is_some() {
+            break;
+        }
+        drop(running);
+        check(&world.fork(), &kept, &format!("killed after {steps}")).await;
+        let process = world.open().await;
+        let is_listed = process.ids().await.len() > 2;
+        process.prune_after(&[], ABANDON_AFTER).await.unwrap();
+        let id = process.back_up(&new).await.unwrap().backup.id;
+        least_sent = least_sent.min(if is_listed { u64::MAX } else { process.bucket.traffic().sent });
+        assert!(process.holds(id, &new).await, "killed after {steps}");
+    }
+    assert!(least_sent < 1000, "what had arrived was sent again: {least_sent}");
+}
+
+#[tokio::test]
+async fn a_backup_and_a_prune_may_be_paused_at_any_step_of_the_other() {
+    let (start, old, kept) = two_backups().await;
+    let new = volume(0..10);
+    for backup_is_paused in [true, false] {
+        for steps in 0.. {
+            let (world, copy) = (start.fork(), new.clone());
+            let mut backup = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
+            let mut prune = Running::start(&world, |process| async move { process.prune(&[old]).await }).await;
+            let (created, pruned) = if backup_is_paused {
+                let None = backup.run(steps).await else { break };
+                let pruned = prune.run(1 << 20).await;
+                (backup.run(1 << 20).await, pruned)
+            } else {
+                let None = prune.run(steps).await else { break };
+                (backup.run(1 << 20).await, prune.run(1 << 20).await)
+            };
+            let context = format!("{backup_is_paused} {steps}");
+            pruned.unwrap().expect(&context);
+            check(&world, &(created.unwrap().expect(&context).backup.id, new.clone()), &context).await;
+            assert!(world.open().await.holds(kept.0, &kept.1).await, "{context}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn backups_restores_and_prunes_may_interleave_and_die() {
+    let (start, old, kept) = two_backups().await;
+    let new = volume(0..10);
+    for seed in 0..200 {
+        let (world, mut prng) = (start.fork(), Prng::new(seed));
+        let (copy, wanted) = (new.clone(), kept.clone());
+        let back_up = |process: Process| async move { process.back_up(&copy).await.map(|made| Some(made.backup.id)) };
+        let prune = move |process: Process| async move { process.prune(&[old]).await.map(|_| None) };
+        let restore = |process: Process| async move {
+            let is_equal = process.holds(wanted.0, &wanted.1).await;
+            if is_equal { Ok(None) } else { Err(Error::Damaged("the restore differs".into())) }
+        };
+        let mut all = vec![Running::start(&world, back_up).await, Running::start(&world, restore).await];
+        all.extend([Running::start(&world, prune).await, Running::start(&world, prune).await]);
+        let (mut created, stride) = (None, *prng.pick(&[3, 12, 50]));
+        while !all.is_empty() {
+            let at = prng.below(all.len() as u64) as usize;
+            let result = all[at].run(prng.between(1, stride)).await;
+            if result.is_some() || prng.chance(stride, 1000) {
+                all.swap_remove(at);
+            }
+            created =
+                created.or(result.and_then(|result| result.unwrap_or_else(|error| panic!("seed {seed}: {error}"))));
+        }
+        check(&world, &kept, &format!("seed {seed}")).await;
+        if let Some(id) = created {
+            assert!(world.open().await.holds(id, &new).await, "seed {seed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_backup_stays_while_it_is_being_restored() {
+    let (world, old, _) = two_backups().await;
+    let mut restore = Running::start(&world, |process| async move { process.holds(old, &volume(0..8)).await }).await;
+    assert_eq!(restore.run(6).await, None);
+    assert_eq!(world.open().await.prune_after(&[old], ABANDON_AFTER).await.unwrap().in_use, [old]);
+    assert_eq!(restore.run(1 << 20).await, Some(true));
+    assert_eq!(world.open().await.prune_after(&[old], ABANDON_AFTER).await.unwrap().removed, [old]);
+}

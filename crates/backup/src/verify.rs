@@ -1,0 +1,149 @@
+//! Checks backups: reads each blob that they need once, and names the files that damage affects.
+
+use crate::bucket::Bucket;
+use crate::control::{Control, Phase, Progress};
+use crate::cursor::{Cursor, Needs, scan};
+use crate::error::{Error, Result};
+use crate::format::{BackupId, Folder, Id, Manifest, Outline, Record};
+use crate::index::Place;
+use crate::reader::{Form, Reader};
+use holdfast_types::{InodeId, Timestamp};
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+
+/// The bytes of one step of reading.
+const BATCH_BYTES: u64 = 64 << 20;
+/// The most paths in a result, and in a one-line message.
+const PATHS_MAX: usize = 10_000;
+const PATHS_SHOWN: usize = 5;
+
+/// The files whose data is damaged or missing.
+#[derive(Clone, Debug, Default)]
+pub struct Affected {
+    /// How many paths.
+    pub count: u64,
+    /// The first 10,000 of them.
+    pub paths: Vec<String>,
+    inodes: HashSet<InodeId>,
+    current: InodeId,
+}
+
+impl Affected {
+    /// Takes the next record. `is_lost` counts only for a segment.
+    pub(crate) fn follow(&mut self, outline: &Outline, record: &Record, is_lost: bool) {
+        let is_new = match record {
+            Record::Entry(entry) => {
+                self.current = entry.inode;
+                false
+            }
+            Record::Segment(_) => is_lost && self.inodes.insert(self.current),
+            Record::Link { inode, .. } => self.inodes.contains(inode),
+            Record::Xattr { .. } | Record::Leave => false,
+        };
+        self.count += u64::from(is_new);
+        if is_new && self.paths.len() < PATHS_MAX {
+            self.paths.push(outline.trail().show());
+        }
+    }
+}
+
+impl fmt::Display for Affected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown: Vec<String> = self.paths.iter().take(PATHS_SHOWN).map(|path| format!("{path:?}")).collect();
+        write!(f, "{}", shown.join(", "))?;
+        match self.count.saturating_sub(shown.len() as u64) {
+            0 => Ok(()),
+            more => write!(f, " and {more} more"),
+        }
+    }
+}
+
+/// The result of a check.
+#[derive(Clone, Debug, Default)]
+pub struct Verified {
+    /// The backups that can be restored.
+    pub sound: Vec<BackupId>,
+    /// The others, each with the cause. No files are named if the list of files is itself damaged.
+    pub damaged: Vec<(BackupId, String, Affected)>,
+    /// The objects that are damaged, whether or not a backup needs them.
+    pub objects: Vec<String>,
+    /// The bytes of blobs that were checked.
+    pub bytes: u64,
+}
+
+/// A backup that is removed meanwhile is left out of the result.
+pub async fn verify(bucket: &Arc<Bucket>, ids: &[BackupId], quick: bool, control: &Control) -> Result<Verified> {
+    let (reader, mut needs) = (Reader::open(bucket).await?, Needs::default());
+    let (mut readable, mut verified) = (Vec::new(), Verified::default());
+    for id in ids.iter().copied() {
+        let read = async {
+            let manifest = bucket.complete_manifest(id).await?;
+            needs.add(&reader, &manifest).await.map(|()| manifest)
+        };
+        match read.await {
+            Ok(manifest) => readable.push(manifest),
+            Err(Error::Damaged(cause)) => verified.damaged.push((id, cause, Affected::default())),
+            Err(Error::NoBackup(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let lost;
+    (lost, verified.bytes) = find_lost(&reader, &needs.all, quick, control).await?;
+    for manifest in readable {
+        let id = manifest.backup.id;
+        match assess(&reader, &manifest, &lost).await {
+            Ok(None) => verified.sound.push(id),
+            Ok(Some((cause, affected))) => verified.damaged.push((id, cause, affected)),
+            Err(Error::Damaged(cause)) => verified.damaged.push((id, cause, Affected::default())),
+            Err(error) => return Err(error),
+        }
+    }
+    let listed = bucket.names::<BackupId>(Folder::Backups).await?;
+    verified.damaged.retain(|(id, ..)| listed.contains(id));
+    let mut packs = reader.damaged();
+    packs.extend(reader.index().broken());
+    verified.objects.extend(bucket.bad_configs().iter().map(|path| (*path).to_owned()));
+    verified.objects.extend(packs.into_iter().map(|pack| Folder::Packs.path(pack)));
+    Ok(verified)
+}
+
+/// The blobs without a sound copy, and the bytes that were read.
+async fn find_lost(reader: &Reader, ids: &HashSet<Id>, quick: bool, control: &Control) -> Result<(HashSet<Id>, u64)> {
+    let index = reader.index();
+    // Even a quick check reads the blobs that are missing or suspect.
+    let mut wanted: Vec<(Option<Place>, Id)> =
+        ids.iter().filter(|id| !quick || !index.is_stored(id)).map(|id| (index.places(*id).next(), *id)).collect();
+    wanted.sort_unstable_by_key(|(place, _)| place.map(|place| (place.pack, place.slot.offset)));
+    let length = |place: &Option<Place>| place.map_or(0, |place| u64::from(place.slot.length));
+    let total = wanted.iter().map(|(place, _)| length(place)).sum();
+    let (mut lost, mut batch, mut done, mut planned) = (HashSet::new(), Vec::new(), 0, 0);
+    for (at, (place, id)) in wanted.iter().enumerate() {
+        batch.push(*id);
+        planned += length(place);
+        if planned - done >= BATCH_BYTES || at + 1 == wanted.len() {
+            let found = reader.fetch(&batch, Form::Sealed).await?;
+            lost.extend(batch.drain(..).filter(|id| !found.contains_key(id)));
+            done = planned;
+            control.report(Progress { phase: Phase::Verify, done, total, inodes: 0 });
+        }
+    }
+    Ok((lost, total))
+}
+
+/// Why a backup cannot be restored in full, if it cannot.
+async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &HashSet<Id>) -> Result<Option<(String, Affected)>> {
+    let (mut affected, mut first) = (Affected::default(), None);
+    let mut visit = |outline: &Outline, record: Record| {
+        let missing = match &record {
+            Record::Segment(segment) => segment.data_blobs().find(|id| lost.contains(*id)).copied(),
+            _ => None,
+        };
+        first = first.or(missing);
+        affected.follow(outline, &record, missing.is_some());
+    };
+    scan(reader, manifest, &mut visit).await?;
+    let mut atimes = Cursor::open(reader, manifest.atimes).await?;
+    while atimes.next::<Timestamp>().await?.is_some() {}
+    Ok(first.map(|id| (reader.cause(&id), affected)))
+}

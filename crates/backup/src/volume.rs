@@ -1,0 +1,72 @@
+//! What a backup needs from a snapshot, and a restore from a new volume.
+
+use crate::format::{Entry, Version};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use holdfast_client::ClientError;
+use holdfast_types::{FileName, InodeId, Timestamp};
+use holdfast_wire::namespace::FileKind;
+use holdfast_wire::open::OpenPolicy;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The result of a call on a volume.
+pub type Answer<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
+
+/// An inode of a snapshot.
+#[derive(Clone, Debug)]
+pub struct Stat {
+    pub inode: InodeId,
+    pub kind: FileKind,
+    pub mode: u16,
+    pub uid: u32,
+    pub gid: u32,
+    pub rdev: u32,
+    pub links: u32,
+    pub size: u64,
+    pub atime: Timestamp,
+    pub mtime: Timestamp,
+    /// Whether it may have holes.
+    pub sparse: bool,
+    /// Whether it may have extended attributes.
+    pub xattrs: bool,
+    /// `None` if the source cannot prove that the inode is unchanged.
+    pub version: Option<Version>,
+}
+
+/// A tree of files that does not change.
+pub trait Source: Send + Sync {
+    fn root(&self) -> Stat;
+    /// A directory's entries, in any order.
+    fn list(&self, directory: InodeId) -> Answer<'_, Vec<(FileName, Stat)>>;
+    fn read_link(&self, inode: InodeId) -> Answer<'_, Bytes>;
+    /// Names and values, including ACLs.
+    fn xattrs(&self, inode: InodeId) -> Answer<'_, Vec<(Bytes, Bytes)>>;
+    /// The open policy of a file or directory, if it differs from the volume's.
+    fn policy(&self, inode: InodeId) -> Answer<'_, Option<OpenPolicy>>;
+    fn open(&self, inode: InodeId) -> Answer<'_, Arc<dyn SourceFile>>;
+}
+
+/// An open file, which is closed when it is dropped.
+pub trait SourceFile: Send + Sync {
+    /// The ranges that are not holes, ascending.
+    fn extents(&self) -> Answer<'_, Vec<Range<u64>>>;
+    /// Reads all of a range of at most one segment.
+    fn read(&self, range: Range<u64>) -> Answer<'_, Bytes>;
+}
+
+/// An empty volume. The calls for one inode come in the order of this trait.
+pub trait Sink: Send + Sync {
+    fn root(&self) -> InodeId;
+    /// Creates an inode. A file stays open.
+    fn make<'a>(&'a self, parent: InodeId, name: &'a FileName, entry: &'a Entry) -> Answer<'a, InodeId>;
+    fn write(&self, inode: InodeId, offset: u64, data: Bytes) -> Answer<'_, ()>;
+    /// Closes a file, after extending it if it ends in a hole.
+    fn close(&self, inode: InodeId, extend_to: Option<u64>) -> Answer<'_, ()>;
+    /// Sets an extended attribute or an ACL.
+    fn set_xattr(&self, inode: InodeId, name: Bytes, value: Bytes) -> Answer<'_, ()>;
+    /// Sets the open policy, the owner, the mode and the times.
+    fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()>;
+    /// Adds a name, at any time after `make`.
+    fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()>;
+}
