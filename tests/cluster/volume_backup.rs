@@ -28,7 +28,7 @@ chown 12:34 tree/first; chown -h 56:78 dangling; chown 9:10 . tree; chmod 6754 t
 setfattr -n user.binary -v 0x00ff00 tree/first; setfattr -n user.empty . ; setfattr -h -n trusted.link -v 1 dangling
 setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 zeros
 setfacl -m u:77:rw,m::r empty; setfacl -d -m g:88:rwx tree
-setfattr -n holdfast.open -v exclusive tree; setfattr -n holdfast.open_wait -v 7 zeros
+setfattr -n holdfast.open -v exclusive tree; setfattr -n holdfast.open_wait -v 7 zeros; setfattr -n holdfast.open -v shared empty
 touch -h -m -d '1969-07-20 20:17:40.123456789' dangling tree/empty; touch -a -d 2001-02-03 table
 "#;
 
@@ -44,7 +44,7 @@ export LC_ALL=C
 find . -printf '%p %y %m %U:%G %n %s %T@ %A@ %l\0' | sort -z | cat -v | sed 's/\^@/\n/g'
 find . -type f ! -name sparse -print0 | sort -z | xargs -0 cat | md5sum
 find . ! -path './small/*' -print0 | sort -z | xargs -0 getfattr -h -d -m - -e hex | cat -v
-for name in holdfast.open holdfast.open_wait; do getfattr -n $name . tree tree/first zeros table; done
+for name in holdfast.open holdfast.open_wait; do getfattr -n $name . tree tree/first zeros empty table; done
 stat -c '%t:%T' char block; find . -samefile second | sort; dd if=sparse bs=1 skip=5G count=6 status=none
 python3 -c 'import os; print([os.lseek(os.open(n, 0), a, w) for n, a, w in [("sparse", 0, 3), ("sparse", 5 << 30, 4), ("zeros", 0, 4)]])'
 "#;

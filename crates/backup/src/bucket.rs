@@ -154,8 +154,8 @@ impl Bucket {
     pub async fn manifest(&self, id: BackupId) -> Result<Manifest> {
         let path = Folder::Manifests.path(id);
         let Some(sealed) = self.store.get(&path, SMALL_BYTES_MAX).await? else {
-            // Removal deletes the marker first.
-            let is_lost = self.is_complete(id).await?;
+            // Removal deletes the markers first.
+            let is_lost = self.exists(Folder::Confirmed.path(id)).await? && self.is_complete(id).await?;
             return Err(if is_lost {
                 Error::Damaged(format!("{path} is missing"))
             } else {
@@ -179,6 +179,7 @@ impl Bucket {
     /// Removes backups durably, and leaves their data.
     pub async fn remove(&self, ids: &[BackupId]) -> Result<()> {
         self.delete(Folder::Backups, ids).await?;
+        self.delete(Folder::Confirmed, ids).await?;
         self.delete(Folder::Manifests, ids).await
     }
 

@@ -192,7 +192,10 @@ async fn commit(bucket: &Bucket, pass: &Pass, manifest: &Manifest) -> Result<boo
     bucket.sync(Folder::Packs).await?;
     bucket.mark(Folder::Backups, &[id]).await?;
     // In this order, because a prune deletes the manifest before its marker.
-    Ok(!bucket.exists(Folder::Aborted.path(id)).await? && bucket.exists(Folder::Manifests.path(id)).await?)
+    if bucket.exists(Folder::Aborted.path(id)).await? || !bucket.exists(Folder::Manifests.path(id)).await? {
+        return Ok(false);
+    }
+    bucket.mark(Folder::Confirmed, &[id]).await.map(|()| true)
 }
 
 /// The key of an inode's record. Those of its segments and attributes have further numbers.

@@ -114,8 +114,17 @@ async fn abort(bucket: &Bucket, id: BackupId) -> Result<bool> {
 
 /// Deletes the markers whose object is gone, and what killed commands have left.
 async fn tidy(bucket: &Bucket, activity: &Activity) -> Result<()> {
-    let objects =
-        [(Folder::Condemned, Folder::Packs), (Folder::Damaged, Folder::Packs), (Folder::Aborted, Folder::Manifests)];
+    // An aborted backup may have marked itself complete just before it was killed.
+    let complete = bucket.names::<BackupId>(Folder::Backups).await?;
+    let mut sound = bucket.names::<BackupId>(Folder::Manifests).await?;
+    sound.extend(bucket.names::<BackupId>(Folder::Confirmed).await?);
+    bucket.delete(Folder::Backups, &complete.difference(&sound).copied().collect::<Vec<_>>()).await?;
+    let objects = [
+        (Folder::Condemned, Folder::Packs),
+        (Folder::Damaged, Folder::Packs),
+        (Folder::Aborted, Folder::Manifests),
+        (Folder::Confirmed, Folder::Backups),
+    ];
     for (markers, objects) in objects {
         let mut orphans = bucket.names::<String>(markers).await?;
         orphans.retain(|name| name.parse::<PackName>().is_ok() || name.parse::<BackupId>().is_ok());

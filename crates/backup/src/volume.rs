@@ -42,7 +42,7 @@ pub trait Source: Send + Sync {
     fn read_link(&self, inode: InodeId) -> Answer<'_, Bytes>;
     /// Names and values, including ACLs.
     fn xattrs(&self, inode: InodeId) -> Answer<'_, Vec<(Bytes, Bytes)>>;
-    /// The open policy of a file or directory, if it differs from the volume's.
+    /// The open policy of a file or directory, if it has its own.
     fn policy(&self, inode: InodeId) -> Answer<'_, Option<OpenPolicy>>;
     fn open(&self, inode: InodeId) -> Answer<'_, Arc<dyn SourceFile>>;
 }

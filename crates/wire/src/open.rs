@@ -12,6 +12,8 @@ use std::str::FromStr;
 pub const OPEN_XATTR: &[u8] = b"holdfast.open";
 /// Extended attribute that holds how many seconds `open(2)` waits for a live session to close the file.
 pub const OPEN_WAIT_XATTR: &[u8] = b"holdfast.open_wait";
+/// Read-only attribute with the policy of a file or directory that has its own, as `RULE WAIT`. Backups read it.
+pub const OWN_OPEN_XATTR: &[u8] = b"holdfast.own_open";
 /// The prefix of virtual attributes. They are not listed, so that tools do not copy them by accident.
 pub const XATTR_PREFIX: &[u8] = b"holdfast.";
 
@@ -94,6 +96,17 @@ impl OpenPolicy {
             OPEN_WAIT_XATTR => Some(self.wait.to_string()),
             _ => None,
         }
+    }
+
+    /// The value of [`OWN_OPEN_XATTR`].
+    pub fn to_own_attribute(self) -> String {
+        format!("{} {}", self.rule, self.wait)
+    }
+
+    /// Parses the value of [`OWN_OPEN_XATTR`].
+    pub fn from_own_attribute(value: &[u8]) -> Option<Self> {
+        let (rule, wait) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+        Some(Self { rule: rule.parse().ok()?, wait: wait.parse().ok()? })
     }
 
     /// Sets one of the two policy attributes. Ignores a trailing newline, such as `echo` adds.

@@ -11,8 +11,8 @@ use futures_util::FutureExt;
 use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, Seek};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::family::branch;
-use holdfast_wire::namespace::Attributes;
-use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR, OpenPolicy};
+use holdfast_wire::namespace::{Attributes, NamespaceError};
+use holdfast_wire::open::{OWN_OPEN_XATTR, OpenPolicy};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -22,7 +22,6 @@ const PAGE: u32 = 2000;
 pub struct SnapshotSource {
     client: Client,
     root: Attributes,
-    open: OpenPolicy,
     /// What all versions depend on.
     lineage: blake3::Hasher,
     checksums: Option<Checksums>,
@@ -33,8 +32,8 @@ impl SnapshotSource {
     pub fn new(session: &Session, origin: &Origin, checksums: Option<Checksums>) -> Self {
         let branch = session.volume.origin.map(|(_, layer)| branch(layer));
         let mut lineage = blake3::Hasher::new();
-        hash(&mut lineage, &(origin.cluster, origin.source, branch, origin.open));
-        Self { client: session.client.clone(), root: session.root.clone(), open: origin.open, lineage, checksums }
+        hash(&mut lineage, &(origin.cluster, origin.source, branch));
+        Self { client: session.client.clone(), root: session.root.clone(), lineage, checksums }
     }
 
     fn stat(&self, attributes: &Attributes) -> Stat {
@@ -97,13 +96,12 @@ impl Source for SnapshotSource {
 
     fn policy(&self, inode: InodeId) -> Answer<'_, Option<OpenPolicy>> {
         async move {
-            let mut policy = OpenPolicy::default();
-            for name in [OPEN_XATTR, OPEN_WAIT_XATTR] {
-                let value = self.client.xattr(inode, Bytes::from_static(name)).await?;
-                let unknown = |_| ClientError::Protocol { detail: "an open policy is unknown to this release" };
-                policy.set_attribute(name, &value).map_err(unknown)?;
+            let unknown = ClientError::Protocol { detail: "an open policy is unknown to this release" };
+            match self.client.xattr(inode, Bytes::from_static(OWN_OPEN_XATTR)).await {
+                Ok(value) => OpenPolicy::from_own_attribute(&value).map(Some).ok_or(unknown),
+                Err(ClientError::Namespace(NamespaceError::NoAttribute)) => Ok(None),
+                Err(error) => Err(error),
             }
-            Ok(Some(policy).filter(|policy| *policy != self.open))
         }
         .boxed()
     }

@@ -16,6 +16,8 @@ pub enum Folder {
     Manifests,
     /// The backup is complete.
     Backups,
+    /// The backup was not aborted. If its manifest is missing, that is damage.
+    Confirmed,
     /// A prune may delete the manifest at any time, unless the backup was complete before.
     Aborted,
     /// A prune may delete the pack at any time.
@@ -32,6 +34,7 @@ impl Folder {
             Self::Packs => "packs",
             Self::Manifests => "manifests",
             Self::Backups => "backups",
+            Self::Confirmed => "confirmed",
             Self::Aborted => "aborted",
             Self::Condemned => "condemned",
             Self::Damaged => "damaged",

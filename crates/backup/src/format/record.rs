@@ -40,7 +40,7 @@ pub struct Entry {
     pub mtime: Timestamp,
     /// Whether [`Record::Link`]s may refer to it.
     pub linked: bool,
-    /// Its open policy, if that differs from the volume's.
+    /// Its open policy, if it has its own.
     pub open: Option<OpenPolicy>,
     pub version: Option<Version>,
 }

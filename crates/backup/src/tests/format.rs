@@ -30,7 +30,7 @@ fn history() -> [Volume; 2] {
     [first, volume]
 }
 
-/// Each line is `KEY PATH HEX`, where the key `-` means none. Never change the file.
+/// Each line is `KEY PATH=HEX`, where the key `-` means none. Never change the file.
 #[tokio::test]
 async fn repositories_of_format_1_restore() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1.txt");
@@ -49,23 +49,6 @@ async fn repositories_of_format_1_restore() {
             assert!(process.holds(id, &volume).await, "{key}");
         }
     }
-}
-
-#[tokio::test]
-async fn write_fixture() {
-    let mut text = String::new();
-    for key in ["-", "passphrase"] {
-        let mut world = World::new(1 << 20);
-        world.options.key = (key != "-").then(|| key.into());
-        let process = world.open().await;
-        for volume in history() {
-            process.back_up(&volume).await.unwrap();
-        }
-        for (path, bytes) in world.objects().iter() {
-            text += &format!("{key} {path}={}\n", bytes.iter().map(|b| format!("{b:02x}")).collect::<String>());
-        }
-    }
-    std::fs::write("/tmp/backup-format-1.txt", text).unwrap();
 }
 
 #[tokio::test]

@@ -1,4 +1,6 @@
 //! Commands that run beside each other, are paused, and are killed.
+//!
+//! A seed fixes the schedule, but not the objects' names. Those decide the order of a listing.
 
 use super::model::{Volume, noise};
 use super::world::{Process, World};
@@ -56,7 +58,8 @@ async fn check(world: &World, kept: &(BackupId, Volume), context: &str) {
     let process = world.open().await;
     for _ in 0..2 {
         assert!(process.holds(kept.0, &kept.1).await, "{context}");
-        assert!(process.verify().await.damaged.is_empty(), "{context}");
+        let damaged = process.verify().await.damaged;
+        assert!(damaged.is_empty(), "{context}: {damaged:?}");
         process.prune(&[]).await.unwrap();
     }
     let is_marker = |path: &&String| ["condemned/", "aborted/", "running/"].iter().any(|start| path.starts_with(start));
@@ -139,6 +142,20 @@ async fn backups_restores_and_prunes_may_interleave_and_die() {
         if let Some(id) = created {
             assert!(world.open().await.holds(id, &new).await, "seed {seed}");
         }
+    }
+}
+
+#[tokio::test]
+async fn an_aborted_backup_that_is_killed_leaves_nothing() {
+    let (start, _, kept) = two_backups().await;
+    for (steps, more) in (0..).flat_map(|steps| [(steps, 1), (steps, 4)]) {
+        let (world, copy) = (start.fork(), kept.1.clone());
+        let mut backup = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
+        let None = backup.run(steps).await else { break };
+        world.open().await.prune(&[]).await.unwrap();
+        backup.run(more).await;
+        drop(backup);
+        check(&world, &kept, &format!("paused after {steps}, killed after {more} more")).await;
     }
 }
 

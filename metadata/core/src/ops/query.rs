@@ -10,7 +10,7 @@ use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::namespace::{DirectoryEntry, FileKind, NamespaceError, Outcome, Query, VolumeUsage};
-use holdfast_wire::open::XATTR_PREFIX;
+use holdfast_wire::open::{OWN_OPEN_XATTR, XATTR_PREFIX};
 use holdfast_wire::peer::PoolSpace;
 
 /// Maximum entries in one answer.
@@ -71,6 +71,10 @@ pub(crate) fn answer(
         Query::GetXattr { inode, name } => {
             check_name(name)?;
             let row = find_inode(txn, volume, *inode)?;
+            if name[..] == *OWN_OPEN_XATTR {
+                let own = row.open.filter(|_| matches!(row.kind, FileKind::File | FileKind::Directory));
+                return Ok(Outcome::Bytes(own.ok_or(NamespaceError::NoAttribute)?.to_own_attribute().into()));
+            }
             if name.starts_with(XATTR_PREFIX) {
                 let may = matches!(row.kind, FileKind::File | FileKind::Directory);
                 let value = policy(txn, volume, &row)?.attribute(name).filter(|_| may);
