@@ -15,5 +15,5 @@ pub use manifest::{Backup, Manifest, Origin};
 pub use names::{BackupId, CONFIGS, Folder, PackName, RunId, RunName};
 pub use pack::{PACK_BYTES_MAX, PackBuilder, Slot, read_table};
 pub use record::{Entry, Outline, Record, Trail, Version};
-pub use segment::{BLOCK_BYTES, Blocks, SEGMENT_BYTES, Segment};
+pub use segment::{Blocks, Segment};
 pub use tree::{LEAF_HEADER_BYTES, Root, TreeBuilder, children};

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-pub const BLOCK_BYTES: u64 = 4096;
-pub const SEGMENT_BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
+const BLOCK_BYTES: u64 = 4096;
+const SEGMENT_BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
 const BLOCKS: usize = 256;
 const BLOCK: usize = BLOCK_BYTES as usize;
 const SUM_BYTES: usize = 16;

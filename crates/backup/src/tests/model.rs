@@ -1,9 +1,10 @@
 //! A volume in memory, which is both a source and a sink.
 
-use crate::format::{BLOCK_BYTES, Entry};
+use crate::format::Entry;
 use crate::volume::{Answer, Sink, Source, SourceFile, Stat};
 use bytes::Bytes;
 use futures_util::FutureExt;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::early::kind_of;
