@@ -49,7 +49,7 @@ impl Families {
     }
 
     /// Whether a request with this nonce has made a clone or a rollback in a family.
-    pub(super) fn has_nonce(&self, family: VolumeId, nonce: u128) -> bool {
+    pub(crate) fn has_nonce(&self, family: VolumeId, nonce: u128) -> bool {
         self.trees.get(&family).is_some_and(|row| row.nonces.contains(&nonce))
     }
 

@@ -6,7 +6,7 @@
 use super::audit::{credential_subject, is_administrator};
 use super::draft::Draft;
 use crate::api::{Caller, ticks};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, snapshots};
 use crate::health::{node_subject, server_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
@@ -14,6 +14,7 @@ use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Limits;
+use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -99,6 +100,13 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         Request::PublishVolume { volume, node, publication, .. } => {
             cluster.credentials.publication(*volume, node) == publication.as_ref()
         }
+        Request::Snapshot(request) => match &**request {
+            SnapshotRequest::Delete { snapshot } => cluster.families.listed(*snapshot).is_none(),
+            SnapshotRequest::Clone { snapshot, nonce, .. } | SnapshotRequest::Rollback { snapshot, nonce, .. } => {
+                cluster.families.listed(*snapshot).is_some_and(|found| cluster.families.has_nonce(found.family, *nonce))
+            }
+            _ => true,
+        },
         _ => true,
     }
 }
@@ -144,7 +152,7 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         }
         Request::FenceSession { session } | Request::EndSession { session } => {
             let row = cluster.live.get(session)?;
-            let name = cluster.volumes.get(&row.grant.volume).map_or("(deleted)", |volume| &volume.record.name);
+            let name = snapshots::record(cluster, row.grant.volume).map_or("(deleted)".into(), |record| record.name);
             let what = format!("of volume {name} on {} ({}) was fenced", row.client.host, row.client.mount_point);
             ("session_fenced", format!("session {}", session.0), what)
         }
@@ -169,9 +177,30 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             ("server_removal_started", subject, "is to be removed".into())
         }
         Request::RaiseLevel { to } => ("upgrade_finalized", CLUSTER.into(), format!("is at feature level {to}")),
+        Request::Snapshot(request) => describe_snapshot(request, cluster)?,
         _ => return None,
     };
     Some(Draft::new(code, &subject, format!("{subject} {what}"), "requested"))
+}
+
+/// The code, the subject and the change of a request about a snapshot.
+fn describe_snapshot(request: &SnapshotRequest, cluster: &Cluster) -> Option<(&'static str, String, String)> {
+    Some(match request {
+        SnapshotRequest::Delete { snapshot } => {
+            let found = cluster.families.listed(*snapshot)?;
+            ("snapshot_deleted", volume_subject(&found.volume), format!("no longer has the snapshot {}", found.name))
+        }
+        SnapshotRequest::Clone { snapshot, name, .. } => {
+            let from = cluster.families.listed(*snapshot)?.full_name();
+            ("volume_created", volume_subject(name), format!("was created from {from}"))
+        }
+        SnapshotRequest::Rollback { snapshot, .. } => {
+            let found = cluster.families.listed(*snapshot)?;
+            let subject = volume_subject(&cluster.volumes.get(&found.source)?.record.name);
+            ("volume_rolled_back", subject, format!("was rolled back to the snapshot {}", found.name))
+        }
+        _ => return None,
+    })
 }
 
 /// What a new credential is, or `None` if its volume does not exist.

@@ -36,6 +36,7 @@ mod rollback;
 mod room;
 mod sessions;
 mod slow;
+mod snapshots;
 mod sources;
 mod storage;
 mod views;
@@ -51,7 +52,7 @@ use holdfast_types::{
     ClusterId, DiskId, FileName, Incarnation, InodeId, Instant, NodeId, Sequence, ServerId, SessionId, ShardId,
     Timestamp,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::history::Trust;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Answer, ClientRecord, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
@@ -245,9 +246,7 @@ impl World {
                 disk.entries.retain(|entry| entry.at.index > base.index);
             }
             Effect::Chunk { job, request, .. } => {
-                let (end, number) = (self.end, holdfast_types::OpNumber::default());
-                let asks = matches!(request.op, ChunkOp::End { .. });
-                let answer = if asks { ChunkAnswer::End { end } } else { ChunkAnswer::Done { number } };
+                let answer = storage::answer(&request.op, self.end);
                 self.chunks.push(request);
                 if !self.chunks_stuck {
                     self.step(id, Input::ChunkDone { job, result: Ok(answer) });

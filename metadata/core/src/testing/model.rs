@@ -16,14 +16,14 @@ struct Node {
 }
 
 #[derive(Clone, Debug)]
-struct Model {
+pub(super) struct Model {
     nodes: BTreeMap<u64, Node>,
 }
 
 type Told = Result<(), NamespaceError>;
 
 impl Model {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let root = Node { parent: 1, children: Some(BTreeMap::new()), links: 2 };
         Self { nodes: BTreeMap::from([(1, root)]) }
     }
@@ -162,7 +162,7 @@ fn pick(prng: &mut Prng, model: &Model, directories: bool) -> u64 {
     *prng.pick(&all)
 }
 
-fn compare(world: &mut World, session: SessionId, model: &Model) {
+pub(super) fn compare(world: &mut World, session: SessionId, model: &Model) {
     for (number, node) in &model.nodes {
         let inode = InodeId(*number);
         let attributes = world.attributes(session, inode);
@@ -188,6 +188,51 @@ fn compare(world: &mut World, session: SessionId, model: &Model) {
     }
 }
 
+/// Applies a random operation to both. Returns whether it was one that changes existing names, and was refused.
+pub(super) fn step(world: &mut World, session: SessionId, model: &mut Model, prng: &mut Prng) -> bool {
+    let (parent, other) = (pick(prng, model, true), pick(prng, model, true));
+    let (text, to_text) = (format!("n{}", prng.below(5)), format!("n{}", prng.below(5)));
+    let (p, n) = (InodeId(parent), name(&text));
+    let before = model.clone();
+    let (mutation, expected) = match prng.below(10) {
+        kind @ 0..=3 => {
+            let node = if kind < 2 { NewNode::Directory } else { NewNode::File };
+            let result = world.mutate(session, super::create(p, &text, node, false));
+            let number = match &result {
+                Ok(Outcome::Created { attributes, .. }) => attributes.inode.0,
+                _ => 0,
+            };
+            let expected = model.create(parent, &text, kind < 2, number);
+            assert_eq!(told(&result), expected);
+            return false;
+        }
+        4 => {
+            let inode = pick(prng, model, false);
+            (Mutation::Link { inode: InodeId(inode), parent: p, name: n }, model.link(inode, parent, &text))
+        }
+        5 => (Mutation::Unlink { parent: p, name: n, open: None }, model.remove(parent, &text, false)),
+        6 => (Mutation::RemoveDirectory { parent: p, name: n }, model.remove(parent, &text, true)),
+        kind => {
+            let mode = [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange][(kind - 7) as usize];
+            let rename = Mutation::Rename {
+                from_parent: p,
+                from_name: n,
+                to_parent: InodeId(other),
+                to_name: name(&to_text),
+                mode,
+                open: None,
+            };
+            (rename, model.rename((parent, &text), (other, &to_text), mode))
+        }
+    };
+    let result = world.mutate(session, mutation.clone());
+    assert_eq!(told(&result), expected, "{mutation:?}");
+    if expected.is_err() {
+        *model = before;
+    }
+    expected.is_err()
+}
+
 #[test]
 fn random_operations_agree_with_the_model() {
     let mut refused = 0;
@@ -196,49 +241,7 @@ fn random_operations_agree_with_the_model() {
         let mut world = World::formed(1, 3);
         let (session, _) = world.attach();
         let mut model = Model::new();
-        for _ in 0..400 {
-            let (parent, other) = (pick(&mut prng, &model, true), pick(&mut prng, &model, true));
-            let (text, to_text) = (format!("n{}", prng.below(5)), format!("n{}", prng.below(5)));
-            let (p, n) = (InodeId(parent), name(&text));
-            let mut before = model.clone();
-            let (mutation, expected) = match prng.below(10) {
-                kind @ 0..=3 => {
-                    let node = if kind < 2 { NewNode::Directory } else { NewNode::File };
-                    let result = world.mutate(session, super::create(p, &text, node, false));
-                    let number = match &result {
-                        Ok(Outcome::Created { attributes, .. }) => attributes.inode.0,
-                        _ => 0,
-                    };
-                    let expected = model.create(parent, &text, kind < 2, number);
-                    assert_eq!(told(&result), expected, "seed {seed}");
-                    continue;
-                }
-                4 => {
-                    let inode = pick(&mut prng, &model, false);
-                    (Mutation::Link { inode: InodeId(inode), parent: p, name: n }, model.link(inode, parent, &text))
-                }
-                5 => (Mutation::Unlink { parent: p, name: n, open: None }, model.remove(parent, &text, false)),
-                6 => (Mutation::RemoveDirectory { parent: p, name: n }, model.remove(parent, &text, true)),
-                kind => {
-                    let mode = [RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange][(kind - 7) as usize];
-                    let rename = Mutation::Rename {
-                        from_parent: p,
-                        from_name: n,
-                        to_parent: InodeId(other),
-                        to_name: name(&to_text),
-                        mode,
-                        open: None,
-                    };
-                    (rename, model.rename((parent, &text), (other, &to_text), mode))
-                }
-            };
-            let result = world.mutate(session, mutation.clone());
-            assert_eq!(told(&result), expected, "seed {seed}: {mutation:?}");
-            if expected.is_err() {
-                refused += 1;
-                std::mem::swap(&mut model, &mut before);
-            }
-        }
+        refused += (0..400).filter(|_| step(&mut world, session, &mut model, &mut prng)).count();
         compare(&mut world, session, &model);
         world.check();
     }

@@ -315,6 +315,7 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     resumes(&mut lines);
     deletions(&mut lines, sample);
     credentials(&mut lines);
+    snapshots(&mut lines);
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
 }
 
@@ -359,6 +360,50 @@ fn credentials(lines: &mut Lines) {
     lines.row("publication", rows::publication(VOLUME, "node"), publication);
     lines.row("creator", rows::creator(VOLUME), rows::CreatorRow(name()));
     lines.row("uptime", vec![rows::UPTIME], rows::UptimeRow(uptime_ms));
+}
+
+fn snapshots(lines: &mut Lines) {
+    use crate::command::{FamilyChange, FamilyCommand as F, SnapshotCommand as S, TakeSnapshot};
+    use crate::tables::{snapshot as rows, versions};
+    use holdfast_wire::family::Family;
+    use holdfast_wire::snapshot::{NewSnapshot, Seal, Snapshot};
+    let (snapshot, clone, name, nonce) = (VolumeId(40), VolumeId(41), || "name".to_owned(), 4);
+    let mut family = Family::of(VOLUME);
+    let layer = family.seal(VOLUME, snapshot).unwrap();
+    family.branch_from(snapshot, clone).unwrap();
+    let (limits, open, tip) = (LIMITS, OPEN, family.layer(clone).unwrap());
+    let new = NewSnapshot { volume: VOLUME, name: name(), labels: labels(), nonce };
+    let commands = [
+        S::Seal(Seal { new, pause: 5, writers: vec![SESSION] }),
+        S::Settle { snapshot, used: Some((6, 7)) },
+        S::Delete { snapshot },
+        S::Clone { snapshot, name: name(), limits, open, labels: labels(), nonce },
+        S::Rollback { snapshot, labels_version: 11, nonce },
+    ];
+    commands.into_iter().for_each(|command| lines.command(Command::Cluster(ClusterCommand::Snapshot(command))));
+    let cloned = VolumeRecord { origin: Some((VOLUME, layer)), ..record() };
+    let change = FamilyChange { family: family.clone(), records: vec![cloned.clone()] };
+    let rest = VolumesCommand::ReportUses { session: SESSION, report: UseReport { event: 5, uses: None } };
+    let commands = [
+        F::Follow(change.clone()),
+        F::Take(TakeSnapshot { term: Term(5), change, volume: record(), snapshot: cloned, writers: vec![SESSION] }),
+        F::Sweep { family: VOLUME, rows: 8 },
+        F::Cleaned { purged: vec![((VOLUME, INODE, GENERATION), tip)], swept: vec![(VOLUME, 9)], rest },
+    ];
+    commands.into_iter().for_each(|command| lines.command(Command::Volumes(VolumesCommand::Family(command.into()))));
+    lines.row("tree", rows::tree(VOLUME), rows::TreeRow { family: family.clone(), nonces: vec![nonce] });
+    let (id, source, created, labels) = (snapshot, VOLUME, time(1), labels());
+    let (volume, name) = ("main".into(), name());
+    let taken =
+        Snapshot { id, source, volume, name, family: VOLUME, created, bytes: 6, inodes: 7, limits, open, labels };
+    let pending = Some((5, holdfast_types::MapVersion(8)));
+    lines.row("snapshot", rows::key(snapshot), rows::SnapshotRow { snapshot: taken, nonce, pending });
+    let member = versions::MemberRow { family: VOLUME, path: family.ancestry(tip), private_from: tip, new_from: INODE };
+    lines.row("version", member.stored_key(&inode::key(clone, INODE), tip), absence::NumberRow(1));
+    lines.row("member", versions::member(clone), member);
+    let row = versions::FamilyRow { family, rows_swept: 1, sweep: Some((2, "key".into())), chunks_swept: 3 };
+    lines.row("family", versions::family(VOLUME), row);
+    lines.row("purge-in-layer", purge::purge_in((VOLUME, INODE, GENERATION), tip), purge::PurgeRow { end: 77 });
 }
 
 fn deletions(lines: &mut Lines, event: ClusterEvent) {

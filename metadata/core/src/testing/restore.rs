@@ -20,13 +20,13 @@ const ROOT: InodeId = InodeId::ROOT;
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 
 /// The rows of a server's tables.
-type Rows = [Vec<(bytes::Bytes, bytes::Bytes)>; 2];
+pub(super) type Rows = [Vec<(bytes::Bytes, bytes::Bytes)>; 2];
 
-fn backup(world: &World, id: u64) -> Rows {
+pub(super) fn backup(world: &World, id: u64) -> Rows {
     SHARDS.map(|shard| world.table(id, shard).range(KeyRange::all()).map(Result::unwrap).collect())
 }
 
-fn plan() -> Plan {
+pub(super) fn plan() -> Plan {
     Plan {
         server: ServerId(1),
         address: "m1:1".into(),
@@ -47,7 +47,7 @@ fn survey(rows: &Rows) -> Survey {
 }
 
 /// One server restored from the rows, with the original storage nodes.
-fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
+pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
     let restoration = survey(rows).plan(plan).unwrap();
     let [cluster, volumes] = [MemoryTable::new(), MemoryTable::new()];
     cluster.commit(restoration.cluster_rows()).unwrap();

@@ -1,6 +1,16 @@
 //! The storage nodes of the test cluster.
 
-use holdfast_types::MapVersion;
+use holdfast_types::{MapVersion, OpNumber};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
+
+/// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
+pub(super) fn answer(op: &ChunkOp, end: u64) -> ChunkAnswer {
+    match op {
+        ChunkOp::End { .. } => ChunkAnswer::End { end },
+        ChunkOp::Survey { range } => ChunkAnswer::Surveyed { through: range.last, held: [].into(), has_garbage: false },
+        _ => ChunkAnswer::Done { number: OpNumber::default() },
+    }
+}
 
 /// A storage node that only sends heartbeats.
 #[derive(Clone)]

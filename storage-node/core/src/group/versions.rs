@@ -61,7 +61,7 @@ pub(crate) struct Step {
 }
 
 impl Planning {
-    /// Takes a listing. Returns whether this request has asked for it.
+    /// Whether this request waits for the listing with this number.
     pub(crate) fn awaits(&self, number: u64) -> bool {
         matches!(self.stage, Stage::Listing(own) if own == number)
     }

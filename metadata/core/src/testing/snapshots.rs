@@ -1,0 +1,326 @@
+//! Tests of snapshots, clones and rollbacks of the namespace.
+
+use super::model::{Model, compare, step};
+use super::sessions::renew;
+use super::{World, envelope, name, restore};
+use crate::api::Caller;
+use crate::tables::versions::{FAMILY, MEMBER, VERSIONED};
+use holdfast_store::{KeyRange, View};
+use holdfast_types::prng::Prng;
+use holdfast_types::{InodeId, SessionId, ShardId, VolumeId};
+use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Request, Response};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, VolumeRecord};
+use holdfast_wire::snapshot::{NewSnapshot, Snapshot, SnapshotRequest};
+use std::time::Duration;
+
+const ROOT: InodeId = InodeId::ROOT;
+const VOLUMES: ShardId = ShardId::VOLUMES;
+
+fn admin(world: &mut World, request: Request) -> Result<Response, MetadataError> {
+    let shard = if let Request::Snapshot(request) = &request { request.shard() } else { ShardId::CLUSTER };
+    world.call_as(Caller::Admin, envelope(shard, SessionId::NONE, request)).result
+}
+
+fn ask(world: &mut World, request: SnapshotRequest) -> Result<Response, MetadataError> {
+    admin(world, Request::Snapshot(Box::new(request)))
+}
+
+fn nonce(world: &mut World) -> u128 {
+    world.requests += 1;
+    u128::from(world.requests) << 64 | 2
+}
+
+fn mount(world: &mut World, volume: &str) -> (SessionId, VolumeRecord) {
+    let (client, read_only, nonce) = (ClientRecord::default, volume.contains('@'), nonce(world));
+    let request = Request::OpenSession { volume: volume.into(), client: client(), read_only, nonce };
+    let opened = world.call(ShardId::CLUSTER, SessionId::NONE, request);
+    let Ok(Response::SessionOpened { session, volume, .. }) = opened else { panic!("{opened:?}") };
+    world.call(VOLUMES, session, Request::Attach { volume: volume.clone(), client: client(), read_only }).unwrap();
+    (session, volume)
+}
+
+fn unmount(world: &mut World, session: SessionId) {
+    world.call(VOLUMES, session, Request::Detach).unwrap();
+    world.run(25);
+}
+
+fn verify(world: &mut World, volume: &str, model: &Model) {
+    let (session, _) = mount(world, volume);
+    compare(world, session, model);
+    unmount(world, session);
+}
+
+/// Asks the leader for a snapshot. Returns the request's number.
+fn begin(world: &mut World, new: &NewSnapshot) -> u64 {
+    let request = envelope(VOLUMES, SessionId::NONE, Request::Snapshot(SnapshotRequest::Create(new.clone()).into()));
+    world.ask_until(world.leader(VOLUMES).unwrap(), Caller::Admin, request, Duration::from_secs(50))
+}
+
+/// Does what a mount does about the leader's requests. Returns the number of its `Paused` request, if it sent one.
+fn obey(world: &mut World, session: SessionId) -> Option<u64> {
+    let (events, _) = renew(world, session, 0).unwrap();
+    let mut paused = None;
+    for (number, event) in events {
+        if event == Event::Flush {
+            world.query(session, Query::Flushed { number }).unwrap();
+        } else if event == Event::Pause {
+            let request = envelope(VOLUMES, session, Request::Query(Query::Paused { number }));
+            paused = Some(world.ask_as(world.leader(VOLUMES).unwrap(), Caller::Client, request));
+        }
+    }
+    paused
+}
+
+fn new_snapshot(world: &mut World, volume: VolumeId, name: &str) -> NewSnapshot {
+    NewSnapshot { volume, name: name.into(), labels: Default::default(), nonce: nonce(world) }
+}
+
+fn finish(world: &mut World, new: &NewSnapshot, writer: Option<SessionId>) -> Result<Snapshot, MetadataError> {
+    let request = begin(world, new);
+    world.until("the snapshot has a result", |world| {
+        writer.and_then(|session| obey(world, session));
+        world.answer(request).is_some()
+    });
+    match world.take(request).unwrap().result? {
+        Response::Snapshots(mut one) => Ok(one.remove(0)),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn take(world: &mut World, volume: VolumeId, name: &str, writer: Option<SessionId>) -> Snapshot {
+    let new = new_snapshot(world, volume, name);
+    finish(world, &new, writer).unwrap()
+}
+
+fn listed(world: &mut World) -> Vec<String> {
+    let request = SnapshotRequest::List { volume: None, name: None, after: VolumeId(0) };
+    let Ok(Response::Snapshots(all)) = ask(world, request) else { panic!() };
+    all.iter().map(Snapshot::full_name).collect()
+}
+
+fn clone(world: &mut World, snapshot: VolumeId, name: &str) {
+    let (name, nonce, (limits, open, labels)) = (name.into(), nonce(world), Default::default());
+    let request = SnapshotRequest::Clone { snapshot, name, limits, open, labels, nonce };
+    let first = ask(world, request.clone()).unwrap();
+    assert_eq!(ask(world, request).unwrap(), first, "a retry finds the same volume");
+}
+
+fn roll_back(world: &mut World, to: &Snapshot) -> Result<Response, MetadataError> {
+    let cluster = &world.core(world.leader(ShardId::CLUSTER).unwrap()).cluster.machine;
+    let labels_version = cluster.volumes[&to.source].labels_version;
+    let request = SnapshotRequest::Rollback { snapshot: to.id, labels_version, nonce: nonce(world) };
+    ask(world, request)
+}
+
+fn purge(world: &mut World, name: &str) {
+    admin(world, Request::DeleteVolume { name: name.into(), seen: None }).unwrap();
+    for volume in super::deleted::listed(world) {
+        admin(world, Request::PurgeVolume { volume: volume.record.id }).unwrap();
+    }
+}
+
+fn rows(world: &World, tables: &[u8]) -> usize {
+    let table = world.table(world.leader(VOLUMES).unwrap(), VOLUMES);
+    tables.iter().map(|prefix| table.range(KeyRange::prefix(vec![*prefix])).count()).sum()
+}
+
+/// The volumes and snapshots that should exist, with their contents.
+struct Album {
+    volumes: Vec<(String, Model)>,
+    snapshots: Vec<(Snapshot, Model)>,
+}
+
+impl Album {
+    /// Changes a volume, and may take a snapshot in between.
+    fn write(&mut self, world: &mut World, prng: &mut Prng, round: u32) {
+        let at = prng.below(self.volumes.len() as u64) as usize;
+        let (name, model) = &mut self.volumes[at];
+        let (session, record) = mount(world, name);
+        for part in 0..2 {
+            for _ in 0..prng.below(25) {
+                step(world, session, model, prng);
+            }
+            if prng.chance(1, 2) {
+                self.snapshots
+                    .push((take(world, record.id, &format!("s{round}-{part}"), Some(session)), model.clone()));
+            }
+        }
+        compare(world, session, model);
+        unmount(world, session);
+    }
+
+    fn change(&mut self, world: &mut World, prng: &mut Prng, round: u32) {
+        let at = prng.below(self.snapshots.len().max(1) as u64) as usize;
+        match (prng.below(9), self.snapshots.get(at)) {
+            (0, Some((snapshot, model))) => {
+                clone(world, snapshot.id, &format!("c{round}"));
+                self.volumes.push((format!("c{round}"), model.clone()));
+            }
+            (1, Some((snapshot, model))) => {
+                if let Some(volume) = self.volumes.iter_mut().find(|volume| volume.0 == snapshot.volume) {
+                    roll_back(world, snapshot).unwrap();
+                    volume.1 = model.clone();
+                }
+            }
+            (2 | 3, Some(_)) => self.delete_snapshot(world, at),
+            (4, _) if self.volumes.len() > 1 => {
+                purge(world, &self.volumes.remove(prng.below(self.volumes.len() as u64) as usize).0);
+            }
+            _ => self.write(world, prng, round),
+        }
+    }
+
+    fn delete_snapshot(&mut self, world: &mut World, at: usize) {
+        ask(world, SnapshotRequest::Delete { snapshot: self.snapshots.remove(at).0.id }).unwrap();
+    }
+
+    fn verify(&self, world: &mut World) {
+        self.volumes.iter().for_each(|(name, model)| verify(world, name, model));
+        self.snapshots.iter().for_each(|(snapshot, model)| verify(world, &snapshot.full_name(), model));
+        world.check();
+    }
+}
+
+#[test]
+fn every_member_keeps_its_contents_and_the_last_one_frees_all_rows() {
+    for seed in 0..6 {
+        let (mut world, mut prng) = (World::formed(1, 3), Prng::new(seed));
+        let mut album = Album { volumes: vec![("main".into(), Model::new())], snapshots: Vec::new() };
+        for round in 0..48 {
+            album.change(&mut world, &mut prng, round);
+            if round % 16 == 15 {
+                album.verify(&mut world);
+            }
+        }
+        while !album.snapshots.is_empty() {
+            album.delete_snapshot(&mut world, 0);
+        }
+        world.run(40);
+        album.verify(&mut world);
+        album.volumes.iter().for_each(|(name, _)| purge(&mut world, name));
+        world.until("no row is left", |world| rows(world, VERSIONED) + rows(world, &[FAMILY, MEMBER]) == 0);
+        world.check();
+    }
+}
+
+#[test]
+fn a_snapshot_and_a_clone_copy_no_rows_and_deleting_them_frees_old_versions() {
+    let mut world = World::formed(1, 3);
+    let (session, volume) = mount(&mut world, "main");
+    for number in 0..20 {
+        world.create(session, ROOT, &format!("f{number}"), NewNode::File);
+    }
+    let before = rows(&world, VERSIONED);
+    let snapshot = take(&mut world, volume.id, "s", Some(session));
+    assert_eq!(snapshot.inodes, 21);
+    clone(&mut world, snapshot.id, "copy");
+    world.run(5);
+    assert_eq!(rows(&world, VERSIONED), before);
+    for number in 0..20 {
+        world
+            .mutate(session, Mutation::Unlink { parent: ROOT, name: name(&format!("f{number}")), open: None })
+            .unwrap();
+    }
+    purge(&mut world, "copy");
+    ask(&mut world, SnapshotRequest::Delete { snapshot: snapshot.id }).unwrap();
+    world.until("only the root is left", |world| rows(world, VERSIONED) == 1);
+    world.check();
+}
+
+#[test]
+fn a_mount_that_does_not_flush_fails_the_snapshot_and_is_not_fenced() {
+    let mut world = World::formed(3, 3);
+    let (session, volume) = mount(&mut world, "main");
+    let new = new_snapshot(&mut world, volume.id, "s");
+    let request = begin(&mut world, &new);
+    world.until("it fails", |world| renew(world, session, 0).is_ok() && world.answer(request).is_some());
+    let Err(MetadataError::SnapshotFailed { reason }) = world.take(request).unwrap().result else { panic!() };
+    assert!(reason.contains(&format!("session {}", session.0)), "{reason}");
+    world.create(session, ROOT, "alive", NewNode::File);
+    assert_eq!(listed(&mut world), [""; 0]);
+    take(&mut world, volume.id, "s", Some(session));
+    let again = new_snapshot(&mut world, volume.id, "s");
+    let refused = finish(&mut world, &again, Some(session));
+    assert_eq!(refused, Err(MetadataError::SnapshotExists { name: "main@s".into() }));
+    world.check();
+}
+
+#[test]
+fn a_leader_change_at_any_step_leaves_exactly_one_snapshot() {
+    for messages in (0..60).step_by(4) {
+        let mut world = World::formed(3, 3);
+        let (session, volume) = mount(&mut world, "main");
+        world.create(session, ROOT, "before", NewNode::File);
+        let new = new_snapshot(&mut world, volume.id, "s");
+        begin(&mut world, &new);
+        while obey(&mut world, session).is_none() {
+            world.tick();
+        }
+        let left = std::cell::Cell::new(messages);
+        world.deliver_while(|_| left.replace(left.get() - 1) > 0);
+        let leader = world.leader(VOLUMES).unwrap();
+        world.crash(leader, 1);
+        world.until("another leads", |world| world.leader(VOLUMES).and(world.leader(ShardId::CLUSTER)).is_some());
+        world.start(leader);
+        world.run(5);
+        finish(&mut world, &new, Some(session)).unwrap();
+        world.create(session, ROOT, "after", NewNode::File);
+        assert_eq!(listed(&mut world), ["main@s"], "after {messages} messages");
+        let (reader, _) = mount(&mut world, "main@s");
+        assert_eq!(world.attributes(reader, ROOT).size, 1);
+        let family = world.core(leader).cluster.machine.families.get(volume.id).unwrap();
+        assert_eq!(family.snapshots().len(), 1);
+        world.check();
+    }
+}
+
+#[test]
+fn a_snapshot_is_read_only_and_what_is_mounted_is_not_deleted_or_rolled_back() {
+    let mut world = World::formed(1, 3);
+    let (session, volume) = mount(&mut world, "main");
+    let snapshot = take(&mut world, volume.id, "s", Some(session));
+    assert!(matches!(roll_back(&mut world, &snapshot), Err(MetadataError::Busy { .. })));
+    let (reader, _) = mount(&mut world, "main@s");
+    let refused = world.mutate(reader, super::create(ROOT, "f", NewNode::File, false));
+    assert_eq!(refused, Err(NamespaceError::ReadOnly.into()));
+    let refused = ask(&mut world, SnapshotRequest::Delete { snapshot: snapshot.id });
+    assert!(matches!(refused, Err(MetadataError::Busy { .. })));
+    let (client, nonce) = (ClientRecord::default(), nonce(&mut world));
+    let writable = Request::OpenSession { volume: "main@s".into(), client, read_only: false, nonce };
+    assert!(world.call(ShardId::CLUSTER, SessionId::NONE, writable).is_err());
+    world.check();
+}
+
+#[test]
+fn a_snapshot_leaves_out_an_open_file_without_a_name() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = super::sessions::two_sessions(&mut world);
+    let created = world.mutate(session, super::create(ROOT, "f", NewNode::File, true));
+    let Ok(Outcome::Created { attributes, .. }) = created else { panic!() };
+    let removed = world.mutate(session, Mutation::Unlink { parent: ROOT, name: name("f"), open: None });
+    assert!(matches!(removed, Ok(Outcome::Removed { orphan: true, .. })));
+    unmount(&mut world, SessionId(session.0 + 1));
+    let snapshot = take(&mut world, VolumeId(1), "s", Some(session));
+    assert_eq!(snapshot.inodes, 1);
+    assert_eq!(world.attributes(session, attributes.inode).links, 0);
+    let (reader, _) = mount(&mut world, "main@s");
+    assert!(world.query(reader, Query::GetAttributes { inode: attributes.inode }).is_err());
+    world.check();
+}
+
+#[test]
+fn a_metadata_restore_keeps_snapshots_and_clones() {
+    let (mut world, mut prng) = (World::formed(1, 3), Prng::new(11));
+    let mut album = Album { volumes: vec![("main".into(), Model::new())], snapshots: Vec::new() };
+    let mut round = 0;
+    while album.volumes.len() < 2 || album.snapshots.len() < 3 {
+        album.change(&mut world, &mut prng, round);
+        round += 1;
+    }
+    world.run(20);
+    let mut world = restore::restored(&restore::backup(&world, 1), &restore::plan(), &world);
+    world.run(60);
+    album.verify(&mut world);
+    (round..round + 20).for_each(|round| album.change(&mut world, &mut prng, round));
+    album.verify(&mut world);
+}
