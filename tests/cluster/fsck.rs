@@ -1,11 +1,15 @@
 //! `admin fsck` on a live cluster: clean while clients write, and precise about damage.
 
+use holdfast_store::{Batch, FjallConfig, FjallTable, KeyRange, Table, View};
+use holdfast_tests::command::{quote, shell};
 use holdfast_tests::load::Load;
 use holdfast_tests::{Cluster, Options, can_mount};
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(90);
 
 /// The command's output and exit status.
 pub fn fsck(cluster: &Cluster) -> (Value, bool) {
@@ -60,6 +64,45 @@ fn fsck_is_clean_under_load_and_names_a_flipped_byte() {
     assert!(!clean && checksum["what"].as_str().is_some_and(|what| what.contains("s2.")), "{report}");
     // The file still reads correctly.
     assert_eq!(std::fs::read(at.join("marked")).expect("read"), marked);
+}
+
+#[test]
+fn fsck_accepts_shared_versions_and_finds_a_chunk_that_only_a_snapshot_lacks() {
+    if !can_mount("fsck_accepts_shared_versions_and_finds_a_chunk_that_only_a_snapshot_lacks", &[]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, groups: Some(4), ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("healthy");
+    let mount = cluster.mount().expect("mounted");
+    let at = cluster.mounted(mount).path().to_path_buf();
+    let in_volume = |line: &str| shell(&format!("cd {} && {line} && sync *", quote(&at)), LIMIT).expect("runs");
+    in_volume("for name in gone cut changed; do head -c 20000 /dev/urandom > $name; done");
+    cluster.admin(&["snapshot", "create", "main", "first"]).expect("taken");
+    in_volume("rm gone && truncate -s 5 cut");
+    // More versions of one chunk than a page of the listing holds.
+    for number in 0..20 {
+        in_volume("head -c 5000 /dev/urandom >> changed");
+        cluster.admin(&["snapshot", "create", "main", &format!("s{number}")]).expect("taken");
+    }
+    cluster.admin(&["volume", "create", "clone", "--from", "main@s3"]).expect("cloned");
+    cluster.admin(&["snapshot", "delete", "main", "s3"]).expect("deleted");
+    cluster.admin(&["snapshot", "delete", "main", "s4"]).expect("deleted");
+    let (report, clean) = fsck(&cluster);
+    assert!(clean && report["chunks"].as_u64() > Some(20), "{report}");
+    cluster.mounted(mount).unmount().expect("unmounts");
+
+    // Only the first snapshot reads layer 0.
+    cluster.server("storage-1").expect("runs").terminate(LIMIT).expect("stopped");
+    let index = FjallTable::open(&cluster.folder().join("cluster/storage-1/data/index"), FjallConfig::default()).expect("opened");
+    let mut batch = Batch::new();
+    let keys = index.range(KeyRange::prefix(vec![b'c'])).map(|pair| pair.expect("read").0);
+    keys.filter(|key| key.ends_with(&[0; 8])).for_each(|key| batch.remove(key));
+    index.commit(batch).and_then(|()| index.persist()).expect("damaged");
+    drop(index);
+    cluster.restart("storage-1").and_then(|()| cluster.wait_healthy(LIMIT)).expect("serves again");
+    let (report, clean) = fsck(&cluster);
+    let kinds: Vec<_> = report["findings"].as_array().expect("a list").iter().map(|finding| &finding["kind"]).collect();
+    assert!(!clean && kinds == ["lost"; 3], "{report}");
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn all_storage_disks_full_only_fails_writes() {
     }
 }
 
-/// The node keeps a reserve, so another program has to fill the disk to the last byte.
+/// The node keeps a reserve and a ballast, so another program has to fill the disk to the last byte, again and again.
 #[test]
 fn an_externally_filled_disk_recovers() {
     if !can_mount("an_externally_filled_disk_recovers", &["losetup", "mkfs.ext4"]) {
@@ -107,11 +107,19 @@ fn an_externally_filled_disk_recovers() {
         std::fs::File::open(at.join(format!("f{number}"))).and_then(|file| file.sync_all()).expect("synced");
     }
     let filler = cluster.folder().join("cluster/storage-2/filler");
-    let line = format!("dd if=/dev/zero of={} bs=64k 2>/dev/null || true; sync -f {0}", filler.display());
-    shell(&line, LIMIT).expect("filled");
+    let line = format!("dd if=/dev/zero bs=64k >> {} 2>/dev/null || true; sync -f {0}", filler.display());
+    let ballast = cluster.folder().join("cluster/storage-2/data/ballast");
+    until("the ballast is used up", LIMIT, || {
+        let left = std::fs::metadata(&ballast)?.len();
+        shell(&line, LIMIT)?;
+        if left == 0 { Ok(()) } else { bail!("{left} bytes are left") }
+    })
+    .expect("filled");
     // Removal still works, although it needs index space before it frees any.
     let mut gone = 0;
     until("the disk fails", LIMIT, || {
+        // The node has returned free blocks meanwhile.
+        shell(&line, LIMIT)?;
         for number in gone..(gone + 100).min(files / 2) {
             std::fs::remove_file(at.join(format!("f{number}")))?;
         }

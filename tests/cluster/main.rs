@@ -11,6 +11,7 @@ mod coherence;
 mod console;
 mod core_panic;
 mod credentials;
+mod disk_space;
 mod durable_sync;
 mod exclusive;
 mod fsck;

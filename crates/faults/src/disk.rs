@@ -219,9 +219,13 @@ impl<F: DiskFile> DiskFile for FaultyFile<F> {
         self.inner.set_len(bytes)
     }
 
-    fn allocate(&self, bytes: u64) -> io::Result<()> {
+    fn allocate_at(&self, offset: u64, length: u64) -> io::Result<()> {
         self.injector.inject(&[Kind::Cached])?;
-        self.inner.allocate(bytes)
+        self.inner.allocate_at(offset, length)
+    }
+
+    fn bytes_allocated(&self) -> io::Result<u64> {
+        self.inner.bytes_allocated()
     }
 
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {

@@ -149,6 +149,10 @@ fn holes_lengths_and_reservations_read_as_zeros<D: Disk>(disk: &D) {
     expected[BLOCK + 10..3 * BLOCK + 10].fill(0);
     expected[5 * BLOCK - 5..].fill(0);
     assert!(content(&file) == expected);
+    let punched = file.bytes_allocated().expect("measured");
+    file.allocate_at(BLOCK as u64, 3 * BLOCK as u64).expect("reserved");
+    assert_eq!(file.bytes_allocated().expect("measured"), punched + BLOCK as u64, "one block was a hole");
+    assert!(content(&file) == expected);
     file.set_len(100).expect("cut");
     file.set_len(300).expect("extended");
     expected.truncate(100);

@@ -13,7 +13,7 @@ use rustix::io::ReadWriteFlags;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -392,21 +392,26 @@ impl DiskFile for DirectoryFile {
         self.file.set_len(bytes)
     }
 
-    fn allocate(&self, bytes: u64) -> io::Result<()> {
+    fn allocate_at(&self, offset: u64, length: u64) -> io::Result<()> {
         use rustix::fs::{FallocateFlags, fallocate};
-        if bytes == 0 {
+        if length == 0 {
             return Ok(());
         }
-        match fallocate(&self.file, FallocateFlags::empty(), 0, bytes) {
+        match fallocate(&self.file, FallocateFlags::empty(), offset, length) {
             // This file system cannot reserve space. A later write will report a full disk.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
-                if self.bytes_len()? < bytes {
-                    self.file.set_len(bytes)?;
+                if self.bytes_len()? < offset + length {
+                    self.file.set_len(offset + length)?;
                 }
                 Ok(())
             }
             other => Ok(other?),
         }
+    }
+
+    fn bytes_allocated(&self) -> io::Result<u64> {
+        // `st_blocks` counts units of 512 bytes on every file system.
+        Ok(self.file.metadata()?.blocks() * 512)
     }
 
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
@@ -416,7 +421,7 @@ impl DiskFile for DirectoryFile {
             return Ok(());
         }
         match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length) {
-            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => self.fill_zeros(offset, length),
+            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Err(io::ErrorKind::Unsupported.into()),
             other => Ok(other?),
         }
     }

@@ -207,12 +207,26 @@ pub trait DiskFile: Send + Sync + 'static {
     ///
     /// # Errors
     /// `StorageFull`, or any I/O error.
-    fn allocate(&self, bytes: u64) -> io::Result<()>;
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.allocate_at(0, bytes)
+    }
+
+    /// Like [`DiskFile::allocate`], for any range. Existing bytes are unchanged.
+    ///
+    /// # Errors
+    /// `StorageFull`, possibly after part of the range was reserved, or any I/O error.
+    fn allocate_at(&self, offset: u64, length: u64) -> io::Result<()>;
+
+    /// The space that the file takes, as `du` counts it. It includes the file system's own records of the file.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    fn bytes_allocated(&self) -> io::Result<u64>;
 
     /// Frees the space of a range, which then reads as zeros. The file's length is unchanged.
     ///
     /// # Errors
-    /// Any I/O error.
+    /// `Unsupported` if the file system has no holes; nothing has changed then. Any I/O error.
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()>;
 
     /// Overwrites a range with zeros, without making a hole.

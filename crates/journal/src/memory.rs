@@ -83,6 +83,11 @@ impl MemoryDisk {
         lock(&self.state).set_capacity(bytes);
     }
 
+    /// Makes [`DiskFile::punch_hole`] fail as on a file system without holes.
+    pub fn forbid_holes(&self) {
+        lock(&self.state).forbid_holes();
+    }
+
     /// Makes syncs return `Ok` and do nothing, to prove that a test detects lost data.
     pub fn set_lying(&self, lying: bool) {
         lock(&self.state).set_lying(lying);
@@ -107,6 +112,11 @@ impl MemoryDisk {
     /// `NotFound`.
     pub fn fail_reads(&self, name: &str, offset: u64) -> io::Result<()> {
         lock(&self.state).fail_reads(name, offset)
+    }
+
+    /// Whether all of a range of a file has space.
+    pub fn has_space(&self, name: &str, offset: u64, length: u64) -> bool {
+        lock(&self.state).has_space(name, offset, length)
     }
 
     /// Returns the visible content of all files, for golden tests and comparisons.
@@ -185,8 +195,12 @@ impl DiskFile for MemoryFile {
         lock(&self.state).set_len(self.incarnation, self.key, bytes)
     }
 
-    fn allocate(&self, bytes: u64) -> io::Result<()> {
-        lock(&self.state).allocate(self.incarnation, self.key, bytes)
+    fn allocate_at(&self, offset: u64, length: u64) -> io::Result<()> {
+        lock(&self.state).allocate(self.incarnation, self.key, offset, length)
+    }
+
+    fn bytes_allocated(&self) -> io::Result<u64> {
+        lock(&self.state).bytes_allocated(self.incarnation, self.key)
     }
 
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {

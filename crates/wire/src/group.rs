@@ -338,7 +338,7 @@ pub struct ChunkDigest {
     pub chunk: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
-    /// CRC-32 of the block checksums, and of the contenders if there are any.
+    /// CRC-32 of the block checksums, and of the contenders and the reservation if there are any.
     pub digest: u32,
 }
 
@@ -349,8 +349,8 @@ pub struct Difference {
     pub chunk: ChunkKey,
     /// Its length in bytes; 0 if it is absent.
     pub length: u32,
-    /// The checksum of each 4096-byte block, zero-padded beyond the length. An empty version above layer 0 has one,
-    /// which tells it from an absent version.
+    /// The checksum of each 4096-byte block, zero-padded beyond the length. An empty version that lies above layer 0
+    /// or has a reservation has one, which tells it from an absent version.
     pub sums: Vec<u32>,
     /// Last contended change of each session, in the order in which they were made.
     pub contenders: Vec<Contender>,
@@ -461,6 +461,8 @@ pub enum GroupChange {
         chunk: ChunkKey,
         /// The layer of the older one.
         from: SnapshotNumber,
+        /// The older one's reservation moves to the new version, even if that exists.
+        moves_reservation: bool,
     },
     /// Atomically replaces one member's replica of a version, whatever it held. The payload holds the runs.
     Replace {
@@ -474,5 +476,21 @@ pub enum GroupChange {
         runs: Vec<CopyRun>,
         /// The last contended changes, in the order in which they were made.
         contenders: Vec<Contender>,
+    },
+    /// Adds the blocks that a range touches to a chunk's reservation.
+    Allocate {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// First byte.
+        offset: u32,
+        /// Length in bytes.
+        length: u32,
+    },
+    /// Makes one member's reservation equal to the sender's.
+    Reserve {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// Ranges of block numbers, sorted and apart.
+        blocks: Vec<std::ops::Range<u32>>,
     },
 }

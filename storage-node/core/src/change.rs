@@ -1,7 +1,7 @@
 //! Converts a change between its three forms: client request, replication message and store command.
 
 use crate::contenders::Contenders;
-use crate::local::{Change, Run};
+use crate::local::{BlockSet, Change, Run};
 use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
@@ -34,6 +34,12 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
             }
             Change::Zero { chunk, offset, length }
         }
+        ChunkOp::Allocate { chunk, offset, length } => {
+            if length == 0 || !within_chunk(offset, u64::from(length)) {
+                return Err(Refusal::Malformed);
+            }
+            Change::Allocate { chunk, offset, length }
+        }
         ChunkOp::Cut { chunk, length } => {
             if !within_chunk(length, 0) {
                 return Err(Refusal::Malformed);
@@ -44,8 +50,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         ChunkOp::DeleteVolume { volume } => Change::DeleteVolume { volume },
         // The primary numbers the deletions that it finds before this mark.
         ChunkOp::Collect { .. } => Change::Mark,
-        ChunkOp::Allocate { .. }
-        | ChunkOp::Survey { .. }
+        ChunkOp::Survey { .. }
         | ChunkOp::Read { .. }
         | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }
@@ -70,7 +75,9 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
             let ((runs, payload), contenders) = (runs_to_wire(runs), contenders.list().to_vec());
             return (GroupChange::Copy { chunk, length, runs, contenders }, payload);
         }
-        Change::Fork { chunk, from } => GroupChange::Fork { chunk, from },
+        Change::Fork { chunk, from, moves_reservation } => GroupChange::Fork { chunk, from, moves_reservation },
+        Change::Allocate { chunk, offset, length } => GroupChange::Allocate { chunk, offset, length },
+        Change::Reserve { chunk, ref blocks } => GroupChange::Reserve { chunk, blocks: blocks.ranges().to_vec() },
         Change::Replace { chunk, length, ref shared, ref runs, ref contenders } => {
             let ((runs, payload), contenders) = (runs_to_wire(runs), contenders.list().to_vec());
             return (GroupChange::Replace { chunk, length, shared: shared.clone(), runs, contenders }, payload);
@@ -145,7 +152,13 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
             Change::Copy { chunk, length, runs, contenders: Contenders::from_list(contenders)? }
         }
         GroupChange::Mark => Change::Mark,
-        GroupChange::Fork { chunk, from } => (from < chunk.born).then_some(Change::Fork { chunk, from })?,
+        GroupChange::Fork { chunk, from, moves_reservation } => {
+            (from < chunk.born).then_some(Change::Fork { chunk, from, moves_reservation })?
+        }
+        GroupChange::Allocate { chunk, offset, length } => {
+            within_chunk(offset, length.into()).then_some(Change::Allocate { chunk, offset, length })?
+        }
+        GroupChange::Reserve { chunk, blocks } => Change::Reserve { chunk, blocks: BlockSet::from_ranges(blocks)? },
         GroupChange::Replace { chunk, length, shared, runs, contenders } => {
             let runs = runs_from_wire(length, runs, payload)?;
             if !is_tiled(length, shared.as_ref(), &runs)

@@ -5,6 +5,7 @@
 
 mod access;
 pub mod api;
+pub mod blocks;
 mod catch_up;
 mod change;
 pub mod contenders;

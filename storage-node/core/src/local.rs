@@ -13,8 +13,8 @@
 //! * A failed `Apply` (`NoSpace`, `BadBlock`) changed nothing. Later `Apply`s that were already submitted may still
 //!   succeed. The core stops using the member or repairs it, so the store need not stop.
 //! * The shell reports `Input::Space { low: true }` while there is still room for everything in flight (an estimated 5
-//!   % of the disk and at least 1 GiB, less on tiny disks). The core then numbers no more writes. `NoSpace` means that
-//!   this reserve is used up too.
+//!   % of the disk and at least 1 GiB, less on tiny disks). The core then numbers no change that needs more space.
+//!   `NoSpace` means that this reserve is used up too.
 //!
 //! ## What the store must keep
 //! Durably, per group, in the same records as the changes:
@@ -26,7 +26,9 @@
 //!   1,000 entries.
 //! * Each chunk's [`ChunkSummary`] and block checksums. Checksums are canonical: each covers 4096 bytes, with zeros in
 //!   holes and beyond the length, so equal content has equal checksums whatever its history. `digest` is `crc32` over
-//!   the little-endian checksums and the chunk's contenders.
+//!   the little-endian checksums, the chunk's contenders and its reservation.
+//! * Each chunk's *reservation*: the blocks that keep their space, written or not. `Allocate` adds to it. `Zero`, `Cut`
+//!   and a `Copy` that shortens the chunk remove the whole blocks of their range, and `Replace` removes all.
 //! * Blocks found damaged, until they are fully overwritten. Their checksums are *reported* (`BlockSums`, `digest`) as
 //!   the complement, so that the next comparison with another member repairs them.
 //!
@@ -35,8 +37,11 @@
 //! contenders. Above layer 0 an empty version hides older ones, so it is listed like any other.
 //! The core does not use `GroupState.complete` (shard 0's `in_sync` decides that): always report true.
 
+pub use crate::blocks::BlockSet;
+use crate::blocks::touched;
 pub use crate::contenders::{Contenders, Made};
 use bytes::Bytes;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Generation, GroupId, InodeId, OpNumber, Sequence, SessionId, SnapshotNumber, VolumeId,
 };
@@ -44,6 +49,7 @@ use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::family::Ancestry;
 use holdfast_wire::group::SharedBlocks;
 pub use holdfast_wire::group::{KeyRange, Origin};
+use std::ops::Range;
 
 /// A numbered change of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +147,24 @@ pub enum Change {
         chunk: ChunkKey,
         /// The older one's layer. If it is absent, the new version is empty.
         from: SnapshotNumber,
+        /// The older one's reservation moves to the new version, even if that exists. Otherwise that has none.
+        moves_reservation: bool,
+    },
+    /// Adds the blocks that a range touches to the reservation. Content and length stay.
+    Allocate {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// First byte.
+        offset: u32,
+        /// Bytes.
+        length: u32,
+    },
+    /// Replaces the reservation (resync).
+    Reserve {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// The new reservation.
+        blocks: BlockSet,
     },
     /// Replaces a version as a whole. Fails with `BadBlock` if the older version lacks the shared blocks.
     Replace {
@@ -172,7 +196,12 @@ impl Change {
     /// The keys of the chunks that it may change. None for [`Change::Mark`].
     pub fn keys(&self) -> Option<KeyRange> {
         match *self {
+            Self::Fork { chunk, from, moves_reservation: true } => {
+                Some(KeyRange { first: chunk.at(from), last: chunk })
+            }
             Self::Write { chunk, .. }
+            | Self::Allocate { chunk, .. }
+            | Self::Reserve { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::Copy { chunk, .. }
@@ -190,7 +219,11 @@ impl Change {
     #[must_use]
     pub fn in_layer(&self, born: SnapshotNumber) -> Self {
         let mut change = self.clone();
-        if let Self::Write { chunk, .. } | Self::Zero { chunk, .. } | Self::Cut { chunk, .. } = &mut change {
+        if let Self::Write { chunk, .. }
+        | Self::Zero { chunk, .. }
+        | Self::Cut { chunk, .. }
+        | Self::Allocate { chunk, .. } = &mut change
+        {
             chunk.born = born;
         }
         change
@@ -208,7 +241,29 @@ impl Change {
             | Self::DeleteChunk { .. }
             | Self::DeleteVolume { .. }
             | Self::Fork { .. }
+            | Self::Allocate { .. }
+            | Self::Reserve { .. }
             | Self::Mark => 0,
+        }
+    }
+
+    /// The most bytes of disk space that it takes, roughly.
+    pub fn space(&self) -> usize {
+        match self {
+            Self::Allocate { length, .. } => *length as usize,
+            Self::Reserve { blocks, .. } => {
+                blocks.ranges().iter().map(|blocks| blocks.len() * BLOCK_BYTES as usize).sum()
+            }
+            other => other.bytes(),
+        }
+    }
+
+    /// The chunk and the blocks for which a client's change needs space, unless they have some.
+    pub fn needs(&self) -> Option<(ChunkKey, Range<u32>)> {
+        match *self {
+            Self::Write { chunk, offset, ref bytes, .. } => Some((chunk, touched(offset, bytes.len() as u32))),
+            Self::Allocate { chunk, offset, length } => Some((chunk, touched(offset, length))),
+            _ => None,
         }
     }
 }
@@ -328,8 +383,8 @@ pub enum LocalCommand {
         /// Changes at or below this number are not needed, but may be included.
         number: OpNumber,
     },
-    /// A `Read`, `Contended`, `End`, `Highest` or `Allocated` of the versions that a member of a family reads. Outcome:
-    /// that command's, or `Damaged` in place of the error `BadBlock`.
+    /// A `Read`, `Contended`, `Cover`, `End`, `Highest` or `Allocated` of the versions that a member of a family reads.
+    /// Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
     Through {
         /// The member's path.
         path: Ancestry,
@@ -346,6 +401,15 @@ pub enum LocalCommand {
         limit: u32,
         /// Whether to count [`Version::unshared_blocks`].
         measures: bool,
+    },
+    /// What space some blocks have, in the version that is read. Outcome: `Cover`.
+    Cover {
+        /// Which group.
+        group: GroupId,
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// Which blocks.
+        blocks: Range<u32>,
     },
     /// What a version consists of, for copying it. Outcome: `Composition`.
     Composition {
@@ -429,11 +493,29 @@ pub enum LocalOutcome {
         /// The listing covers the range up to this key.
         through: ChunkKey,
     },
+    /// The space of some blocks.
+    Cover {
+        /// What they have.
+        cover: Cover,
+        /// All versions of the chunk.
+        versions: Vec<Version>,
+    },
     /// A version's parts.
     Composition {
         /// `None` if it is absent.
         found: Option<Composition>,
     },
+}
+
+/// The space that some blocks of a version have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cover {
+    /// One has none, or shares it with another version.
+    Lacking,
+    /// Each is written or reserved.
+    Own,
+    /// All are reserved, and none is written.
+    Unused,
 }
 
 /// One version of a chunk.
@@ -445,6 +527,8 @@ pub struct Version {
     pub length: u32,
     /// Whether its contender list has entries.
     pub has_contenders: bool,
+    /// Whether it has a reservation.
+    pub has_reservation: bool,
     /// Its blocks that no other version shares, if they were counted.
     pub unshared_blocks: u32,
 }
@@ -452,7 +536,7 @@ pub struct Version {
 impl Version {
     /// Whether all that it does is hide older versions.
     pub fn is_tombstone(&self) -> bool {
-        self.length == 0 && !self.has_contenders
+        self.length == 0 && !self.has_contenders && !self.has_reservation
     }
 }
 
@@ -464,7 +548,9 @@ pub struct Composition {
     /// The blocks that it shares with the nearest older version on its path.
     pub shared: Option<SharedBlocks>,
     /// Its other written blocks, sorted and disjoint.
-    pub own: Vec<std::ops::Range<u32>>,
+    pub own: Vec<Range<u32>>,
+    /// Its reservation.
+    pub reserved: BlockSet,
     /// Last contended changes.
     pub contenders: Contenders,
 }
@@ -489,6 +575,10 @@ pub struct ChunkSums {
     pub length: u32,
     /// A sum for each block that has a byte below the length.
     pub sums: Vec<u32>,
+    /// The blocks that are not holes.
+    pub written: BlockSet,
+    /// Its reservation.
+    pub reserved: BlockSet,
     /// Last contended changes.
     pub contenders: Contenders,
 }
@@ -517,7 +607,7 @@ pub struct ChunkSummary {
     pub length: u32,
     /// Number of the last change.
     pub number: OpNumber,
-    /// CRC-32 of the block sums and then of the contenders ([`Contenders::summed`]): equal summaries mean equal chunks.
+    /// CRC-32 of the block sums, the contenders and the reservation: equal summaries mean equal chunks.
     pub digest: u32,
 }
 

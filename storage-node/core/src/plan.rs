@@ -2,10 +2,10 @@
 //!
 //! Every function takes the committed versions of one chunk, ascending.
 
-use crate::local::{Change, Contenders, Version};
+use crate::local::{Change, Contenders, Cover, Version};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, SnapshotNumber as Layer, VolumeId};
-use holdfast_wire::family::Readers;
+use holdfast_wire::family::{Ancestry, Readers, branch};
 use holdfast_wire::snapshot::Held;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,16 +29,33 @@ pub(crate) fn writable(readers: &Readers, head: Layer, versions: &[Version]) -> 
     if own == head || readers.of(&layers).all(|(_, path, read)| read != own || path.tip() == head) {
         return (own, None);
     }
-    (head, Some(Change::Fork { chunk: versions[0].chunk.at(head), from: own }))
+    // A reservation stays with the volume that made it, as long as that reads it.
+    let is_others = |(member, path, read): (VolumeId, &Ancestry, Layer)| {
+        read == own && path.tip() != head && readers.family().volumes().contains_key(&member)
+    };
+    let moves_reservation = find(versions, own).is_some_and(|own| own.has_reservation)
+        && (branch(own) == branch(head) || !readers.of(&layers).any(is_others));
+    (head, Some(Change::Fork { chunk: versions[0].chunk.at(head), from: own, moves_reservation }))
+}
+
+/// Whether the volume at `head` can write blocks without more space, given what they have in the version that it reads.
+pub(crate) fn fits(readers: &Readers, head: Layer, versions: &[Version], cover: Cover) -> bool {
+    match writable(readers, head, versions).1 {
+        None => cover != Cover::Lacking,
+        Some(fork) => cover == Cover::Unused && matches!(fork, Change::Fork { moves_reservation: true, .. }),
+    }
 }
 
 /// Removes a chunk from the members whose path contains `layer`. With `keeps_contenders`, `layer` is a volume's.
 pub(crate) fn erase(readers: &Readers, layer: Layer, keeps_contenders: bool, versions: &[Version]) -> Vec<Change> {
     let (layers, path, chunk) = (layers(versions), readers.family().ancestry(layer), versions[0].chunk);
     let own = path.resolve(&layers).and_then(|own| find(versions, own));
-    if keeps_contenders && own.is_some_and(|own| own.has_contenders) {
+    if let Some(own) = own.filter(|own| keeps_contenders && !own.is_tombstone()) {
         let (born, fork) = writable(readers, layer, versions);
-        return fork.into_iter().chain([Change::Cut { chunk: chunk.at(born), length: 0 }]).collect();
+        // A version that needs no fork may be getting its first contender from a write that the listing does not show.
+        if own.has_contenders || fork.is_none() {
+            return fork.into_iter().chain([Change::Cut { chunk: chunk.at(born), length: 0 }]).collect();
+        }
     }
     let others = readers.of(&layers).filter(|(_, path, _)| !path.contains(layer));
     let kept: Vec<Layer> = others.map(|(_, _, read)| read).collect::<BTreeSet<_>>().into_iter().collect();
@@ -107,6 +124,7 @@ mod tests {
             chunk: key(*layer),
             length: blocks * 4096,
             has_contenders: false,
+            has_reservation: false,
             unshared_blocks: *blocks,
         };
         layers.iter().map(version).collect()
@@ -122,10 +140,27 @@ mod tests {
 
     #[test]
     fn a_write_forks_only_a_version_that_another_member_reads() {
-        let fork = Change::Fork { chunk: key(2), from: Layer(1) };
+        let fork = Change::Fork { chunk: key(2), from: Layer(1), moves_reservation: false };
         assert_eq!(writable(&family(&[]), Layer(2), &stored(&[(0, 1), (1, 1)])), (Layer(2), Some(fork)));
         assert_eq!(writable(&family(&[11]), Layer(2), &stored(&[(0, 1), (1, 1)])), (Layer(1), None));
         assert_eq!(writable(&family(&[]), Layer(2), &[]), (Layer(2), None));
+    }
+
+    #[test]
+    fn a_full_pool_takes_writes_to_reserved_blocks_but_none_to_those_of_a_snapshot() {
+        let reserved = [Version { has_reservation: true, ..stored(&[(0, 1)])[0] }];
+        let fit = |readers: &Readers, head| {
+            [Cover::Lacking, Cover::Own, Cover::Unused].map(|cover| fits(readers, head, &reserved, cover))
+        };
+        assert_eq!(fit(&family(&[10, 11]), Layer(2)), [false, true, true]);
+        assert_eq!(fit(&family(&[]), Layer(2)), [false, false, true]);
+        let mut cloned = family(&[]).family().clone();
+        cloned.branch_from(VolumeId(10), VolumeId(12)).unwrap();
+        let clone = cloned.layer(VolumeId(12)).unwrap();
+        assert_eq!(fit(&Readers::new(cloned.clone()), Layer(2)), [false, false, true]);
+        assert_eq!(fit(&Readers::new(cloned.clone()), clone), [false; 3], "the reservation is its origin's");
+        cloned.remove(VOLUME);
+        assert_eq!(fit(&Readers::new(cloned), clone), [false, false, true]);
     }
 
     #[test]

@@ -31,13 +31,16 @@ impl Span {
     pub(crate) fn of(change: &Change) -> Self {
         match *change {
             Change::Write { chunk, offset, ref bytes, .. } => Self::bytes(chunk, offset, bytes.len() as u32),
-            Change::Zero { chunk, offset, length } => Self::bytes(chunk, offset, length),
+            Change::Zero { chunk, offset, length } | Change::Allocate { chunk, offset, length } => {
+                Self::bytes(chunk, offset, length)
+            }
             Change::Cut { chunk, length } => Self::bytes(chunk, length, u32::MAX),
             Change::Delete { .. }
             | Change::DeleteChunk { .. }
             | Change::DeleteVolume { .. }
             | Change::Copy { .. }
             | Change::Fork { .. }
+            | Change::Reserve { .. }
             | Change::Replace { .. }
             | Change::RepairBlocks { .. } => {
                 change.keys().map_or(Self::Nothing, |keys| Self::Keys(keys.with_all_versions()))

@@ -3,9 +3,10 @@
 //! * Changes are applied in order. Those that arrive during a sync form the next batch.
 //! * Reads never wait for a sync, and see every change that was reported done. A small cached read is answered on the
 //!   caller's thread. A reader thread keeps many uncached reads in flight if the disk can ([`ReadRound`]).
-//! * A checkpoint's slow part runs on its own thread. The writer thread begins and ends it.
+//! * A checkpoint's slow part runs on its own thread, and so does the punching of holes. The writer thread begins and
+//!   ends them.
 
-use crate::chunk_store::{Attempt, CheckpointJob, ChunkStore, DamageTotals, Later, Reader};
+use crate::chunk_store::{Attempt, CheckpointJob, ChunkStore, DamageTotals, Later, PunchJob, Reader};
 use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
@@ -33,12 +34,18 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 const CHORES: Duration = NODE_HEARTBEAT;
 /// Interval between checkpoints of a dirty store. It bounds replay at a restart, and how long freed space is unused.
 const CHECKPOINT_AFTER: Duration = Duration::from_secs(30);
+/// The interval after much space was freed. It is at least `CHECKPOINT_SHARE` times as long as the last checkpoint took.
+const CHECKPOINT_AFTER_FREE: Duration = Duration::from_millis(1500);
+const CHECKPOINT_SHARE: u32 = 4;
 /// Reader threads: enough to keep a disk and two cores busy.
 const READERS: usize = 3;
+
+type Punch = PunchJob<<Medium as holdfast_journal::Disk>::File>;
 
 enum Job {
     Apply(Ticket, LocalOp, TraceContext),
     CheckpointRan(CheckpointJob<Medium>, Result<(), LocalError>),
+    Punched(Punch, io::Result<()>),
     Stop,
 }
 
@@ -83,6 +90,7 @@ impl InPlace {
     const PAUSE: Duration = Duration::from_millis(100);
 
     fn wants(&self, command: &LocalCommand) -> bool {
+        let command = if let LocalCommand::Through { command, .. } = command { command.as_ref() } else { command };
         matches!(command, LocalCommand::Read { length, .. } if *length <= Self::BYTES_MAX)
             && now().0 >= self.not_before.load(Ordering::Relaxed)
     }
@@ -177,6 +185,10 @@ pub(crate) fn start(
             metrics: Arc::clone(metrics),
         });
         let (report, metrics, jobs) = (Arc::clone(report), Arc::clone(metrics), changes.clone());
+        let (punches, punch_queue) = channel();
+        let puncher = std::thread::Builder::new().name(format!("punch-{}", id.0));
+        let results = changes.clone();
+        threads.readers.push(puncher.spawn(move || serve_punches(punch_queue, &results))?);
         let writer = Writer {
             id,
             store,
@@ -186,6 +198,8 @@ pub(crate) fn start(
             jobs,
             checkpoint: None,
             last_checkpoint: now(),
+            checkpoint_took: Duration::ZERO,
+            punches,
             low: false,
             damage: DamageTotals::default(),
         };
@@ -232,6 +246,14 @@ fn serve_checks(queue: &Receiver<ReadJob>, report: &Report, metrics: &Metrics) {
             add(&metrics.counters.scrub_bytes, found.bytes);
         }
         ended(report, metrics, given, (ticket, &command), result);
+    }
+}
+
+/// Punches one disk's holes, until its writer has ended.
+fn serve_punches(queue: Receiver<Punch>, results: &Sender<Job>) {
+    for job in queue {
+        let result = job.run();
+        let _ = results.send(Job::Punched(job, result));
     }
 }
 
@@ -324,6 +346,8 @@ struct Writer {
     jobs: Sender<Job>,
     checkpoint: Option<JoinHandle<()>>,
     last_checkpoint: Instant,
+    checkpoint_took: Duration,
+    punches: Sender<Punch>,
     low: bool,
     /// The damage totals already added to the metrics.
     damage: DamageTotals,
@@ -334,7 +358,7 @@ impl Writer {
         let (mut chores_at, mut unmeasured) = (now(), 0);
         loop {
             let mut stop = false;
-            let (mut tickets, mut ops, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let (mut tickets, mut ops, mut bytes, mut space) = (Vec::new(), Vec::new(), 0, 0);
             let mut next = match queue.recv_timeout(CHORES) {
                 Ok(job) => Some(job),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -344,13 +368,15 @@ impl Writer {
                 match job {
                     Job::Apply(ticket, op, trace) => {
                         bytes += op.change.bytes();
+                        space += op.change.space();
                         tickets.push((ticket, trace));
                         ops.push(op);
                     }
                     Job::CheckpointRan(job, result) => self.checkpoint_ran(&job, result),
+                    Job::Punched(job, result) => self.punched(job, &result),
                     Job::Stop => stop = true,
                 }
-                let full = ops.len() >= BATCH_OPS_MAX || bytes >= BATCH_BYTES_MAX;
+                let full = ops.len() >= BATCH_OPS_MAX || space >= BATCH_BYTES_MAX;
                 next = if full || stop { None } else { queue.try_recv().ok() };
             }
             if !ops.is_empty() {
@@ -361,7 +387,7 @@ impl Writer {
             }
             let due = now() >= chores_at;
             // A fast writer could use up a small disk's reserve between two rounds of chores.
-            unmeasured += bytes as u64;
+            unmeasured += space as u64;
             if due || unmeasured > self.vitals.reserve.load(Ordering::Relaxed) / 8 {
                 unmeasured = 0;
                 self.look_at_space();
@@ -370,9 +396,10 @@ impl Writer {
                 chores_at = now() + CHORES;
                 self.count_damage();
                 self.probe();
+                self.store.tick();
+                self.punch();
             }
-            let old = due && now().since(self.last_checkpoint) > CHECKPOINT_AFTER && self.store.is_dirty();
-            if self.checkpoint.is_none() && (old || self.store.wants_checkpoint()) {
+            if self.checkpoint.is_none() && ((due && self.is_checkpoint_due()) || self.store.wants_checkpoint()) {
                 self.begin_checkpoint();
             }
         }
@@ -478,6 +505,27 @@ impl Writer {
         }
     }
 
+    fn punch(&mut self) {
+        if let Some(job) = self.store.begin_punch() {
+            // The thread ends only after this writer.
+            let _ = self.punches.send(job);
+        }
+    }
+
+    fn punched(&mut self, job: Punch, result: &io::Result<()>) {
+        if let Err(error) = result {
+            tracing::warn!(disk = %self.id, %error, "cannot return free space to the file system; this disk will reuse it");
+        }
+        self.store.end_punch(job, result);
+        self.punch();
+    }
+
+    fn is_checkpoint_due(&self) -> bool {
+        let age = now().since(self.last_checkpoint);
+        let may_hurry = age >= CHECKPOINT_AFTER_FREE.max(self.checkpoint_took * CHECKPOINT_SHARE);
+        (age > CHECKPOINT_AFTER && self.store.is_dirty()) || (may_hurry && self.store.has_freed_much())
+    }
+
     fn begin_checkpoint(&mut self) {
         self.last_checkpoint = now();
         let job = self.store.begin_checkpoint();
@@ -498,7 +546,9 @@ impl Writer {
         match result.and_then(|()| self.store.end_checkpoint(job)) {
             Ok(()) => {
                 add(&self.metrics.counters.checkpoints, 1);
-                self.metrics.stage("checkpoint", now().since(self.last_checkpoint));
+                self.checkpoint_took = now().since(self.last_checkpoint);
+                self.metrics.stage("checkpoint", self.checkpoint_took);
+                self.punch();
             }
             Err(_) => self.tell_fault(),
         }

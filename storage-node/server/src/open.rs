@@ -1,7 +1,7 @@
 //! Opens the stores of a node's disks. A disk that cannot be opened is left out, as long as another one can.
 
 use crate::blank;
-use crate::chunk_store::{DiskIdentity, OpenError, StoreOptions, cause};
+use crate::chunk_store::{Ballast, DiskIdentity, OpenError, StoreOptions, cause};
 use crate::config::{Config, DiskConfig};
 use crate::disk::Store;
 use crate::error::Error;
@@ -72,6 +72,9 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
         tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
     }
     let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
+    let options = StoreOptions::for_disk(directory.space()?);
+    // Even opening the index needs space.
+    drop(Ballast::open(directory.clone(), options.ballast_bytes));
     let tables = FjallConfig { cache_bytes: config.cache.0, ..FjallConfig::default() };
     let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
     if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
@@ -79,8 +82,7 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
     }
     let owner = DiskIdentity { cluster: config.cluster_id(), node: config.node_id(), disk: disk.disk_id() };
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let options =
-        StoreOptions::for_disk(directory.space()?).made(since_1970).drawn(RandomState::new().hash_one(since_1970));
+    let options = options.made(since_1970).drawn(RandomState::new().hash_one(since_1970));
     let store = Store::open(medium::of(directory, disk.disk_id()), table, owner, options)?;
     blank::consume_consent(disk)?;
     Ok(store)

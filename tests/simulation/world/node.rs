@@ -383,6 +383,11 @@ impl Sim {
         let actor = self.nodes[at].actor;
         let Some(process) = &mut self.nodes[at].process else { return };
         process.chores += 1;
+        process.store.tick();
+        if let Some(job) = process.store.begin_punch() {
+            let result = job.run();
+            process.store.end_punch(job, &result);
+        }
         let due = process.chores.is_multiple_of(process.checkpoint_every) && process.store.is_dirty();
         if process.checkpoint.is_none() && (due || process.store.wants_checkpoint()) {
             process.checkpoint = Some(process.store.begin_checkpoint());

@@ -118,14 +118,14 @@ impl Content {
         self.seen_len = bytes;
     }
 
-    pub(super) fn allocate(&mut self, bytes: u64) {
-        for number in pages_of(0, bytes) {
+    pub(super) fn allocate(&mut self, offset: u64, length: u64) {
+        for number in pages_of(offset, length) {
             self.seen.entry(number).or_insert_with(|| {
                 self.dirty.insert(number);
                 Arc::clone(&ZERO_PAGE)
             });
         }
-        self.extend(bytes);
+        self.extend(offset + length);
     }
 
     /// Zeroes a range, and frees the pages that it covers completely.

@@ -33,6 +33,7 @@ pub(super) struct State {
     crash_at_sync: Option<u64>,
     fail_sync: Option<u64>,
     lying: bool,
+    has_holes: bool,
     capacity_bytes: Option<u64>,
     pages: u64,
     prng: Prng,
@@ -82,6 +83,7 @@ impl State {
             crash_at_sync: None,
             fail_sync: None,
             lying: false,
+            has_holes: true,
             capacity_bytes: None,
             pages: 0,
             prng,
@@ -113,6 +115,10 @@ impl State {
 
     pub(super) fn set_capacity(&mut self, bytes: Option<u64>) {
         self.capacity_bytes = bytes;
+    }
+
+    pub(super) fn forbid_holes(&mut self) {
+        self.has_holes = false;
     }
 
     pub(super) fn set_lying(&mut self, lying: bool) {
@@ -292,16 +298,24 @@ impl State {
         self.finish(crash)
     }
 
-    pub(super) fn allocate(&mut self, incarnation: u64, key: u64, bytes: u64) -> io::Result<()> {
+    pub(super) fn bytes_allocated(&mut self, incarnation: u64, key: u64) -> io::Result<u64> {
+        self.check(incarnation)?;
+        Ok(self.file(key).content.pages() * PAGE_BYTES)
+    }
+
+    pub(super) fn allocate(&mut self, incarnation: u64, key: u64, offset: u64, length: u64) -> io::Result<()> {
         let crash = self.begin(incarnation)?;
-        let missing = self.file(key).content.pages_missing(0, bytes);
+        let missing = self.file(key).content.pages_missing(offset, length);
         self.take_space(missing)?;
         self.pages += missing;
-        self.file(key).content.allocate(bytes);
+        self.file(key).content.allocate(offset, length);
         self.finish(crash)
     }
 
     pub(super) fn punch_hole(&mut self, incarnation: u64, key: u64, offset: u64, length: u64) -> io::Result<()> {
+        if !self.has_holes {
+            return Err(ErrorKind::Unsupported.into());
+        }
         let crash = self.begin(incarnation)?;
         let content = &mut self.file(key).content;
         let length = length.min(content.len().saturating_sub(offset));
@@ -329,6 +343,10 @@ impl State {
     pub(super) fn fail_reads(&mut self, name: &str, offset: u64) -> io::Result<()> {
         self.named(name)?.make_unreadable(offset);
         Ok(())
+    }
+
+    pub(super) fn has_space(&mut self, name: &str, offset: u64, length: u64) -> bool {
+        self.named(name).is_ok_and(|content| content.pages_missing(offset, length) == 0)
     }
 
     pub(super) fn contents(&self) -> Vec<(String, Vec<u8>)> {

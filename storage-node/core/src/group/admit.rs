@@ -9,6 +9,7 @@ use crate::families::Requester;
 use crate::group::base::{Base, Tag};
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::repair::Repairs;
+use crate::group::room::Room;
 use crate::group::versions::{Intent, Planning, Step, Versions};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::node_state::Ctx;
@@ -16,6 +17,7 @@ use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, SnapshotNumber, Term};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
@@ -28,6 +30,7 @@ pub(crate) struct Waiting {
     pub(crate) requester: Requester,
     lookup: Lookup,
     planning: Planning,
+    room: Room,
     /// When the request times out.
     pub(crate) expires: Instant,
 }
@@ -110,6 +113,7 @@ impl Admission {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
         let (requester, planning) = (Requester { session, layer: request.snapshot }, Planning::default());
+        let room = Room::Unknown;
         let known = self.sessions.entry(request.session).or_default();
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
@@ -118,7 +122,7 @@ impl Admission {
             // A node that is cut off would not hear that the session was fenced, or its credential revoked.
             let alone = leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. });
             let wanted = Wanted::Read { op: request.op, alone };
-            return Ok(Some(Waiting { id, origin, wanted, requester, lookup: Lookup::Done, planning, expires }));
+            return Ok(Some(Waiting { id, origin, wanted, requester, lookup: Lookup::Done, planning, room, expires }));
         }
         if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -128,6 +132,10 @@ impl Admission {
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
+        if matches!(change, Change::Allocate { .. }) && ctx.map.level() < Level::V2 {
+            // Release 0.1.0 knows no reservations.
+            change = Change::Mark;
+        }
         if self.joins(pipeline, ctx, id, origin, &change) {
             return Ok(None);
         }
@@ -147,7 +155,16 @@ impl Admission {
         } else if origin.contended && (request.repeated || seen) {
             lookup = Lookup::Due;
         }
-        Ok(Some(Waiting { id, origin, wanted: Wanted::Change(change, span), requester, lookup, planning, expires }))
+        Ok(Some(Waiting {
+            id,
+            origin,
+            wanted: Wanted::Change(change, span),
+            requester,
+            lookup,
+            planning,
+            room,
+            expires,
+        }))
     }
 
     /// Queues a request, unless the queues are full. `reading` is the number of reads in flight.
@@ -210,7 +227,7 @@ impl Admission {
     /// Schedules the lookups in flight again, after their disk commands were abandoned.
     pub(crate) fn look_up_again(&mut self) {
         self.versions.forget();
-        self.waiting.iter_mut().for_each(|waiting| waiting.planning = Planning::default());
+        self.waiting.iter_mut().for_each(|waiting| (waiting.planning, waiting.room) = Default::default());
         for waiting in self.waiting.iter_mut().filter(|waiting| waiting.lookup == Lookup::Asked) {
             waiting.lookup = Lookup::Due;
         }
@@ -288,6 +305,18 @@ impl Admission {
         }
     }
 
+    /// Handles the answer to whether a change's blocks have space. The store fails as a whole if it cannot tell.
+    pub(crate) fn covered(
+        &mut self,
+        ctx: &Ctx<'_>,
+        origin: (SessionId, Sequence),
+        result: &Result<LocalOutcome, LocalError>,
+    ) {
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.origin.key() == origin) {
+            waiting.room.on_answer(ctx, waiting.requester, result);
+        }
+    }
+
     /// Numbers the queued changes that can proceed.
     pub(crate) fn number_changes(
         &mut self,
@@ -298,8 +327,7 @@ impl Admission {
     ) {
         let mut at = 0;
         while at < self.waiting.len() && pipeline.may_number(base, ctx) {
-            let Wanted::Change(change, span) = &self.waiting[at].wanted else { break };
-            let grows = matches!(change, Change::Write { .. });
+            let Wanted::Change(_, span) = &self.waiting[at].wanted else { break };
             let held = span.keys().is_some_and(|keys| repairs.holds_any(keys));
             let blocked = held && !ctx.config.bugs.has(InjectedBug::CopyNotHeld);
             if blocked || self.waiting[at].lookup != Lookup::Done {
@@ -307,16 +335,7 @@ impl Admission {
                 at += 1;
                 continue;
             }
-            let step = if grows && pipeline.is_low(base, ctx) {
-                pipeline.streams.values_mut().for_each(|stream| stream.ask_whether_low(base, ctx));
-                Err(match ctx.node_state.reclaimable {
-                    true => Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() },
-                    false => Refusal::NoSpace,
-                })
-            } else {
-                self.plan(pipeline, base, ctx, at)
-            };
-            match step {
+            match self.plan(pipeline, base, ctx, at) {
                 Ok(Some(step)) => self.number((pipeline, repairs), base, ctx, at, step),
                 Ok(None) => at += 1,
                 Err(refusal) => {
@@ -328,17 +347,25 @@ impl Admission {
         }
     }
 
-    /// The operations that a queued change calls for now. `None` if it waits for its versions.
+    /// The operations that a queued change calls for now. `None` if it waits for the disk or for commits.
     fn plan(
         &mut self,
-        pipeline: &Pipeline,
+        pipeline: &mut Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         at: usize,
     ) -> Result<Option<Step>, Refusal> {
-        let Waiting { wanted: Wanted::Change(change, span), requester, planning, .. } = &mut self.waiting[at] else {
+        let Waiting { wanted: Wanted::Change(change, span), origin, requester, planning, room, .. } =
+            &mut self.waiting[at]
+        else {
             return Ok(None);
         };
+        if change.needs().is_some() && pipeline.is_low(base, ctx) {
+            pipeline.streams.values_mut().for_each(|stream| stream.ask_whether_low(base, ctx));
+            if !room.admits(base, ctx, (*origin, *requester), change)? {
+                return Ok(None);
+            }
+        }
         let only = |change| Ok(Some(Step { leading: Vec::new(), last: Some(change), reshapes: true }));
         let family = span.keys().and_then(|keys| Some((keys, ctx.node_state.families.get(keys.first.volume)?)));
         let Some((keys, readers)) = family else { return only(std::mem::replace(change, Change::Mark)) };
@@ -371,7 +398,7 @@ impl Admission {
         let last =
             last.and_then(|change| self.waiting.remove(at).map(|waiting| (change, waiting.origin, Some(waiting.id))));
         for (change, origin, id) in leading.into_iter().map(|change| (change, Origin::MEMBERS, None)).chain(last) {
-            if let Change::Fork { chunk, from } = change
+            if let Change::Fork { chunk, from, .. } = change
                 && !ctx.config.bugs.has(InjectedBug::ForkNotCompared)
             {
                 repairs.on_fork(chunk, from);

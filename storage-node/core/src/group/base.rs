@@ -23,6 +23,8 @@ pub(crate) enum Tag {
     Read(u64),
     /// A lookup: whether an earlier primary applied a session's change.
     Contended(SessionId, Sequence),
+    /// A lookup: whether the blocks of a session's change have space.
+    Cover(SessionId, Sequence),
     /// A listing of versions, for a queued change.
     Versions(u64),
     /// The locally changed keys, for this primary's reconciliation.
@@ -59,6 +61,7 @@ impl Tag {
             Self::Own(_) | Self::Item(_) | Self::RepairBlocks(_) | Self::Adopt(_) | Self::Old => true,
             Self::Read(_)
             | Self::Contended(..)
+            | Self::Cover(..)
             | Self::Versions(_)
             | Self::OwnChanges
             | Self::ReportChanges

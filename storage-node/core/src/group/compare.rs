@@ -81,7 +81,7 @@ impl Comparison {
         if !self.summing.remove(&chunk) {
             return Some(self);
         }
-        let ChunkSums { length, sums, contenders } = match result {
+        let ChunkSums { length, sums, contenders, .. } = match result {
             Ok(LocalOutcome::Sums { found }) => found.unwrap_or_default(),
             // The checksums are unknown, so have the whole chunk copied.
             Ok(_) | Err(_) => ChunkSums { length: u32::MAX, ..ChunkSums::default() },

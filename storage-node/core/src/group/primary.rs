@@ -346,6 +346,10 @@ impl Primary {
                     self.pump(base, ctx);
                 }
             }
+            Tag::Cover(session, sequence) => {
+                self.admission.covered(ctx, (session, sequence), &result);
+                self.pump(base, ctx);
+            }
             Tag::Versions(number) => {
                 self.admission.versions_listed(number, result);
                 self.pump(base, ctx);

@@ -18,23 +18,18 @@
 
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
+use crate::group::copies::{Read, Source};
 use crate::group::pipeline::{PendingOp, Phase, Pipeline};
-use crate::local::{
-    self, Change, ChunkSummary, ChunkSums, Composition, Contenders, KeyRange, LocalCommand, LocalError, LocalOutcome,
-    Origin,
-};
+use crate::local::{Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin};
 use crate::node_state::Ctx;
 use crate::pace::{Permit, Turn};
 use bytes::Bytes;
-use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most bytes in one disk read and one stream item of a copy. An estimate.
-const RUN_BYTES_MAX: u32 = 1 << 20;
 /// A disk that takes longer to read a chunk is hung, or so busy that other disks should copy meanwhile.
 const HANGS: Duration = Duration::from_millis(500);
 /// How long commits wait for a syncing member at a time: about 25 MiB of disk writes, and too short to be an outage.
@@ -78,9 +73,6 @@ struct Copying {
     began: Instant,
 }
 
-/// A run's length and, once it is read, its bytes and checksums.
-type Run = (u32, Option<(Bytes, Vec<u32>)>);
-
 #[derive(Debug)]
 enum Stage {
     /// Waiting for local changes to the chunk that are in flight.
@@ -88,7 +80,7 @@ enum Stage {
     /// Looking up the local checksums.
     Summing,
     /// Reading the differing runs, keyed by offset.
-    Reading { length: u32, runs: BTreeMap<u32, Run>, contenders: Contenders, version: Option<Composition> },
+    Reading { source: Source, runs: BTreeMap<u32, Read> },
 }
 
 impl Repair {
@@ -347,26 +339,20 @@ impl Repairs {
         let Some(copying) = self.of.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
             return CopyProgress::Waiting;
         };
-        let (length, wanted, contenders, version) = match result {
-            Ok(LocalOutcome::Sums { found }) => {
-                let ChunkSums { length, sums, contenders } = found.unwrap_or_default();
-                (length, differing_runs(length, &sums, &copying.theirs), contenders, None)
-            }
-            Ok(LocalOutcome::Composition { found }) => {
-                let (length, own) = found.as_ref().map_or((0, Vec::new()), |found| (found.length, own_runs(found)));
-                (length, own, Contenders::default(), found)
-            }
+        let source = match result {
+            Ok(LocalOutcome::Sums { found }) => Source::Chunk(found.unwrap_or_default()),
+            Ok(LocalOutcome::Composition { found }) => Source::Version(found),
             Ok(_) | Err(_) => return CopyProgress::Unreadable,
         };
         let mut runs = BTreeMap::new();
-        for (from, run) in wanted {
+        for (from, run) in source.runs(&copying.theirs) {
             let command = LocalCommand::Read { group: base.group, chunk, offset: from, length: run };
             base.local(ctx, command, Tag::CopyRead(member, chunk, from));
             runs.insert(from, (run, None));
         }
-        let bytes: usize = runs.values().map(|(run, _): &Run| *run as usize).sum();
+        let bytes: usize = runs.values().map(|(run, _): &Read| *run as usize).sum();
         ctx.node_state.pace.measured(&mut copying.permit, bytes, &ctx.config.limits);
-        copying.stage = Stage::Reading { length, runs, contenders, version };
+        copying.stage = Stage::Reading { source, runs };
         self.copy_ready(pipeline, base, ctx, member, chunk)
     }
 
@@ -404,7 +390,7 @@ impl Repairs {
             return CopyProgress::Waiting;
         };
         let Some(copying) = repair.copying.get(&chunk) else { return CopyProgress::Waiting };
-        let Stage::Reading { length, runs, contenders, version } = &copying.stage else { return CopyProgress::Waiting };
+        let Stage::Reading { source, runs } = &copying.stage else { return CopyProgress::Waiting };
         if runs.values().any(|(_, read)| read.is_none()) {
             return CopyProgress::Waiting;
         }
@@ -413,11 +399,8 @@ impl Repairs {
         let dropped = ctx.config.bugs.has(InjectedBug::RepairDropped) && base.view.in_sync.contains(&member);
         let is_older = ctx.config.bugs.has(InjectedBug::OlderVersionsSkipped)
             && repair.lengths.range(chunk..=KeyRange::versions(chunk).last).count() > 1;
-        let mut copies = match chunk.born.0 {
-            _ if dropped || is_older => Vec::new(),
-            0 => copy_of(chunk, *length, runs, contenders, &copying.theirs),
-            _ => vec![replacement(chunk, version.clone(), runs)],
-        };
+        let mut copies =
+            if dropped || is_older { Vec::new() } else { source.changes(runs, &copying.theirs, ctx.map.level()) };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
         if ctx.config.bugs.has(InjectedBug::DeletedKept) {
             copies.retain(|change| !deletes(change));
@@ -487,133 +470,5 @@ impl Repairs {
             *holds.entry(*chunk).or_default() += 1;
         }
         holds == self.held
-    }
-}
-
-/// The changes that make a member's chunk equal to the local one. A chunk with contenders is copied atomically: a
-/// member interrupted midway may become primary, and must not record a contended change without its bytes.
-fn copy_of(
-    chunk: ChunkKey,
-    length: u32,
-    runs: &BTreeMap<u32, Run>,
-    contenders: &Contenders,
-    theirs: &Difference,
-) -> Vec<Change> {
-    let read = runs.iter().filter_map(|(offset, (_, read))| read.as_ref().map(|(bytes, sums)| (*offset, bytes, sums)));
-    if length == 0 && contenders.is_empty() {
-        let there = theirs.length > 0 || !theirs.contenders.is_empty();
-        return there.then_some(Change::DeleteChunk { chunk }).into_iter().collect();
-    }
-    // The block that the cut splits may be the damaged one. Replace it whole, so the cut need not read it.
-    let in_two = |(offset, read): (&u32, &Run)| {
-        theirs.length > length && read.1.as_ref().is_some_and(|(bytes, _)| *offset + bytes.len() as u32 == length)
-    };
-    if !contenders.is_empty() || !theirs.contenders.is_empty() || runs.last_key_value().is_some_and(in_two) {
-        let runs = read.map(|(offset, bytes, sums)| local::Run { offset, sums: sums.clone(), bytes: bytes.clone() });
-        return vec![Change::Copy { chunk, length, runs: runs.collect(), contenders: contenders.clone() }];
-    }
-    let cut = (theirs.length > length).then_some(Change::Cut { chunk, length });
-    let write = |(offset, bytes, sums): (u32, &Bytes, &Vec<u32>)| Change::Write {
-        chunk,
-        offset,
-        sums: sums.clone(),
-        bytes: bytes.clone(),
-    };
-    cut.into_iter().chain(read.map(write)).collect()
-}
-
-/// The change that replaces a member's version with the local one, whose own blocks were read as `runs`.
-fn replacement(chunk: ChunkKey, version: Option<Composition>, runs: &BTreeMap<u32, Run>) -> Change {
-    let Some(Composition { length, shared, contenders, .. }) = version else { return Change::DeleteChunk { chunk } };
-    let read = |(offset, (_, read)): (&u32, &Run)| {
-        read.clone().map(|(bytes, sums)| local::Run { offset: *offset, sums, bytes })
-    };
-    Change::Replace { chunk, length, shared, runs: runs.iter().filter_map(read).collect(), contenders }
-}
-
-/// The offset and length of each run of a version's own blocks, split at [`RUN_BYTES_MAX`].
-fn own_runs(version: &Composition) -> Vec<(u32, u32)> {
-    let block = BLOCK_BYTES as u32;
-    let split = |blocks: &std::ops::Range<u32>| {
-        let end = (blocks.end * block).min(version.length);
-        (blocks.start * block..end)
-            .step_by(RUN_BYTES_MAX as usize)
-            .map(move |from| (from, RUN_BYTES_MAX.min(end - from)))
-    };
-    version.own.iter().flat_map(split).collect()
-}
-
-/// Runs of differing blocks, split at [`RUN_BYTES_MAX`]. If the member's chunk is shorter, the last block is always
-/// included, so that the chunk grows to the same length.
-fn differing_runs(length: u32, sums: &[u32], theirs: &Difference) -> Vec<(u32, u32)> {
-    let block = BLOCK_BYTES as u32;
-    let mut runs: Vec<(u32, u32)> = Vec::new();
-    for (index, sum) in sums.iter().enumerate() {
-        let from = index as u32 * block;
-        if from >= length {
-            break;
-        }
-        let bytes = block.min(length - from);
-        let grows = theirs.length < length && from + bytes == length;
-        if theirs.sums.get(index) == Some(sum) && !grows {
-            continue;
-        }
-        match runs.last_mut() {
-            Some((start, run)) if *start + *run == from && *run + bytes <= RUN_BYTES_MAX => *run += bytes,
-            _ => runs.push((from, bytes)),
-        }
-    }
-    runs
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use holdfast_types::{Sequence, SessionId};
-    use holdfast_wire::group::Contender;
-
-    fn theirs(length: u32, sums: &[u32]) -> Difference {
-        let chunk = KeyRange::ALL.first;
-        Difference { chunk, length, sums: sums.to_vec(), contenders: Vec::new() }
-    }
-
-    #[test]
-    fn only_differing_blocks_are_copied() {
-        assert_eq!(differing_runs(12_288, &[1, 2, 3], &theirs(12_288, &[1, 9, 3])), [(4096, 4096)]);
-        assert_eq!(differing_runs(12_288, &[1, 2, 3], &theirs(0, &[])), [(0, 12_288)]);
-        assert_eq!(differing_runs(0, &[], &theirs(5, &[1])), []);
-    }
-
-    #[test]
-    fn a_shorter_chunk_gets_the_last_block_even_if_it_is_equal() {
-        assert_eq!(differing_runs(6000, &[1, 2], &theirs(5000, &[1, 2])), [(4096, 1904)]);
-        assert_eq!(differing_runs(5000, &[1, 2], &theirs(6000, &[1, 2])), []);
-    }
-
-    #[test]
-    fn contended_chunks_are_copied_at_once() {
-        let contender = Contender { session: SessionId(1), last: Sequence(2), cut: Sequence(0), end: 0 };
-        let contended = Contenders::from_list(vec![contender]).expect("one");
-        let run = |offset: u32, bytes: usize| {
-            let bytes = Bytes::from(vec![7; bytes]);
-            (offset, (bytes.len() as u32, Some((bytes.clone(), vec![1]))))
-        };
-        let runs = BTreeMap::from([run(0, 4096), run(8192, 100)]);
-        let chunk = KeyRange::ALL.first;
-        let copy = |length, runs: &BTreeMap<u32, Run>, ours: &Contenders, theirs: &Difference| {
-            copy_of(chunk, length, runs, ours, theirs)
-        };
-        let none = Contenders::default();
-        let (long, shown) = (theirs(9000, &[]), Difference { contenders: vec![contender], ..theirs(9000, &[]) });
-        let of_lengths = |changes: Vec<Change>| changes.iter().map(Change::bytes).collect::<Vec<_>>();
-        assert_eq!(of_lengths(copy(8292, &runs, &none, &long)), [4196], "the block that is cut in two is replaced");
-        assert_eq!(of_lengths(copy(8500, &runs, &none, &long)), [0, 4096, 100], "cut and written one by one");
-        for (ours, theirs) in [(&contended, &long), (&none, &shown), (&contended, &shown)] {
-            assert_eq!(of_lengths(copy(8292, &runs, ours, theirs)), [4196]);
-        }
-        assert_eq!(copy(0, &BTreeMap::new(), &none, &shown), [Change::DeleteChunk { chunk }]);
-        assert_eq!(copy(0, &BTreeMap::new(), &none, &theirs(0, &[])), []);
-        let emptied = copy(0, &BTreeMap::new(), &contended, &long);
-        assert_eq!(emptied, [Change::Copy { chunk, length: 0, runs: Vec::new(), contenders: contended }]);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::authority::{DISK, VOLUME};
 use crate::api::{Config, Effect, Input, Limits};
-use crate::local::{LocalCommand, LocalError, LocalOutcome};
+use crate::local::{Cover, LocalCommand, LocalError, LocalOutcome};
 use crate::node::StorageCore;
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
@@ -306,15 +306,22 @@ fn a_queued_duplicate_is_dropped_when_a_later_change_arrives() {
 }
 
 #[test]
-fn a_nearly_full_disk_refuses_writes_but_deletes_and_truncates() {
+fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
     let mut core = serving(Limits::default());
     step(&mut core, Input::Space { disk: DISK, low: true });
-    let (op, payload) = write(0, b"x");
-    let effects = ask(&mut core, 1, request(op), payload);
-    assert_eq!(refusal(&effects), Refusal::NoSpace);
+    let write_with = |core: &mut StorageCore, id, cover| {
+        let (op, payload) = write(0, b"x");
+        let effects = ask(core, id, request(op), payload);
+        let [Effect::Local { ticket, command: LocalCommand::Cover { .. }, .. }] = effects[..] else {
+            panic!("{effects:?}")
+        };
+        step(core, Input::LocalDone { ticket, result: Ok(LocalOutcome::Cover { cover, versions: Vec::new() }) })
+    };
+    assert_eq!(refusal(&write_with(&mut core, 1, Cover::Lacking)), Refusal::NoSpace);
     step(&mut core, Input::Reclaimable(true));
-    let (op, payload) = write(0, b"x");
-    assert!(matches!(refusal(&ask(&mut core, 3, request(op), payload)), Refusal::NotServing { .. }), "it retries");
+    assert!(matches!(refusal(&write_with(&mut core, 3, Cover::Lacking)), Refusal::NotServing { .. }), "it retries");
+    let effects = write_with(&mut core, 4, Cover::Own);
+    assert!(effects.iter().any(|effect| matches!(effect, Effect::Local { command: LocalCommand::Apply(_), .. })));
     let mut asked = request(ChunkOp::Cut { chunk: chunk(), length: 0 });
     asked.sequence = Sequence(2);
     let effects = ask(&mut core, 2, asked, Bytes::new());

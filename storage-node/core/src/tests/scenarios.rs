@@ -262,7 +262,7 @@ fn a_primary_without_peers_stops_when_the_metadata_leader_is_silent() {
 }
 
 #[test]
-fn writes_are_refused_only_while_a_backup_is_nearly_full() {
+fn growth_is_refused_only_while_a_backup_is_nearly_full() {
     for lost in [false, true] {
         let mut world = quiet(14, 3, 3, InjectedBugs::default());
         let backup = backups(&world)[0];
@@ -271,7 +271,9 @@ fn writes_are_refused_only_while_a_backup_is_nearly_full() {
         // The backup reports it without any write.
         world.step(backup, Input::Space { disk, low: true });
         world.run(2_000);
-        write(&mut world, 0, 0, 4000);
+        written(&mut world, 0, 0, 4000);
+        assert_eq!(world.clients[0].refused, 0, "an overwrite needs no space");
+        write(&mut world, 0, 0, 9000);
         world.until("the write is refused", 1_000, |w| w.clients[0].is_idle());
         assert_eq!(world.clients[0].refused, 1);
         if lost {
@@ -282,7 +284,7 @@ fn writes_are_refused_only_while_a_backup_is_nearly_full() {
             world.step(backup, Input::Space { disk, low: false });
             world.run(50);
         }
-        written(&mut world, 0, 0, 4000);
+        written(&mut world, 0, 0, 9000);
         assert_eq!(world.clients[0].refused, 1, "word lost: {lost}");
         world.settle();
     }

@@ -1,8 +1,9 @@
 //! An in-memory store that models submitted commands, durable state and crashes.
 
+use crate::blocks::ZERO_SUM;
 use crate::local::{
-    Change, Checked, ChunkSummary, ChunkSums, Contenders, GroupState, KeyRange, LocalCommand, LocalError, LocalOp,
-    LocalOutcome, Ticket,
+    BlockSet, Change, Checked, ChunkSummary, ChunkSums, Contenders, Cover, GroupState, KeyRange, LocalCommand,
+    LocalError, LocalOp, LocalOutcome, Ticket,
 };
 use bytes::Bytes;
 use holdfast_types::checksum::{crc32, piece_sums};
@@ -105,10 +106,11 @@ pub(crate) fn apply(chunks: &mut BTreeMap<ChunkKey, Vec<u8>>, change: &Change) {
                 content.resize(content.len().max(end), 0);
                 content[run.offset as usize..end].copy_from_slice(&run.bytes);
             }
-            assert_eq!(content.len(), *length as usize, "a copy is as long as it says");
+            assert!(content.len() <= *length as usize, "a copy is as long as it says");
+            content.resize(*length as usize, 0);
         }
         // The model already holds a damaged block's correct content: see `FakeStore::damaged`.
-        Change::RepairBlocks { .. } | Change::Mark => {}
+        Change::RepairBlocks { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => {}
         Change::Fork { .. } | Change::Replace { .. } => unreachable!("the simulator covers versions"),
     }
 }
@@ -134,7 +136,7 @@ fn note(all: &mut BTreeMap<ChunkKey, Contenders>, op: &LocalOp) {
             all.retain(|chunk, _| !keys.contains(*chunk));
         }
         Change::Copy { chunk, contenders, .. } => drop(all.insert(*chunk, contenders.clone())),
-        Change::RepairBlocks { .. } | Change::Mark => {}
+        Change::RepairBlocks { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => {}
         Change::Fork { .. } | Change::Replace { .. } => unreachable!("the simulator covers versions"),
     }
     all.retain(|_, contenders| !contenders.is_empty());
@@ -264,6 +266,11 @@ impl FakeStore {
         self.heal(&op);
     }
 
+    /// The blocks that are not holes. The model takes every intact block of zeros for one.
+    fn written(&self, group: GroupId, chunk: ChunkKey) -> BlockSet {
+        (0..).zip(self.reported(group, chunk)).filter(|(_, sum)| *sum != ZERO_SUM).map(|(block, _)| block).collect()
+    }
+
     /// The checksums reported to other members.
     fn reported(&self, group: GroupId, chunk: ChunkKey) -> Vec<u32> {
         let mut sums = sums(self.content(group, chunk));
@@ -303,9 +310,16 @@ impl FakeStore {
                 let content = self.content(*group, *chunk);
                 let contenders = self.contenders(*group, *chunk);
                 let length = content.len() as u32;
+                let (sums, written) = (self.reported(*group, *chunk), self.written(*group, *chunk));
                 let there = !content.is_empty() || !contenders.is_empty();
                 LocalOutcome::Sums {
-                    found: there.then(|| ChunkSums { length, sums: self.reported(*group, *chunk), contenders }),
+                    found: there.then(|| ChunkSums {
+                        length,
+                        sums,
+                        written,
+                        contenders,
+                        reserved: BlockSet::default(),
+                    }),
                 }
             }
             LocalCommand::Contended { group, chunk, session, sequence } => {
@@ -315,6 +329,12 @@ impl FakeStore {
             | LocalCommand::Through { .. }
             | LocalCommand::Versions { .. }
             | LocalCommand::Composition { .. } => unreachable!("not requested"),
+            LocalCommand::Cover { group, chunk, blocks } => {
+                let written = self.written(*group, *chunk);
+                let cover =
+                    if blocks.clone().all(|block| written.contains(block)) { Cover::Own } else { Cover::Lacking };
+                LocalOutcome::Cover { cover, versions: Vec::new() }
+            }
             LocalCommand::Check { group, chunk } => LocalOutcome::Checked { found: self.check(*group, *chunk) },
             LocalCommand::Blocks { group, chunk, blocks } => {
                 let content = self.content(*group, *chunk);

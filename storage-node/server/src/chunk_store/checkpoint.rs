@@ -10,6 +10,9 @@ use holdfast_storage_core::local::LocalError;
 use holdfast_store::Batch;
 use std::sync::{Arc, PoisonError};
 
+/// 1 MiB, by eye. Less waits for the next regular checkpoint.
+const FREED_BLOCKS_MIN: u64 = 256;
+
 /// The slow part of a checkpoint: [`CheckpointJob::run`] it anywhere, then give it to [`ChunkStore::end_checkpoint`].
 pub struct CheckpointJob<D: Disk> {
     shared: Arc<Shared<D>>,
@@ -47,6 +50,11 @@ impl<D: Disk> ChunkStore<D> {
     pub fn wants_checkpoint(&self) -> bool {
         let usage = self.journal.usage();
         self.syncing.is_empty() && usage.used_bytes * 2 > usage.capacity_bytes
+    }
+
+    /// Whether a checkpoint would free enough space to be worth its syncs.
+    pub fn has_freed_much(&self) -> bool {
+        self.writer.free.blocks_pending() >= FREED_BLOCKS_MIN
     }
 
     /// Whether anything was written since the last checkpoint began.

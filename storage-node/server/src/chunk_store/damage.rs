@@ -94,6 +94,6 @@ fn replaces(change: &Change, at: u32) -> bool {
         Change::Replace { .. } | Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => {
             true
         }
-        Change::Fork { .. } | Change::Mark => false,
+        Change::Fork { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => false,
     }
 }

@@ -1,15 +1,17 @@
 //! The extent files. Many chunks share each file, in blocks of 4 KiB.
 //!
-//! * A file grows in steps. Each step is durably reserved before any of its blocks is allocated, so the data of a
-//!   durable record always has space.
+//! * Blocks become free in steps, when a file grows or its holes are filled. Each step is durably reserved before any of
+//!   its blocks is taken, so the data of a durable record always has space.
 //! * A file's name is durable before any record refers to it.
-//! * Files are never truncated or removed. Freed blocks are reused.
+//! * Files are never truncated or removed. Freed blocks are reused, or punched out ([`super::holes`]).
 
+use super::ballast::Ballast;
 use super::error::OpenError;
+use super::holes::{Holes, PunchJob};
 use super::record::Placed;
-use super::space::Run;
+use super::space::{FreeSpace, Run};
 use holdfast_journal::disk::{Disk, DiskFile, Write};
-use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -45,6 +47,23 @@ pub(crate) struct Extents<D: Disk> {
     /// Written since the last checkpoint began.
     dirty: BTreeSet<u32>,
     limits: GrowthLimits,
+    holes: Holes,
+    ballast: Ballast<D>,
+    /// Bytes taken from the reserve and not returned yet.
+    borrowed: u64,
+}
+
+/// The space of the extent files and their file system, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    /// The file system's size.
+    pub total: u64,
+    /// Its free space, including the ballast.
+    pub available: u64,
+    /// Free blocks that have space, and those that checkpoints will make free.
+    pub within: u64,
+    /// Used blocks.
+    pub stored: u64,
 }
 
 /// How files grow.
@@ -53,6 +72,7 @@ pub(crate) struct GrowthLimits {
     pub file_bytes: u64,
     pub step_bytes: u64,
     pub reserve_bytes: u64,
+    pub ballast_bytes: u64,
 }
 
 pub(crate) fn name(id: u32) -> String {
@@ -65,21 +85,48 @@ fn parse_name(name: &str) -> Option<u32> {
 }
 
 impl<D: Disk> Extents<D> {
-    /// Opens all files and reserves their space again: a reservation may not have survived a crash.
-    pub fn open(disk: D, limits: GrowthLimits) -> Result<Self, OpenError> {
+    /// Opens all files. [`Extents::adopt`] must follow once the free blocks are known.
+    pub fn open(disk: D, limits: GrowthLimits) -> Result<Self, OpenError>
+    where
+        D: Clone,
+    {
         let (mut by_id, mut sizes) = (BTreeMap::new(), BTreeMap::new());
         for id in disk.list()?.iter().filter_map(|name| parse_name(name)) {
             let file = disk.open(&name(id))?;
             let blocks = u32::try_from(file.bytes_len()? / BLOCK_BYTES)
                 .map_err(|_| OpenError::Damaged(format!("{} is too long", name(id))))?;
-            match file.allocate(u64::from(blocks) * BLOCK_BYTES) {
-                Err(error) if error.kind() != ErrorKind::StorageFull => return Err(error.into()),
-                _ => {}
-            }
             sizes.insert(id, blocks);
             by_id.insert(id, Arc::new(file));
         }
-        Ok(Self { disk, files: Arc::new(Files { by_id: RwLock::new(by_id) }), sizes, dirty: BTreeSet::new(), limits })
+        let files = Arc::new(Files { by_id: RwLock::new(by_id) });
+        let holes = Holes::new((limits.step_bytes / BLOCK_BYTES) as u32);
+        let mut ballast = Ballast::open(disk.clone(), limits.ballast_bytes);
+        ballast.tick();
+        Ok(Self { disk, files, sizes, dirty: BTreeSet::new(), limits, holes, ballast, borrowed: 0 })
+    }
+
+    /// Takes the blocks that may lack space out of `free`, which starts with every unused block.
+    pub fn adopt(&mut self, free: &mut FreeSpace) -> io::Result<()> {
+        for (&id, &blocks) in &self.sizes {
+            let file = self.files.open(id)?;
+            let allocated = file.bytes_allocated()? / BLOCK_BYTES;
+            // The count includes the file system's own blocks, which may hide a small hole.
+            if allocated >= u64::from(blocks) && allocate(&*file, Run { file: id, start: 0, blocks })? {
+                // A killed process may not have synced its last step. The checkpoint of the opening does that.
+                self.dirty.extend(free.of_file(id).next().map(|_| id));
+                continue;
+            }
+            let unused = free.take_file(id);
+            // A sparse copy of the directory lacks the space of blocks that are reserved but unwritten.
+            if allocated < u64::from(blocks - unused.iter().map(|run| run.blocks).sum::<u32>()) {
+                let starts = std::iter::once(0).chain(unused.iter().map(Run::end));
+                for (start, end) in starts.zip(unused.iter().map(|run| run.start).chain([blocks])) {
+                    allocate(&*file, Run { file: id, start, blocks: end - start })?;
+                }
+            }
+            self.holes.add_doubtful(unused);
+        }
+        Ok(())
     }
 
     /// Removes all files. Only for a store whose creation never finished.
@@ -132,37 +179,151 @@ impl<D: Disk> Extents<D> {
         std::mem::take(&mut self.dirty).into_iter().filter_map(|id| self.files.get(id)).collect()
     }
 
-    /// Adds one step of space, durable on return. `None` if the disk is full except for its reserve.
-    pub fn grow(&mut self) -> io::Result<Option<Run>> {
-        let GrowthLimits { file_bytes, step_bytes, reserve_bytes } = self.limits;
-        if self.disk.space()?.available < step_bytes.saturating_add(reserve_bytes) {
-            return Ok(None);
+    pub fn usage(&self, free: &FreeSpace) -> io::Result<Usage> {
+        let space = self.disk.space()?;
+        let within = free.blocks() + free.blocks_pending() + self.holes.blocks_leaving();
+        let all: u64 = self.sizes.values().map(|blocks| u64::from(*blocks)).sum();
+        Ok(Usage {
+            total: space.total,
+            available: space.available + self.ballast.held(),
+            within: within * BLOCK_BYTES,
+            stored: all.saturating_sub(within + self.holes.blocks()) * BLOCK_BYTES,
+        })
+    }
+
+    /// Takes `wanted` blocks in one piece if possible, else `needed` blocks in several. `None` if the disk is full except
+    /// for its reserve.
+    pub fn take(&mut self, free: &mut FreeSpace, wanted: u32, needed: u32) -> io::Result<Option<Vec<Run>>> {
+        self.holes.note_demand(wanted);
+        if let Some(run) = free.take(wanted) {
+            return Ok(Some(vec![run]));
         }
-        let last = self.sizes.last_key_value().map(|(&id, &blocks)| (id, blocks));
-        let (id, start) = match last {
-            Some((id, blocks)) if u64::from(blocks) * BLOCK_BYTES + step_bytes <= file_bytes => (id, blocks),
-            Some((id, _)) => (id + 1, 0),
+        let step = (self.limits.step_bytes / BLOCK_BYTES) as u32;
+        let room = (self.disk.space()?.available + self.ballast.held()).saturating_sub(self.limits.reserve_bytes);
+        let room = room / BLOCK_BYTES;
+        let blocks = room.min(step.max(wanted).into()) as u32;
+        if blocks >= wanted {
+            self.ballast.make_room(u64::from(blocks) * BLOCK_BYTES);
+            // The files never outgrow what the disk could hold without holes: release 0.1.0 fills them all at its start.
+            if !self.fill_holes(free, blocks, wanted)? && room >= self.holes.blocks() + u64::from(blocks) {
+                self.append(free, blocks)?;
+            }
+            if let Some(run) = free.take(wanted) {
+                return Ok(Some(vec![run]));
+            }
+        }
+        if free.blocks() < u64::from(needed) && free.blocks() + room >= u64::from(needed) {
+            self.provide(free, needed, blocks)?;
+        }
+        Ok(free.take_pieces(needed))
+    }
+
+    /// Makes `needed` blocks free at the expense of the reserve, for a change that must work on a full disk.
+    pub fn borrow(&mut self, free: &mut FreeSpace, needed: u32) -> io::Result<()> {
+        let before = free.blocks();
+        let missing = u64::from(needed).saturating_sub(before);
+        if self.borrowed + missing * BLOCK_BYTES <= (self.limits.ballast_bytes / 2).max(2 * CHUNK_BYTES) {
+            self.provide(free, needed, missing as u32)?;
+            self.borrowed += (free.blocks() - before) * BLOCK_BYTES;
+        }
+        Ok(())
+    }
+
+    /// Adds at most `most` blocks in pieces of any size, until `needed` are free or the file system refuses.
+    fn provide(&mut self, free: &mut FreeSpace, needed: u32, most: u32) -> io::Result<()> {
+        self.ballast.make_room(u64::from(most) * BLOCK_BYTES);
+        let end = free.blocks() + u64::from(most);
+        while free.blocks() < end.min(needed.into()) {
+            let left = (end - free.blocks()) as u32;
+            if !self.fill_holes(free, left, 1)? && !self.append(free, left)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes up to `blocks` free, in holes of at least `least` blocks. Their space is durable on return. Returns whether
+    /// there were any.
+    fn fill_holes(&mut self, free: &mut FreeSpace, blocks: u32, least: u32) -> io::Result<bool> {
+        let mut runs = self.holes.take(blocks, least);
+        let Some(first) = runs.first() else { return Ok(false) };
+        let file = self.files.open(first.file)?;
+        let mut filled = 0;
+        while filled < runs.len() && allocate(&*file, runs[filled])? {
+            filled += 1;
+        }
+        self.holes.add_doubtful(runs.split_off(filled));
+        if filled > 0 {
+            file.sync_data()?;
+        }
+        free.give_back(runs);
+        Ok(filled > 0)
+    }
+
+    /// Makes `blocks` free at the end of the last file or in a new one. Their space is durable on return. Returns false if
+    /// the file system is full.
+    fn append(&mut self, free: &mut FreeSpace, blocks: u32) -> io::Result<bool> {
+        let (id, start) = match self.sizes.last_key_value() {
+            Some((&id, &size)) if u64::from(size + blocks) * BLOCK_BYTES <= self.limits.file_bytes => (id, size),
+            Some((&id, _)) => (id + 1, 0),
             None => (0, 0),
         };
         let file = match self.files.get(id) {
             Some(file) => file,
             None => {
-                let file = Arc::new(self.disk.create(&name(id))?);
+                let file = match self.disk.create(&name(id)) {
+                    Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(false),
+                    created => Arc::new(created?),
+                };
                 self.files.by_id.write().unwrap_or_else(PoisonError::into_inner).insert(id, Arc::clone(&file));
                 self.sizes.insert(id, 0);
                 file
             }
         };
-        let step = (step_bytes / BLOCK_BYTES) as u32;
-        match file.allocate(u64::from(start + step) * BLOCK_BYTES) {
-            Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(None),
-            other => other?,
+        let run = Run { file: id, start, blocks };
+        if !allocate(&*file, run)? {
+            return Ok(false);
         }
         file.sync_data()?;
         if start == 0 {
             self.disk.sync_directory()?;
         }
-        self.sizes.insert(id, start + step);
-        Ok(Some(Run { file: id, start, blocks: step }))
+        self.sizes.insert(id, run.end());
+        free.add(run);
+        Ok(true)
+    }
+
+    /// Makes sure that the index has room for a batch, as long as the ballast lasts.
+    pub fn make_room_for_index(&mut self) {
+        self.ballast.make_room(0);
+    }
+
+    /// See [`super::ChunkStore::tick`].
+    pub fn tick(&mut self) {
+        self.holes.tick();
+        self.ballast.tick();
+    }
+
+    /// See [`super::ChunkStore::begin_punch`].
+    pub fn begin_punch(&mut self, free: &mut FreeSpace) -> Option<PunchJob<D::File>> {
+        let runs = self.holes.begin_punch(free);
+        let with_file = |run: &Run| (self.files.get(run.file).expect("free blocks lie in an open file"), *run);
+        (!runs.is_empty()).then(|| PunchJob::new(runs.iter().map(with_file).collect()))
+    }
+
+    /// See [`super::ChunkStore::end_punch`].
+    pub fn end_punch(&mut self, free: &mut FreeSpace, job: &PunchJob<D::File>, result: &io::Result<()>) {
+        if result.is_ok() {
+            self.borrowed = self.borrowed.saturating_sub(self.holes.blocks_leaving() * BLOCK_BYTES);
+        }
+        self.holes.end_punch(free, job.runs(), result);
+    }
+}
+
+/// Reserves the space of a run. Returns false if the file system is full.
+fn allocate(file: &impl DiskFile, run: Run) -> io::Result<bool> {
+    match file.allocate_at(u64::from(run.start) * BLOCK_BYTES, u64::from(run.blocks) * BLOCK_BYTES) {
+        Err(error) if error.kind() == ErrorKind::StorageFull => Ok(false),
+        done => done.map(|()| true),
     }
 }

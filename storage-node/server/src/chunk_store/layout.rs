@@ -13,6 +13,8 @@ pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 pub(crate) const BLOCKS: u32 = CHUNK_BLOCKS as u32;
 /// Most blocks that a growing chunk preallocates: 1 MiB.
 const AHEAD_BLOCKS_MAX: u32 = 256;
+/// With this many extents, scattered writes preallocate too. That keeps the chunk's row near 1 KiB.
+const SPARSE_EXTENTS_MAX: usize = 64;
 
 /// Consecutive whole blocks of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,8 +40,11 @@ pub(crate) fn uncovered(extents: &[Extent], wanted: Range<u32>) -> Vec<Range<u32
 }
 
 /// The block up to which to allocate for a gap. A chunk written in small steps doubles its space each time and ends
-/// with about a dozen extents, while a small file takes no extra space.
+/// with about a dozen extents, while a small or sparse file takes no extra space.
 pub(crate) fn reach(extents: &[Extent], allocated: u32, gap: &Range<u32>) -> u32 {
+    if extents.len() < SPARSE_EXTENTS_MAX && !extents.iter().any(|extent| extent.end() == gap.start) {
+        return gap.end;
+    }
     let grain = match allocated {
         0 => 1,
         some => some.next_power_of_two().min(AHEAD_BLOCKS_MAX),

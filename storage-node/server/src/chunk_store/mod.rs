@@ -29,12 +29,14 @@
 //! * *Shared blocks are never overwritten*: versions of a chunk share blocks, and a write gives such a block new space.
 //! * *A failure is final*: after a failed write, sync or commit every call fails until the store is opened again.
 
+mod ballast;
 mod check;
 mod checkpoint;
 mod damage;
 mod error;
 mod extents;
 mod history;
+mod holes;
 mod identity;
 mod keys;
 mod layout;
@@ -52,9 +54,11 @@ mod stage;
 pub(crate) mod tests;
 mod versions;
 
+pub(crate) use ballast::Ballast;
 pub use checkpoint::CheckpointJob;
 pub use damage::DamageTotals;
 pub use error::OpenError;
+pub use holes::PunchJob;
 pub use identity::DiskIdentity;
 pub(crate) use identity::NAME as IDENTITY_FILE;
 pub use options::StoreOptions;
@@ -183,14 +187,27 @@ impl<D: Disk> ChunkStore<D> {
     /// # Errors
     /// `NotFound` when the disk is gone; what it reports.
     pub fn space(&self) -> std::io::Result<StoreSpace> {
-        let space = self.shared.disk.space()?;
-        let within = (self.writer.free.blocks() + self.writer.free.blocks_pending()) * BLOCK_BYTES;
-        let free = within + space.available.saturating_sub(self.options.reserve_bytes);
-        let reserve_percent = space.available.saturating_mul(100) / self.options.reserve_bytes.max(1);
+        let extents::Usage { total, available, within, stored } = self.writer.extents.usage(&self.writer.free)?;
+        let free = within + available.saturating_sub(self.options.reserve_bytes);
+        let reserve_percent = available.saturating_mul(100) / self.options.reserve_bytes.max(1);
         let low_bytes = self.options.low_bytes;
-        let extents = self.writer.extents.sizes().values().map(|blocks| u64::from(*blocks)).sum::<u64>() * BLOCK_BYTES;
-        let stored = extents.saturating_sub(within);
-        Ok(StoreSpace { total: space.total, free, low: free < low_bytes, low_bytes, reserve_percent, stored })
+        Ok(StoreSpace { total, free, low: free < low_bytes, low_bytes, reserve_percent, stored })
+    }
+
+    /// Tells the store that about half a second has passed. It keeps as much free space as the last ticks needed.
+    pub fn tick(&mut self) {
+        self.writer.extents.tick();
+    }
+
+    /// Takes free blocks that should go back to the file system, if there are any and no other job has yet to end.
+    pub fn begin_punch(&mut self) -> Option<PunchJob<D::File>> {
+        self.shared.check().ok()?;
+        self.writer.extents.begin_punch(&mut self.writer.free)
+    }
+
+    /// Ends a job, given the result of [`PunchJob::run`]. Every job must end, or its blocks stay unused.
+    pub fn end_punch(&mut self, job: PunchJob<D::File>, result: &std::io::Result<()>) {
+        self.writer.extents.end_punch(&mut self.writer.free, &job, result);
     }
 
     /// Makes operations durable, with one journal sync for all of them and one sync per file that took large writes.
@@ -233,6 +250,9 @@ impl<D: Disk> ChunkStore<D> {
             self.checkpoint()?;
             staged = self.writer.stage(op);
         }
+        if matches!(staged, Err(StageError::NoSpace)) {
+            staged = self.writer.borrow_for(op).and_then(|()| self.writer.stage(op));
+        }
         match staged {
             Ok(()) => Ok(()),
             Err(StageError::NoSpace) => Err(LocalError::NoSpace),
@@ -268,6 +288,7 @@ impl<D: Disk> ChunkStore<D> {
         if self.writer.staged.records.is_empty() {
             return Ok(());
         }
+        self.writer.extents.make_room_for_index();
         if self.journal_room() < self.writer.staged.bytes as u64 + 2 * self.options.segment_bytes {
             self.checkpoint()?;
         }

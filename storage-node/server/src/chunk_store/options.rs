@@ -21,6 +21,8 @@ pub struct StoreOptions {
     pub step_bytes: u64,
     /// Kept free on the file system: the index grows too, and deletes must always work.
     pub reserve_bytes: u64,
+    /// Size of the file that keeps space for the index if another program fills the file system.
+    pub ballast_bytes: u64,
     /// Below so much free space the store counts as nearly full.
     pub low_bytes: u64,
     /// The approximate size of records at which a batch is made durable.
@@ -67,14 +69,18 @@ impl StoreOptions {
     pub fn for_disk(space: Space) -> Self {
         let share = |part: u64, least: u64, most: u64| (space.total / part).clamp(least, most).next_power_of_two();
         let segment_bytes = share(512, MIB, 16 * MIB);
+        let reserve_bytes = (space.total / 50).min(256 * MIB);
+        let low_bytes = (space.total / 20).max(GIB.min(space.total / 10));
         Self {
             inline_bytes_max: 256 * KIB as usize,
             segment_bytes,
             segments: 8,
             file_bytes: share(16, 64 * MIB, 256 * MIB),
             step_bytes: share(256, 4 * MIB, 16 * MIB),
-            reserve_bytes: (space.total / 50).min(256 * MIB),
-            low_bytes: (space.total / 20).max(GIB.min(space.total / 10)),
+            reserve_bytes,
+            // Small enough to outlast a full pool, and at best several times the index's write buffer.
+            ballast_bytes: (reserve_bytes.midpoint(low_bytes) / MIB).min(64) * MIB,
+            low_bytes,
             batch_bytes_max: (segment_bytes / 2) as usize,
             previous_incarnation: Incarnation(0),
             incarnation_step: 1,
@@ -91,6 +97,7 @@ impl StoreOptions {
             file_bytes: 16 * MIB,
             step_bytes: 4 * MIB,
             reserve_bytes: 0,
+            ballast_bytes: 0,
             low_bytes: 0,
             batch_bytes_max: 128 * KIB as usize,
             previous_incarnation: Incarnation(0),

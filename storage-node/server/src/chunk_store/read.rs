@@ -164,6 +164,12 @@ impl<D: Disk> Reader<D> {
                 let found = versions::composition(self.shared.table.snapshot().as_ref(), group, chunk, path.as_ref());
                 self.or_fail(found.map(|found| LocalOutcome::Composition { found }))
             }
+            LocalCommand::Cover { group, chunk, ref blocks } => self.or_fail(versions::cover(
+                self.shared.table.snapshot().as_ref(),
+                group,
+                (chunk, path),
+                blocks.clone(),
+            )),
             LocalCommand::Apply(_) => panic!("changes go to the writer"),
             LocalCommand::Read { group, chunk, offset, length } => self.read(group, (chunk, path), offset, length),
             LocalCommand::List { group, range, limit } => self.or_fail(self.list(group, range, limit as usize)),
@@ -399,8 +405,7 @@ impl<D: Disk> Reader<D> {
         for found in rows.filter(|found| !found.as_ref().is_ok_and(|(chunk, row)| row.is_absent(*chunk))).take(limit) {
             let (chunk, row) = found?;
             let sums = self.reported_sums(view.as_ref(), group, chunk, &row)?;
-            let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_le_bytes()).chain(row.contenders.summed()).collect();
-            chunks.push(ChunkSummary { chunk, length: row.length, number: row.number, digest: crc32(&bytes) });
+            chunks.push(ChunkSummary { chunk, length: row.length, number: row.number, digest: row.digest(&sums) });
         }
         Ok(LocalOutcome::Chunks { chunks })
     }
@@ -410,7 +415,10 @@ impl<D: Disk> Reader<D> {
         let row = chunk_row(view.as_ref(), group, &chunk)?.filter(|row| !row.is_absent(chunk));
         let Some(row) = row else { return Ok(LocalOutcome::Sums { found: None }) };
         let sums = self.reported_sums(view.as_ref(), group, chunk, &row)?;
-        Ok(LocalOutcome::Sums { found: Some(ChunkSums { length: row.length, sums, contenders: row.contenders }) })
+        let stored = stored_sums(view.as_ref(), group, &chunk, 0..row.blocks())?;
+        let written = (0..).zip(stored).filter_map(|(block, sum)| sum.map(|_| block)).collect();
+        let ChunkRow { length, contenders, reserved, .. } = row;
+        Ok(LocalOutcome::Sums { found: Some(ChunkSums { length, sums, written, reserved, contenders }) })
     }
 
     fn contended(
@@ -443,7 +451,12 @@ impl<D: Disk> Reader<D> {
         chunk: ChunkKey,
         row: &ChunkRow,
     ) -> Result<Vec<u32>, Miss> {
-        let stored = stored_sums(view, group, &chunk, 0..row.blocks().max(u32::from(chunk.born.0 > 0)))?;
+        let stored = stored_sums(
+            view,
+            group,
+            &chunk,
+            0..row.blocks().max(u32::from(chunk.born.0 > 0 || !row.reserved.is_empty())),
+        )?;
         let mut sums: Vec<u32> = stored.into_iter().map(|sum| sum.unwrap_or(ZERO_SUM)).collect();
         self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).report(group, chunk, &mut sums);
         Ok(sums)

@@ -70,6 +70,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
             file_bytes: options.file_bytes,
             step_bytes: options.step_bytes,
             reserve_bytes: options.reserve_bytes,
+            ballast_bytes: options.ballast_bytes,
         };
         let history =
             if stored.ready { History::read(&disk, stored.incarnation, journal.end().0)? } else { History::default() };
@@ -77,7 +78,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
         for position in positions.into_iter().filter(|position| position.0 >= from) {
             replay(&journal, position, table.as_ref(), &mut extents)?;
         }
-        let (free, shares) = find_free(table.as_ref(), &extents)?;
+        let (mut free, shares) = find_free(table.as_ref(), &extents)?;
+        extents.adopt(&mut free)?;
         let (groups, touched) = (load_groups(table.as_ref())?, load_touched(table.as_ref())?);
         let shared = Shared {
             disk,

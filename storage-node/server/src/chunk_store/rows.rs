@@ -8,6 +8,7 @@
 //!                                                                     | contenders u16 | extents u16
 //!                                                                     | { session u64 | last u64 | cut u64 | end u32 }
 //!                                                                     | { at u16 | blocks u16 | file u32 | start u32 }
+//!                                                                     | in format 2, the reservation: { at u16 | end u16 }
 //! 'g' group                                                  group:   format u8 | last 16 | settled 16 | 0 u8
 //! 'h' group epoch count                                      touched: codec version u8 | ranges of chunk keys
 //! 's' group volume inode generation index born row           sums:    format u8 | written u64 | { crc32 u32 per bit }
@@ -21,14 +22,18 @@
 
 use super::space::Run;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use holdfast_storage_core::local::{Contenders, KeyRange};
+pub(crate) use holdfast_storage_core::blocks::ZERO_SUM;
+use holdfast_storage_core::local::{BlockSet, Contenders, KeyRange};
+use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS};
 use holdfast_types::{ChunkKey, Epoch, OpCount, OpNumber, Sequence, SessionId};
 use holdfast_wire::codec;
 use holdfast_wire::group::Contender;
 
-/// Format of every row's value.
+/// Format of a row's value.
 const FORMAT: u8 = 1;
+/// Format of a chunk row with a reservation. Feature level 2.
+const FORMAT_RESERVED: u8 = 2;
 /// Blocks of one sums row.
 pub(crate) const ROW_BLOCKS: u32 = 64;
 /// Sums rows of a chunk.
@@ -37,8 +42,6 @@ pub(crate) const CHUNK_ROWS: u32 = CHUNK_BLOCKS as u32 / ROW_BLOCKS;
 pub(crate) const APPLIED_KEY: &[u8] = b"a";
 /// Key of the row with the replay position. Every earlier record is in the extents and the index.
 pub(crate) const CHECKPOINT_KEY: &[u8] = b"k";
-/// CRC-32 of a block of zeros.
-pub(crate) const ZERO_SUM: u32 = 0xc71c_0011;
 
 const _: () = assert!(ROW_BLOCKS == u64::BITS && CHUNK_BLOCKS <= u16::MAX as u64);
 const _: () = assert!(BLOCK_BYTES == 4096, "ZERO_SUM is that of 4,096 zeros");
@@ -76,6 +79,8 @@ pub(crate) struct ChunkRow {
     pub number: OpNumber,
     pub extents: Vec<Extent>,
     pub contenders: Contenders,
+    /// Blocks that keep their space, written or not. Each has an extent.
+    pub reserved: BlockSet,
 }
 
 impl ChunkRow {
@@ -97,7 +102,13 @@ impl ChunkRow {
 
     /// Whether the chunk is equivalent to an absent one. An empty version above layer 0 is not: it hides older ones.
     pub fn is_absent(&self, chunk: ChunkKey) -> bool {
-        chunk.born.0 == 0 && self.length == 0 && self.contenders.is_empty()
+        chunk.born.0 == 0 && self.length == 0 && self.contenders.is_empty() && self.reserved.is_empty()
+    }
+
+    /// The digest that members compare, given the block checksums.
+    pub fn digest(&self, sums: &[u32]) -> u32 {
+        let sums = sums.iter().flat_map(|sum| sum.to_le_bytes());
+        crc32(&sums.chain(self.contenders.summed()).chain(self.reserved.summed()).collect::<Vec<u8>>())
     }
 
     /// Blocks that have space.
@@ -113,7 +124,7 @@ impl ChunkRow {
     pub fn encode(&self) -> Bytes {
         let contenders = self.contenders.list();
         let mut out = BytesMut::with_capacity(25 + 12 * self.extents.len() + 28 * contenders.len());
-        out.put_u8(FORMAT);
+        out.put_u8(if self.reserved.is_empty() { FORMAT } else { FORMAT_RESERVED });
         out.put_u32_le(self.length);
         put_number(&mut out, self.number);
         out.put_u16_le(contenders.len() as u16);
@@ -130,19 +141,25 @@ impl ChunkRow {
             out.put_u32_le(extent.file);
             out.put_u32_le(extent.start);
         }
+        for blocks in self.reserved.ranges() {
+            out.put_u16_le(blocks.start as u16);
+            out.put_u16_le(blocks.end as u16);
+        }
         out.freeze()
     }
 
     pub fn decode(key: &[u8], mut value: &[u8]) -> Result<Self, BadRow> {
         let bad = || BadRow { key: key.to_vec() };
-        if value.len() < 25 || value.get_u8() != FORMAT {
+        if value.len() < 25 {
             return Err(bad());
         }
+        let format = value.get_u8();
         let length = value.get_u32_le();
         let number = get_number(&mut value);
         let contending = value.get_u16_le() as usize;
         let count = value.get_u16_le() as usize;
-        if value.len() != contending * 28 + count * 12 {
+        let rest = value.len().checked_sub(contending * 28 + count * 12).ok_or_else(bad)?;
+        if format != (if rest == 0 { FORMAT } else { FORMAT_RESERVED }) || !rest.is_multiple_of(4) {
             return Err(bad());
         }
         let contender = |value: &mut &[u8]| Contender {
@@ -161,9 +178,11 @@ impl ChunkRow {
                 start: value.get_u32_le(),
             })
             .collect();
+        let reserved = (0..rest / 4).map(|_| u32::from(value.get_u16_le())..u32::from(value.get_u16_le())).collect();
+        let reserved = BlockSet::from_ranges(reserved).ok_or_else(bad)?;
         let ordered = extents.windows(2).all(|pair| pair[0].end() <= pair[1].at);
         let bounded = extents.iter().all(|extent| extent.blocks > 0 && extent.end() <= CHUNK_BLOCKS as u32);
-        if !ordered || !bounded { Err(bad()) } else { Ok(Self { length, number, extents, contenders }) }
+        if !ordered || !bounded { Err(bad()) } else { Ok(Self { length, number, extents, contenders, reserved }) }
     }
 }
 

@@ -92,11 +92,33 @@ impl FreeSpace {
     /// Takes a run of exactly `blocks`, if there is one.
     pub fn take(&mut self, blocks: u32) -> Option<Run> {
         let &(size, file, start) = self.by_size.range((blocks, 0, 0)..).next()?;
-        self.remove(Run { file, start, blocks: size });
-        if size > blocks {
-            self.insert(Run { file, start: start + blocks, blocks: size - blocks });
+        Some(self.take_from(Run { file, start, blocks: size }, blocks))
+    }
+
+    /// The longest free run.
+    pub fn largest(&self) -> Option<Run> {
+        self.by_size.last().map(|&(blocks, file, start)| Run { file, start, blocks })
+    }
+
+    /// The free runs of a file, in order.
+    pub fn of_file(&self, file: u32) -> impl Iterator<Item = Run> + '_ {
+        self.by_place.range((file, 0)..=(file, u32::MAX)).map(|(&(file, start), &blocks)| Run { file, start, blocks })
+    }
+
+    /// Takes all free runs of a file.
+    pub fn take_file(&mut self, file: u32) -> Vec<Run> {
+        let runs: Vec<Run> = self.of_file(file).collect();
+        runs.iter().for_each(|run| self.remove(*run));
+        runs
+    }
+
+    /// Takes at most `blocks` from the start of a free run.
+    pub fn take_from(&mut self, run: Run, blocks: u32) -> Run {
+        self.remove(run);
+        if run.blocks > blocks {
+            self.insert(Run { start: run.start + blocks, blocks: run.blocks - blocks, ..run });
         }
-        Some(Run { file, start, blocks })
+        Run { blocks: blocks.min(run.blocks), ..run }
     }
 
     /// Takes `blocks` in as few runs as possible. Takes nothing if too few are free.

@@ -13,7 +13,8 @@ use super::shares::Counts;
 use super::space::{FreeSpace, Run};
 use bytes::Bytes;
 use holdfast_journal::Disk;
-use holdfast_storage_core::local::{Change, Contenders, KeyRange, LocalOp, Run as CopyRun};
+use holdfast_storage_core::blocks::touched;
+use holdfast_storage_core::local::{BlockSet, Change, Contenders, KeyRange, LocalOp, Origin, Run as CopyRun};
 use holdfast_store::{Batch, StoreError, Table};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -41,6 +42,12 @@ pub(crate) enum StageError {
     OtherBase,
     /// The index or the disk failed or is corrupt, which fails the store.
     Fatal(String),
+}
+
+impl StageError {
+    fn of_extents(error: std::io::Error) -> Self {
+        Self::Fatal(format!("extents: {error}"))
+    }
 }
 
 impl From<StoreError> for StageError {
@@ -82,6 +89,8 @@ struct Draft {
     shared: Vec<Run>,
     freed: Vec<Run>,
     fresh: Vec<Placed>,
+    /// Whether small writes may take more space than they need.
+    preallocates: bool,
 }
 
 /// The writer's state, which decides where data goes.
@@ -134,6 +143,11 @@ impl<D: Disk> Sums<'_, D> {
         Ok(())
     }
 
+    /// The blocks that are not holes.
+    fn written(&mut self, row: &ChunkRow) -> Result<BlockSet, StageError> {
+        (0..row.blocks()).filter_map(|block| self.get(block).map(|sum| sum.map(|_| block)).transpose()).collect()
+    }
+
     fn into_rows(self) -> Vec<(Bytes, Option<Bytes>)> {
         let (group, chunk) = (self.group, self.chunk);
         let encode = |row: &SumsRow| (row.written != 0).then(|| row.encode());
@@ -144,7 +158,7 @@ impl<D: Disk> Sums<'_, D> {
 impl<D: Disk> Writer<D> {
     /// Stages one operation. On error nothing of it is left.
     pub fn stage(&mut self, op: &LocalOp) -> Result<(), StageError> {
-        let mut draft = Draft::default();
+        let mut draft = Draft { preallocates: op.origin != Origin::MEMBERS, ..Draft::default() };
         match self.draft(op, &mut draft) {
             Ok(()) => {
                 self.number(op, &mut draft);
@@ -156,6 +170,21 @@ impl<D: Disk> Writer<D> {
                 Err(error)
             }
         }
+    }
+
+    /// Takes space from the disk's reserve for an operation that must work on a full disk, because it frees about as
+    /// much: an overwrite, or a change to the ends of a hole.
+    pub fn borrow_for(&mut self, op: &LocalOp) -> Result<(), StageError> {
+        let blocks = match (&op.change, op.change.needs()) {
+            (Change::Zero { .. } | Change::Cut { .. }, _) => 2,
+            (_, Some((chunk, blocks))) => {
+                let row = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
+                let is_own = layout::uncovered(&row.extents, blocks.clone()).is_empty();
+                if is_own && self.shared_within(&row, blocks.clone()).is_empty() { blocks.len() as u32 } else { 0 }
+            }
+            (_, None) => 0,
+        };
+        self.extents.borrow(&mut self.free, blocks).map_err(StageError::of_extents)
     }
 
     /// A row as the batch leaves it.
@@ -201,7 +230,20 @@ impl<D: Disk> Writer<D> {
                 self.draft_copy(op, *chunk, *length, (runs, contenders), draft)
             }
             Change::RepairBlocks { chunk, blocks } => self.draft_repair(op.group, *chunk, blocks, draft),
-            Change::Fork { chunk, from } => self.draft_fork(op, *chunk, *from, draft),
+            Change::Fork { chunk, from, moves_reservation } => {
+                self.draft_fork(op, *chunk, (*from, *moves_reservation), draft)
+            }
+            Change::Allocate { chunk, offset, length } => {
+                let mut row = self.chunk_row(group, chunk)?.unwrap_or_default();
+                let mut reserved = row.reserved.clone();
+                reserved.insert(touched(*offset, *length));
+                row.contenders.note(op.origin, 0);
+                self.draft_reserve(op, (*chunk, row), reserved, draft)
+            }
+            Change::Reserve { chunk, blocks } => match self.chunk_row(group, chunk)? {
+                None if blocks.is_empty() => Ok(()),
+                row => self.draft_reserve(op, (*chunk, row.unwrap_or_default()), blocks.clone(), draft),
+            },
             Change::Replace { chunk, length, shared, runs, contenders } => {
                 self.draft_replace(op, (*chunk, *length), shared.as_ref(), (runs, contenders), draft)
             }
@@ -284,7 +326,7 @@ impl<D: Disk> Writer<D> {
             draft.freed.extend(layout::carve(&mut row.extents, shared));
         }
         for gap in layout::uncovered(&row.extents, blocks) {
-            let reach = layout::reach(&row.extents, row.allocated(), &gap);
+            let reach = if draft.preallocates { layout::reach(&row.extents, row.allocated(), &gap) } else { gap.end };
             let runs = self.take(reach - gap.start, gap.len() as u32, draft)?;
             layout::insert(&mut row.extents, gap.start, &runs);
         }
@@ -304,28 +346,63 @@ impl<D: Disk> Writer<D> {
 
     /// Places single blocks that were changed in part.
     fn place_each(&mut self, row: &mut ChunkRow, pieces: &[Piece], draft: &mut Draft) -> Result<(), StageError> {
+        draft.preallocates = false;
         pieces.chunks(1).try_for_each(|piece| self.place(row, piece[0].at..piece[0].at + 1, 0, piece, draft))
     }
 
+    /// Gives a chunk another reservation, with space for all of it.
+    fn draft_reserve(
+        &mut self,
+        op: &LocalOp,
+        (chunk, mut row): (ChunkKey, ChunkRow),
+        reserved: BlockSet,
+        draft: &mut Draft,
+    ) -> Result<(), StageError> {
+        let dropped = row.reserved.without(&reserved).without(&self.sums(op.group, chunk).written(&row)?);
+        draft.freed.extend(dropped.ranges().iter().flat_map(|blocks| layout::carve(&mut row.extents, blocks.clone())));
+        for blocks in reserved.ranges() {
+            for gap in layout::uncovered(&row.extents, blocks.clone()) {
+                let runs = self.take(gap.len() as u32, gap.len() as u32, draft)?;
+                layout::insert(&mut row.extents, gap.start, &runs);
+            }
+        }
+        (row.reserved, row.number) = (reserved, op.number);
+        draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
+        Ok(())
+    }
+
+    /// Only written blocks are shared, so that the space of a reservation serves one version.
     fn draft_fork(
         &mut self,
         op: &LocalOp,
         chunk: ChunkKey,
-        from: SnapshotNumber,
+        (from, moves_reservation): (SnapshotNumber, bool),
         draft: &mut Draft,
     ) -> Result<(), StageError> {
-        if self.chunk_row(op.group, &chunk)?.is_some() {
+        let (source, exists) = (chunk.at(from), self.chunk_row(op.group, &chunk)?.is_some());
+        let old = self.chunk_row(op.group, &source)?.unwrap_or_default();
+        let written = self.sums(op.group, source).written(&old)?;
+        let reserved = if moves_reservation { old.reserved.clone() } else { BlockSet::default() };
+        let moved = reserved.without(&written);
+        if !reserved.is_empty() {
+            let mut left = ChunkRow { reserved: BlockSet::default(), ..old.clone() };
+            let runs: Vec<Run> =
+                moved.ranges().iter().flat_map(|blocks| layout::carve(&mut left.extents, blocks.clone())).collect();
+            draft.freed.extend(runs.into_iter().filter(|_| exists));
+            draft.rows.push((keys::chunk(op.group, &source), Some(left.encode())));
+        }
+        if exists {
             return Ok(());
         }
-        let mut row = self.chunk_row(op.group, &chunk.at(from))?.unwrap_or_default();
-        let blocks = row.blocks();
-        layout::carve(&mut row.extents, blocks..BLOCKS);
-        for number in 0..blocks.div_ceil(ROW_BLOCKS) {
-            let sums = self.get(&keys::sums(op.group, &chunk.at(from), number))?;
+        for number in 0..old.blocks().div_ceil(ROW_BLOCKS) {
+            let sums = self.get(&keys::sums(op.group, &source, number))?;
             draft.rows.extend(sums.map(|sums| (keys::sums(op.group, &chunk, number), Some(sums))));
         }
-        draft.shared.extend(row.runs(0..BLOCKS).map(|(_, run)| run));
-        row.number = op.number;
+        let mut row = ChunkRow { number: op.number, extents: Vec::new(), reserved, ..old.clone() };
+        for (at, run) in written.ranges().iter().chain(moved.ranges()).flat_map(|blocks| old.runs(blocks.clone())) {
+            layout::insert(&mut row.extents, at, &[run]);
+            draft.shared.extend(written.contains(at).then_some(run));
+        }
         draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
     }
@@ -340,7 +417,7 @@ impl<D: Disk> Writer<D> {
     ) -> Result<(), StageError> {
         let (block, old) = (BLOCK as u32, self.chunk_row(op.group, &chunk)?.unwrap_or_default());
         draft.freed.extend(old.runs(0..BLOCKS).map(|(_, run)| run));
-        let mut row = ChunkRow { length, number: op.number, extents: Vec::new(), contenders: contenders.clone() };
+        let mut row = ChunkRow { length, number: op.number, contenders: contenders.clone(), ..ChunkRow::default() };
         let mut sums = self.sums(op.group, chunk);
         sums.clear(0..old.blocks())?;
         if let Some(SharedBlocks { from, blocks, digest }) = shared {
@@ -391,6 +468,7 @@ impl<D: Disk> Writer<D> {
             let from = if replaced { length.next_multiple_of(block) } else { length };
             ends = self.clear(&row, &mut sums, from, row.blocks() * block)?;
             draft.freed.extend(layout::carve(&mut row.extents, length.div_ceil(block)..BLOCKS));
+            row.reserved.remove(length.div_ceil(block)..BLOCKS);
             row.length = length;
         }
         let mut pieces = Vec::with_capacity(runs.len());
@@ -487,14 +565,7 @@ impl<D: Disk> Writer<D> {
 
     /// Takes space: `wanted` blocks in one piece if possible, else at least `needed`.
     fn take(&mut self, wanted: u32, needed: u32, draft: &mut Draft) -> Result<Vec<Run>, StageError> {
-        let mut runs = self.free.take(wanted).map(|run| vec![run]);
-        if runs.is_none() {
-            let grown = self.extents.grow().map_err(|error| StageError::Fatal(format!("extents: {error}")))?;
-            if let Some(run) = grown {
-                self.free.add(run);
-            }
-            runs = self.free.take(wanted).map(|run| vec![run]).or_else(|| self.free.take_pieces(needed));
-        }
+        let runs = self.extents.take(&mut self.free, wanted, needed).map_err(StageError::of_extents)?;
         let runs = runs.ok_or(StageError::NoSpace)?;
         draft.taken.extend(&runs);
         Ok(runs)
@@ -521,21 +592,20 @@ impl<D: Disk> Writer<D> {
             row.contenders.cut(from);
         }
         let block = BLOCK as u32;
-        let to = if to >= row.length { row.blocks() * block } else { to };
+        let mut whole = from.div_ceil(block)..to / block;
+        row.reserved.remove(whole.clone());
+        // Beyond the length, the last block holds zeros.
+        let reaches_end = to >= row.length && !row.reserved.contains(row.blocks().saturating_sub(1));
+        let to = if reaches_end { row.blocks() * block } else { to.min(row.blocks() * block) };
+        whole.end = whole.end.max(to / block);
         let mut sums = self.sums(op.group, chunk);
-        let mut pieces = Vec::new();
-        if from < to.min(row.length) {
-            pieces = self.clear(&row, &mut sums, from, to)?;
-            let whole = from.div_ceil(block)..to / block;
-            if whole.start < whole.end {
-                draft.freed.extend(layout::carve(&mut row.extents, whole));
-            }
-        }
+        let pieces = if from < to.min(row.length) { self.clear(&row, &mut sums, from, to)? } else { Vec::new() };
         let sums = sums.into_rows();
+        if !whole.is_empty() {
+            draft.freed.extend(layout::carve(&mut row.extents, whole));
+        }
         self.place_each(&mut row, &pieces, draft)?;
         if cut {
-            // Free the preallocated space too.
-            draft.freed.extend(layout::carve(&mut row.extents, from.div_ceil(block)..BLOCKS));
             row.length = row.length.min(from);
         }
         row.number = op.number;

@@ -5,6 +5,7 @@ mod faults;
 mod golden;
 mod model;
 pub(crate) mod real;
+mod space;
 
 use super::{ChunkStore, DiskIdentity, OpenError, StoreOptions};
 use bytes::Bytes;

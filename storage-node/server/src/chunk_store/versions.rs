@@ -4,7 +4,7 @@ use super::keys;
 use super::read::{Miss, chunk_row, stored_sums};
 use super::rows::{ChunkRow, ZERO_SUM};
 use super::shares::Counts;
-use holdfast_storage_core::local::{Composition, KeyRange, LocalOutcome, Version};
+use holdfast_storage_core::local::{Composition, Cover, KeyRange, LocalOutcome, Version};
 use holdfast_store::View;
 use holdfast_types::checksum::crc32;
 use holdfast_types::{ChunkKey, GroupId, SnapshotNumber as Layer};
@@ -90,8 +90,8 @@ fn describe(found: &[Found], measures: bool, versions: &mut Vec<Version>) {
     for (chunk, row) in found {
         let parts = used(row).into_iter().flat_map(|(_, run)| counts.parts(run));
         let unshared_blocks = parts.filter(|(_, count)| *count == 1).map(|(part, _)| part.blocks).sum();
-        let has_contenders = !row.contenders.is_empty();
-        versions.push(Version { chunk: *chunk, length: row.length, has_contenders, unshared_blocks });
+        let (has_contenders, has_reservation) = (!row.contenders.is_empty(), !row.reserved.is_empty());
+        versions.push(Version { chunk: *chunk, length: row.length, has_contenders, has_reservation, unshared_blocks });
     }
 }
 
@@ -123,7 +123,35 @@ pub(super) fn composition(
     }
     let digest = digest(blocks.iter().flat_map(Range::clone).map(|block| sums[block as usize]));
     let shared = base.filter(|_| !blocks.is_empty()).map(|(key, _)| SharedBlocks { from: key.born, blocks, digest });
-    Ok(Some(Composition { length: row.length, shared, own, contenders: row.contenders }))
+    Ok(Some(Composition { length: row.length, shared, own, reserved: row.reserved, contenders: row.contenders }))
+}
+
+/// See [`holdfast_storage_core::local::LocalCommand::Cover`].
+pub(super) fn cover(
+    view: &dyn View,
+    group: GroupId,
+    (chunk, path): (ChunkKey, Option<&Ancestry>),
+    blocks: Range<u32>,
+) -> Result<LocalOutcome, Miss> {
+    let all = rows(view, index_range(group, KeyRange::versions(chunk)), None).collect::<Result<Vec<_>, _>>()?;
+    let mut versions = Vec::new();
+    describe(&all, false, &mut versions);
+    let is_read = |(key, _): &&Found| path.map_or(*key == chunk, |path| path.contains(key.born));
+    let Some((key, row)) = all.iter().rfind(is_read) else {
+        return Ok(LocalOutcome::Cover { cover: Cover::Lacking, versions });
+    };
+    let mut counts = Counts::default();
+    all.iter().flat_map(|(_, row)| row.runs(blocks.clone())).for_each(|(_, run)| counts.add(run, 1));
+    let is_shared = row.runs(blocks.clone()).flat_map(|(_, run)| counts.parts(run)).any(|(_, count)| count > 1);
+    let sums = stored_sums(view, group, key, blocks.clone())?;
+    let cover = if is_shared || blocks.zip(&sums).any(|(block, sum)| sum.is_none() && !row.reserved.contains(block)) {
+        Cover::Lacking
+    } else if sums.iter().all(Option::is_none) {
+        Cover::Unused
+    } else {
+        Cover::Own
+    };
+    Ok(LocalOutcome::Cover { cover, versions })
 }
 
 /// See [`SharedBlocks::digest`].

@@ -1,6 +1,7 @@
 //! Power loss at any disk call: acknowledged operations survive, the rest survive as a prefix, and nothing is torn.
 
-use super::model::{Model, Workload};
+use super::model::{Model, Workload, small_steps};
+use super::space::{audit, punch};
 use super::*;
 use holdfast_journal::memory::Loss;
 use holdfast_types::prng::Prng;
@@ -17,7 +18,8 @@ fn restart(seed: u64, starts: u64, bugs: InjectedBugs) -> Result<u64, String> {
         if start < starts {
             disk.crash_at_operation(prng.between(1, 120));
         }
-        let options = StoreOptions { bugs, ..StoreOptions::for_simulation() };
+        let options =
+            StoreOptions { bugs, ..if seed % 2 == 0 { small_steps() } else { StoreOptions::for_simulation() } };
         match ChunkStore::open(disk.clone(), Arc::new(table.clone()), OWNER, options) {
             Ok(mut store) => {
                 assert!(store.incarnation().0 > incarnation, "seed {seed}: an incarnation was used twice");
@@ -30,8 +32,10 @@ fn restart(seed: u64, starts: u64, bugs: InjectedBugs) -> Result<u64, String> {
                 workload.count = present;
                 let model = states.last().expect("the empty state is one").clone();
                 let context = format!("seed {seed}, start {start}, {present} operations");
-                let checked =
-                    std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| model.check(&store, 2, &context)));
+                let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                    model.check(&store, 2, &context);
+                    audit(&store, &context);
+                }));
                 // A read fails when the disk went down meanwhile, which is no fault of the store.
                 if let Err(panic) = checked
                     && !disk.crashed()
@@ -54,10 +58,10 @@ fn restart(seed: u64, starts: u64, bugs: InjectedBugs) -> Result<u64, String> {
 /// Applies batches until the disk goes down, or for a while.
 fn run(store: &mut Store, workload: &mut Workload, states: &mut Vec<Model>, acknowledged: &mut u64) {
     for _ in 0..60 {
-        let ops: Vec<LocalOp> = (0..workload.prng.between(1, 5)).map(|_| workload.next()).collect();
-        for op in &ops {
+        let mut ops = Vec::new();
+        for _ in 0..workload.prng.between(1, 5) {
             let mut next = states.last().expect("never empty").clone();
-            next.apply(op);
+            ops.push(workload.next(&mut next));
             states.push(next);
         }
         let results = store.apply(&ops);
@@ -67,6 +71,9 @@ fn run(store: &mut Store, workload: &mut Workload, states: &mut Vec<Model>, ackn
         *acknowledged = workload.count;
         if (store.wants_checkpoint() || workload.prng.chance(1, 12)) && store.checkpoint().is_err() {
             return;
+        }
+        if workload.prng.chance(1, 12) {
+            punch(store);
         }
     }
 }
@@ -88,13 +95,21 @@ fn bytes_overwritten_before_their_record_is_durable_are_noticed() {
 }
 
 #[test]
+fn shared_blocks_that_are_not_counted_are_noticed() {
+    let bugs = InjectedBugs::of([InjectedBug::SharedBlocksFreed]);
+    // The store's own assertions may notice first.
+    let is_caught = |seed: &u64| !matches!(std::panic::catch_unwind(|| restart(*seed, 12, bugs)), Ok(Ok(_)));
+    assert!((0..10).filter(is_caught).count() >= 5, "most seeds did not notice");
+}
+
+#[test]
 fn a_disk_that_lies_about_syncs_is_noticed() {
     let caught = (0..100).find(|&seed| {
         let (disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
         let mut store = open(&disk, &table).expect("an empty disk opens");
         disk.set_lying(true);
-        let mut workload = Workload::new(seed);
-        let ops: Vec<LocalOp> = (0..20).map(|_| workload.next()).collect();
+        let (mut workload, mut model) = (Workload::new(seed), Model::default());
+        let ops: Vec<LocalOp> = (0..20).map(|_| workload.next(&mut model)).collect();
         store.apply(&ops);
         table.crash(&mut Prng::new(seed));
         let disk = disk.restart(Loss::Power);

@@ -44,9 +44,17 @@ fn bytes_of_the_first_release_are_written_and_read() {
     let extents = vec![Extent { at: 0, blocks: 2, file: 1, start: 7 }, Extent { at: 9, blocks: 1, file: 0, start: 3 }];
     let contender = Contender { session: SessionId(3), last: Sequence(9), cut: Sequence(8), end: 7 };
     let contenders = Contenders::from_list(vec![contender]).expect("one session");
-    let chunk_row = ChunkRow { length: 40_000, number: number(5), extents, contenders };
+    let chunk_row = ChunkRow { length: 40_000, number: number(5), extents, contenders, ..ChunkRow::default() };
     assert_eq!(hex(&chunk_row.encode()), CHUNK);
     assert_eq!(ChunkRow::decode(b"c", &bytes(CHUNK)).expect("decodes"), chunk_row);
+
+    // Feature level 2.
+    let (reserved, row) = (
+        ChunkRow { reserved: [0, 1, 9].into_iter().collect(), ..chunk_row },
+        format!("02{}0000020009000a00", &CHUNK[2..]),
+    );
+    assert_eq!(hex(&reserved.encode()), row);
+    assert_eq!(ChunkRow::decode(b"c", &bytes(&row)).expect("decodes"), reserved);
 
     let mut sums = SumsRow::default();
     sums.set(0, 0x0102_0304);

@@ -1,124 +1,150 @@
 //! A reference model of the store, and a seeded workload.
 
+use super::space::{audit, punch};
 use super::*;
-use holdfast_storage_core::local::{Contenders, Run};
+use holdfast_storage_core::blocks::touched;
+use holdfast_storage_core::local::{BlockSet, Contenders, Run};
+use holdfast_types::checksum::crc32;
 use holdfast_types::prng::Prng;
 use holdfast_types::{Sequence, SessionId};
-use holdfast_wire::group::Contender;
-use std::collections::{BTreeMap, BTreeSet};
+use holdfast_wire::group::{Contender, SharedBlocks};
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// Content of every chunk. Cheap to clone, so that a test can keep the state after each operation.
+/// Every chunk, by group. Cheap to clone, so that a test can keep the state after each operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Model {
-    chunks: BTreeMap<(u32, ChunkKey), Arc<Vec<u8>>>,
-    contenders: BTreeMap<(u32, ChunkKey), Contenders>,
+pub(super) struct Model(BTreeMap<(u32, ChunkKey), Chunk>);
+
+/// One version, which shares nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Chunk {
+    content: Arc<Vec<u8>>,
+    contenders: Contenders,
+    reserved: BlockSet,
+}
+
+impl Chunk {
+    fn write(&mut self, offset: u32, bytes: &[u8]) {
+        let (content, end) = (Arc::make_mut(&mut self.content), offset as usize + bytes.len());
+        content.resize(content.len().max(end), 0);
+        content[offset as usize..end].copy_from_slice(bytes);
+    }
+
+    fn clear(&mut self, bytes: Range<u32>) {
+        let content = Arc::make_mut(&mut self.content);
+        let end = content.len().min(bytes.end as usize);
+        content[end.min(bytes.start as usize)..end].fill(0);
+        self.reserved.remove(bytes.start.div_ceil(4096)..bytes.end / 4096);
+    }
+
+    fn cut(&mut self, length: u32) {
+        self.clear(length..4 << 20);
+        Arc::make_mut(&mut self.content).truncate(length as usize);
+    }
+
+    fn copy(&mut self, length: u32, runs: &[Run], contenders: &Contenders) {
+        if (length as usize) < self.content.len() {
+            self.cut(length);
+        }
+        runs.iter().for_each(|run| self.write(run.offset, &run.bytes));
+        Arc::make_mut(&mut self.content).resize(length as usize, 0);
+        self.contenders = contenders.clone();
+    }
+
+    /// Whole blocks, with zeros beyond the end.
+    fn blocks(&self, blocks: Range<u32>) -> Vec<u8> {
+        let [from, to] = [blocks.start, blocks.end].map(|block| self.content.len().min(block as usize * 4096));
+        let mut bytes = self.content[from..to].to_vec();
+        bytes.resize(blocks.len() * 4096, 0);
+        bytes
+    }
+
+    fn sums(&self, blocks: Range<u32>) -> Vec<u8> {
+        self.blocks(blocks).chunks(4096).flat_map(|block| crc32(block).to_le_bytes()).collect()
+    }
 }
 
 impl Model {
-    pub(super) fn apply(&mut self, op: &LocalOp) {
-        let group = op.group.0;
-        match &op.change {
-            Change::Write { chunk, offset, bytes, .. } => {
-                let content = Arc::make_mut(self.chunks.entry((group, *chunk)).or_default());
-                let end = *offset as usize + bytes.len();
-                content.resize(content.len().max(end), 0);
-                content[*offset as usize..end].copy_from_slice(bytes);
-            }
-            Change::Zero { chunk, offset, length } => {
-                if let Some(content) = self.chunks.get_mut(&(group, *chunk)) {
-                    let content = Arc::make_mut(content);
-                    let end = content.len().min((*offset + *length) as usize);
-                    if (*offset as usize) < end {
-                        content[*offset as usize..end].fill(0);
-                    }
-                }
-            }
-            Change::Cut { chunk, length } => {
-                if let Some(content) = self.chunks.get_mut(&(group, *chunk)) {
-                    Arc::make_mut(content).truncate(*length as usize);
-                }
-            }
-            change @ (Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. }) => {
-                let keys = change.keys().expect("deletes name keys");
-                self.chunks.retain(|(of, chunk), _| *of != group || !keys.contains(*chunk));
-            }
-            Change::Copy { chunk, length, runs, .. } => {
-                let content = Arc::make_mut(self.chunks.entry((group, *chunk)).or_default());
-                content.truncate(*length as usize);
-                for run in runs {
-                    let end = run.offset as usize + run.bytes.len();
-                    content.resize(content.len().max(end), 0);
-                    content[run.offset as usize..end].copy_from_slice(&run.bytes);
-                }
-                content.resize(*length as usize, 0);
-            }
-            Change::Fork { .. } | Change::Replace { .. } => unreachable!("this model has one version of each chunk"),
-            // A repair does not change the logical content.
-            Change::RepairBlocks { .. } | Change::Mark => {}
-        }
-        self.chunks.retain(|_, content| !content.is_empty());
-        self.note(op);
+    fn get(&self, group: u32, chunk: ChunkKey) -> Chunk {
+        self.0.get(&(group, chunk)).cloned().unwrap_or_default()
     }
 
-    /// Updates the chunks' contender lists for an operation.
-    fn note(&mut self, op: &LocalOp) {
-        let group = op.group.0;
+    pub(super) fn apply(&mut self, op: &LocalOp) {
+        let (group, Some(keys)) = (op.group.0, op.change.keys()) else { return };
+        let (key, mut it) = ((group, keys.last), self.get(group, keys.last));
+        let exists = self.0.contains_key(&key);
         match &op.change {
-            Change::Write { chunk, offset, bytes, .. } => {
-                let end = offset + bytes.len() as u32;
-                self.contenders.entry((group, *chunk)).or_default().note(op.origin, end);
+            Change::Zero { .. } | Change::Cut { .. } if !exists && !op.origin.contended => return,
+            Change::Reserve { blocks, .. } if !exists && blocks.is_empty() => return,
+            Change::RepairBlocks { .. } | Change::Mark => return,
+            Change::Delete { from, .. } => return self.delete(group, keys, from.0 > 0),
+            Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => return self.delete(group, keys, false),
+            Change::Write { offset, bytes, .. } => {
+                it.write(*offset, bytes);
+                it.contenders.note(op.origin, offset + bytes.len() as u32);
             }
-            Change::Zero { chunk, .. } => self.contenders.entry((group, *chunk)).or_default().note(op.origin, 0),
-            Change::Cut { chunk, length } => {
-                let contenders = self.contenders.entry((group, *chunk)).or_default();
-                contenders.note(op.origin, 0);
-                contenders.cut(*length);
+            Change::Zero { offset, length, .. } => {
+                it.clear(*offset..offset + length);
+                it.contenders.note(op.origin, 0);
             }
-            change @ (Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. }) => {
-                let keys = change.keys().expect("deletes name keys");
-                let goes_on = matches!(change, Change::Delete { from, .. } if from.0 > 0);
-                self.contenders.retain(|(of, chunk), _| goes_on || *of != group || !keys.contains(*chunk));
-                let met = self.contenders.iter_mut().filter(|((of, chunk), _)| *of == group && keys.contains(*chunk));
-                met.for_each(|(_, contenders)| contenders.cut(0));
+            Change::Cut { length, .. } => {
+                it.cut(*length);
+                it.contenders.note(op.origin, 0);
+                it.contenders.cut(*length);
             }
-            Change::Copy { chunk, contenders, .. } => {
-                self.contenders.insert((group, *chunk), contenders.clone());
+            Change::Allocate { offset, length, .. } => {
+                it.reserved.insert(touched(*offset, *length));
+                it.contenders.note(op.origin, 0);
             }
-            Change::Fork { .. } | Change::Replace { .. } => unreachable!("this model has one version of each chunk"),
-            // A repair does not change the contenders.
-            Change::RepairBlocks { .. } | Change::Mark => {}
+            Change::Reserve { blocks, .. } => it.reserved = blocks.clone(),
+            Change::Copy { length, runs, contenders, .. } => it.copy(*length, runs, contenders),
+            Change::Fork { chunk, from, moves_reservation } => {
+                let old = self.0.get_mut(&(group, chunk.at(*from))).filter(|_| *moves_reservation);
+                let reserved = old.map(|old| std::mem::take(&mut old.reserved)).unwrap_or_default();
+                if !exists {
+                    it = Chunk { reserved, ..self.get(group, chunk.at(*from)) };
+                }
+            }
+            Change::Replace { chunk, length, shared, runs, contenders } => {
+                it = Chunk::default();
+                if let Some(SharedBlocks { from, blocks, .. }) = shared {
+                    let base = self.get(group, chunk.at(*from));
+                    blocks.iter().for_each(|blocks| it.write(blocks.start * 4096, &base.blocks(blocks.clone())));
+                }
+                it.copy(*length, runs, contenders);
+            }
         }
-        self.contenders.retain(|_, contenders| !contenders.is_empty());
+        self.0.insert(key, it);
+    }
+
+    fn delete(&mut self, group: u32, keys: KeyRange, keeps_contenders: bool) {
+        self.0.retain(|(of, chunk), it| {
+            let is_met = *of == group && keys.contains(*chunk);
+            if is_met {
+                it.cut(0);
+                it.contenders.cut(0);
+            }
+            !is_met || (keeps_contenders && !it.contenders.is_empty())
+        });
     }
 
     /// Compares everything that can be read.
     pub(super) fn check<D: Disk>(&self, store: &ChunkStore<D>, groups: u32, context: &str) {
         for group in 0..groups {
             let listed = list(store, group);
-            let all = (group, KeyRange::ALL.first)..=(group, KeyRange::ALL.last);
-            let (empty, none) = (Arc::default(), Contenders::default());
-            let keys: BTreeSet<(u32, ChunkKey)> = self
-                .chunks
-                .range(all.clone())
-                .map(|(key, _)| *key)
-                .chain(self.contenders.range(all).map(|(key, _)| *key))
-                .collect();
-            let wanted: Vec<(ChunkKey, &Arc<Vec<u8>>)> =
-                keys.iter().map(|key| (key.1, self.chunks.get(key).unwrap_or(&empty))).collect();
+            let all = self.0.range((group, KeyRange::ALL.first)..=(group, KeyRange::ALL.last));
+            let wanted: Vec<_> = all.filter(|((_, chunk), it)| chunk.born.0 > 0 || **it != Chunk::default()).collect();
             let have: Vec<ChunkKey> = listed.iter().map(|summary| summary.chunk).collect();
-            assert_eq!(have, wanted.iter().map(|(chunk, _)| *chunk).collect::<Vec<_>>(), "{context}");
-            for ((chunk, content), summary) in wanted.into_iter().zip(&listed) {
-                assert_eq!(summary.length as usize, content.len(), "{context}: length of {chunk}");
+            assert_eq!(have, wanted.iter().map(|((_, chunk), _)| *chunk).collect::<Vec<_>>(), "{context}");
+            for ((&(_, chunk), it), summary) in wanted.into_iter().zip(&listed) {
+                assert_eq!(summary.length as usize, it.content.len(), "{context}: length of {chunk}");
                 let got = read(store, group, chunk, 0, 4 << 20);
                 let got = got.unwrap_or_else(|error| panic!("{context}: {chunk}: {error}"));
-                assert!(got == content.as_slice(), "{context}: {chunk} differs");
-                let padded = content.len().next_multiple_of(4096);
-                let mut whole = content.to_vec();
-                whole.resize(padded, 0);
-                let contenders = self.contenders.get(&(group, chunk)).unwrap_or(&none);
-                let sums = piece_sums(0, &whole);
-                let sums: Vec<u8> = sums.iter().flat_map(|sum| sum.to_le_bytes()).chain(contenders.summed()).collect();
-                assert_eq!(summary.digest, holdfast_types::checksum::crc32(&sums), "{context}: digest of {chunk}");
+                assert!(got == it.content.as_slice(), "{context}: {chunk} differs");
+                let blocks = summary.length.div_ceil(4096).max(u32::from(chunk.born.0 > 0 || !it.reserved.is_empty()));
+                let mut summed = it.sums(0..blocks);
+                summed.extend(it.contenders.summed().chain(it.reserved.summed()));
+                assert_eq!(summary.digest, crc32(&summed), "{context}: digest of {chunk}");
             }
         }
     }
@@ -137,14 +163,24 @@ impl Workload {
         Self { prng: Prng::new(seed), groups: 2, count: 0 }
     }
 
-    pub(super) fn next(&mut self) -> LocalOp {
+    /// The next operation, which it also applies to the model.
+    pub(super) fn next(&mut self, model: &mut Model) -> LocalOp {
         let prng = &mut self.prng;
         self.count += 1;
         let group = prng.below(u64::from(self.groups)) as u32;
-        let chunk = chunk(prng.between(1, 2), prng.below(2));
+        // Only the first file has versions.
+        let chunk = match prng.below(3) {
+            0 => chunk(2, prng.below(2)),
+            _ => chunk(1, prng.below(4) / 3).at(SnapshotNumber(prng.below(3))),
+        };
+        let from = SnapshotNumber(prng.below(chunk.born.0.max(1)));
         // Few distinct offsets, so that operations overlap.
         let offset = (prng.below(40) * 4096 + *prng.pick(&[0, 0, 1, 100, 4095])) as u32;
-        let change = match prng.below(21) {
+        let change = match prng.below(30) {
+            21..=24 if chunk.born > from => Change::Fork { chunk, from, moves_reservation: prng.chance(1, 2) },
+            25 | 26 if chunk.born > from => replace(prng, chunk, from, &model.get(group, chunk.at(from))),
+            27 | 28 => Change::Allocate { chunk, offset, length: prng.between(1, 90_000) as u32 },
+            29 => Change::Reserve { chunk, blocks: (0..prng.below(50) as u32).filter(|block| block % 8 < 5).collect() },
             0..=8 => {
                 let mut bytes = vec![0; prng.between(1, 9_000) as usize];
                 prng.fill(&mut bytes);
@@ -175,6 +211,7 @@ impl Workload {
         };
         let mut op = op(group, self.count, change);
         op.origin.contended = self.prng.chance(1, 3);
+        model.apply(&op);
         op
     }
 }
@@ -197,6 +234,21 @@ fn copy(prng: &mut Prng, chunk: ChunkKey) -> Change {
     let contender = Contender { session: SessionId(prng.between(1, 4)), last, cut: Sequence(0), end: 5 };
     let list = if prng.chance(1, 3) { Vec::new() } else { vec![contender] };
     Change::Copy { chunk, length, runs, contenders: Contenders::from_list(list).expect("one at the most") }
+}
+
+/// A random `Change::Replace`, which shares most of the blocks that it does not bring.
+fn replace(prng: &mut Prng, chunk: ChunkKey, from: SnapshotNumber, base: &Chunk) -> Change {
+    let Change::Copy { length, runs, contenders, .. } = copy(prng, chunk) else { unreachable!("it is a copy") };
+    let mut blocks: BlockSet = (0..length / 4096).filter(|_| prng.chance(7, 8)).collect();
+    runs.iter().for_each(|run| blocks.remove(touched(run.offset, run.bytes.len() as u32)));
+    let sums: Vec<u8> = blocks.ranges().iter().flat_map(|blocks| base.sums(blocks.clone())).collect();
+    let shared = Some(SharedBlocks { from, blocks: blocks.ranges().to_vec(), digest: crc32(&sums) });
+    Change::Replace { chunk, length, shared, runs, contenders }
+}
+
+/// Options whose steps are so small that the workload's freed blocks are punched, and their holes filled again.
+pub(super) fn small_steps() -> StoreOptions {
+    StoreOptions { step_bytes: 64 << 10, file_bytes: 1 << 20, ..StoreOptions::for_simulation() }
 }
 
 /// Copies every other block of a chunk, which makes one operation larger than a journal segment.
@@ -224,25 +276,35 @@ fn a_copy_of_many_short_runs_is_one_operation_of_any_length() {
 #[test]
 fn random_operations_match_the_model() {
     for seed in 0..30 {
-        let (disk, table, mut store) = fresh(seed);
-        let (mut workload, mut model) = (Workload::new(seed), Model::default());
+        let (disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
+        let open = || ChunkStore::open(disk.clone(), Arc::new(table.clone()), OWNER, small_steps()).expect("opens");
+        let (mut store, mut workload, mut model) = (open(), Workload::new(seed), Model::default());
         for round in 0..60 {
-            let ops: Vec<LocalOp> = (0..workload.prng.between(1, 8)).map(|_| workload.next()).collect();
+            let ops: Vec<LocalOp> = (0..workload.prng.between(1, 8)).map(|_| workload.next(&mut model)).collect();
             assert!(store.apply(&ops).iter().all(Result::is_ok), "seed {seed}");
-            ops.iter().for_each(|op| model.apply(op));
-            if workload.prng.chance(1, 6) {
-                let job = store.begin_checkpoint();
-                let more = workload.next();
-                store.apply(std::slice::from_ref(&more));
-                model.apply(&more);
+            if workload.prng.chance(1, 4) {
+                (0..workload.prng.below(9)).for_each(|_| store.tick());
+                let (job, holes) = (store.begin_checkpoint(), store.begin_punch());
+                assert_eq!(store.apply(&[workload.next(&mut model)]), [Ok(())], "seed {seed}");
                 job.run().expect("no fault was asked for");
                 store.end_checkpoint(&job).expect("no fault was asked for");
+                if let Some(holes) = holes {
+                    let result = holes.run();
+                    store.end_punch(holes, &result);
+                }
             }
             if workload.prng.chance(1, 10) {
                 drop(store);
-                store = open(&disk, &table).expect("reopens");
+                store = open();
             }
-            model.check(&store, 2, &format!("seed {seed}, round {round}"));
+            let context = format!("seed {seed}, round {round}");
+            model.check(&store, 2, &context);
+            audit(&store, &context);
         }
+        let deletes = [0, 1].map(|group| op(group, workload.count + 1, Change::DeleteVolume { volume: VolumeId(1) }));
+        assert_eq!(store.apply(&deletes), [Ok(()), Ok(())]);
+        store.checkpoint().expect("no fault was asked for");
+        punch(&mut store);
+        assert_eq!(super::space::extent_bytes(&disk), 16 << 10, "seed {seed}: only a quarter of a step stays");
     }
 }

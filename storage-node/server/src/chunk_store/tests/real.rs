@@ -27,9 +27,8 @@ fn holds_what_the_model_says(backend: IoBackend) {
     let (mut workload, mut model) = (Workload::new(5), Model::default());
     let mut store = open_real(directory.path(), backend);
     for round in 0..40 {
-        let ops: Vec<LocalOp> = (0..workload.prng.between(1, 8)).map(|_| workload.next()).collect();
+        let ops: Vec<LocalOp> = (0..workload.prng.between(1, 8)).map(|_| workload.next(&mut model)).collect();
         assert!(store.apply(&ops).iter().all(Result::is_ok), "{:?}", store.fault());
-        ops.iter().for_each(|op| model.apply(op));
         if round % 10 == 9 {
             // No final checkpoint, so the rest is replayed from the journal.
             let incarnation = store.incarnation();

@@ -1,0 +1,66 @@
+//! Decides which changes a nearly full group still takes: those whose blocks have space already.
+//!
+//! The primary's disk answers for all members. A wrong answer costs a little of the space below the low mark.
+
+use crate::families::Requester;
+use crate::group::base::{Base, Tag};
+use crate::local::{Change, Cover, LocalCommand, LocalError, LocalOutcome, Origin};
+use crate::node_state::Ctx;
+use crate::plan;
+use holdfast_types::VolumeId;
+use holdfast_wire::chunk::Refusal;
+
+/// What is known about the space of a queued change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Room {
+    #[default]
+    Unknown,
+    /// The disk is looking, among the chunks that have this volume in their keys.
+    Asked(VolumeId),
+    Enough,
+    Lacking,
+}
+
+impl Room {
+    /// Whether a change may go on although a disk is low. Asks the disk if that is not known yet.
+    ///
+    /// # Errors
+    /// The refusal of a change that needs more space.
+    pub(crate) fn admits(
+        &mut self,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        (origin, requester): (Origin, Requester),
+        change: &Change,
+    ) -> Result<bool, Refusal> {
+        let Some((chunk, blocks)) = change.needs() else { return Ok(true) };
+        match *self {
+            Self::Unknown => {
+                *self = Self::Asked(chunk.volume);
+                let command = LocalCommand::Cover { group: base.group, chunk, blocks };
+                let command = requester.through(ctx.map, &ctx.node_state.families, chunk.volume, command);
+                base.local(ctx, command, Tag::Cover(origin.session, origin.sequence));
+                Ok(false)
+            }
+            Self::Asked(_) => Ok(false),
+            Self::Enough => Ok(true),
+            Self::Lacking if ctx.node_state.reclaimable => {
+                Err(Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() })
+            }
+            Self::Lacking => Err(Refusal::NoSpace),
+        }
+    }
+
+    /// Takes the disk's answer, if it was asked.
+    pub(crate) fn on_answer(&mut self, ctx: &Ctx<'_>, requester: Requester, result: &Result<LocalOutcome, LocalError>) {
+        let (Self::Asked(family), Ok(LocalOutcome::Cover { cover, versions })) = (*self, result) else { return };
+        let fits = match ctx.node_state.families.get(family) {
+            None => *cover != Cover::Lacking,
+            Some(readers) => {
+                let head = requester.member(ctx.map, &readers).and_then(|member| readers.family().layer(member));
+                head.is_some_and(|head| plan::fits(&readers, head, versions, *cover))
+            }
+        };
+        *self = if fits { Self::Enough } else { Self::Lacking };
+    }
+}
