@@ -126,8 +126,14 @@ fn a_database_works_on_when_another_program_fills_the_host() {
     shell(&format!("rm {}/*", quote(&at)), LIMIT).expect("removed");
     cluster.admin(&["snapshot", "delete", "main", "full"]).expect("deleted");
     until("the host to get its space back", LIMIT, || {
-        let used = shell(&format!("du -cm {}/extent-* | tail -1", quote(cluster.folder().join("cluster/storage-1/data"))), LIMIT)?;
-        ensure!(used.split_whitespace().next().and_then(|used| used.parse::<u64>().ok()).is_some_and(|used| used <= 2), "{used}");
+        let used = shell(
+            &format!("du -cm {}/extent-* | tail -1", quote(cluster.folder().join("cluster/storage-1/data"))),
+            LIMIT,
+        )?;
+        ensure!(
+            used.split_whitespace().next().and_then(|used| used.parse::<u64>().ok()).is_some_and(|used| used <= 2),
+            "{used}"
+        );
         Ok(())
     })
     .expect("in time");

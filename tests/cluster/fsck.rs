@@ -93,7 +93,8 @@ fn fsck_accepts_shared_versions_and_finds_a_chunk_that_only_a_snapshot_lacks() {
 
     // Only the first snapshot reads layer 0.
     cluster.server("storage-1").expect("runs").terminate(LIMIT).expect("stopped");
-    let index = FjallTable::open(&cluster.folder().join("cluster/storage-1/data/index"), FjallConfig::default()).expect("opened");
+    let index = FjallTable::open(&cluster.folder().join("cluster/storage-1/data/index"), FjallConfig::default())
+        .expect("opened");
     let mut batch = Batch::new();
     let keys = index.range(KeyRange::prefix(vec![b'c'])).map(|pair| pair.expect("read").0);
     keys.filter(|key| key.ends_with(&[0; 8])).for_each(|key| batch.remove(key));

@@ -206,6 +206,26 @@ fn check_credentials(fixtures: &mut Fixtures) {
         .check("admin.report-scrub", &AdminRequest::ReportAudit(AuditReport::ScrubStarted { caller: Caller::Admin }));
 }
 
+fn check_chunk_space(fixtures: &mut Fixtures) {
+    use holdfast_types::{Generation, SnapshotNumber};
+    use holdfast_wire::admin::{InodeFacts, InodeVersions};
+    use holdfast_wire::group::{GroupChange, KeyRange};
+
+    let (volume, from) = (holdfast_types::VolumeId(4), SnapshotNumber(1));
+    let chunk = KeyRange::volume(volume).first.at(SnapshotNumber(2));
+    fixtures.check("change.allocate", &GroupChange::Allocate { chunk, offset: 5, length: 6 });
+    fixtures.check("change.reserve", &GroupChange::Reserve { chunk, blocks: vec![1..2, 5..7] });
+    fixtures.check("change.fork-with-reservation", &GroupChange::Fork { chunk, from, moves_reservation: true });
+    fixtures.check("request.inspect-versions", &Request::InspectVersions { inodes: vec![(volume, InodeId(5))] });
+    let facts =
+        InodeFacts { content: Some((Generation(6), 7)), purging: vec![Generation(5)], volume_gone: false, whole: 7 };
+    let families = vec![holdfast_wire::family::Family::of(volume)];
+    fixtures.check(
+        "response.inode-versions",
+        &Response::InodeVersions(InodeVersions { families, inodes: vec![vec![(from, facts)]] }),
+    );
+}
+
 #[test]
 fn level_2_messages_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.2.0");
@@ -241,6 +261,7 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
     fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
     check_health(&mut fixtures);
+    check_chunk_space(&mut fixtures);
     check_credentials(&mut fixtures);
     crate::authority::check(&mut fixtures);
     fixtures.finish();

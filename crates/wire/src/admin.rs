@@ -202,7 +202,7 @@ pub struct GroupScrub {
 /// A file without holes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WholeFile {
-    /// The volume.
+    /// The volume, or its family. A family's file is listed once for each generation and size that a member has.
     pub volume: VolumeId,
     /// The inode.
     pub inode: InodeId,
@@ -288,6 +288,15 @@ pub struct InodeFacts {
     pub volume_gone: bool,
     /// The length of the fully written prefix. 0 if the inode is empty, is not a file, or may have holes.
     pub whole: u64,
+}
+
+/// What the chunk check needs to know about inodes that snapshots and clones may share.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodeVersions {
+    /// The families of those volumes that have one.
+    pub families: Vec<crate::family::Family>,
+    /// For each inode in the order asked, its versions by ascending layer. The first is in layer 0, and may be absent.
+    pub inodes: Vec<Vec<(holdfast_types::SnapshotNumber, InodeFacts)>>,
 }
 
 /// What a session holds on an inode, or waits for.

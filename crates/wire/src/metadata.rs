@@ -402,6 +402,11 @@ pub enum Request {
     // ---- protocol level 2, either shard ----
     /// A request about snapshots, clones or rollbacks.
     Snapshot(Box<crate::snapshot::SnapshotRequest>),
+    /// Like `InspectInodes`, with all versions of each inode. Goes to shard 1. Answer: `InodeVersions`.
+    InspectVersions {
+        /// The inodes, each with the volume that stands in the keys of its chunks.
+        inodes: Vec<(VolumeId, InodeId)>,
+    },
 }
 
 /// A storage node's heartbeat.
@@ -580,6 +585,8 @@ pub enum Response {
     Snapshots(Vec<crate::snapshot::Snapshot>),
     /// The result of a survey. `None` while it runs.
     Held(Option<crate::snapshot::Held>),
+    /// The versions of inodes.
+    InodeVersions(crate::admin::InodeVersions),
 }
 
 /// Why a request failed.

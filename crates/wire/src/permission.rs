@@ -62,7 +62,8 @@ impl Request {
             | Self::PurgeVolume { .. }
             | Self::SetRetention { .. }
             | Self::EndSession { .. }
-            | Self::InspectInodes { .. } => Roles::ADMINISTER,
+            | Self::InspectInodes { .. }
+            | Self::InspectVersions { .. } => Roles::ADMINISTER,
             Self::FenceSession { .. } => Roles::ADMINISTER.and(&[Role::Metadata]),
             Self::LeaveViews { .. } => Roles::ADMINISTER.and(&[Role::Storage]),
             Self::LeadVolumes { .. } | Self::ServerArrived { .. } | Self::BindSession { .. } => Roles::METADATA,

@@ -214,6 +214,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         | Request::PurgeVolume { .. }
         | Request::SetRetention { .. }
         | Request::InspectInodes { .. }
+        | Request::InspectVersions { .. }
         | Request::ListHolders { .. }
         | Request::ListLocks { .. }
         | Request::ListResumable => Ok(()),

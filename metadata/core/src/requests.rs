@@ -103,6 +103,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::Query(_)
         | Request::Mutate(_)
         | Request::InspectInodes { .. }
+        | Request::InspectVersions { .. }
         | Request::ListHolders { .. }
         | Request::ListLocks { .. } => ShardId::VOLUMES,
     }

@@ -9,6 +9,7 @@ pub mod blocks;
 mod catch_up;
 mod change;
 pub mod contenders;
+mod facts;
 mod families;
 mod group;
 pub mod invariants;

@@ -96,6 +96,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::EndSession { session: SessionId(1) }),
         ("apn", Request::RaiseGeneration { volume, instance: "db".into(), generation }),
         ("ap", Request::AwaitRevocation { name: "b".into() }),
+        ("a", Request::InspectVersions { inodes: vec![(volume, InodeId::ROOT)] }),
         ("a", Request::InspectInodes { inodes: vec![(volume, InodeId::ROOT)] }),
         ("ao", Request::ListHolders { volume, path: Vec::new() }),
         ("ao", Request::ListLocks { volume, after: InodeId(0), limit: 1 }),

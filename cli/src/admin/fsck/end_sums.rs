@@ -1,6 +1,6 @@
 //! A fixed-size digest of a set of files, with which `fsck` finds the files that only one of two sets contains.
 
-use holdfast_types::{Generation, InodeId, VolumeId, prng};
+use holdfast_types::prng;
 use holdfast_wire::admin::WholeFile;
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct EndSums(BTreeMap<u16, u64>);
 
-fn hash(volume: VolumeId, inode: InodeId, generation: Generation) -> u64 {
-    prng::mix(prng::mix(prng::mix(volume.0) ^ inode.0) ^ generation.0)
+fn hash(file: &WholeFile) -> u64 {
+    [file.volume.0, file.inode.0, file.generation.0, file.size].into_iter().fold(0, |hash, part| prng::mix(hash ^ part))
 }
 
 impl EndSums {
     /// Toggles a file: adds it if absent, removes it if present.
-    pub fn toggle(&mut self, volume: VolumeId, inode: InodeId, generation: Generation) {
-        let hash = hash(volume, inode, generation);
+    pub fn toggle(&mut self, file: &WholeFile) {
+        let hash = hash(file);
         self.add(hash as u16, hash);
     }
 
@@ -34,13 +34,14 @@ impl EndSums {
 
     /// Whether the file's hash falls into a nonzero sum.
     pub fn is_suspect(&self, file: &WholeFile) -> bool {
-        self.0.contains_key(&(hash(file.volume, file.inode, file.generation) as u16))
+        self.0.contains_key(&(hash(file) as u16))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_types::{Generation, InodeId, VolumeId};
 
     fn file(inode: u64) -> WholeFile {
         WholeFile { volume: VolumeId(1), inode: InodeId(inode), generation: Generation(1), size: 9 }
@@ -48,7 +49,7 @@ mod tests {
 
     #[test]
     fn file_in_only_one_set_is_a_suspect() {
-        let toggle = |ends: &mut EndSums, inode| ends.toggle(VolumeId(1), InodeId(inode), Generation(1));
+        let toggle = |ends: &mut EndSums, inode| ends.toggle(&file(inode));
         let (mut here, mut there) = (EndSums::default(), EndSums::default());
         for inode in 1..20_000 {
             toggle(if inode % 2 == 0 { &mut here } else { &mut there }, inode);

@@ -69,7 +69,7 @@ pub(super) async fn missing(
             }
         }
     };
-    each(&mut |file| seen.toggle(file.volume, file.inode, file.generation)).await?;
+    each(&mut |file| seen.toggle(&file)).await?;
     if seen == EndSums::default() {
         return Ok((Vec::new(), 0));
     }

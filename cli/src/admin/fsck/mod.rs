@@ -13,6 +13,7 @@
 mod chunks;
 mod end_sums;
 mod ends;
+mod observation;
 mod report;
 
 use super::common::{SERVER_TIMEOUT, ask_map};
@@ -176,8 +177,8 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
                 if more > 0 {
                     report.not_checked(format!("the ends of {more} more files: too many to check individually"));
                 }
-                let known: BTreeSet<String> = suspects.iter().map(Suspect::place).collect();
-                suspects.extend(missing.into_iter().filter(|suspect| !known.contains(&suspect.place())));
+                let mut known: BTreeSet<String> = suspects.iter().map(Suspect::place).collect();
+                suspects.extend(missing.into_iter().filter(|suspect| known.insert(suspect.place())));
             }
             Err(reason) => report.not_checked(format!("the ends of files: {reason}")),
         }

@@ -295,6 +295,7 @@ impl ClusterLead {
             | Request::Query(_)
             | Request::Mutate(_)
             | Request::InspectInodes { .. }
+            | Request::InspectVersions { .. }
             | Request::ListHolders { .. }
             | Request::ListLocks { .. } => unreachable!("requests for shard 1 are never routed to shard 0"),
         }

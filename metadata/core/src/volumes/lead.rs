@@ -59,7 +59,12 @@ impl VolumesLead {
     pub(crate) fn volumes_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, aside, .. } = envelope;
         let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
-        if lists || matches!(request, Request::InspectInodes { .. } | Request::AwaitRevocation { .. }) {
+        if lists
+            || matches!(
+                request,
+                Request::InspectInodes { .. } | Request::InspectVersions { .. } | Request::AwaitRevocation { .. }
+            )
+        {
             return cx.volumes_read(ReadFor::Inspection(waiter, request));
         }
         if let Request::Snapshot(request) = request {
@@ -353,6 +358,9 @@ impl VolumesLead {
             let (lock_waits, open_waits) = (&self.lock_waits, &self.open_waits);
             let inspector = Inspector { cx, leases: self.leasing.manager(), lock_waits, open_waits };
             let result = match request {
+                Request::InspectVersions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
+                    .map(Response::InodeVersions)
+                    .map_err(|reason| MetadataError::Unavailable { reason }),
                 Request::InspectInodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
                     .map(Response::Inodes)
                     .map_err(|reason| MetadataError::Unavailable { reason }),

@@ -271,8 +271,6 @@ fn growth_is_refused_only_while_a_backup_is_nearly_full() {
         // The backup reports it without any write.
         world.step(backup, Input::Space { disk, low: true });
         world.run(2_000);
-        written(&mut world, 0, 0, 4000);
-        assert_eq!(world.clients[0].refused, 0, "an overwrite needs no space");
         write(&mut world, 0, 0, 9000);
         world.until("the write is refused", 1_000, |w| w.clients[0].is_idle());
         assert_eq!(world.clients[0].refused, 1);

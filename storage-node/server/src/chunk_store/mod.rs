@@ -50,6 +50,8 @@ mod shared;
 mod shares;
 mod space;
 mod stage;
+mod staged;
+mod sums;
 #[cfg(test)]
 pub(crate) mod tests;
 mod versions;
@@ -68,12 +70,12 @@ pub(crate) use error::cause;
 use history::History;
 use holdfast_journal::{Disk, Journal};
 use holdfast_storage_core::local::{GroupState, LocalError, LocalOp};
-use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, Incarnation, InjectedBug};
 use holdfast_wire::evidence::IncarnationRecord;
 use probe::is_of_device;
 use shared::Shared;
-use stage::{StageError, Staged, Writer};
+use stage::Writer;
+use staged::{StageError, Staged};
 use std::sync::{Arc, PoisonError};
 
 /// The store of one disk, for one writer. [`ChunkStore::reader`] gives handles that read from any thread.

@@ -8,14 +8,16 @@ use super::extents::Extents;
 use super::keys::{self, Keys};
 use super::layout::{self, BLOCK, BLOCKS, Piece};
 use super::record::{Placed, Record};
-use super::rows::{self, BadRow, CHUNK_ROWS, ChunkRow, Extent, GroupRow, ROW_BLOCKS, SumsRow};
+use super::rows::{self, CHUNK_ROWS, ChunkRow, Extent, GroupRow, ROW_BLOCKS};
 use super::shares::Counts;
 use super::space::{FreeSpace, Run};
+use super::staged::{StageError, Staged};
+use super::sums::Sums;
 use bytes::Bytes;
 use holdfast_journal::Disk;
 use holdfast_storage_core::blocks::touched;
 use holdfast_storage_core::local::{BlockSet, Change, Contenders, KeyRange, LocalOp, Origin, Run as CopyRun};
-use holdfast_store::{Batch, StoreError, Table};
+use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, InjectedBugs, OpNumber, SnapshotNumber};
@@ -30,51 +32,6 @@ const UNSETTLED_MAX: usize = holdfast_types::limits::GROUP_CHANGES_MAX;
 /// The list is also merged if one number has more ranges than this. Many copies for one member can share a number, and
 /// each rewrites the row.
 const RANGES_PER_NUMBER_MAX: usize = 64;
-
-/// Why an operation was not staged.
-#[derive(Debug)]
-pub(crate) enum StageError {
-    /// No space; a checkpoint may make some.
-    NoSpace,
-    /// This block was to be changed in part, but fails verification.
-    BadBlock((ChunkKey, u32)),
-    /// The version was to share blocks that the older version does not have here.
-    OtherBase,
-    /// The index or the disk failed or is corrupt, which fails the store.
-    Fatal(String),
-}
-
-impl StageError {
-    fn of_extents(error: std::io::Error) -> Self {
-        Self::Fatal(format!("extents: {error}"))
-    }
-}
-
-impl From<StoreError> for StageError {
-    fn from(error: StoreError) -> Self {
-        Self::Fatal(format!("index: {error}: {}", super::cause(&error)))
-    }
-}
-
-impl From<BadRow> for StageError {
-    fn from(error: BadRow) -> Self {
-        Self::Fatal(error.to_string())
-    }
-}
-
-/// What is staged and not durable yet.
-#[derive(Debug, Default)]
-pub(crate) struct Staged {
-    /// Rows as the records leave them.
-    pub rows: Batch,
-    pub records: Vec<Record>,
-    /// Bytes of the records, approximately.
-    pub bytes: usize,
-    /// What goes to fresh extents, to be written and synced before the records.
-    pub fresh: Vec<Placed>,
-    /// Space that the records set free: it is still referred to until they are durable.
-    pub freed: Vec<Run>,
-}
 
 /// One operation's staged changes, discarded as a whole if it fails.
 #[derive(Default)]
@@ -106,53 +63,6 @@ pub(crate) struct Writer<D: Disk> {
     pub staged: Staged,
     pub inline_bytes_max: usize,
     pub bugs: InjectedBugs,
-}
-
-/// Sums rows of one chunk, read when needed.
-struct Sums<'a, D: Disk> {
-    writer: &'a Writer<D>,
-    group: GroupId,
-    chunk: ChunkKey,
-    rows: BTreeMap<u32, SumsRow>,
-}
-
-impl<D: Disk> Sums<'_, D> {
-    fn row(&mut self, block: u32) -> Result<&mut SumsRow, StageError> {
-        let row = block / ROW_BLOCKS;
-        if !self.rows.contains_key(&row) {
-            let key = keys::sums(self.group, &self.chunk, row);
-            let found = self.writer.get(&key)?.map_or(Ok(SumsRow::default()), |value| SumsRow::decode(&key, &value))?;
-            self.rows.insert(row, found);
-        }
-        Ok(self.rows.get_mut(&row).expect("just inserted"))
-    }
-
-    fn get(&mut self, block: u32) -> Result<Option<u32>, StageError> {
-        Ok(self.row(block)?.get(block % ROW_BLOCKS))
-    }
-
-    fn set(&mut self, block: u32, sum: u32) -> Result<(), StageError> {
-        self.row(block)?.set(block % ROW_BLOCKS, sum);
-        Ok(())
-    }
-
-    fn clear(&mut self, blocks: Range<u32>) -> Result<(), StageError> {
-        for block in blocks {
-            self.row(block)?.clear(block % ROW_BLOCKS);
-        }
-        Ok(())
-    }
-
-    /// The blocks that are not holes.
-    fn written(&mut self, row: &ChunkRow) -> Result<BlockSet, StageError> {
-        (0..row.blocks()).filter_map(|block| self.get(block).map(|sum| sum.map(|_| block)).transpose()).collect()
-    }
-
-    fn into_rows(self) -> Vec<(Bytes, Option<Bytes>)> {
-        let (group, chunk) = (self.group, self.chunk);
-        let encode = |row: &SumsRow| (row.written != 0).then(|| row.encode());
-        self.rows.iter().map(|(row, content)| (keys::sums(group, &chunk, *row), encode(content))).collect()
-    }
 }
 
 impl<D: Disk> Writer<D> {
@@ -189,10 +99,7 @@ impl<D: Disk> Writer<D> {
 
     /// A row as the batch leaves it.
     fn get(&self, key: &Bytes) -> Result<Option<Bytes>, StageError> {
-        match self.staged.rows.get(key) {
-            Some(staged) => Ok(staged.cloned()),
-            None => Ok(self.table.get(key)?),
-        }
+        self.staged.get(self.table.as_ref(), key)
     }
 
     fn chunk_row(&self, group: GroupId, chunk: &ChunkKey) -> Result<Option<ChunkRow>, StageError> {
@@ -200,8 +107,8 @@ impl<D: Disk> Writer<D> {
         Ok(self.get(&key)?.map(|value| ChunkRow::decode(&key, &value)).transpose()?)
     }
 
-    fn sums(&self, group: GroupId, chunk: ChunkKey) -> Sums<'_, D> {
-        Sums { writer: self, group, chunk, rows: BTreeMap::new() }
+    fn sums(&self, group: GroupId, chunk: ChunkKey) -> Sums<'_, D::File> {
+        Sums::new(self.table.as_ref(), &self.staged, self.extents.files(), group, chunk)
     }
 
     fn draft(&mut self, op: &LocalOp, draft: &mut Draft) -> Result<(), StageError> {
@@ -295,7 +202,7 @@ impl<D: Disk> Writer<D> {
         let mut row = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
 
         let mut sums = self.sums(op.group, chunk);
-        let pieces = self.whole_blocks(&row, &mut sums, offset, (bytes, piece_sums))?;
+        let pieces = sums.whole_blocks(&row, offset, (bytes, piece_sums))?;
         let sums = sums.into_rows();
         self.place(&mut row, blocks, bytes.len(), &pieces, draft)?;
         row.length = row.length.max(end);
@@ -435,7 +342,7 @@ impl<D: Disk> Writer<D> {
                 draft.shared.push(run);
             }
         }
-        let whole = runs.iter().map(|run| self.whole_blocks(&row, &mut sums, run.offset, (&run.bytes, &run.sums)));
+        let whole = runs.iter().map(|run| sums.whole_blocks(&row, run.offset, (&run.bytes, &run.sums)));
         let pieces = whole.collect::<Result<Vec<_>, _>>()?;
         draft.rows = sums.into_rows();
         for (run, pieces) in runs.iter().zip(pieces) {
@@ -466,14 +373,14 @@ impl<D: Disk> Writer<D> {
             // If the new length splits a block, the copy either replaces that block whole or keeps its beginning.
             let replaced = runs.last().is_some_and(|run| blocks_of(run).end * block >= length);
             let from = if replaced { length.next_multiple_of(block) } else { length };
-            ends = self.clear(&row, &mut sums, from, row.blocks() * block)?;
+            ends = sums.zero(&row, from, row.blocks() * block)?;
             draft.freed.extend(layout::carve(&mut row.extents, length.div_ceil(block)..BLOCKS));
             row.reserved.remove(length.div_ceil(block)..BLOCKS);
             row.length = length;
         }
         let mut pieces = Vec::with_capacity(runs.len());
         for run in runs {
-            pieces.push(self.whole_blocks(&row, &mut sums, run.offset, (&run.bytes, &run.sums))?);
+            pieces.push(sums.whole_blocks(&row, run.offset, (&run.bytes, &run.sums))?);
         }
         let sums = sums.into_rows();
         self.place_each(&mut row, &ends, draft)?;
@@ -488,79 +395,6 @@ impl<D: Disk> Writer<D> {
         draft.rows = sums;
         draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
-    }
-
-    /// Cuts bytes into whole blocks; those that they cover in part are verified and merged. Sets the sums of all.
-    fn whole_blocks(
-        &self,
-        row: &ChunkRow,
-        sums: &mut Sums<'_, D>,
-        offset: u32,
-        (bytes, piece_sums): (&Bytes, &[u32]),
-    ) -> Result<Vec<Piece>, StageError> {
-        let block = BLOCK as u32;
-        let end = offset + bytes.len() as u32;
-        let (first, last) = (offset / block, (end - 1) / block);
-        let merged = |at: u32, sums: &mut Sums<'_, D>| -> Result<Piece, StageError> {
-            let start = at * block;
-            let (from, to) = (offset.max(start), end.min(start + block));
-            // What lies beyond the chunk's length is zeros, and need not be read.
-            let covered = from == start && to >= row.length.min(start + block);
-            let mut whole = if covered { vec![0; BLOCK] } else { self.old_block(row, sums, at)? };
-            whole[(from - start) as usize..(to - start) as usize]
-                .copy_from_slice(&bytes[(from - offset) as usize..(to - offset) as usize]);
-            Ok(Piece { at, bytes: whole.into() })
-        };
-        let partial = |at: u32| offset > at * block || end < (at + 1) * block;
-        let mut pieces = Vec::with_capacity(3);
-        let (mut from, mut to) = (first, last + 1);
-        if partial(first) {
-            pieces.push(merged(first, sums)?);
-            from += 1;
-        }
-        let tail = (last >= from && partial(last)).then(|| merged(last, sums)).transpose()?;
-        to -= u32::from(tail.is_some());
-        if from < to {
-            let within = (from * block - offset) as usize..(to * block - offset) as usize;
-            pieces.push(Piece { at: from, bytes: bytes.slice(within) });
-        }
-        pieces.extend(tail);
-        for (block, sum) in (first..=last).zip(piece_sums) {
-            sums.set(block, *sum)?;
-        }
-        // Recompute the sums of merged blocks, because those cover more bytes than were sent.
-        for piece in pieces.iter().filter(|piece| piece.bytes.len() == BLOCK) {
-            sums.set(piece.at, crc32(&piece.bytes))?;
-        }
-        Ok(pieces)
-    }
-
-    /// A block's present bytes, verified; zeros if it was never written.
-    fn old_block(&self, row: &ChunkRow, sums: &mut Sums<'_, D>, at: u32) -> Result<Vec<u8>, StageError> {
-        let mut buffer = vec![0; BLOCK];
-        let Some(sum) = sums.get(at)? else { return Ok(buffer) };
-        let Some(extent) = row.extent_of(at) else {
-            return Err(StageError::Fatal(format!("{}: block {at} was written but has no extent", sums.chunk)));
-        };
-        let start = extent.start + (at - extent.at);
-        // Search the records first: they can change a fresh extent only after it was placed, so they are newer.
-        let placed = self.staged.records.iter().rev().flat_map(|record| record.places.iter().rev());
-        let staged = placed.chain(self.staged.fresh.iter().rev());
-        let mut staged = staged.filter(|p| p.file == extent.file && (p.start..p.start + p.blocks()).contains(&start));
-        match staged.next() {
-            Some(place) => {
-                let from = (start - place.start) as usize * BLOCK;
-                buffer.copy_from_slice(&place.bytes[from..from + BLOCK]);
-            }
-            // An unreadable block is treated, and repaired, like a corrupt one.
-            None => {
-                self.extents
-                    .files()
-                    .read(extent.file, start, &mut buffer)
-                    .map_err(|_| StageError::BadBlock((sums.chunk, at)))?;
-            }
-        }
-        if crc32(&buffer) == sum { Ok(buffer) } else { Err(StageError::BadBlock((sums.chunk, at))) }
     }
 
     /// Takes space: `wanted` blocks in one piece if possible, else at least `needed`.
@@ -599,7 +433,7 @@ impl<D: Disk> Writer<D> {
         let to = if reaches_end { row.blocks() * block } else { to.min(row.blocks() * block) };
         whole.end = whole.end.max(to / block);
         let mut sums = self.sums(op.group, chunk);
-        let pieces = if from < to.min(row.length) { self.clear(&row, &mut sums, from, to)? } else { Vec::new() };
+        let pieces = if from < to.min(row.length) { sums.zero(&row, from, to)? } else { Vec::new() };
         let sums = sums.into_rows();
         if !whole.is_empty() {
             draft.freed.extend(layout::carve(&mut row.extents, whole));
@@ -612,31 +446,6 @@ impl<D: Disk> Writer<D> {
         draft.rows = sums;
         draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
-    }
-
-    /// Zeroes a range: drops the checksums of whole blocks, and returns the new contents of up to two partial ones.
-    fn clear(&self, row: &ChunkRow, sums: &mut Sums<'_, D>, from: u32, to: u32) -> Result<Vec<Piece>, StageError> {
-        let block = BLOCK as u32;
-        let mut pieces = Vec::new();
-        let ends = [from / block, to / block];
-        let partial =
-            |at: u32| (from > at * block && from < (at + 1) * block) || (to > at * block && to < (at + 1) * block);
-        let count = if ends[0] == ends[1] { 1 } else { 2 };
-        for at in ends.into_iter().take(count).filter(|at| partial(*at)) {
-            if sums.get(at)?.is_none() {
-                continue;
-            }
-            let mut whole = self.old_block(row, sums, at)?;
-            let (low, high) = (from.max(at * block), to.min((at + 1) * block));
-            whole[(low - at * block) as usize..(high - at * block) as usize].fill(0);
-            sums.set(at, crc32(&whole))?;
-            pieces.push(Piece { at, bytes: whole.into() });
-        }
-        let whole = from.div_ceil(block)..to / block;
-        if whole.start < whole.end {
-            sums.clear(whole)?;
-        }
-        Ok(pieces)
     }
 
     /// Deletes the chunks of a range. If `contended` is set, a chunk with contenders stays as an empty chunk with that

@@ -1,0 +1,123 @@
+//! What the check of chunks needs to know about files. It reads stored rows, whose keys name a family as chunk keys do.
+
+use super::check::get;
+use crate::error::Applied;
+use crate::replica::describe;
+use crate::tables::inode::{self, InodeRow};
+use crate::tables::versions::{self, FamilyRow};
+use crate::tables::volume::{self, DroppedRow};
+use crate::tables::{Key, number_at, purge};
+use crate::txn::decode;
+use bytes::Bytes;
+use holdfast_store::{KeyRange, View};
+use holdfast_types::{InodeId, SnapshotNumber as Layer, VolumeId};
+use holdfast_wire::admin::{InodeFacts, InodeVersions, WholeFile};
+use holdfast_wire::family::{Family, Readers};
+use holdfast_wire::namespace::FileKind;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// The facts that a chunk check needs about the given inodes, in layer 0.
+///
+/// # Errors
+/// A message if the table cannot be read.
+pub fn inodes(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<Vec<InodeFacts>, String> {
+    let all = inode_versions(view, wanted)?.inodes;
+    Ok(all.into_iter().filter_map(|versions| Some(versions.into_iter().next()?.1)).collect())
+}
+
+/// The facts about every version of the given inodes, and their families.
+///
+/// # Errors
+/// A message if the table cannot be read.
+pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<InodeVersions, String> {
+    let run = || -> Applied<_> {
+        let mut found = InodeVersions::default();
+        for volume in wanted.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
+            found.families.extend(family(view, volume)?);
+        }
+        for &(volume, number) in wanted {
+            let of_inode = |table| KeyRange::prefix(Key::of(table).number(volume.0).number(number.0).done());
+            let dropped: Option<DroppedRow> = get(view, &volume::dropped(volume))?;
+            let volume_gone = dropped.is_some_and(|row| row != DroppedRow::Done);
+            let mut purging = Vec::new();
+            for pair in view.range(of_inode(purge::PURGE)) {
+                purging.push(purge::purge_of(&pair?.0).2);
+            }
+            let mut rows = BTreeMap::from([(Layer(0), None)]);
+            for pair in view.range(of_inode(inode::INODE)) {
+                let (key, value) = pair?;
+                rows.extend([version(&key, &value)?]);
+            }
+            let facts = |row: Option<InodeRow>| InodeFacts {
+                content: row.as_ref().map(|row| (row.generation, row.end())),
+                purging: purging.clone(),
+                volume_gone,
+                whole: row.as_ref().map_or(0, whole),
+            };
+            found.inodes.push(rows.into_iter().map(|(layer, row)| (layer, facts(row))).collect());
+        }
+        Ok(found)
+    };
+    run().map_err(|fail| describe(&fail))
+}
+
+/// The files without holes among about `limit` further inodes, and the position to resume from.
+///
+/// # Errors
+/// A message if the table cannot be read.
+#[allow(clippy::type_complexity, reason = "a single reply, destructured immediately")]
+pub fn files(
+    view: &dyn View,
+    (volume, after): (VolumeId, InodeId),
+    limit: u32,
+) -> Result<(Vec<WholeFile>, Option<(VolumeId, InodeId)>), String> {
+    let run = || -> Applied<_> {
+        // Every layer begins with a 0.
+        let start = Bound::Included(Key::of(inode::INODE).number(volume.0).number(after.0).name(&[1]).done().into());
+        let (mut rows, mut next) = (Vec::<((VolumeId, InodeId), Layer, _)>::new(), None);
+        for pair in view.range(KeyRange { start, end: KeyRange::prefix(vec![inode::INODE]).end }) {
+            let (key, value) = pair?;
+            let file = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
+            next = rows.last().map(|last| last.0).filter(|last| *last != file && rows.len() >= limit as usize);
+            if next.is_some() {
+                break;
+            }
+            let (layer, row) = version(&key, &value)?;
+            rows.push((file, layer, row.map(|row| (row.generation, whole(&row))).filter(|(_, size)| *size > 0)));
+        }
+        let mut files = Vec::new();
+        for of_volume in rows.chunk_by(|a, b| a.0.0 == b.0.0) {
+            let Some(readers) = readers(view, of_volume[0].0.0)? else { continue };
+            for stored in of_volume.chunk_by(|a, b| a.0 == b.0) {
+                let ((volume, inode), layers) = (stored[0].0, stored.iter().map(|row| row.1).collect::<Vec<_>>());
+                let read = readers.of(&layers).filter_map(|(_, _, layer)| stored[layers.binary_search(&layer).ok()?].2);
+                let read: BTreeSet<_> = read.collect();
+                files.extend(read.into_iter().map(|(generation, size)| WholeFile { volume, inode, generation, size }));
+            }
+        }
+        Ok((files, next))
+    };
+    run().map_err(|fail| describe(&fail))
+}
+
+fn family(view: &dyn View, volume: VolumeId) -> Applied<Option<Family>> {
+    Ok(get::<FamilyRow>(view, &versions::family(volume))?.map(|row| row.family))
+}
+
+/// Who reads the rows that have this volume in their keys. `None` for a volume that is being removed.
+fn readers(view: &dyn View, volume: VolumeId) -> Applied<Option<Readers>> {
+    let is_dropped = get::<DroppedRow>(view, &volume::dropped(volume))?.is_some();
+    Ok(family(view, volume)?.or_else(|| (!is_dropped).then(|| Family::of(volume))).map(Readers::new))
+}
+
+/// The layer of a stored inode, and its row unless it is a tombstone.
+fn version(key: &[u8], stored: &Bytes) -> Applied<(Layer, Option<InodeRow>)> {
+    let layer = versions::split(key).1;
+    Ok((layer, versions::value_of(layer, stored).map(|value| decode(key, &value)).transpose()?))
+}
+
+/// The size of a file without holes, or 0 for any other inode.
+fn whole(row: &InodeRow) -> u64 {
+    if row.kind == FileKind::File && !row.sparse { row.size } else { 0 }
+}

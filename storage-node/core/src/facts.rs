@@ -1,0 +1,98 @@
+//! What the local store reports about a chunk. [`crate::local`] has the contract.
+
+use crate::blocks::BlockSet;
+use crate::contenders::Contenders;
+use holdfast_types::{ChunkKey, OpNumber};
+use holdfast_wire::group::SharedBlocks;
+use std::ops::Range;
+
+/// The space that some blocks of a version have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cover {
+    /// One has none, or shares it with another version.
+    Lacking,
+    /// Each is written or reserved.
+    Own,
+    /// All are reserved, and none is written.
+    Unused,
+}
+
+/// One version of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version {
+    /// Its key.
+    pub chunk: ChunkKey,
+    /// Its length in bytes.
+    pub length: u32,
+    /// Whether its contender list has entries.
+    pub has_contenders: bool,
+    /// Whether it has a reservation.
+    pub has_reservation: bool,
+    /// Its blocks that no other version shares, if they were counted.
+    pub unshared_blocks: u32,
+}
+
+impl Version {
+    /// Whether all that it does is hide older versions.
+    pub fn is_tombstone(&self) -> bool {
+        self.length == 0 && !self.has_contenders && !self.has_reservation
+    }
+}
+
+/// The parts of a version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Composition {
+    /// Its length in bytes.
+    pub length: u32,
+    /// The blocks that it shares with the nearest older version on its path.
+    pub shared: Option<SharedBlocks>,
+    /// Its other written blocks, sorted and disjoint.
+    pub own: Vec<Range<u32>>,
+    /// Its reservation.
+    pub reserved: BlockSet,
+    /// Last contended changes.
+    pub contenders: Contenders,
+}
+
+/// A chunk, to be compared with another member's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChunkSums {
+    /// Length in bytes.
+    pub length: u32,
+    /// A sum for each block that has a byte below the length.
+    pub sums: Vec<u32>,
+    /// The blocks that are not holes.
+    pub written: BlockSet,
+    /// Its reservation.
+    pub reserved: BlockSet,
+    /// Last contended changes.
+    pub contenders: Contenders,
+}
+
+/// A chunk that was read whole.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Checked {
+    /// Length in bytes.
+    pub length: u32,
+    /// As in [`ChunkSummary`].
+    pub digest: u32,
+    /// BLAKE3 over each non-zero block's number (4 bytes, little-endian) and bytes. Meaningless if a block is `bad`.
+    pub hash: [u8; 32],
+    /// Damaged blocks, and the sums that they should have.
+    pub bad: Vec<(u32, u32)>,
+    /// Bytes read.
+    pub bytes: u64,
+}
+
+/// A chunk as the store holds it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChunkSummary {
+    /// Which chunk.
+    pub chunk: ChunkKey,
+    /// The offset just past the last written byte.
+    pub length: u32,
+    /// Number of the last change.
+    pub number: OpNumber,
+    /// CRC-32 of the block sums, the contenders and the reservation: equal summaries mean equal chunks.
+    pub digest: u32,
+}

@@ -1,0 +1,64 @@
+//! A batch of operations that are not durable yet, and why an operation can fail to join one.
+
+use super::error::cause;
+use super::record::{Placed, Record};
+use super::rows::BadRow;
+use super::space::Run;
+use bytes::Bytes;
+use holdfast_store::{Batch, StoreError, Table};
+use holdfast_types::ChunkKey;
+
+/// Why an operation was not staged.
+#[derive(Debug)]
+pub(crate) enum StageError {
+    /// No space; a checkpoint may make some.
+    NoSpace,
+    /// This block was to be changed in part, but fails verification.
+    BadBlock((ChunkKey, u32)),
+    /// The version was to share blocks that the older version does not have here.
+    OtherBase,
+    /// The index or the disk failed or is corrupt, which fails the store.
+    Fatal(String),
+}
+
+impl StageError {
+    pub fn of_extents(error: std::io::Error) -> Self {
+        Self::Fatal(format!("extents: {error}"))
+    }
+}
+
+impl From<StoreError> for StageError {
+    fn from(error: StoreError) -> Self {
+        Self::Fatal(format!("index: {error}: {}", cause(&error)))
+    }
+}
+
+impl From<BadRow> for StageError {
+    fn from(error: BadRow) -> Self {
+        Self::Fatal(error.to_string())
+    }
+}
+
+/// What is staged and not durable yet.
+#[derive(Debug, Default)]
+pub(crate) struct Staged {
+    /// Rows as the records leave them.
+    pub rows: Batch,
+    pub records: Vec<Record>,
+    /// Bytes of the records, approximately.
+    pub bytes: usize,
+    /// What goes to fresh extents, to be written and synced before the records.
+    pub fresh: Vec<Placed>,
+    /// Space that the records set free: it is still referred to until they are durable.
+    pub freed: Vec<Run>,
+}
+
+impl Staged {
+    /// A row as the batch leaves it.
+    pub fn get(&self, table: &dyn Table, key: &Bytes) -> Result<Option<Bytes>, StageError> {
+        match self.rows.get(key) {
+            Some(staged) => Ok(staged.cloned()),
+            None => Ok(table.get(key)?),
+        }
+    }
+}
