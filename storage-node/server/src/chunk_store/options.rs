@@ -96,7 +96,7 @@ impl StoreOptions {
             segments: 6,
             file_bytes: 16 * MIB,
             step_bytes: 4 * MIB,
-            reserve_bytes: 0,
+            reserve_bytes: 64 * KIB,
             ballast_bytes: 0,
             low_bytes: 0,
             batch_bytes_max: 128 * KIB as usize,
