@@ -1,11 +1,11 @@
-//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [--upgrade]`.
+//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [--upgrade] [--snapshots]`.
 //!
 //! `--bugs` checks that each injected bug is caught, or only the one that `--bug` names.
 //!
-//! `--upgrade` starts each cluster with the previous release and upgrades it during the faults. `--notes` marks the
-//! result lines for the test runner, which prints marked lines and only logs the others.
+//! `--upgrade` starts each cluster with the previous release and upgrades it during the faults. `--snapshots` takes
+//! snapshots in every seed. `--notes` marks the result lines for the test runner, which prints only those.
 
-use holdfast_simulation::{BUGS, Failure, Outcome, Totals, run, run_upgrade, scenario_for};
+use holdfast_simulation::{BUGS, Failure, Outcome, Totals, run, run_upgrade, run_with_snapshots, scenario_for};
 use holdfast_types::InjectedBug;
 use std::collections::VecDeque;
 use std::io::Write;
@@ -34,11 +34,16 @@ struct Options {
     keep_going: bool,
     notes: bool,
     upgrade: bool,
+    snapshots: bool,
 }
 
 impl Options {
     fn run(&self, seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-        if self.upgrade { run_upgrade(seed, bug, keep) } else { run(seed, bug, keep) }
+        match (self.upgrade, self.snapshots) {
+            (true, _) => run_upgrade(seed, bug, keep),
+            (false, true) => run_with_snapshots(seed, bug, keep),
+            (false, false) => run(seed, bug, keep),
+        }
     }
 
     /// Prints result lines, marked if `--notes` is set.
@@ -60,6 +65,7 @@ fn options() -> Result<Options, String> {
         keep_going: false,
         notes: false,
         upgrade: false,
+        snapshots: false,
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
@@ -77,6 +83,7 @@ fn options() -> Result<Options, String> {
             "--trace" => options.trace = number(value()?)? as usize,
             "--keep-going" => options.keep_going = true,
             "--upgrade" => options.upgrade = true,
+            "--snapshots" => options.snapshots = true,
             "--notes" => options.notes = true,
             other => return Err(format!("unknown option {other:?}")),
         }
@@ -103,8 +110,9 @@ fn main() -> ExitCode {
 
 fn replay_command(seed: u64, options: &Options) -> String {
     let upgrade = if options.upgrade { " --upgrade" } else { "" };
+    let snapshots = if options.snapshots { " --snapshots" } else { "" };
     let injected = options.bug.map(|bug| format!(" --bug {bug:?}")).unwrap_or_default();
-    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{injected}{upgrade}")
+    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{injected}{upgrade}{snapshots}")
 }
 
 /// Runs seeds on several threads until one fails or all are done. Calls `done` for each, one at a time.
@@ -179,7 +187,9 @@ fn seeds(options: &Options) -> bool {
         println!("seed {seed} FAILED: {}\nreplay: {}", failure.reason, replay_command(*seed, options));
         return false;
     }
-    let missing = totals.missing();
+    let mut missing = totals.missing();
+    let never = totals.snapshot_coverage().into_iter().filter(|(_, count)| *count == 0 && !options.upgrade);
+    missing.extend(never.map(|(name, _)| name));
     if options.seeds >= 50 && !missing.is_empty() {
         println!("never happened: {}", missing.join(", "));
         return false;

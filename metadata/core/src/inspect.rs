@@ -145,22 +145,32 @@ pub fn declared_silent(data: &[u8]) -> Vec<NodeId> {
 
 /// Decodes an entry of shard 1's log. Returns `None` if it is not a valid entry of that shard.
 pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
+    decode(data, None)
+}
+
+/// As [`volumes_entry`], without the trims and length recoveries of other volumes.
+pub fn entry_about(data: &[u8], volume: VolumeId) -> Option<VolumesEntry> {
+    decode(data, Some(volume))
+}
+
+fn decode(data: &[u8], only: Option<VolumeId>) -> Option<VolumesEntry> {
     if data.is_empty() {
         return Some(VolumesEntry::Other);
     }
     let proposal: Proposal = holdfast_wire::codec::decode(data).ok()?;
     let Command::Volumes(command) = proposal.command else { return None };
-    entry_of(command)
+    entry_of(command, only)
 }
 
-fn entry_of(command: VolumesCommand) -> Option<VolumesEntry> {
+fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEntry> {
+    let counts = |volume| only.is_none_or(|only| only == volume);
     Some(match command {
         VolumesCommand::Family(command) => match *command {
-            FamilyCommand::Cleaned { rest, .. } => return entry_of(rest),
+            FamilyCommand::Cleaned { rest, .. } => return entry_of(rest, only),
             FamilyCommand::Take(take) => VolumesEntry::Snapshot { volume: take.volume.id, snapshot: take.snapshot.id },
             FamilyCommand::Follow(_) | FamilyCommand::Sweep { .. } => VolumesEntry::Other,
         },
-        VolumesCommand::Squashed { attach, .. } => return entry_of(*attach),
+        VolumesCommand::Squashed { attach, .. } => return entry_of(*attach, only),
         VolumesCommand::Mutate { session, sequence, answered_below, mutation, .. } => {
             VolumesEntry::Mutate { session, sequence, answered_below, mutation }
         }
@@ -186,8 +196,12 @@ fn entry_of(command: VolumesCommand) -> Option<VolumesEntry> {
         }
         VolumesCommand::EndStep { session, rows } => VolumesEntry::EndStep { session, rows },
         VolumesCommand::Cleaned { trimmed, measured, .. } => VolumesEntry::Cleaned {
-            trimmed: trimmed.into_iter().map(|t| (t.inode, t.generation, t.from, t.to)).collect(),
-            measured: measured.into_iter().map(|m| (m.inode, m.generation, m.length)).collect(),
+            trimmed: trimmed
+                .iter()
+                .filter(|t| counts(t.volume))
+                .map(|t| (t.inode, t.generation, t.from, t.to))
+                .collect(),
+            measured: measured.iter().filter(|m| counts(m.volume)).map(|m| (m.inode, m.generation, m.length)).collect(),
         },
         VolumesCommand::Resume { session, resume } => VolumesEntry::Resume { session, resume },
         VolumesCommand::Park { .. }

@@ -57,7 +57,7 @@ impl Sim {
                 _ => {}
             }
         }
-        let none = BTreeMap::new();
+        let (none, snapshots) = (BTreeMap::new(), self.snapshots_read());
         for log in &self.logs.ready {
             let reads = reads.get(log).map_or(&[][..], Vec::as_slice);
             let appends = appends.get(log).unwrap_or(&none);
@@ -67,6 +67,11 @@ impl Sim {
                 check_read(&content, appends, (record.invoked, *offset, *length), bytes).map_err(|what| {
                     format!("log {log}, read by client {} at {}: {what}", record.client, record.invoked_at)
                 })?;
+            }
+            for (id, moment, image) in &snapshots {
+                let bytes = image.0.get(log).map_or(&[][..], |node| node.bytes(LOG_START, u64::MAX));
+                check_read(&content, appends, (moment.orders.0, LOG_START, u64::MAX), bytes)
+                    .map_err(|what| format!("log {log} in snapshot {id} of {}: {what}", moment.at))?;
             }
         }
         Ok(())
@@ -135,7 +140,7 @@ fn check_read(
     content: &[u8],
     appends: &BTreeMap<u64, Append<'_>>,
     (invoked, offset, length): (u64, u64, u64),
-    bytes: &Bytes,
+    bytes: &[u8],
 ) -> Result<(), String> {
     let from = (offset - LOG_START) as usize;
     let there = content.get(from..).unwrap_or_default();

@@ -2,11 +2,12 @@
 //! it began and the newest that existed when it ended.
 
 use super::Sim;
-use super::check_names::{Look, Timeline, after};
+use super::check_names::{Timeline, after};
+use super::names::Look;
 use super::record::{CallRecord, Returned};
 use holdfast_client_core::{Call, ClientError, Reply};
 use holdfast_types::SessionId;
-use holdfast_wire::namespace::{Attributes, DirectoryEntry, Mutation, NamespaceError};
+use holdfast_wire::namespace::{DirectoryEntry, Mutation, NamespaceError};
 use std::collections::BTreeMap;
 
 /// An applied mutation.
@@ -43,16 +44,6 @@ impl Window<'_> {
         // `None` stands for the state before the first version.
         let before = first.checked_sub(1).map(|at| &all[at].1);
         std::iter::once(before).chain(all[first..last.max(first)].iter().map(|(_, version)| Some(version)))
-    }
-}
-
-fn look(attributes: &Attributes) -> Look {
-    Look {
-        kind: attributes.kind,
-        mode: attributes.mode,
-        uid: attributes.uid,
-        gid: attributes.gid,
-        links: attributes.links,
     }
 }
 
@@ -145,14 +136,14 @@ fn is_allowed(timeline: &Timeline, record: &CallRecord, returned: &Returned, win
             let inode = attributes.inode;
             let named =
                 window.versions(timeline.entries.get(&(*parent, name.clone()))).any(|v| v == Some(&Some(inode)));
-            let looks = window.versions(timeline.looks.get(&inode)).any(|v| v == Some(&Some(look(attributes))));
+            let looks = window.versions(timeline.looks.get(&inode)).any(|v| v == Some(&Some(Look::shown(attributes))));
             named && looks
         }
         (Call::Lookup { parent, name }, Err(ClientError::Namespace(NamespaceError::NotFound))) => {
             window.versions(timeline.entries.get(&(*parent, name.clone()))).any(|v| matches!(v, None | Some(None)))
         }
         (Call::GetAttributes { inode }, Ok(Reply::Attributes(attributes))) => {
-            window.versions(timeline.looks.get(inode)).any(|v| v == Some(&Some(look(attributes))))
+            window.versions(timeline.looks.get(inode)).any(|v| v == Some(&Some(Look::shown(attributes))))
         }
         (Call::GetAttributes { inode }, Err(ClientError::Namespace(NamespaceError::Stale))) => {
             window.versions(timeline.looks.get(inode)).any(|v| matches!(v, None | Some(None)))

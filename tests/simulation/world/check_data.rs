@@ -5,13 +5,17 @@
 //! * An ended mount's unflushed write never appears after its fence has settled and a reader has seen it absent.
 
 use super::Sim;
-use super::blocks::{SLOT_BYTES, SLOTS, first_slot_from, slots_of, slots_of_hole, value_in};
-use super::record::CallRecord;
+use super::blocks::{SLOT_BYTES, SLOTS, first_slot_from, offset_of, slots_of, slots_of_hole, value_in};
+use super::record::{CallRecord, Moment};
 use holdfast_client_core::{Call, Reply};
 use holdfast_sim::check::{Effect, Register, RegisterInput, RegisterOutput, Verdict, linearizable_by_key};
 use holdfast_sim::{History, WorldTime};
 use holdfast_types::InodeId;
+use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The client that stands for snapshots in a history.
+const SNAPSHOT: u32 = 99;
 
 type Key = (InodeId, u64);
 /// See [`Sim::flushes`].
@@ -39,6 +43,7 @@ struct Named {
 impl Sim {
     pub(super) fn check_data(&mut self) -> Result<(), String> {
         let mut touches = self.touches()?;
+        self.add_snapshots(&mut touches)?;
         let flushed = self.flushes();
         for (key, all) in &mut touches {
             self.weaken(*key, all, &flushed);
@@ -129,6 +134,24 @@ impl Sim {
         Ok(touches)
     }
 
+    /// Adds a read of every slot for each snapshot, at its instant.
+    fn add_snapshots(&self, touches: &mut BTreeMap<Key, Vec<Touch>>) -> Result<(), String> {
+        for (id, Moment { orders: (invoked, returned), at }, image) in self.snapshots_read() {
+            for (inode, node) in image.files().filter(|(inode, _)| !self.logs.has(*inode)) {
+                for slot in 0..SLOTS {
+                    let value = value_in(slot, node.bytes(offset_of(slot), SLOT_BYTES))
+                        .map_err(|what| format!("snapshot {id} of {at}, {inode}: {what}"))?;
+                    let (client, mount, returned) = (SNAPSHOT, usize::MAX, Some(returned));
+                    if value != 0 || touches.contains_key(&(inode, slot)) {
+                        let read = Touch { client, mount, invoked, invoked_at: at, returned, write: false, value };
+                        touches.entry((inode, slot)).or_default().push(read);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// When each successful flush was invoked, by mount and file (`None`: all files).
     pub(super) fn flushes(&self) -> Flushes {
         let (mut flushes, reported) = (Flushes::new(), self.reported_losses());
@@ -146,6 +169,12 @@ impl Sim {
                 for (mount, _) in earlier.filter(|_| !reported.contains(&(last, file))) {
                     flushes.entry((mount, file)).or_default().push(record.invoked);
                 }
+            }
+        }
+        // A mount that reports a pause has flushed everything.
+        for pause in self.record.queries.iter().filter(|query| matches!(query.query, Query::Paused { .. })) {
+            if let Some(mount) = self.record.mounts.iter().position(|mount| mount.session == Some(pause.session)) {
+                flushes.entry((mount, None)).or_default().push(pause.invoked);
             }
         }
         flushes

@@ -2,24 +2,15 @@
 //! with it. The order of the entries must be consistent with real time.
 
 use super::Sim;
-use super::names::{First, Names};
+use super::names::{First, Look, Names};
 use super::record::{MutationRecord, QueryRecord};
-use holdfast_metadata_core::inspect::{VolumesEntry, volumes_entry};
+use super::snapshots::image::Image;
+use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_sim::check::{Place, order_respects_real_time};
 use holdfast_sim::{History, WorldTime};
-use holdfast_types::{FileName, InodeId, Sequence, SessionId, Timestamp};
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
+use holdfast_types::{FileName, InodeId, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::namespace::{Attributes, Mutation, NamespaceError, Outcome, Query};
 use std::collections::BTreeMap;
-
-/// An inode's visible attributes, except those that buffered writes may change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Look {
-    pub(super) kind: FileKind,
-    pub(super) mode: u16,
-    pub(super) uid: u32,
-    pub(super) gid: u32,
-    pub(super) links: u32,
-}
 
 /// Positions per log entry. Each asynchronous directory operation in an entry has its own position.
 const PLACES: u64 = 1 << 10;
@@ -41,6 +32,8 @@ pub(super) struct Timeline {
     pub(super) listings: BTreeMap<InodeId, Versions<Vec<(FileName, InodeId)>>>,
     /// Positions of asynchronous directory operations, by session and number.
     pub(super) early: BTreeMap<(SessionId, u64), u64>,
+    /// The namespace at the commit of each snapshot.
+    pub(super) snapshots: BTreeMap<VolumeId, Image>,
     pub(super) names: Names,
 }
 
@@ -60,19 +53,16 @@ impl Timeline {
             let numbers = (0..changes.len() as u64).map(|n| ((*session, first + n), index * PLACES + n));
             self.early.extend(numbers);
         }
+        if let VolumesEntry::Snapshot { snapshot, .. } = entry {
+            self.snapshots.entry(*snapshot).or_insert_with(|| Image::of(&names));
+        }
         self.names = names;
     }
 
     fn follow(&mut self, index: u64, names: &mut Names) {
         for inode in std::mem::take(&mut names.touched) {
             let found = names.inodes.get(&inode);
-            let look = found.map(|found| Look {
-                kind: found.kind,
-                mode: found.mode,
-                uid: found.uid,
-                gid: found.gid,
-                links: found.links,
-            });
+            let look = found.map(Look::of);
             let versions = self.looks.entry(inode).or_default();
             if versions.last().map(|(_, last)| last) != Some(&look) {
                 versions.push((index, look));
@@ -133,6 +123,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::Early { .. }
         | Outcome::Numbers { .. }
         | Outcome::Leases(_)
+        | Outcome::Unpaused { .. }
         | Outcome::Aborted) => other,
     }
 }
@@ -166,7 +157,7 @@ impl Sim {
                 return Err(format!("entry {} of shard 1 was not applied from any server's log", last + 1));
             }
             last = *index;
-            let entry = volumes_entry(&committed.entry.data).ok_or("a committed entry cannot be decoded")?;
+            let entry = self.clients_entry(&committed.entry.data).ok_or("a committed entry cannot be decoded")?;
             timeline.apply(*index, &entry);
             if let VolumesEntry::Mutate { session, sequence, .. } | VolumesEntry::Abort { session, sequence, .. } =
                 entry

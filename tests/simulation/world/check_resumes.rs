@@ -7,7 +7,7 @@ use super::Sim;
 use super::check_names::Timeline;
 use super::record::{CallRecord, MountRecord};
 use holdfast_client_core::{Call, ClientError};
-use holdfast_metadata_core::inspect::{self, VolumesEntry, volumes_entry};
+use holdfast_metadata_core::inspect::{self, VolumesEntry};
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::namespace::{Mutation, Outcome};
 use holdfast_wire::open::Access;
@@ -76,7 +76,7 @@ impl Sim {
         let mut ended: BTreeMap<SessionId, u64> = BTreeMap::new();
         let mut written: BTreeMap<InodeId, u64> = BTreeMap::new();
         for (index, committed) in self.truth[1].entries.iter().filter(|_| !admitted.is_empty()) {
-            match volumes_entry(&committed.entry.data) {
+            match self.clients_entry(&committed.entry.data) {
                 Some(VolumesEntry::End { sessions }) => {
                     sessions.into_iter().for_each(|session| _ = ended.entry(session).or_insert(*index));
                 }

@@ -16,7 +16,7 @@ use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::{Answer, ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::Mutation;
+use holdfast_wire::namespace::{Mutation, Query};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -281,6 +281,9 @@ impl Sim {
                     Ok(what) => what,
                     Err(reason) => return self.fail(reason),
                 };
+                if matches!(envelope.request, Request::Query(Query::Paused { .. })) {
+                    self.pausing(at);
+                }
                 let call = self.enter(at, Asked { ticket, to, what });
                 let patience = deadline.since(now);
                 if !self.loses(&envelope.request) {

@@ -168,8 +168,10 @@ impl Sim {
     }
 
     fn take_map(&mut self, at: usize, result: Result<Response, MetadataError>) {
-        if let Ok(Response::Map(update)) = result {
-            self.node_input(at, Input::Map(update));
+        match result {
+            Ok(Response::Map(update)) => self.node_input(at, Input::Map(update)),
+            Ok(Response::MapV2(update, access)) => self.node_input(at, Input::MapWithAccess(update, access)),
+            _ => {}
         }
     }
 
@@ -181,14 +183,14 @@ impl Sim {
         let Some(process) = &self.nodes[at].process else { return };
         if process.control.count(|purpose| *purpose == Purpose::Fetch) == 0 {
             let have = process.core.map_version();
-            self.ask(at, Purpose::Fetch, Request::GetMap { have, wait: false }, (ASK_DEADLINE, PATIENCE));
+            self.ask(at, Purpose::Fetch, Request::GetMapV2 { have, wait: false }, (ASK_DEADLINE, PATIENCE));
         }
     }
 
     pub(super) fn follow_map(&mut self, at: usize) {
         let Some(process) = &self.nodes[at].process else { return };
         let have = process.core.map_version();
-        self.ask(at, Purpose::Follow, Request::GetMap { have, wait: true }, (MAP_WAIT, MAP_WAIT));
+        self.ask(at, Purpose::Follow, Request::GetMapV2 { have, wait: true }, (MAP_WAIT, MAP_WAIT));
     }
 
     /// Sends a heartbeat and schedules the next.

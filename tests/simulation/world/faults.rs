@@ -3,6 +3,7 @@
 mod acts;
 mod ambush;
 mod elections;
+mod pauses;
 mod restore;
 mod rot;
 mod stragglers;

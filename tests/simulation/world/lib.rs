@@ -20,6 +20,7 @@ mod check_data;
 mod check_locks;
 mod check_names;
 mod check_resumes;
+mod check_snapshots;
 mod client;
 mod control;
 mod draw;
@@ -39,6 +40,7 @@ mod run;
 mod script;
 mod setup;
 mod slow;
+mod snapshots;
 mod stats;
 mod story;
 mod truth;
@@ -51,6 +53,7 @@ pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::rollback::run_with_rollbacks;
 pub use run::slow::{SlowIn, run_with_one_slow};
+pub use run::snapshots::run_with_snapshots;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};
 pub use stats::{Stats, Totals};
@@ -77,7 +80,7 @@ use truth::Truth;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Name of the only volume.
+/// Name of the clients' volume.
 const VOLUME: &str = "main";
 /// Index of the client that audits the volume at the end.
 const AUDITOR: usize = 3;
@@ -151,6 +154,14 @@ enum Local {
         leader: Actor,
         shard: usize,
     },
+    /// A task of the operator goes on.
+    Task {
+        task: u64,
+    },
+    /// A client has just paused for a snapshot.
+    Paused {
+        client: usize,
+    },
     Act,
     Heal,
     /// The next step of a rolling upgrade.
@@ -219,6 +230,8 @@ struct Sim {
     kept_away: BTreeMap<Actor, WorldTime>,
     settling_since: rebuild::Since,
     upgrade: upgrade::Upgrade,
+    /// Only in runs with snapshots. Its actors come after the director.
+    operator: Option<snapshots::Operator>,
     room: Room,
     /// Whether events are recorded as text and cores check their invariants at every step.
     careful: bool,
@@ -278,6 +291,7 @@ impl Sim {
             kept_away: BTreeMap::new(),
             settling_since: None,
             upgrade: upgrade::Upgrade::default(),
+            operator: None,
             room: Room::default(),
             careful: keep > 0,
         };
@@ -385,6 +399,8 @@ impl Sim {
             self.node_message(at, from, body);
         } else if let Some(at) = self.client_of(to) {
             self.client_message(at, body);
+        } else if to > self.director {
+            self.operator_message(to, body);
         }
     }
 
@@ -400,6 +416,8 @@ impl Sim {
             self.node_broken(at, peer);
         } else if let Some(at) = self.client_of(actor) {
             self.client_broken(at, peer);
+        } else if actor > self.director {
+            self.operator_broken(actor, peer);
         }
     }
 
@@ -416,10 +434,13 @@ impl Sim {
             self.node_local(at, what);
         } else if let Some(at) = self.client_of(actor) {
             self.client_local(at, what);
+        } else if actor > self.director {
+            self.operator_local(actor, what);
         } else {
             match what {
                 Local::Act => self.act(),
                 Local::Elected { leader, shard } => self.stall_new_leader(leader, shard),
+                Local::Paused { client } => self.strike_pause(client),
                 Local::Heal => self.heal(),
                 Local::Operate => self.operate(),
                 Local::Ambush(ambush) => self.spring(&ambush),

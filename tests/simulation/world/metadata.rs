@@ -4,6 +4,7 @@
 use super::appends::LOG_START;
 use super::net::Body;
 use super::node::fail_soon;
+use super::record::Moment;
 use super::{Local, Sim, VOLUME};
 use holdfast_journal::JournalConfig;
 use holdfast_journal::MemoryDisk;
@@ -270,7 +271,7 @@ impl Sim {
                 self.send(actor, to, Body::Peer(message));
             }
             Effect::Answer { request, answer } => {
-                let map = matches!(answer.result, Ok(Response::Map(_)));
+                let map = matches!(answer.result, Ok(Response::Map(_) | Response::MapV2(..)));
                 if let Some((asker, call)) = process.requests.remove(&request)
                     && !(map && self.is_map_held(asker))
                 {
@@ -366,6 +367,7 @@ impl Sim {
             Body::Ask { call, envelope, patience } => {
                 let caller = match self.node_of(from) {
                     Some(node) => Caller::Storage(NodeId(node as u64 + 1)),
+                    None if self.operator.as_ref().is_some_and(|operator| operator.admin == from) => Caller::Admin,
                     None => Caller::Client,
                 };
                 let Some(process) = &mut self.servers[at].process else { return };
@@ -437,6 +439,10 @@ impl Sim {
             }
             for (log, length) in self.truth[shard].measured.drain(..) {
                 self.logs.store(log, LOG_START, length);
+            }
+            for snapshot in self.truth[shard].snapshots.drain(..) {
+                let moment = Moment { orders: (self.record.order(), self.record.order()), at: now };
+                self.record.snapshots.entry(snapshot).or_insert(moment);
             }
             if process.core.leads(SHARDS[shard])
                 && let Err(reason) = self.truth[shard].leads(id, status[shard].term)

@@ -36,7 +36,7 @@ pub(super) struct Inode {
     pub(super) parent: InodeId,
     pub(super) entries: BTreeMap<FileName, (InodeId, u64)>,
     cookie_next: u64,
-    target: Bytes,
+    pub(super) target: Bytes,
     pub(super) xattrs: BTreeMap<Bytes, Bytes>,
     had_xattrs: bool,
     openers: BTreeMap<SessionId, Access>,
@@ -55,6 +55,27 @@ pub(super) struct Inode {
     sparse: bool,
     trim: Option<(u64, u64)>,
     locks: Vec<Held>,
+}
+
+/// An inode's visible attributes, except those that buffered writes may change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Look {
+    pub(super) kind: FileKind,
+    pub(super) mode: u16,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+    pub(super) links: u32,
+}
+
+impl Look {
+    pub(super) fn of(inode: &Inode) -> Self {
+        Self { kind: inode.kind, mode: inode.mode, uid: inode.uid, gid: inode.gid, links: inode.links }
+    }
+
+    pub(super) fn shown(attributes: &Attributes) -> Self {
+        let &Attributes { kind, mode, uid, gid, links, .. } = attributes;
+        Self { kind, mode, uid, gid, links }
+    }
 }
 
 /// A lock: its space, owner, range and kind.
@@ -337,7 +358,7 @@ impl Names {
             }
             VolumesEntry::RaiseLevel => self.level_2 = true,
             VolumesEntry::Resume { session, resume } if self.admitted.contains(&index) => self.resume(*session, resume),
-            VolumesEntry::Resume { .. } | VolumesEntry::Other => {}
+            VolumesEntry::Resume { .. } | VolumesEntry::Snapshot { .. } | VolumesEntry::Other => {}
         }
     }
 
@@ -1158,7 +1179,9 @@ impl Names {
                 find(inode)?.xattrs.get(name).cloned().map(Outcome::Bytes).ok_or(NamespaceError::NoAttribute)
             }
             Query::ListXattrs { inode } => Ok(Outcome::Names(find(inode)?.xattrs.keys().cloned().collect())),
-            Query::StatVolume | Query::LocksRecorded { .. } => Ok(Outcome::Done),
+            Query::StatVolume | Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => {
+                Ok(Outcome::Done)
+            }
         }
     }
 }

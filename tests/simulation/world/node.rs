@@ -4,6 +4,7 @@
 use super::control::Control;
 use super::faults::Restores;
 use super::net::Body;
+use super::replicas::rot_key;
 use super::slow::Gauges;
 use super::{Local, Phase, Sim};
 use holdfast_journal::MemoryDisk;
@@ -39,7 +40,7 @@ pub(super) struct Node {
     starts: u64,
     /// Scrub results, kept across restarts.
     noted: BTreeMap<GroupId, Scrubbed>,
-    /// Chunks with injected damage on this node.
+    /// Chunks with injected damage on this node, by [`rot_key`].
     pub(super) rotten: BTreeSet<(GroupId, ChunkKey)>,
     /// Set on the one node whose disk is restored from copies.
     pub(super) restores: Option<Restores>,
@@ -365,7 +366,7 @@ impl Sim {
         let Some(process) = &mut self.nodes[at].process else { return };
         let result = early.unwrap_or_else(|| process.store.reader().serve(&command));
         let rotten = match &command {
-            LocalCommand::Read { group, chunk, .. } => self.nodes[at].rotten.contains(&(*group, *chunk)),
+            LocalCommand::Read { group, chunk, .. } => self.nodes[at].rotten.contains(&rot_key(*group, *chunk)),
             _ => false,
         };
         if result == Err(LocalError::BadBlock) && !rotten {

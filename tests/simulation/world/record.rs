@@ -66,6 +66,14 @@ pub(super) struct QueryRecord {
     pub(super) returned: Option<(u64, u64, Result<Outcome, NamespaceError>)>,
 }
 
+/// The commit of a snapshot, in the clients' history.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    /// Two consecutive orders, for the start and the end of a read.
+    pub(super) orders: (u64, u64),
+    pub(super) at: WorldTime,
+}
+
 /// The whole history of a run.
 #[derive(Debug, Default)]
 pub(super) struct Record {
@@ -80,6 +88,7 @@ pub(super) struct Record {
     pub(super) seen: u64,
     /// The volume, once a client has mounted it.
     pub(super) volume: Option<VolumeId>,
+    pub(super) snapshots: BTreeMap<VolumeId, Moment>,
     /// Sessions that were, or may be, forcibly ended; see `fences.rs`.
     pub(super) forced: BTreeSet<SessionId>,
 }
@@ -131,6 +140,9 @@ impl Record {
 
     /// Records the final reply to a query.
     pub(super) fn queried(&mut self, query: usize, answer: &Answer) {
+        if matches!(self.queries[query].query, Query::Flushed { .. } | Query::Paused { .. }) {
+            return;
+        }
         // A reply about a file delegated to another host may be stale. It is sent only if that host is silent.
         if let Some(result) = outcome(answer).filter(|_| answer.delegated.is_none()) {
             self.seen = self.seen.max(answer.applied.0);

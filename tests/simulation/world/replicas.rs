@@ -21,12 +21,17 @@ pub(super) fn list(store: &ChunkStore<MemoryDisk>, group: GroupId) -> Result<Vec
     }
 }
 
+/// Names all versions of a chunk, because any of them may share a damaged block.
+pub(super) fn rot_key(group: GroupId, chunk: ChunkKey) -> (GroupId, ChunkKey) {
+    (group, ChunkKey { born: Default::default(), ..chunk })
+}
+
 /// Checks every block against its checksum: no crash may leave a torn block. Skips chunks with injected damage.
 pub(super) fn scrub(store: &ChunkStore<MemoryDisk>, rotten: &BTreeSet<(GroupId, ChunkKey)>) -> Result<(), String> {
     for state in store.groups() {
         for found in list(store, state.group)? {
             let (group, chunk) = (state.group, found.chunk);
-            if rotten.contains(&(group, chunk)) {
+            if rotten.contains(&rot_key(group, chunk)) {
                 continue;
             }
             // Scripts write only to the two ends of a chunk.

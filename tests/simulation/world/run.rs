@@ -12,6 +12,7 @@ pub(super) mod outage;
 pub(super) mod rollback;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
+pub(super) mod snapshots;
 pub(super) mod timing;
 pub(super) mod upgrade;
 
@@ -32,6 +33,9 @@ use std::time::Duration;
 const PROGRESS_WITHIN: Duration = Duration::from_secs(90);
 /// How often the run checks for the end of a phase.
 const SLICE: Duration = Duration::from_millis(50);
+
+/// One in this many seeds takes snapshots. It shares no factor with the periods of the seeds' other parameters.
+const SNAPSHOTS_ONE_IN: u64 = 7;
 
 /// A run that passed.
 #[derive(Clone, Debug)]
@@ -84,10 +88,18 @@ fn catch_panics() {
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    if seed % SNAPSHOTS_ONE_IN == SNAPSHOTS_ONE_IN - 1 || bug.is_some_and(needs_snapshots) {
+        return snapshots::run_with_snapshots(seed, bug, keep);
+    }
     judged(Sim::new(seed, Setup::of(seed, bug), keep), |sim| {
         sim.begin_all();
         sim.run_to_the_end()
     })
+}
+
+fn needs_snapshots(bug: InjectedBug) -> bool {
+    use InjectedBug::{ForkNotCompared, OlderVersionsSkipped, PauseMapForgotten, PausedBeforeFlush, SharedBlocksFreed};
+    matches!(bug, PausedBeforeFlush | PauseMapForgotten | SharedBlocksFreed | OlderVersionsSkipped | ForkNotCompared)
 }
 
 /// Runs a simulation and reports a panic as a failure.
@@ -121,8 +133,12 @@ impl Sim {
             }
             self.advance(SLICE)?;
         }
-        self.quiesce()?;
-        self.check_end()?;
+        self.read_members()?;
+        if self.stats.lost_to_damage == 0 {
+            self.quiesce()?;
+            self.check_end()?;
+            self.delete_members()?;
+        }
         self.count();
         Ok(())
     }
@@ -272,7 +288,7 @@ impl Sim {
         QUEUES.iter().map(|queue| self.servers[0].tables[1].range(KeyRange::prefix(vec![*queue])).count()).sum()
     }
 
-    fn check_end(&mut self) -> Result<(), String> {
+    fn check_tables(&self) -> Result<(), String> {
         for shard in [ShardId::CLUSTER, ShardId::VOLUMES] {
             let at = usize::from(shard == ShardId::VOLUMES);
             let rows = |server: usize| -> Vec<_> {
@@ -297,8 +313,14 @@ impl Sim {
                 return Err(format!("{shard}: {first} ({} findings)", wrong.len()));
             }
         }
+        Ok(())
+    }
+
+    fn check_end(&mut self) -> Result<(), String> {
+        self.check_tables()?;
         self.check_replicas()?;
         let timeline = self.check_names()?;
+        self.check_snapshots(&timeline)?;
         self.check_calls(&timeline)?;
         self.check_resumes(&timeline)?;
         self.check_locks()?;

@@ -87,6 +87,20 @@ pub struct Stats {
     pub scrubs: u64,
     /// Runs that ended because every copy of a block was lost.
     pub lost_to_damage: u64,
+    /// Snapshots of the volume taken.
+    pub snapshots_taken: u64,
+    /// Snapshots that the service gave up.
+    pub snapshots_failed: u64,
+    /// Faults during a pause for a snapshot.
+    pub pauses_struck: u64,
+    /// Snapshots and clones compared with their known contents.
+    pub members_reread: u64,
+    /// Visits that changed a clone.
+    pub clones_changed: u64,
+    /// Volumes rolled back.
+    pub rollbacks: u64,
+    /// Snapshots and volumes deleted.
+    pub members_deleted: u64,
     /// Counters of the storage cores, summed over all nodes and restarts.
     pub storage: holdfast_storage_core::Counters,
     /// Virtual seconds.
@@ -233,6 +247,13 @@ impl Totals {
             (&mut mine.served, theirs.served),
             (&mut mine.believed, theirs.believed),
             (&mut mine.read, theirs.read),
+            (&mut mine.snapshots_taken, theirs.snapshots_taken),
+            (&mut mine.snapshots_failed, theirs.snapshots_failed),
+            (&mut mine.pauses_struck, theirs.pauses_struck),
+            (&mut mine.members_reread, theirs.members_reread),
+            (&mut mine.clones_changed, theirs.clones_changed),
+            (&mut mine.rollbacks, theirs.rollbacks),
+            (&mut mine.members_deleted, theirs.members_deleted),
         ] {
             *mine += theirs;
         }
@@ -246,7 +267,7 @@ impl Totals {
             ("leader changes with a proposal in flight", self.lost_in_flight),
             ("retries answered from the reply cache", self.repeated),
             ("torn records found", self.stats.torn),
-            ("snapshots installed", self.snapshots),
+            ("Raft snapshots installed", self.snapshots),
             ("view changes", self.views),
             ("log suffixes truncated", self.suffixes),
             ("reads by ReadIndex", self.reads),
@@ -304,6 +325,19 @@ impl Totals {
         ]
     }
 
+    /// The same for the seeds that take snapshots.
+    pub fn snapshot_coverage(&self) -> [(&'static str, u64); 7] {
+        [
+            ("snapshots of the volume taken", self.stats.snapshots_taken),
+            ("snapshots that the service gave up", self.stats.snapshots_failed),
+            ("faults during a pause for a snapshot", self.stats.pauses_struck),
+            ("snapshots and clones compared with their known contents", self.stats.members_reread),
+            ("visits that changed a clone", self.stats.clones_changed),
+            ("volumes rolled back", self.stats.rollbacks),
+            ("snapshots and volumes deleted", self.stats.members_deleted),
+        ]
+    }
+
     /// The events that never happened. Also reports if more than one run in a hundred ended with a lost block.
     pub fn missing(&self) -> Vec<&'static str> {
         let rare = self.stats.lost_to_damage * 100 > self.seeds.max(100);
@@ -324,7 +358,10 @@ impl fmt::Display for Totals {
             self.stats.entries / seeds,
             self.stats.seconds / seeds
         )?;
-        self.coverage().into_iter().try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
+        self.coverage()
+            .into_iter()
+            .chain(self.snapshot_coverage())
+            .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs ended by an unrecoverable block", self.stats.lost_to_damage)
     }
 }

@@ -98,6 +98,7 @@ impl Sim {
                     | VolumesEntry::Recall { .. }
                     | VolumesEntry::StoppedCaching { .. }
                     | VolumesEntry::StartCaching { .. }
+                    | VolumesEntry::Snapshot { .. }
                     | VolumesEntry::End { .. }
                     | VolumesEntry::EndStep { .. }),
                 ) => format!("{other:?}"),

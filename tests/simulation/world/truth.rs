@@ -6,7 +6,7 @@
 use holdfast_metadata_core::LogEntry;
 use holdfast_metadata_core::inspect::{VolumesEntry, volumes_entry};
 use holdfast_sim::WorldTime;
-use holdfast_types::{InodeId, InstanceGeneration, ServerId, SessionId, ShardId, Term};
+use holdfast_types::{InodeId, InstanceGeneration, ServerId, SessionId, ShardId, Term, VolumeId};
 use std::collections::BTreeMap;
 
 /// A committed entry.
@@ -29,6 +29,8 @@ pub(super) struct Truth {
     pub(super) ended: BTreeMap<SessionId, WorldTime>,
     /// File lengths measured by storage since this list was last drained.
     pub(super) measured: Vec<(InodeId, u64)>,
+    /// Snapshots committed since this list was last drained.
+    pub(super) snapshots: Vec<VolumeId>,
     /// The instance of each session that has one.
     instances: BTreeMap<SessionId, (String, InstanceGeneration)>,
 }
@@ -42,6 +44,7 @@ impl Truth {
             fenced: BTreeMap::new(),
             ended: BTreeMap::new(),
             measured: Vec::new(),
+            snapshots: Vec::new(),
             instances: BTreeMap::new(),
         }
     }
@@ -83,6 +86,7 @@ impl Truth {
                         self.ended.entry(session).or_insert(at);
                     }
                 }
+                Some(VolumesEntry::Snapshot { snapshot, .. }) => self.snapshots.push(snapshot),
                 _ => {}
             }
         }

@@ -23,13 +23,6 @@ pub(crate) struct SessionRecord {
     pub volume: VolumeRecord,
 }
 
-impl SessionRecord {
-    /// A volume with an `@` in its name dates from before clones, so it has no origin.
-    pub fn is_of_snapshot(&self) -> bool {
-        self.volume.origin.is_some() && holdfast_wire::snapshot::split_name(&self.volume.name).is_some()
-    }
-}
-
 /// A session that has ended.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct OverRecord {

@@ -40,7 +40,6 @@ pub(super) fn on_opened(cx: &mut Mount, result: Result<Response, MetadataError>)
 }
 
 pub(super) fn adopt(cx: &mut Mount, record: SessionRecord) {
-    cx.config.read_only |= record.is_of_snapshot();
     cx.metadata.set_session(record.id);
     cx.locks.set_session(record.id);
     cx.session.on_opened(record);

@@ -30,7 +30,7 @@ impl Sim {
             let offset = offset + self.prng.below(BLOCK_BYTES);
             if self.nodes[at].disk.flip_bit(file, offset).is_ok() {
                 self.stats.damaged += 1;
-                self.nodes[at].rotten.insert((group, chunk));
+                self.nodes[at].rotten.insert(replicas::rot_key(group, chunk));
                 let text = || format!("block {block} of {chunk} in {group} is damaged on node {}", at + 1);
                 self.world.trace().note(&[u64::from(*block)], text);
             }

@@ -1,0 +1,88 @@
+//! Runs with an operator: its start, and the deletion of everything at the end.
+
+use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
+use crate::setup::Setup;
+use crate::snapshots::plan;
+use crate::{Sim, replicas};
+use holdfast_store::{KeyRange, View};
+use holdfast_types::InjectedBug;
+
+/// The tables of `metadata/core` that hold inodes, entries, cookies, extended attributes and symbolic links.
+const NAMESPACE: std::ops::RangeInclusive<u8> = 0x01..=0x05;
+
+/// As [`super::run`], with snapshots whatever the seed.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_with_snapshots(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    judged(Sim::new(seed, Setup::of(seed, bug), keep), |sim| {
+        sim.hire_operator();
+        sim.spawn(plan::take_snapshots);
+        if seed.is_multiple_of(4) {
+            sim.spawn(plan::take_snapshots);
+        }
+        sim.spawn(plan::use_members);
+        sim.begin_all();
+        sim.run_to_the_end()
+    })
+}
+
+impl Sim {
+    /// Runs until nothing is `left`, unless a lost block ends the run.
+    fn until_gone(&mut self, left: impl Fn(&Self) -> Option<String>) -> Result<(), String> {
+        let end = self.world.now() + 2 * PROGRESS_WITHIN;
+        while let Some(what) = left(self).filter(|_| self.stats.lost_to_damage == 0) {
+            if self.world.now() > end {
+                return self.stands_still(format!("snapshots: {what}"));
+            }
+            self.advance(4 * SLICE)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn await_operator(&mut self) -> Result<(), String> {
+        let is_busy = |sim: &Self| sim.operator.as_ref().is_some_and(|operator| !operator.is_idle());
+        self.until_gone(|sim| is_busy(sim).then(|| "the operator still waits".into()))
+    }
+
+    /// Reads every member once more.
+    pub(super) fn read_members(&mut self) -> Result<(), String> {
+        if self.operator.is_some() {
+            self.await_operator()?;
+            self.spawn(plan::read_all);
+        }
+        self.await_operator()
+    }
+
+    /// Deletes all volumes and snapshots. No row, chunk or block may be left.
+    pub(super) fn delete_members(&mut self) -> Result<(), String> {
+        if self.operator.is_none() {
+            return Ok(());
+        }
+        self.spawn(plan::delete_all);
+        self.await_operator()?;
+        self.until_gone(Self::leftover)?;
+        let album = self.operator().album.clone();
+        let (taken, counts, stats) = (album.borrow().taken.len() as u64, album.borrow().counts, &mut self.stats);
+        (stats.snapshots_taken, stats.snapshots_failed, stats.members_reread) = (taken, counts.failed, counts.reread);
+        (stats.clones_changed, stats.rollbacks, stats.members_deleted) =
+            (counts.clones_changed, counts.rollbacks, counts.deleted);
+        self.quiesce()?;
+        self.check_tables()
+    }
+
+    fn leftover(&self) -> Option<String> {
+        let table = &self.servers[0].tables[1];
+        if let Some(row) = NAMESPACE.into_iter().find_map(|prefix| table.range(KeyRange::prefix(vec![prefix])).next()) {
+            return Some(format!("a row is left: {row:?}"));
+        }
+        let map = self.leaders_map()?;
+        // A removed node keeps what it had.
+        self.nodes.iter().filter(|node| map.nodes.contains_key(&node.id)).find_map(|node| {
+            let store = &node.process.as_ref()?.store;
+            let chunk = store.groups().into_iter().find_map(|state| replicas::list(store, state.group).ok()?.pop());
+            let stored = store.space().ok()?.stored;
+            (chunk.is_some() || stored > 0).then(|| format!("{} still stores {stored} bytes, and {chunk:?}", node.id))
+        })
+    }
+}

@@ -1,0 +1,165 @@
+//! The operator: takes snapshots of the clients' volume, and reads, clones, changes, rolls back and deletes the members
+//! of its family, all during the faults.
+//!
+//! Its work is written as `async` tasks (`plan`), which ask the simulator for one thing at a time (`port`). This module
+//! carries that out. The operator has an actor for administration and one for its mount (`visitor`).
+
+pub(super) mod album;
+mod hands;
+pub(super) mod image;
+pub(super) mod plan;
+mod port;
+mod visitor;
+
+use super::net::Body;
+use super::{Local, Sim};
+use album::Album;
+use hands::Hands;
+use holdfast_client_core::{ClientError, Reply};
+use holdfast_sim::{Actor, Clock};
+use holdfast_types::prng::Prng;
+use holdfast_types::{SessionId, ShardId};
+use holdfast_wire::metadata::Request;
+use port::{Got, Port, Step, Task, Want};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use visitor::Visitor;
+
+/// The timeout of an administrator's request.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+pub(super) struct Operator {
+    pub(super) admin: Actor,
+    pub(super) album: Rc<RefCell<Album>>,
+    /// The operator's own random stream.
+    pub(super) prng: Prng,
+    /// The sessions of the operator's mounts.
+    pub(super) sessions: BTreeSet<SessionId>,
+    visitor: Visitor,
+    tasks: BTreeMap<u64, Task>,
+    /// Unanswered requests by call id, each with its task and its server.
+    asked: BTreeMap<u64, (u64, Actor)>,
+}
+
+impl Operator {
+    pub(super) fn is_idle(&self) -> bool {
+        self.tasks.is_empty()
+    }
+}
+
+impl Sim {
+    /// Adds the operator. Runs without it have no such actors, because each actor shifts the random stream.
+    pub(super) fn hire_operator(&mut self) {
+        let [admin, visitor] = [(); 2].map(|()| self.world.add_actor(Clock::exact()));
+        self.operator = Some(Operator {
+            admin,
+            album: Rc::default(),
+            prng: Prng::new(self.seed).fork(0x5a90),
+            sessions: BTreeSet::new(),
+            visitor: Visitor::new(visitor),
+            tasks: BTreeMap::new(),
+            asked: BTreeMap::new(),
+        });
+    }
+
+    pub(super) fn operator(&mut self) -> &mut Operator {
+        self.operator.as_mut().expect("this run has an operator")
+    }
+
+    /// Starts a task of the operator.
+    pub(super) fn spawn(&mut self, work: impl AsyncFnOnce(Hands) -> Result<(), String> + 'static) {
+        let (task, port) = (self.next_call(), Port::default());
+        let operator = self.operator();
+        let hands = Hands::new(port.clone(), operator.album.clone(), operator.prng.fork(task));
+        operator.tasks.insert(task, Task::new(port, async move { work(hands).await }));
+        self.wake(task, Duration::ZERO, Got::Nothing);
+    }
+
+    fn wake(&mut self, task: u64, delay: Duration, got: Got) {
+        let operator = self.operator();
+        operator.tasks[&task].give(got);
+        let admin = operator.admin;
+        self.world.after(admin, delay, Local::Task { task });
+    }
+
+    fn run_task(&mut self, task: u64) {
+        let (volume, is_closing) = (self.record.volume, self.calls_left == 0);
+        let operator = self.operator();
+        operator.album.borrow_mut().follow(volume, is_closing);
+        match operator.tasks.get_mut(&task).expect("only a waiting task is woken").poll() {
+            Step::Done(Ok(())) => _ = operator.tasks.remove(&task),
+            Step::Done(Err(reason)) => self.fail(format!("snapshots: {reason}")),
+            Step::Wants(Want::Sleep(delay)) => self.wake(task, delay, Got::Nothing),
+            Step::Wants(Want::Order) => {
+                let order = self.record.order();
+                self.wake(task, Duration::ZERO, Got::Order(order));
+            }
+            Step::Wants(Want::FenceTheDead) => {
+                self.fence_the_dead();
+                self.wake(task, Duration::ZERO, Got::Nothing);
+            }
+            Step::Wants(Want::Ask { server, envelope }) => {
+                let (admin, call, to) = (operator.admin, self.next_call(), self.servers[server].actor);
+                self.operator().asked.insert(call, (task, to));
+                self.send(admin, to, Body::Ask { call, envelope, patience: PATIENCE });
+                self.world.after(admin, PATIENCE, Local::CallTimeout { call });
+            }
+            Step::Wants(Want::Mount { name, read_only }) => self.visit(task, name, read_only),
+            Step::Wants(Want::Call(call)) => self.visitor_call(task, call),
+        }
+    }
+
+    /// Ends the sessions of crashed clients, which would fail every snapshot.
+    fn fence_the_dead(&mut self) {
+        let dead = self.record.mounts.iter().filter(|mount| mount.over && !mount.clean);
+        let sessions: Vec<SessionId> = dead.filter_map(|mount| mount.session).collect();
+        for session in sessions {
+            if !self.truth[1].ended.contains_key(&session) {
+                self.ask_as_admin(ShardId::CLUSTER, Request::FenceSession { session });
+                self.ask_as_admin(ShardId::VOLUMES, Request::EndSession { session });
+            }
+        }
+    }
+
+    fn call_returned(&mut self, task: u64, result: Result<Reply, ClientError>) {
+        if result != Err(ClientError::Damaged) {
+            self.wake(task, Duration::ZERO, Got::Reply(result));
+        } else if let Err(reason) = self.stands_still("snapshots: a read met a damaged block".into()) {
+            self.fail(reason);
+        }
+    }
+
+    fn admin_answered(&mut self, call: u64, got: Got) {
+        if let Some((task, _)) = self.operator().asked.remove(&call) {
+            self.wake(task, Duration::ZERO, got);
+        }
+    }
+
+    pub(super) fn operator_message(&mut self, to: Actor, body: Body) {
+        match body {
+            Body::Answer { call, answer } if to == self.operator().admin => {
+                self.admin_answered(call, Got::Answer(answer.result));
+            }
+            body => self.visitor_message(body),
+        }
+    }
+
+    pub(super) fn operator_local(&mut self, actor: Actor, what: Local) {
+        match what {
+            Local::Task { task } => self.run_task(task),
+            Local::CallTimeout { call } if actor == self.operator().admin => self.admin_answered(call, Got::Nothing),
+            what => self.visitor_local(what),
+        }
+    }
+
+    pub(super) fn operator_broken(&mut self, actor: Actor, peer: Actor) {
+        let operator = self.operator();
+        if actor != operator.admin {
+            return self.visitor_broken(peer);
+        }
+        let lost: Vec<u64> = operator.asked.iter().filter(|(_, (_, to))| *to == peer).map(|(call, _)| *call).collect();
+        lost.into_iter().for_each(|call| self.admin_answered(call, Got::Nothing));
+    }
+}

@@ -1,0 +1,146 @@
+//! The operator's mount: a client core that makes one call at a time, outside the clients' history.
+
+use crate::net::Body;
+use crate::{Local, Sim};
+use holdfast_client_core::{
+    Call, CallId, ChunkReply, ClientCore, Config, Data, Effect, Failure, Input, Notice, Ticket,
+};
+use holdfast_sim::Actor;
+use holdfast_types::size::KIB;
+use holdfast_types::{InjectedBugs, Instant, ServerId};
+use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::metadata::ClientRecord;
+use std::collections::BTreeMap;
+
+pub(super) struct Visitor {
+    actor: Actor,
+    core: Option<ClientCore>,
+    /// Unanswered requests, by call id.
+    asked: BTreeMap<u64, Asked>,
+    timer: Option<Instant>,
+}
+
+struct Asked {
+    ticket: Ticket,
+    to: Actor,
+    /// `None` for a request to a metadata server.
+    chunk: Option<Box<ChunkRequest>>,
+}
+
+impl Visitor {
+    pub(super) fn new(actor: Actor) -> Self {
+        Self { actor, core: None, asked: BTreeMap::new(), timer: None }
+    }
+}
+
+impl Sim {
+    fn visitor(&mut self) -> &mut Visitor {
+        &mut self.operator().visitor
+    }
+
+    pub(super) fn visit(&mut self, task: u64, name: String, read_only: bool) {
+        let (actor, seed) = (self.visitor().actor, self.operator().prng.next_u64());
+        let client = ClientRecord { host: "visitor".into(), ..ClientRecord::default() };
+        let config = Config {
+            read_only,
+            read_ahead_bytes: 64 * KIB,
+            request_bytes: 64 * KIB,
+            bugs: InjectedBugs::of(self.setup.bug),
+            ..Config::new(name, client, (1..=3).map(ServerId).collect(), seed.into())
+        };
+        let core = ClientCore::new(config, self.world.local_now(actor), seed);
+        *self.visitor() = Visitor { core: Some(core), ..Visitor::new(actor) };
+        self.visitor_call(task, Call::Mount);
+    }
+
+    pub(super) fn visitor_call(&mut self, task: u64, call: Call) {
+        self.visitor_input(Input::Call { id: CallId(task), call });
+    }
+
+    fn visitor_input(&mut self, input: Input) {
+        let actor = self.visitor().actor;
+        self.note(actor, &input);
+        let (now, mut effects) = (self.world.local_now(actor), Vec::new());
+        let operator = self.operator();
+        let Some(core) = &mut operator.visitor.core else { return };
+        core.step(now, input, &mut effects);
+        operator.sessions.extend(core.session());
+        for effect in effects {
+            self.note_effect(actor, &effect);
+            self.visitor_effect((actor, now), effect);
+        }
+    }
+
+    fn visitor_effect(&mut self, (actor, now): (Actor, Instant), effect: Effect) {
+        match effect {
+            Effect::SendMetadata { ticket, server, envelope, deadline } => {
+                let (call, to) = (self.next_call(), self.servers[server.0 as usize - 1].actor);
+                self.visitor().asked.insert(call, Asked { ticket, to, chunk: None });
+                self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience: deadline.since(now) });
+                self.world.at_local(actor, deadline, Local::CallTimeout { call });
+            }
+            Effect::SendChunk { ticket, call, deadline } => {
+                let to = self.nodes[call.node.0 as usize - 1].actor;
+                let ((request, pieces), call) = (call.seal(), self.next_call());
+                let (request, payload) = (Box::new(request), Data { pieces }.into_bytes());
+                self.visitor().asked.insert(call, Asked { ticket, to, chunk: Some(request.clone()) });
+                self.send(actor, to, Body::Chunk { call, request, payload, patience: deadline.since(now) });
+                self.world.at_local(actor, deadline, Local::CallTimeout { call });
+            }
+            Effect::Forget { ticket } => self.visitor().asked.retain(|_, asked| asked.ticket != ticket),
+            Effect::Complete { id, result } => self.call_returned(id.0, result),
+            Effect::SetTimer { at } => {
+                self.visitor().timer = Some(at);
+                self.world.at_local(actor, at, Local::ClientTimer { due: at });
+            }
+            Effect::Notify(Notice::StopCaching { event }) => {
+                self.world.at_local(actor, now, Local::Invalidated { event });
+            }
+            Effect::Notify(notice @ (Notice::WriteLost { .. } | Notice::ChangeLost { .. })) => {
+                self.fail(format!("snapshots: {notice:?}"));
+            }
+            Effect::Notify(_) | Effect::Remember(_) | Effect::Expire(_) => {}
+        }
+    }
+
+    pub(super) fn visitor_message(&mut self, body: Body) {
+        let (Body::Answer { call, .. } | Body::ChunkDone { call, .. }) = body else {
+            unreachable!("not a message for a client")
+        };
+        let Some(Asked { ticket, chunk, .. }) = self.visitor().asked.remove(&call) else { return };
+        self.visitor_input(match (body, chunk) {
+            (Body::Answer { answer, .. }, None) => Input::MetadataAnswer { ticket, result: Ok(*answer) },
+            (Body::ChunkDone { answer, payload, .. }, Some(request)) => {
+                Input::ChunkAnswer { ticket, result: Ok(ChunkReply::check(&request, answer, payload)) }
+            }
+            _ => unreachable!("an answer is of its request's kind"),
+        });
+    }
+
+    pub(super) fn visitor_local(&mut self, what: Local) {
+        match what {
+            Local::CallTimeout { call } => self.visitor_unanswered(call, Failure::TimedOut),
+            Local::ClientTimer { due } => {
+                if self.visitor().timer.take_if(|at| *at == due).is_some() {
+                    self.visitor_input(Input::Tick);
+                }
+            }
+            Local::Invalidated { event } => self.visitor_input(Input::Invalidated { event }),
+            other => unreachable!("not an event for the operator: {other:?}"),
+        }
+    }
+
+    fn visitor_unanswered(&mut self, call: u64, failure: Failure) {
+        let Some(Asked { ticket, chunk, .. }) = self.visitor().asked.remove(&call) else { return };
+        self.visitor_input(match chunk {
+            Some(_) => Input::ChunkAnswer { ticket, result: Err(failure) },
+            None => Input::MetadataAnswer { ticket, result: Err(failure) },
+        });
+    }
+
+    pub(super) fn visitor_broken(&mut self, peer: Actor) {
+        let lost = self.visitor().asked.iter().filter(|(_, asked)| asked.to == peer);
+        let lost: Vec<u64> = lost.map(|(call, _)| *call).collect();
+        lost.into_iter().for_each(|call| self.visitor_unanswered(call, Failure::Unreachable));
+    }
+}
