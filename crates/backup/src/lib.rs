@@ -5,7 +5,7 @@
 //! | commands | `create`, `restore`, `verify`, `prune` |
 //! | volumes | `volume` (two traits), `cluster` (their implementation) |
 //! | blobs | `reader`, `writer`, `cursor` |
-//! | objects | `bucket`, `presence`, `store`, `location` |
+//! | objects | `bucket`, `presence`, `store`, `location`, `http` |
 //! | no I/O | `format`, `index`, `keep` |
 //!
 //! Invariants:
@@ -20,6 +20,7 @@ mod create;
 mod cursor;
 mod error;
 mod format;
+mod http;
 mod index;
 mod keep;
 mod location;

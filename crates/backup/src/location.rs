@@ -5,6 +5,7 @@
 //! * The instance metadata service is asked for credentials only if [`Options::instance_credentials`] says so.
 
 use crate::error::{Error, Result};
+use crate::http::Connector;
 use crate::store::{Remote, Store};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::path::Path as ObjectPath;
@@ -239,7 +240,7 @@ fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
     if let Some(endpoint) = endpoint {
         builder = builder.with_config(Key::S3Endpoint, endpoint);
     }
-    Ok(builder.with_region(region).with_bucket_name(bucket))
+    Ok(builder.with_region(region).with_bucket_name(bucket).with_http_connector(Connector))
 }
 
 /// Returns whether it is plain HTTP.
