@@ -1,6 +1,7 @@
 //! Backups of volumes as an operator makes them: to a real S3 server on loopback, and to a directory.
 
 use anyhow::ensure;
+use holdfast_client::{ClusterFile, RequestError, Snapshots};
 use holdfast_tests::cluster::{free_address, temporary_folder};
 use holdfast_tests::command::{Said, find, holdfast, quote, run, shell};
 use holdfast_tests::mount::Wanted;
@@ -161,6 +162,18 @@ fn volumes(cluster: &Cluster) -> Vec<String> {
     cluster.admin(&["volume", "list"]).expect("listed").lines().map(str::to_owned).collect()
 }
 
+fn with_snapshots<T>(cluster: &Cluster, ask: impl AsyncFnOnce(Snapshots<'_>) -> Result<T, RequestError>) -> T {
+    let mut file = ClusterFile::load(&cluster.file()).expect("a cluster file");
+    let admin = cluster.folder().join("cluster/admin");
+    (file.tls.certificate, file.tls.key) = (admin.join("cert.pem"), admin.join("key.pem"));
+    let asked = async { ask(Snapshots::of(&holdfast_client::Cluster::connect(&file)?, LIMIT)).await };
+    tokio::runtime::Runtime::new().expect("a runtime").block_on(asked).expect("answered")
+}
+
+fn snapshot_count(cluster: &Cluster) -> usize {
+    with_snapshots(cluster, async |all| all.list(None).await).len()
+}
+
 fn number(value: &Value, field: &str) -> u64 {
     value[field].as_u64().expect(field)
 }
@@ -196,9 +209,9 @@ fn a_volume_comes_back_from_s3_after_the_loss_of_its_cluster() {
     let mut cluster = small_cluster();
     site.refused(Some(&cluster), &format!("restore {URL}"), "never overwrites");
     site.kill(&cluster, &format!("restore {URL} --as db"), || volumes(&cluster).len() > 1);
-    assert!(volumes(&cluster)[0].starts_with("db.incomplete-restore-"));
+    assert!(matches!(&volumes(&cluster)[..], [_, new] if new.starts_with("db.incomplete-restore-")));
     site.json(Some(&cluster), &format!("restore {URL} main --as db"));
-    assert_eq!((volumes(&cluster), admin(&cluster, "snapshot list")), (words("db main"), json!([])));
+    assert_eq!((volumes(&cluster), snapshot_count(&cluster)), (words("main db"), 0));
     for server in ["metadata-1", "storage-1"] {
         cluster.restart(server).expect("restarted");
     }
@@ -217,7 +230,7 @@ fn survives_a_kill(site: &Site, cluster: &Cluster) -> Value {
     assert_eq!(site.json(None, &format!("prune {URL}"))["bytes_freed"], 0, "it may be running");
     let (arrived, created) = (site.stored(), site.json(Some(cluster), &create));
     assert!(site.packs().len() > 1100 && number(&created, "bytes_sent") < site.stored() - arrived / 2, "{created}");
-    assert_eq!(admin(cluster, "snapshot list"), json!([]), "both temporary snapshots are gone");
+    assert_eq!(snapshot_count(cluster), 0, "both temporary snapshots are gone");
     created["id"].clone()
 }
 
@@ -268,11 +281,11 @@ fn a_directory_holds_backups_across_a_rollback_and_a_reused_name() {
         number(&created, "bytes_read")
     };
     within(&mut cluster, "main", &write("one"));
-    admin(&cluster, "snapshot create main first");
+    let first = with_snapshots(&cluster, async |all| all.create("main", "first", Default::default()).await);
     within(&mut cluster, "main", &write("two"));
     assert_eq!([back_up(&cluster, "main", "two"), back_up(&cluster, "main", "two")], [3, 0]);
     back_up(&cluster, "main@first", "one");
-    admin(&cluster, "volume rollback main@first");
+    with_snapshots(&cluster, async |all| all.roll_back(&first).await);
     back_up(&cluster, "main", "one");
     admin(&cluster, "volume delete main");
     admin(&cluster, "volume create main");

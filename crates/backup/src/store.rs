@@ -68,10 +68,13 @@ impl Remote {
     }
 
     pub async fn directory(path: PathBuf, create: bool) -> Result<Self> {
-        let (url, wanted) = (path.display().to_string(), path.clone());
+        let url = path.display().to_string();
         let unusable = |reason: String| Error::Invalid(format!("cannot use the directory {url}: {reason}"));
         if create {
-            let made = joined(tokio::task::spawn_blocking(move || make_directory(&wanted)).await)?;
+            // These too, in case others may enter a directory that exists.
+            let folders = [Folder::Packs, Folder::Manifests].map(|folder| path.join(folder.name()));
+            let make = move || folders.iter().try_for_each(|folder| make_directory(folder));
+            let made = joined(tokio::task::spawn_blocking(make).await)?;
             made.map_err(|error| unusable(error.to_string()))?;
         }
         match std::fs::metadata(&path) {

@@ -128,7 +128,6 @@ async fn only_a_backup_starts_a_repository_and_a_prune_deletes_only_its_own() {
     assert!(matches!(Repository::open(url, &reading).await, Err(Error::NoRepository(_))) && !path.exists());
     let repository = Repository::open(url, &Options { create: true, ..Options::default() }).await.unwrap();
     let (staged, foreign) = (path.join("packs/0123456789abcdef-00#1"), path.join("packs/notes#1"));
-    std::fs::create_dir(path.join("packs")).unwrap();
     for file in [&staged, &foreign] {
         std::fs::File::create(file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     }
