@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Holdfast as it is deployed: three server hosts and two client hosts, each a network namespace on a bridge. Every
 # message crosses QUIC or TLS.
-#   start | mount | neighbour       race.sh runs it, and sets LAB and HOLDFAST
+#   start | mount | neighbour | snapshots       race.sh runs it, and sets LAB and HOLDFAST
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
@@ -31,6 +31,15 @@ start)
     wait_for on 4 "$HOLDFAST" admin status
     ;;
 mount) on 4 "$HOLDFAST" mount main "$LAB/mnt" --background ;;
+snapshots)
+    mkdir "$LAB/mnt/history"
+    for n in $(seq 100); do
+        echo "$n" | tee "$LAB/mnt/file-$n" >>"$LAB/mnt/history/log"
+        dd if=/dev/urandom of="$LAB/mnt/history/image" bs=64K count=1 seek=$((n % 16)) conv=notrunc status=none
+        on 4 "$HOLDFAST" admin snapshot create main "$n"
+        rm "$LAB/mnt/file-$n"
+    done
+    ;;
 neighbour)
     on 5 "$HOLDFAST" mount main "$LAB/second" --background
     mkdir "$LAB/second/neighbour"

@@ -2,7 +2,8 @@
 # Runs fsbench on Holdfast and its peers in turn, each with three replicas. `cargo xtask bench --peers` runs this.
 #   race.sh BINARY SCRATCH RESULTS SYSTEM[,SYSTEM...] [FSBENCH-OPTION...]
 #
-# Systems: disk, one-mount, two-hosts, gluster, moosefs, ceph. In two-hosts, a second host lists the root and writes in
+# Systems: disk, one-mount, two-hosts, snapshots, gluster, moosefs, ceph. `snapshots` is one-mount on a volume that has
+# 100 snapshots, each with changes of its own. In two-hosts, a second host lists the root and writes in
 # its own directory. The contended rows use that host's mount. A peer gets its second mount just before those rows, and
 # one-mount has none. To compare two builds, run this once for each and pass both results to `fsbench.py --compare`.
 #
@@ -26,7 +27,7 @@ measure() {
     mkdir -p "$LAB/mnt" "$LAB/second"
     case $system in
     disk) exec "${bench[@]}" --second "$LAB/mnt" ;;
-    one-mount) script=$here/holdfast.sh ;;
+    one-mount | snapshots) script=$here/holdfast.sh ;;
     two-hosts)
         script=$here/holdfast.sh
         bench+=(--second "$LAB/second")
@@ -41,6 +42,8 @@ measure() {
     mountpoint "$LAB/mnt"
     if [ "$system" = two-hosts ]; then
         "$script" neighbour
+    elif [ "$system" = snapshots ]; then
+        "$script" snapshots
     fi
     "${bench[@]}" --remount "umount ${LAB@Q}/mnt && ${script@Q} mount && mountpoint ${LAB@Q}/mnt" || status=$?
     # A neighbour that failed would have left the volume to one mount.
@@ -68,14 +71,14 @@ IFS=, read -r -a systems <<<"$4"
 missing=()
 for system in "${systems[@]}"; do
     case $system in
-    disk | one-mount | two-hosts) ;;
+    disk | one-mount | two-hosts | snapshots) ;;
     gluster | moosefs | ceph)
         for package in ${packages[$system]}; do
             [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
         done
         ;;
     *)
-        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, gluster, moosefs, ceph" >&2
+        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, gluster, moosefs, ceph" >&2
         exit 2
         ;;
     esac

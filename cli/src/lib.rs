@@ -14,6 +14,7 @@ mod manual;
 mod mount;
 mod role;
 mod runtime;
+mod scheduler;
 mod setup;
 mod signals;
 mod sync;

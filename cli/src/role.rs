@@ -1,6 +1,7 @@
 //! `holdfast metadata`, `storage`, `docker-plugin` and `failover-controller`: one server in the foreground.
 
 use crate::args;
+use crate::scheduler;
 use crate::setup::layout;
 use crate::signals;
 use anyhow::{Context, Result};
@@ -29,12 +30,8 @@ pub async fn metadata(path: &Path) -> Result<ExitCode> {
     create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
-    holdfast_metadata_server::run(
-        config,
-        stopped,
-        Box::new(move |at| print_ready("metadata", id, &at.address, at.telemetry)),
-    )
-    .await?;
+    scheduler::with_server(config, stopped, Box::new(move |at| print_ready("metadata", id, &at.address, at.telemetry)))
+        .await?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -6,7 +6,7 @@
 use crate::admin::console::{self, Console};
 use crate::args::{ConsoleAddress, Up};
 use crate::setup::layout;
-use crate::{role, signals};
+use crate::{role, scheduler, signals};
 use anyhow::{Context, Result, anyhow, bail};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::InstanceGeneration;
@@ -168,7 +168,7 @@ impl Servers {
             // If the receiver is gone, `up` is stopping.
             let (stopped, ready_sender) = (metadata_stopped.clone(), ready_sender.clone());
             let ready = Box::new(move |_| ready_sender.send(()).unwrap_or_default());
-            metadata.spawn(async move { Ok(holdfast_metadata_server::run(config, stopped, ready).await?) });
+            metadata.spawn(scheduler::with_server(config, stopped, ready));
         }
         for path in layout::servers(data, "storage")? {
             let mut config = holdfast_storage_server::config::Config::read(&path)?;

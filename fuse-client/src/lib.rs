@@ -38,6 +38,7 @@ mod mounted;
 pub mod options;
 pub mod protection;
 mod run;
+mod snapshot;
 mod subdir;
 mod supervisor;
 mod survival;

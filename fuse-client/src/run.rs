@@ -22,6 +22,7 @@ use crate::journal::{LogError, Store};
 use crate::lost::OnLost;
 use crate::mount::{self, Mount, MountError};
 use crate::mounted::{Mounted, write_buffer};
+use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, reporting};
 use holdfast_client::{Client, Expired, Metrics, MountOptions, Notice, Notices};
@@ -85,7 +86,7 @@ pub fn run_supervised(
 }
 
 async fn mount_or_go_on(
-    config: Config,
+    mut config: Config,
     mut stopped: watch::Receiver<bool>,
     keeper: Option<Arc<Keeper>>,
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
@@ -104,21 +105,15 @@ async fn mount_or_go_on(
     }
     let point = config.mount_point.clone();
     apart(move || mount::prepare(&point)).await??;
-    let store = match &keeper {
-        Some(_) => Some(Store::new(write_buffer(&config.options)).map_err(LogError::Io)?),
-        None => None,
-    };
-    let (mut options, registry, invalidator) = mount_options(&config);
+    let (options, registry, invalidator) = mount_options(&config);
     let health = Arc::new(MountHealth::new(&options));
     let address = config.options.telemetry.as_deref().unwrap_or(http::ADDRESS_DEFAULT);
     let endpoint = http::serve(address, registry, health.clone()).await?;
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
-    options.journal = store.clone().map(|store| store as _);
-    let connected = tokio::select! {
-        connected = Client::connect(&config.cluster, options) => connected,
+    let (client, notices, store) = tokio::select! {
+        connected = connect(&mut config, options, keeper.is_some()) => connected?,
         _ = stopped.wait_for(|stop| *stop) => return Ok(()),
     };
-    let (client, notices) = connected.map_err(|source| Error::Attach { volume: config.volume.clone(), source })?;
     health.serves(client.clone());
     let root = tokio::select! {
         biased;
@@ -146,14 +141,38 @@ async fn mount_or_go_on(
     end(client, &health, served, keeper.as_deref()).await
 }
 
+/// Opens the session, with a recovery journal if the mount is supervised. Makes the mount of a snapshot read-only.
+async fn connect(
+    config: &mut Config,
+    mut options: MountOptions,
+    is_supervised: bool,
+) -> Result<(Client, Notices, Option<Arc<Store>>), Error> {
+    let mut is_snapshot = false;
+    loop {
+        // A refusal ends its journal.
+        let store =
+            is_supervised.then(|| Store::new(write_buffer(&config.options))).transpose().map_err(LogError::Io)?;
+        store.iter().filter(|_| is_snapshot).for_each(|store| snapshot::record(store));
+        options.journal = store.clone().map(|store| store as _);
+        match Client::connect(&config.cluster, options.clone()).await {
+            Ok((client, notices)) => return Ok((client, notices, store)),
+            Err(error) if !options.read_only && snapshot::is_cause(&error) => {
+                (is_snapshot, options.read_only, config.options.read_only) = (true, true, true);
+            }
+            Err(source) => return Err(Error::Attach { volume: config.volume.clone(), source }),
+        }
+    }
+}
+
 /// Resumes a mount from the previous worker's recovery journal.
 async fn go_on(
-    config: Config,
+    mut config: Config,
     stopped: watch::Receiver<bool>,
     (earlier, keeper): (Earlier, &Keeper),
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
 ) -> Result<(), Error> {
     let begun = std::time::Instant::now();
+    config.options.read_only |= snapshot::is_recorded(&earlier.store);
     let (mut options, registry, invalidator) = mount_options(&config);
     options.journal = Some(earlier.store.clone());
     let health = Arc::new(MountHealth::new(&options));

@@ -1,10 +1,12 @@
 //! SQLite and PostgreSQL: locks, syncs, mapped memory, truncation, and their own integrity checks.
 
 use holdfast_tests::command::{quote, shell};
+use holdfast_tests::lab::Lab;
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
 use holdfast_tests::report::long;
-use holdfast_tests::{Cluster, Options, can_mount, note};
+use holdfast_tests::{Cluster, Ended, Options, can_mount, note, until};
 use rustix::fs::XattrFlags;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::{LIMIT, folder, local_folder};
 
@@ -113,4 +115,56 @@ fn a_second_postgresql_is_refused_without_its_lock_file() {
     other.check();
     other.stop("fast").expect("stopped");
     other.check_pages();
+}
+
+#[test]
+fn each_snapshot_of_a_busy_postgresql_starts_as_a_clone_and_passes_its_checks() {
+    if !can_mount("each_snapshot_of_a_busy_postgresql_starts_as_a_clone_and_passes_its_checks", &PROGRAMS) {
+        return;
+    }
+    let mut lab = Lab::start(1, if long() { 3 } else { 1 });
+    let (local, (_, at)) = (local_folder(), lab.attach("main", ""));
+    let server = Postgres::create(&at, local.path());
+    server.start();
+    server.run(&["pgbench", "-i", "-q", "-s", "1"]).expect("pgbench -i");
+    let committed = |server: &Postgres| -> anyhow::Result<u64> {
+        Ok(server.run(&["psql", "-At", "-c", "SELECT count(*) FROM pgbench_history"])?.trim().parse()?)
+    };
+    let (ended, mut least) = (AtomicBool::new(false), Vec::new());
+    std::thread::scope(|scope| {
+        let _ended = Ended(&ended);
+        scope.spawn(|| {
+            while !ended.load(Ordering::Relaxed) {
+                let said = server.run(&["pgbench", "-n", "-c", "4", "-T", "3"]).expect("pgbench");
+                assert!(said.contains("number of failed transactions: 0"), "{said}");
+            }
+        });
+        for round in 0..if long() { 20 } else { 3 } {
+            // Every other snapshot follows a checkpoint, so that tables change between snapshots, and not only the log.
+            if round % 2 == 1 {
+                server.run(&["psql", "-c", "CHECKPOINT"]).expect("a checkpoint");
+            }
+            let before = least.last().copied().unwrap_or(0);
+            let more = || {
+                committed(&server)
+                    .and_then(|now| (now > before + 50).then_some(now).ok_or(anyhow::anyhow!("only {now}")))
+            };
+            least.push(until("more transactions", LIMIT, more).expect("in time"));
+            lab.run(&format!("snapshot create main {round}"));
+        }
+    });
+    server.stop("fast").expect("stopped");
+    for (round, least) in least.into_iter().enumerate() {
+        lab.run(&format!("volume create clone-{round} --from main@{round}"));
+        let (mount, at) = lab.attach(&format!("clone-{round}"), "");
+        let clone = Postgres::of(&at, local.path());
+        std::fs::remove_file(clone.pid_file()).expect("the server was running");
+        clone.start();
+        assert!(committed(&clone).expect("counted") >= least, "snapshot {round} lacks a committed transaction");
+        clone.check();
+        clone.stop("fast").expect("stopped");
+        clone.check_pages();
+        lab.detach(mount);
+    }
+    assert_eq!(lab.json("fsck")["clean"], true);
 }

@@ -198,7 +198,7 @@ fn lost_servers_and_full_volumes_are_reported_everywhere() {
     let log = watched.cluster.folder().join("follow.log");
     let mut follower = Process::new("follow", vec!["sh".into(), "-c".into(), line], &log, watched.cluster.janitor());
     follower.start().expect("started");
-    watched.json(&["volume", "create", "one", "--inodes", "0"]).expect("created");
+    watched.json(&["volume", "create", "one", "--inodes", "0", "--snapshots", "daily=1"]).expect("created");
     fill_volumes(&mut watched).expect("volumes");
     // A rate needs two scrapes.
     until("data in every panel", WITHIN, || check_dashboard(&watched)).expect("the dashboard");

@@ -264,5 +264,6 @@ fn level_2_messages_keep_their_encoding() {
     check_chunk_space(&mut fixtures);
     check_credentials(&mut fixtures);
     crate::authority::check(&mut fixtures);
+    crate::schedules::check(&mut fixtures);
     fixtures.finish();
 }

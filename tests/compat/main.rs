@@ -7,6 +7,7 @@
 mod authority;
 mod level_2;
 mod samples;
+mod schedules;
 
 use holdfast_wire::codec;
 use serde::{Serialize, de::DeserializeOwned};

@@ -15,6 +15,7 @@ pub mod facts;
 pub mod helpers;
 pub mod host;
 pub mod janitor;
+pub mod lab;
 pub mod load;
 pub mod metrics;
 pub mod mount;

@@ -4,7 +4,8 @@
 
 use super::common::PROBE_TIMEOUT;
 use crate::args::{
-    AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, UpgradeCommand, VolumeCommand,
+    AdminCommand, CaCommand, CredentialCommand, MetadataCommand, ScheduleCommand, SnapshotCommand, StorageCommand,
+    TargetCommand, UpgradeCommand, VolumeCommand,
 };
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile};
@@ -37,13 +38,27 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Credential(CredentialCommand::Revoke { .. }) => ("credential revoke", Roles::PROVISION),
         AdminCommand::Volume(VolumeCommand::List { .. }) => ("volume list", Roles::INSPECT),
         AdminCommand::Volume(VolumeCommand::Info { .. }) => ("volume info", Roles::INSPECT),
-        AdminCommand::Volume(VolumeCommand::Create { .. }) => ("volume create", Roles::PROVISION.and(&[Role::Client])),
+        AdminCommand::Volume(VolumeCommand::Create(new)) if new.from.is_some() || new.schedule.is_given() => {
+            (if new.from.is_some() { "volume create --from" } else { "schedule set" }, Roles::PROVISION)
+        }
+        AdminCommand::Volume(VolumeCommand::Rollback(_)) => ("volume rollback", Roles::ADMINISTER),
+        AdminCommand::Volume(VolumeCommand::Create(_)) => ("volume create", Roles::PROVISION.and(&[Role::Client])),
         AdminCommand::Volume(VolumeCommand::Limit { .. }) => ("volume limit", Roles::PROVISION),
         AdminCommand::Volume(VolumeCommand::Open { .. }) => ("volume open", Roles::PROVISION),
         AdminCommand::Volume(VolumeCommand::Delete { now: false, .. }) => ("volume delete", Roles::PROVISION),
         AdminCommand::Volume(VolumeCommand::Delete { now: true, .. }) => ("volume delete --now", Roles::ADMINISTER),
         AdminCommand::Volume(VolumeCommand::Retention { seconds: None }) => ("volume retention", Roles::INSPECT),
         AdminCommand::Volume(_) => ("volume", Roles::ADMINISTER),
+        AdminCommand::Snapshot(SnapshotCommand::List { .. }) => ("snapshot list", Roles::INSPECT),
+        AdminCommand::Snapshot(SnapshotCommand::Create(_)) => ("snapshot create", Roles::PROVISION),
+        AdminCommand::Snapshot(SnapshotCommand::Delete(_)) => ("snapshot delete", Roles::PROVISION),
+        AdminCommand::Schedule(ScheduleCommand::List { .. }) => ("schedule list", Roles::INSPECT),
+        AdminCommand::Schedule(ScheduleCommand::Set { .. }) => ("schedule set", Roles::PROVISION),
+        AdminCommand::Schedule(ScheduleCommand::Clear { .. }) => ("schedule clear", Roles::PROVISION),
+        AdminCommand::Schedule(ScheduleCommand::Target(TargetCommand::List)) => {
+            ("schedule target list", Roles::OBSERVE.and(&[Role::Provisioner]))
+        }
+        AdminCommand::Schedule(ScheduleCommand::Target(_)) => ("schedule target", Roles::ADMINISTER),
         AdminCommand::Storage(StorageCommand::List | StorageCommand::Wait) => ("storage", Roles::INSPECT),
         AdminCommand::Storage(_) => ("storage", Roles::ADMINISTER),
         AdminCommand::Backup(_) => ("backup", Roles::ADMINISTER),

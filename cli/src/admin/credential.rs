@@ -1,7 +1,8 @@
 //! `holdfast admin credential`: creates, lists and revokes credentials.
 
 use super::clock::date;
-use super::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response, volumes};
+use super::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response};
+use super::names;
 use super::output::Output;
 use super::sessions::age;
 use crate::args::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
@@ -101,10 +102,6 @@ pub async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn volume_names(cluster: &Cluster) -> Result<BTreeMap<VolumeId, String>> {
-    Ok(volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name)).collect())
-}
-
 async fn ask(cluster: &Cluster, request: Request) -> Result<Vec<Credential>> {
     match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
         Response::Credentials(credentials) => Ok(credentials),
@@ -124,7 +121,7 @@ pub async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
 }
 
 async fn list(cluster: &Cluster, output: Output) -> Result<()> {
-    let (names, status) = (volume_names(cluster).await?, ask_status(cluster).await?);
+    let (names, status) = (names::of_volumes(cluster).await?, ask_status(cluster).await?);
     let mut reports: Vec<_> = list_credentials(cluster, LEADER_TIMEOUT)
         .await?
         .into_iter()
@@ -195,7 +192,7 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
     credential::check_name(&new.name).map_err(anyhow::Error::msg)?;
     let lifetime_seconds = new.expires.map(|span| span.0.as_secs());
     ensure!(lifetime_seconds != Some(0), "--expires: use at least 1 s");
-    let (out, names) = (&new.out, volume_names(cluster).await?);
+    let (out, names) = (&new.out, names::of_volumes(cluster).await?);
     let scope = scope(new, &names)?;
     let is_free = std::fs::read_dir(out).map_or_else(|_| !out.exists(), |mut entries| entries.next().is_none());
     ensure!(is_free, "{} exists and is not an empty directory; choose another --out", out.display());

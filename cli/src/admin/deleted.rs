@@ -3,6 +3,7 @@
 use super::clock::date;
 use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
 use super::confirm::Prompt;
+use super::names;
 use super::output::Output;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError};
@@ -11,6 +12,8 @@ use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
+use holdfast_wire::scheduler::is_scheduled;
+use holdfast_wire::snapshot::{Snapshot, split_name};
 use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
@@ -21,7 +24,7 @@ const LIST: &str = "`holdfast admin volume list --deleted`";
 #[derive(Serialize)]
 pub struct DeletedReport {
     id: u64,
-    name: String,
+    pub name: String,
     pub bytes_used: u64,
     inodes_used: u64,
     deleted_at: String,
@@ -98,9 +101,13 @@ pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
 
 /// Deletes a volume. `now` also purges it.
 pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
-    let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await? {
-        Response::VolumeFacts(mut one) if !one.is_empty() => one.swap_remove(0),
-        other => return unexpected_response(&other),
+    let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
+        Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
+        Ok(other) => return unexpected_response(&other),
+        Err(error @ RequestError::Refused(MetadataError::NoVolume { .. })) if split_name(name).is_some() => {
+            bail!("{error}; delete a snapshot with `holdfast admin snapshot delete`")
+        }
+        Err(error) => return Err(error.into()),
     };
     let (id, retention) = (facts.record.id, retention_seconds(cluster).await?);
     let kept = if now || facts.labels.contains_key(INLINE_LABEL) { 0 } else { retention };
@@ -109,6 +116,7 @@ pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, ou
         0 => format!("This deletes volume {name:?} and purges all its files at once. It cannot be undeleted."),
         _ => format!("This deletes volume {name:?}. It can be undeleted for {period}, unless the pool fills up."),
     })?;
+    let snapshots = names::snapshots_of(cluster, id).await?;
     delete_seen(cluster, facts).await?;
     if now && retention > 0 {
         ask(cluster, Request::PurgeVolume { volume: id }).await?;
@@ -120,7 +128,30 @@ pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, ou
         0 => "deleted; its space is freed in the background".into(),
         _ => format!("deleted; `holdfast admin volume undelete` restores it within {period}, unless the pool fills up"),
     };
-    output.print(&json!({ "name": name, "deleted": true, "id": id, "kept_seconds": kept }), text)
+    print_deleted((id, name), kept, text, &snapshots, output)
+}
+
+/// Prints the result of a deletion or purge, and the snapshots that outlive the volume.
+fn print_deleted(
+    (id, name): (VolumeId, &str),
+    kept: u64,
+    mut text: String,
+    snapshots: &[Snapshot],
+    output: Output,
+) -> Result<()> {
+    const SHOWN: usize = 5;
+    let lasting = snapshots.iter().filter(|snapshot| !is_scheduled(snapshot));
+    let lasting: Vec<String> = lasting.map(Snapshot::full_name).collect();
+    if !lasting.is_empty() {
+        let some = lasting.iter().take(SHOWN).map(|full| escape::name(full)).collect::<Vec<_>>().join(", ");
+        let more = if lasting.len() > SHOWN { format!(" and {} more", lasting.len() - SHOWN) } else { String::new() };
+        text +=
+            &format!("\nthese snapshots remain, and hold space until `holdfast admin snapshot delete`: {some}{more}");
+    }
+    if snapshots.len() > lasting.len() {
+        text += &format!("\nscheduled snapshots that are purged with it: {}", snapshots.len() - lasting.len());
+    }
+    output.print(&json!({ "name": name, "deleted": true, "id": id, "kept_seconds": kept, "snapshots": lasting }), text)
 }
 
 /// Deletes the volume that was described, and no later one of its name.
@@ -167,9 +198,10 @@ pub async fn purge(cluster: &Cluster, name: &str, id: Option<u64>, prompt: Promp
     };
     let (volume, bytes) = (record.id, readable::bytes(*bytes));
     prompt.ask(&format!("This purges the deleted volume {name:?} (id {}, {bytes}). It cannot be undone.", volume.0))?;
+    let snapshots = names::snapshots_of(cluster, volume).await?;
     ask(cluster, Request::PurgeVolume { volume }).await?;
     let text = format!("purged {}; its space is freed in the background", escape::name(name));
-    output.print(&json!({ "name": name, "deleted": true, "id": volume, "kept_seconds": 0 }), text)
+    print_deleted((volume, name), 0, text, &snapshots, output)
 }
 
 /// Shows the retention, after setting it if `new` is given.

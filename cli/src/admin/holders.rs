@@ -1,6 +1,7 @@
 //! `holdfast admin leases` and `holdfast admin locks`: the holders of opens, leases and locks, and their waiters.
 
-use super::common::{LEADER_TIMEOUT, ask_status, print_table, unexpected_response, volumes};
+use super::common::{LEADER_TIMEOUT, ask_status, print_table, unexpected_response};
+use super::names;
 use super::sessions::{SessionReport, age, seconds_since};
 use crate::helper::PREFIX;
 use anyhow::{Context, Result, bail};
@@ -93,21 +94,13 @@ struct Lookup {
 
 impl Lookup {
     async fn ask(cluster: &Cluster) -> Result<Self> {
-        let names = volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name)).collect();
-        Ok(Self { sessions: BTreeMap::new(), names })
+        Ok(Self { sessions: BTreeMap::new(), names: names::of_volumes(cluster).await? })
     }
 
     /// Call this after listing the holders, so that a session that opened in between is known too.
     async fn ask_sessions(&mut self, cluster: &Cluster) -> Result<()> {
         self.sessions = ask_status(cluster).await?.sessions.into_iter().map(|status| (status.id, status)).collect();
         Ok(())
-    }
-
-    fn volume(&self, wanted: &str) -> Result<VolumeId> {
-        let found = self.names.iter().find(|(_, name)| *name == wanted).map(|(id, _)| *id);
-        found.with_context(|| {
-            format!("there is no volume {wanted:?}; list the volumes with `holdfast admin volume list`")
-        })
     }
 
     fn held(&self, volume: VolumeId, inode: InodeId, held: &Held) -> Report<'_> {
@@ -269,7 +262,7 @@ impl Found {
     /// The holders of one inode. `path` is what the user typed, for errors.
     async fn at(cluster: &Cluster, path: &Path, (name, names): (String, Vec<FileName>)) -> Result<Self> {
         let mut lookup = Lookup::ask(cluster).await?;
-        let volume = lookup.volume(&name)?;
+        let volume = names::resolve(cluster, &mut lookup.names, &name).await?;
         let answer =
             cluster.request(ShardId::VOLUMES, Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
         let answer = answer.with_context(|| format!("{} of volume {name}", path.display()))?;
@@ -292,8 +285,12 @@ impl Found {
     async fn locks(cluster: &Cluster, only: Option<&str>) -> Result<Self> {
         let mut lookup = Lookup::ask(cluster).await?;
         let selected = match only {
-            Some(name) => vec![lookup.volume(name)?],
-            None => lookup.names.keys().copied().collect(),
+            Some(name) => vec![names::resolve(cluster, &mut lookup.names, name).await?],
+            None => {
+                let mounted = ask_status(cluster).await?.sessions.into_iter().map(|session| session.volume);
+                names::add_snapshots(cluster, &mut lookup.names, mounted).await?;
+                lookup.names.keys().copied().collect()
+            }
         };
         let mut inodes = Vec::new();
         for volume in selected {

@@ -15,11 +15,14 @@ mod events;
 mod fsck;
 mod holders;
 mod metadata;
+mod names;
 mod output;
 mod progress;
 mod recover;
+mod schedule;
 mod scrub;
 mod sessions;
+mod snapshot;
 mod status;
 mod storage;
 mod token;
@@ -81,6 +84,10 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Locks { volume } => holders::locks(&cluster, volume.as_deref(), json).await,
         AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, prompt, output).await,
         AdminCommand::Volume(command) => volume::run(&cluster, command, prompt, output).await,
+        AdminCommand::Snapshot(command) => {
+            snapshot::run(&cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
+        }
+        AdminCommand::Schedule(command) => schedule::run(&cluster, command, output).await.map(|()| ExitCode::SUCCESS),
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {

@@ -1,8 +1,9 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use super::clock::now;
-use super::common::{ask_map, ask_status, print_table, unexpected_response, volumes};
+use super::common::{ask_map, ask_status, print_table, unexpected_response};
 use super::confirm::Prompt;
+use super::names;
 use super::output::Output;
 use super::upgrade::mount_builds;
 use crate::args::SessionFilter;
@@ -113,16 +114,13 @@ pub fn seconds_since(then: Timestamp) -> u64 {
 
 /// Fetches the status with only the matching sessions, and the volume names.
 async fn find(cluster: &Cluster, which: &SessionFilter) -> Result<(ClusterStatus, BTreeMap<VolumeId, String>)> {
-    let names: BTreeMap<_, _> =
-        volumes(cluster).await?.into_iter().map(|volume| (volume.id, volume.name.to_string())).collect();
-    if let Some(name) = &which.volume
-        && !names.values().any(|known| known == name)
-    {
-        bail!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`");
+    let mut names = names::of_volumes(cluster).await?;
+    if let Some(name) = &which.volume {
+        names::resolve(cluster, &mut names, name).await?;
     }
-    let selected = |status: &SessionStatus| selects(which, names.get(&status.volume), &status.host, &status.instance);
     let mut status = ask_status(cluster).await?;
-    status.sessions.retain(selected);
+    names::add_snapshots(cluster, &mut names, status.sessions.iter().map(|session| session.volume)).await?;
+    status.sessions.retain(|status| selects(which, names.get(&status.volume), &status.host, &status.instance));
     Ok((status, names))
 }
 

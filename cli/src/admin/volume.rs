@@ -1,14 +1,14 @@
-//! `holdfast admin volume`: creates, lists, describes, changes and deletes volumes.
+//! `holdfast admin volume`: creates, clones, lists, describes, changes and deletes volumes.
 
 use super::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
 use super::confirm::Prompt;
-use super::deleted;
 use super::output::Output;
 use super::sessions::SessionReport;
 use super::status::{FindingReport, finding_lines};
-use crate::args::{Limit, LimitArguments, VolumeCommand};
+use super::{deleted, names, schedule, snapshot};
+use crate::args::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use anyhow::{Context, Result};
-use holdfast_client::Cluster;
+use holdfast_client::{Cluster, Snapshots};
 use holdfast_config::Size;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
@@ -16,6 +16,8 @@ use holdfast_wire::health::{Health, VolumeUse};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::schedule::Schedule;
+use holdfast_wire::snapshot::split_name;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -36,6 +38,8 @@ pub struct VolumeReport {
     pub bytes_used: Option<u64>,
     pub inodes_used: Option<u64>,
     pub sessions: Option<u32>,
+    /// For a clone: the id of the first volume among those that share data with it.
+    pub family: Option<u64>,
 }
 
 /// Runs a volume subcommand.
@@ -47,12 +51,13 @@ pub async fn run(cluster: &Cluster, command: VolumeCommand, prompt: Prompt, outp
         other => unexpected_response(&other),
     };
     match command {
-        VolumeCommand::Create { name, limits, open } => {
-            let limits = limits_after(Limits::default(), limits);
-            let open = open.after(OpenPolicy::default());
-            let volume = change(Request::CreateVolume { name, limits, open, labels: Labels::new() }).await?;
-            output.print(&volume, format!("created volume {}", escape::name(&volume.name)))?;
+        VolumeCommand::Create(new) => {
+            let record = create(cluster, &new).await?;
+            let volume = if output.json { described(cluster, &record).await } else { VolumeReport::new(&record, None) };
+            let from = new.from.map(|from| format!(" from snapshot {}", escape::name(&from))).unwrap_or_default();
+            output.print(&volume, format!("created volume {}{from}", escape::name(&volume.name)))?;
         }
+        VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits } => {
             let limits = limits_after(named(cluster, &name).await?.limits(), limits);
             let volume = change(Request::LimitVolume { name, limits }).await?;
@@ -90,6 +95,32 @@ pub async fn run(cluster: &Cluster, command: VolumeCommand, prompt: Prompt, outp
     Ok(ExitCode::SUCCESS)
 }
 
+async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
+    let origin = match &new.from {
+        Some(from) => {
+            let hint = "take one with `holdfast admin snapshot create`";
+            let both = split_name(from)
+                .with_context(|| format!("--from needs a snapshot as VOLUME@NAME, not {from:?}; {hint}"))?;
+            Some(snapshot::get(cluster, both).await?)
+        }
+        None => None,
+    };
+    let (limits, open) =
+        origin.as_ref().map_or((Limits::default(), OpenPolicy::default()), |origin| (origin.limits, origin.open));
+    let (limits, open, mut labels) = (limits_after(limits, new.limits), new.open.after(open), Labels::new());
+    schedule::after(cluster, Schedule::default(), &new.schedule).await?.write(&mut labels);
+    if let Some(origin) = origin {
+        return Ok(Snapshots::of(cluster, LEADER_TIMEOUT)
+            .clone_volume(origin.id, &new.name, (limits, open), labels)
+            .await?);
+    }
+    let request = Request::CreateVolume { name: new.name.clone(), limits, open, labels };
+    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
+        Response::Volume(record) => Ok(record),
+        other => unexpected_response(&other),
+    }
+}
+
 /// All volumes with their usage: the value of `volume list --json`.
 pub async fn list(cluster: &Cluster) -> Result<Vec<VolumeReport>> {
     Ok(with_usage(cluster, &volumes(cluster).await?, None).await)
@@ -113,7 +144,7 @@ async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<St
 
 async fn named(cluster: &Cluster, name: &str) -> Result<VolumeRecord> {
     let found = volumes(cluster).await?.into_iter().find(|volume| volume.name == name);
-    found.with_context(|| format!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`"))
+    found.with_context(|| names::no_volume(name))
 }
 
 async fn described(cluster: &Cluster, record: &VolumeRecord) -> VolumeReport {
@@ -143,7 +174,12 @@ async fn note_deleted(cluster: &Cluster) {
 }
 
 async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
-    let record = named(cluster, name).await?;
+    let record = match named(cluster, name).await {
+        Err(_) if split_name(name).is_some() => return snapshot::list(cluster, Some(name), false, output).await,
+        found => found?,
+    };
+    let snapshots = names::snapshots_of(cluster, record.id).await?;
+    let tasks = schedule::of_volume(cluster, record.id).await?;
     let (volume, status) = tokio::join!(described(cluster, &record), ask_status_v2(cluster));
     let (status, names) = (status?, [(record.id, record.name.clone())].into());
     let sessions = status.status.sessions.iter().filter(|session| session.volume == record.id);
@@ -156,13 +192,22 @@ async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
         format!("used      {}", volume.bytes()),
         format!("inodes    {}", volume.inodes()),
         format!("open      {}, waits {} s", volume.open, volume.open_wait_seconds),
-        format!("mounts    {}", mounts.len()),
+        format!(
+            "snapshots {}{}",
+            snapshots.len(),
+            snapshots.last().map(|last| format!(", the newest is {}", last.name)).unwrap_or_default()
+        ),
     ];
+    lines.extend(volume.family.map(|id| format!("clone     in the family of the volume with id {id}")));
+    lines.extend(tasks.iter().map(|task| format!("schedule  {}", task.summary())));
+    lines.push(format!("mounts    {}", mounts.len()));
     lines.extend(mounts.iter().map(|m| format!("  {} on {} pid {}: {}", m.mount_point, m.host, m.pid, m.state())));
     lines.push(format!("findings  {}", known(findings.as_ref().map(Vec::len))));
     lines.extend(findings.iter().flatten().flat_map(finding_lines));
     let mut value = serde_json::to_value(&volume)?;
     (value["mounts"], value["findings"]) = (json!(mounts), json!(findings));
+    (value["snapshots"], value["schedule"]) =
+        (json!(snapshots.iter().map(|one| &one.name).collect::<Vec<_>>()), json!(tasks));
     output.print(&value, lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n"))
 }
 
@@ -219,6 +264,7 @@ impl VolumeReport {
             bytes_used: used.map(|used| used.bytes),
             inodes_used: used.map(|used| used.inodes),
             sessions: used.map(|used| used.sessions),
+            family: record.origin.map(|(family, _)| family.0),
         }
     }
 

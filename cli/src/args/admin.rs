@@ -4,6 +4,7 @@ use super::backup::BackupCommand;
 use super::certificates::{CaCommand, TokenCommand};
 use super::console::Loopback;
 use super::credential::CredentialCommand;
+use super::snapshot::{ScheduleCommand, SnapshotCommand};
 use super::volume::VolumeCommand;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -79,9 +80,15 @@ pub enum AdminCommand {
         #[command(flatten)]
         which: SessionFilter,
     },
-    /// Create, list, change, delete and undelete volumes.
+    /// Create, clone, list, change, roll back, delete and undelete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Take, list and delete snapshots of volumes.
+    #[command(subcommand)]
+    Snapshot(SnapshotCommand),
+    /// Let the cluster take snapshots and backups regularly, and prune the old ones.
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
     /// Create, list and revoke the credentials of mounts, plugins and operators.
     #[command(subcommand)]
     Credential(CredentialCommand),

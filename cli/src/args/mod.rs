@@ -9,6 +9,7 @@ mod credential;
 mod kubernetes;
 mod mount;
 mod plugins;
+mod snapshot;
 mod top;
 mod volume;
 
@@ -21,8 +22,9 @@ pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCre
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
+pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
 pub use top::Top;
-pub use volume::{Limit, LimitArguments, VolumeCommand};
+pub use volume::{Limit, LimitArguments, NewVolume, VolumeCommand};
 
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;

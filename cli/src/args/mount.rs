@@ -9,7 +9,7 @@ pub struct Mount {
     /// The cluster's cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
     pub cluster: PathBuf,
-    /// Name of the volume.
+    /// Name of the volume, or VOLUME@NAME for a snapshot, which is mounted read-only.
     pub volume: String,
     /// Directory to mount on.
     pub directory: PathBuf,

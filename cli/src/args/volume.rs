@@ -1,5 +1,6 @@
 //! The arguments of `holdfast admin volume`.
 
+use super::snapshot::{ScheduleArguments, SnapshotName};
 use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
 use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
@@ -55,18 +56,29 @@ impl OpenArguments {
     }
 }
 
+/// `holdfast admin volume create`
+#[derive(Debug, Args)]
+pub struct NewVolume {
+    /// Name of the volume.
+    pub name: String,
+    /// Start with the contents of this snapshot, without copying them. Its limits and open policy are the defaults.
+    #[arg(long, value_name = "VOLUME@NAME")]
+    pub from: Option<String>,
+    #[command(flatten)]
+    pub limits: LimitArguments,
+    #[command(flatten)]
+    pub open: OpenArguments,
+    #[command(flatten)]
+    pub schedule: ScheduleArguments,
+}
+
 /// The subcommands of `holdfast admin volume`.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// Create a volume.
-    Create {
-        /// Name of the volume.
-        name: String,
-        #[command(flatten)]
-        limits: LimitArguments,
-        #[command(flatten)]
-        open: OpenArguments,
-    },
+    /// Create a volume: an empty one, or a clone of a snapshot.
+    Create(NewVolume),
+    /// Give an unmounted volume the contents of one of its snapshots. Later snapshots stay.
+    Rollback(SnapshotName),
     /// Change a volume's open policy: which hosts may have a file open at once.
     ///
     /// Takes effect within a second, for later opens. The extended attributes holdfast.open and holdfast.open_wait
@@ -96,7 +108,8 @@ pub enum VolumeCommand {
         #[arg(long, conflicts_with = "long")]
         deleted: bool,
     },
-    /// Show a volume's usage, limits, open policy, mounts and health.
+    /// Show a volume's usage, limits, open policy, snapshots, schedule, mounts and health.
+    #[command(alias = "show")]
     Info {
         /// Name of the volume.
         name: String,

@@ -100,7 +100,13 @@ impl<'a> Snapshots<'a> {
 
     /// Gives a snapshot's volume its contents back. The volume must not be mounted.
     pub async fn roll_back(self, snapshot: &Snapshot) -> Result<(), RequestError> {
-        let labels_version = self.volume(&snapshot.volume).await?.labels_version;
+        // The volume may have been undeleted under another name.
+        let current = match self.cluster.request(ShardId::CLUSTER, Request::ListVolumes, self.timeout).await? {
+            Response::Volumes(all) => all.into_iter().find(|record| record.id == snapshot.source),
+            other => return Err(unexpected(&other)),
+        };
+        let labels_version =
+            self.volume(current.as_ref().map_or(&snapshot.volume, |record| &record.name)).await?.labels_version;
         self.ask(SnapshotRequest::Rollback { snapshot: snapshot.id, labels_version, nonce: nonce() }).await.map(drop)
     }
 

@@ -40,6 +40,8 @@ pub mod reach;
 pub mod refusals;
 pub mod resume;
 mod roles;
+pub mod schedule;
+pub mod scheduler;
 pub mod snapshot;
 mod space;
 pub mod squash;

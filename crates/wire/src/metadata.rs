@@ -407,6 +407,10 @@ pub enum Request {
         /// The inodes, each with the volume that stands in the keys of its chunks.
         inodes: Vec<(VolumeId, InodeId)>,
     },
+
+    // ---- protocol level 2, shard 0 ----
+    /// A request about schedules.
+    Schedule(Box<crate::scheduler::ScheduleRequest>),
 }
 
 /// A storage node's heartbeat.
@@ -587,6 +591,9 @@ pub enum Response {
     Held(Option<crate::snapshot::Held>),
     /// The versions of inodes.
     InodeVersions(crate::admin::InodeVersions),
+
+    /// The answer to a request about schedules.
+    Schedules(crate::scheduler::ScheduleAnswer),
 }
 
 /// Why a request failed.

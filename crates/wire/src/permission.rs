@@ -8,6 +8,7 @@ use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::metadata::Request;
 pub use crate::roles::Roles;
+use crate::scheduler::ScheduleRequest;
 use crate::snapshot::SnapshotRequest;
 
 /// How every refusal begins.
@@ -30,6 +31,15 @@ impl Request {
                 }
                 SnapshotRequest::Rollback { .. } => Roles::ADMINISTER,
                 SnapshotRequest::Seal(_) => Roles::METADATA,
+            },
+            Self::Schedule(request) => match **request {
+                ScheduleRequest::List { .. } => Roles::INSPECT,
+                ScheduleRequest::Targets => Roles::OBSERVE.and(&[Role::Provisioner]),
+                ScheduleRequest::SetTarget { .. }
+                | ScheduleRequest::Jobs
+                | ScheduleRequest::Finish { .. }
+                | ScheduleRequest::Purged
+                | ScheduleRequest::Forget { .. } => Roles::ADMINISTER,
             },
             Self::Status | Self::StatusV2 | Self::ListVolumes => Roles::INSPECT.and(&[Role::Node]),
             Self::DescribeVolume { .. } | Self::DescribeVolumes { .. } => Roles::MANAGE.and(&[Role::Observer]),

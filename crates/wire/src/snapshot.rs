@@ -28,6 +28,9 @@ pub const FLUSH_PATIENCE: Duration = Duration::from_secs(15);
 /// How long the writers may be paused before the snapshot fails.
 pub const PAUSE_PATIENCE: Duration = Duration::from_secs(10);
 
+/// How the refusal of a writable session on a snapshot ends. A mount then asks again for a read-only one.
+pub const READ_ONLY: &str = "is a snapshot, which can only be mounted read-only";
+
 /// A snapshot. It outlives its volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {

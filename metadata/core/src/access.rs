@@ -5,6 +5,7 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::rights::denied;
+use crate::cluster::scheduling::scheduler;
 use crate::cluster::servers::is_gone;
 use crate::cluster::snapshots;
 use crate::replica::Replica;
@@ -15,10 +16,14 @@ use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::authority::{AuthorityRequest, Holder};
 use holdfast_wire::credential::{Caller, CredentialId, Role, Scope};
 use holdfast_wire::deletion::INLINE_LABEL;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
 use holdfast_wire::namespace::{Labels, Mutation, NamespaceError, VolumeRecord};
 use holdfast_wire::open::Access;
 use holdfast_wire::permission::{DENIED, Roles, lacks_role};
+use holdfast_wire::schedule::Schedule;
+use holdfast_wire::scheduler::ScheduleRequest;
+use holdfast_wire::snapshot::SnapshotRequest;
 
 /// Whether a server was removed, which revokes its certificate.
 pub(crate) fn is_removed(cluster: &Cluster, caller: Caller) -> bool {
@@ -165,12 +170,18 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         }
         Request::DescribeVolume { name } => door.keeps_off_internal(name).and_then(|()| door.sees(|| id_of(name))),
         Request::CreateVolume { name, labels, .. } => {
-            door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels))
+            door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.schedules(labels))
         }
         Request::DeleteVolume { name, seen } => door.deletes(name, seen),
         Request::LabelVolume { volume, labels, .. } => {
-            door.manages(|| Ok(*volume)).and_then(|()| door.keeps_inline(labels))
+            door.manages(|| Ok(*volume)).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.schedules(labels))
         }
+        Request::Snapshot(request) => match &**request {
+            SnapshotRequest::Clone { labels, .. } => door.schedules(labels),
+            // Every role that may send the others reaches all that they can name.
+            _ => Ok(()),
+        },
+        Request::Schedule(request) => door.asks_about_schedules(request),
         Request::RaiseGeneration { volume, .. } => door.manages(|| Ok(*volume)),
         Request::CreateCredential(new) => door.manages_credential(new.scope.role()),
         Request::RevokeCredential { name } | Request::AwaitRevocation { name } => {
@@ -195,7 +206,6 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         Request::Promote { .. } => Ok(()),
         // Every role that may send these reaches all that they can name.
         Request::PublishVolume { .. }
-        | Request::Snapshot(_)
         | Request::LimitVolume { .. }
         | Request::SetOpenPolicy { .. }
         | Request::GetMapV2 { .. }
@@ -366,6 +376,30 @@ impl Door<'_> {
             return Err(denied(format_args!(
                 "credential {name:?} may have only inline volumes; this needs the role {needed}"
             )));
+        }
+        Ok(())
+    }
+
+    /// Checks the schedule in a volume's labels. It makes the cluster take snapshots, so it needs the role for those.
+    fn schedules(&self, labels: &Labels) -> Result<(), MetadataError> {
+        if Schedule::of(labels).map_err(|reason| MetadataError::Invalid { reason })?.is_empty() {
+            return Ok(());
+        }
+        check_role(self.cluster, self.from, ("a schedule", Roles::PROVISION))?;
+        self.has_schedules()
+    }
+
+    fn has_schedules(&self) -> Result<(), MetadataError> {
+        if !self.cluster.is_ready_to_lead() || self.cluster.machine.groups.is_empty() {
+            return Err(not_yet("the feature level"));
+        }
+        Ok(self.cluster.machine.level().require(Level::V2, "a schedule")?)
+    }
+
+    fn asks_about_schedules(&self, request: &ScheduleRequest) -> Result<(), MetadataError> {
+        self.has_schedules()?;
+        if request.is_schedulers() && scheduler(self.cluster).is_none_or(|id| self.from != Caller::Issued(id)) {
+            return Err(denied("only the scheduler of the leading metadata server carries out schedules"));
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! A command carries everything that its effect depends on: the time, random choices, and decisions based on the
 //! leader's local state. `apply` revalidates each command, because the state may have changed since it was proposed.
 
+use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence, ServerId,
     SessionId, SnapshotNumber, Term, Timestamp, VolumeId,
@@ -17,6 +18,7 @@ use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
+use holdfast_wire::scheduler::{Target, Task};
 use holdfast_wire::snapshot::Seal;
 use serde::{Deserialize, Serialize};
 
@@ -218,6 +220,8 @@ pub(crate) enum ClusterCommand {
     Access(AccessCommand),
     /// Changes snapshots, or makes a clone or a rollback.
     Snapshot(SnapshotCommand),
+    /// Changes the state of schedules.
+    Schedule(ScheduleCommand),
 }
 
 impl ClusterCommand {
@@ -231,6 +235,19 @@ impl ClusterCommand {
                 | Self::PurgeVolumes { .. }
         )
     }
+}
+
+/// Shard 0's commands about schedules. Feature level 2.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ScheduleCommand {
+    /// Replaces the scheduler's credential with one of this term, and fences the sessions of the previous one.
+    Appoint,
+    /// Records the uptime, and each progress that directly follows the current one.
+    Advance { uptime_ms: u64, rows: Vec<((VolumeId, Task), ProgressRow)> },
+    /// Drops the progress of a purged volume.
+    Forget { volume: VolumeId },
+    /// Defines, replaces or removes a backup target.
+    SetTarget { name: String, target: Option<Target> },
 }
 
 /// A purge with its event: both take effect or neither.

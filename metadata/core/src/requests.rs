@@ -24,6 +24,7 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
             SnapshotRequest::Clone { name, .. } => check_new_volume_name(name),
             _ => Ok(()),
         },
+        Request::Schedule(request) => request.check(),
         Request::PublishVolume { node, .. } => check_node(node),
         // Every metadata server keeps a session's record in memory.
         Request::OpenSession { client, .. } | Request::Attach { client, .. } => check_client(client),
@@ -78,6 +79,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::UndeleteVolume { .. }
         | Request::PurgeVolume { .. }
         | Request::SetRetention { .. }
+        | Request::Schedule(_)
         | Request::ListVolumes
         | Request::Status
         | Request::HeartbeatV2 { .. }

@@ -8,6 +8,7 @@ use holdfast_rpc::PeerIdentity;
 use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Registry, label};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::health::{Finding, State, VolumeUse};
+use holdfast_wire::scheduler::TaskStatus;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use strum::VariantArray;
@@ -53,7 +54,15 @@ impl Collector for ClusterMetrics {
                 let states = State::VARIANTS.iter().filter(|other| **other != State::Unknown);
                 let states = by_state(states.map(|other| (<&str>::from(other), usize::from(*other == state))));
                 let state = ("state", "1 for the state that the cluster is in, and 0 for the others", states);
-                [vec![state], of_findings(findings, Code::ALL), members(seen), disks(seen), space(seen)].concat()
+                [
+                    vec![state],
+                    of_findings(findings, Code::ALL),
+                    members(seen),
+                    disks(seen),
+                    space(seen),
+                    schedules(seen),
+                ]
+                .concat()
             }
             None => of_findings(&own, &Code::OWN),
         };
@@ -168,5 +177,34 @@ fn space(seen: &Observation) -> Vec<Gauges> {
         ("volume_used_inodes", "Files, directories and links in each volume", volumes(|volume| Some(volume.inodes))),
         ("volume_limit_inodes", "Inode limit of each volume that has one", volumes(|volume| volume.record.inodes_max)),
         ("volume_sessions", "Live sessions of each volume", volumes(|volume| Some(volume.sessions.into()))),
+    ]
+}
+
+fn schedules(seen: &Observation) -> Vec<Gauges> {
+    let tasks = |value: fn(&TaskStatus) -> Option<u64>| {
+        let labels = |status: &TaskStatus| vec![("volume", label(&status.name)), ("task", status.task.to_string())];
+        seen.tasks.iter().take(VOLUMES_MAX).filter_map(|status| Some((labels(status), value(status)?))).collect()
+    };
+    vec![
+        (
+            "schedule_last_success_time_seconds",
+            "Start of each volume's last scheduled snapshot or backup that succeeded (Unix time)",
+            tasks(|status| u64::try_from(status.last_success?.seconds).ok()),
+        ),
+        (
+            "schedule_age_seconds",
+            "Running time since that start, or since the schedule was set",
+            tasks(|status| Some(status.age_ms / 1000)),
+        ),
+        (
+            "schedule_overdue_seconds",
+            "Running time since an overdue snapshot or backup was due, and otherwise 0",
+            tasks(|status| Some(status.overdue_ms.unwrap_or(0) / 1000)),
+        ),
+        (
+            "schedule_failures",
+            "Runs that have failed since the last success",
+            tasks(|status| Some(status.failures.into())),
+        ),
     ]
 }

@@ -317,6 +317,11 @@ impl Node {
         self.machine().core.map()
     }
 
+    /// The last assessment of the cluster, if this server leads shard 0.
+    pub fn overview(&self) -> Option<Arc<holdfast_metadata_core::health::Overview>> {
+        self.machine().core.overview()
+    }
+
     /// The builds of the mounts that renew here.
     pub fn mounts(&self) -> Arc<Mounts> {
         Arc::clone(&self.machine().mounts)

@@ -8,6 +8,7 @@ use crate::failure::Verdict;
 use crate::history;
 use crate::log_store::Birth;
 use crate::log_writer;
+use crate::mandate::{self, Mandate};
 use crate::metrics::Metrics;
 use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
 use crate::peers::Peers;
@@ -139,22 +140,25 @@ pub struct Listening {
 }
 
 /// Runs a metadata server until `shutdown` becomes true. `ready` is called once, with its addresses, when it listens. A
-/// server that a shortage has halted restarts in-process once the shortage has ended.
+/// server that a shortage has halted restarts in-process once the shortage has ended. `mandates` tells when the caller
+/// must run the scheduler.
 ///
 /// # Errors
 /// [`Error`]
 pub fn run<'a>(
     config: Config,
     shutdown: watch::Receiver<bool>,
+    mandates: watch::Sender<Option<Mandate>>,
     ready: Box<dyn FnOnce(Listening) + Send + 'a>,
 ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + 'a>> {
     // Boxed, so that the future is compiled once in this crate instead of in each program that calls it.
-    Box::pin(run_lives(config, shutdown, ready))
+    Box::pin(run_lives(config, shutdown, mandates, ready))
 }
 
 async fn run_lives(
     config: Config,
     shutdown: watch::Receiver<bool>,
+    mandates: watch::Sender<Option<Mandate>>,
     ready: impl FnOnce(Listening) + Send,
 ) -> Result<(), Error> {
     let mut ready = Some(ready);
@@ -166,7 +170,7 @@ async fn run_lives(
                 ready(listening);
             }
         };
-        match run_once(config.clone(), backoff, shutdown.clone(), say).await {
+        match run_once(config.clone(), backoff, shutdown.clone(), mandates.clone(), say).await {
             Ok(Ended::Asked) => return Ok(()),
             Ok(Ended::ShortageOver) => {
                 backoff.restarted(Instant::now());
@@ -209,6 +213,7 @@ async fn run_once(
     config: Config,
     backoff: RestartBackoff,
     mut shutdown: watch::Receiver<bool>,
+    mandates: watch::Sender<Option<Mandate>>,
     ready: impl FnOnce(Listening) + Send,
 ) -> Result<Ended, Error> {
     let renewal = certificate(&config)?;
@@ -249,6 +254,7 @@ async fn run_once(
     let (mut tasks, health) = (tokio::task::JoinSet::new(), inlet.clone());
     tasks.spawn(tick(inlet.clone()));
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
+    tasks.spawn(mandate::follow(config.data.clone(), Arc::downgrade(&node), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
     let mut dead = node.dead();
     let (mut died, mut verdict) = (false, None);

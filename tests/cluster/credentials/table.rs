@@ -19,8 +19,22 @@ use holdfast_wire::metadata::{Heartbeat, Request};
 use holdfast_wire::namespace::{Mutation, Query, VolumeRecord};
 use holdfast_wire::permission::Roles;
 use holdfast_wire::resume::{Claim, Resume, UseReport};
+use holdfast_wire::scheduler::ScheduleRequest;
+use holdfast_wire::snapshot::{NewSnapshot, Seal, SnapshotRequest};
 
 const MEMBER: MemberId = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
+
+fn snapshots(request: SnapshotRequest) -> Request {
+    Request::Snapshot(Box::new(request))
+}
+
+fn schedules(request: ScheduleRequest) -> Request {
+    Request::Schedule(Box::new(request))
+}
+
+fn new_snapshot(record: &VolumeRecord) -> NewSnapshot {
+    NewSnapshot { volume: record.id, name: "s".into(), labels: Default::default(), nonce: 1 }
+}
 
 /// The requests to shard 0.
 pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
@@ -72,6 +86,25 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::UndeleteVolume { volume, name: name() }),
         ("a", Request::PurgeVolume { volume }),
         ("a", Request::SetRetention { seconds: 0 }),
+        ("aopc", snapshots(SnapshotRequest::List { volume: None, name: None, after: volume })),
+        ("ap", snapshots(SnapshotRequest::Delete { snapshot: volume })),
+        (
+            "ap",
+            snapshots(SnapshotRequest::Clone {
+                snapshot: volume,
+                name: name(),
+                limits,
+                open,
+                labels: labels(),
+                nonce: 1,
+            }),
+        ),
+        ("a", snapshots(SnapshotRequest::Rollback { snapshot: volume, labels_version: 0, nonce: 1 })),
+        ("M", snapshots(SnapshotRequest::Seal(Seal { new: new_snapshot(record), pause: 1, writers: Vec::new() }))),
+        ("aopc", schedules(ScheduleRequest::List { after: volume })),
+        ("aop", schedules(ScheduleRequest::Targets)),
+        ("a", schedules(ScheduleRequest::SetTarget { name: name(), target: None })),
+        ("a", schedules(ScheduleRequest::Jobs)),
         ("ap", Request::CreateCredential(new)),
         ("aop", Request::ListCredentials { after: CredentialId(0) }),
         ("ap", Request::RevokeCredential { name: "b".into() }),
@@ -101,6 +134,8 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("ao", Request::ListHolders { volume, path: Vec::new() }),
         ("ao", Request::ListLocks { volume, after: InodeId(0), limit: 1 }),
         ("ao", Request::ListResumable),
+        ("ap", snapshots(SnapshotRequest::Create(new_snapshot(record)))),
+        ("aopc", snapshots(SnapshotRequest::Measure { family: volume, age_ms_max: 0 })),
     ]
 }
 

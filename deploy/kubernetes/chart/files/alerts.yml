@@ -218,6 +218,38 @@ groups:
           summary: "{{ $labels.subject }} is full"
           description: "It cannot grow. Remove files, or raise its limit."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-is-full
+      - alert: HoldfastSnapshotFailed
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="snapshot_failed"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled snapshot of {{ $labels.subject }} has failed"
+          description: "See: holdfast admin schedule list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
+      - alert: HoldfastSnapshotOverdue
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="snapshot_overdue"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled snapshot of {{ $labels.subject }} is overdue"
+          description: "See: holdfast admin schedule list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
+      - alert: HoldfastBackupFailed
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="backup_failed"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled backup of {{ $labels.subject }} has failed"
+          description: "See: holdfast admin schedule list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
+      - alert: HoldfastBackupOverdue
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="backup_overdue"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled backup of {{ $labels.subject }} is overdue"
+          description: "See: holdfast admin schedule list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
       - alert: HoldfastBlocksRepaired
         expr: increase(holdfast_storage_blocks_repaired_total[1h]) > 0
         labels: { severity: info }

@@ -17,6 +17,7 @@ use holdfast_wire::credential::{
 };
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::scheduler;
 use std::collections::BTreeMap;
 
 /// The revoked and expired credentials that keep their rows, so that a refusal can name them.
@@ -172,6 +173,28 @@ impl Credentials {
         Ok(id)
     }
 
+    /// Replaces the scheduler's credential with one whose nonce is this term. Returns the previous one.
+    pub(super) fn appoint_scheduler(&mut self, txn: &mut Txn<'_>, context: &Context<'_>) -> Option<CredentialId> {
+        let previous = self.named(scheduler::CREDENTIAL).map(|(id, _)| id);
+        if let Some(id) = previous {
+            self.all.remove(&id);
+            txn.remove(rows::key(id));
+        }
+        let row = CredentialRow {
+            name: scheduler::CREDENTIAL.into(),
+            scope: Scope::Administrator,
+            standing: Standing::Valid,
+            created: Some(context.stamp),
+            expires_ms: None,
+            nonce: context.term.0.into(),
+            extensions: Extensions::default(),
+        };
+        let id = CredentialId::issued(context.index, &row.scope);
+        txn.put(rows::key(id), &row);
+        self.all.insert(id, row);
+        previous
+    }
+
     /// Revokes a credential. Returns its id if it was valid.
     pub(super) fn revoke(&mut self, txn: &mut Txn<'_>, name: &str) -> Applied<Option<CredentialId>> {
         let Some((id, row)) = self.named(name) else {
@@ -186,7 +209,10 @@ impl Credentials {
             return Ok(None);
         }
         let remains = |(other, row): (CredentialId, &CredentialRow)| {
-            other != id && row.scope == Scope::Administrator && row.expires_ms.is_none()
+            other != id
+                && row.scope == Scope::Administrator
+                && row.expires_ms.is_none()
+                && row.name != scheduler::CREDENTIAL
         };
         if !self.valid().any(remains) {
             return Err(invalid(format!(
@@ -207,7 +233,8 @@ impl Credentials {
         over
     }
 
-    fn set_uptime(&mut self, txn: &mut Txn<'_>, uptime_ms: u64) {
+    /// Records a leader's reading of the uptime.
+    pub(super) fn set_uptime(&mut self, txn: &mut Txn<'_>, uptime_ms: u64) {
         self.uptime_ms = self.uptime_ms.max(uptime_ms);
         txn.put(vec![rows::UPTIME], &UptimeRow(self.uptime_ms));
     }

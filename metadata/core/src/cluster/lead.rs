@@ -10,6 +10,7 @@ use super::heard::Heard;
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
 use super::nodes::Nodes;
 use super::retention::Retention;
+use super::scheduling;
 use super::status::with_sessions;
 use super::steps::blocked_groups;
 use super::subscribers::{Known, Subscribers};
@@ -32,6 +33,7 @@ use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::reach::PathReport;
+use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +65,7 @@ enum Work {
     Retention,
     Age,
     Snapshot,
+    Schedules,
 }
 
 /// What a read is for.
@@ -87,6 +90,7 @@ enum ReadFor {
     Credentials(Asker, CredentialId, bool),
     Status(Asker),
     StatusV2(Asker),
+    Schedules(Asker, Box<ScheduleRequest>),
 }
 
 /// The in-memory state of shard 0's leader.
@@ -200,6 +204,7 @@ impl ClusterLead {
                 self.propose_for(cx, asker, ClusterCommand::RetainVolume { name, seen, clock_ms });
             }
             Request::Snapshot(request) => self.snapshot_request(cx, asker, *request),
+            Request::Schedule(request) => self.schedule_request(cx, asker, request),
             Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
             Request::UndeleteVolume { volume, name } => {
                 // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
@@ -320,6 +325,14 @@ impl ClusterLead {
             Ok(()) => self.propose_for(cx, asker, ClusterCommand::Snapshot(command)),
             Err(error) if cx.replica.is_ready_to_lead() => cx.refuse(asker, error.into()),
             Err(_) => cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() }),
+        }
+    }
+
+    fn schedule_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: Box<ScheduleRequest>) {
+        let uptime_ms = self.uptime.read(&cx.replica.machine.credentials, cx.clock.now());
+        match scheduling::command(&cx.replica.machine, &request, uptime_ms) {
+            Some(command) => self.propose_for(cx, asker, ClusterCommand::Schedule(command)),
+            None => self.read(cx, ReadFor::Schedules(asker, request)),
         }
     }
 
@@ -511,6 +524,7 @@ impl ClusterLead {
             | ReadFor::Deleted(asker, _)
             | ReadFor::Snapshots(asker, ..)
             | ReadFor::Credentials(asker, ..)
+            | ReadFor::Schedules(asker, _)
             | ReadFor::Status(asker) => *asker,
         };
         if !leads {
@@ -564,6 +578,9 @@ impl ClusterLead {
                     .describe(|id, row| id > after && (!only_nodes || row.scope.role() == Role::Node), uptime_ms);
                 Response::Credentials(listed)
             }
+            ReadFor::Schedules(_, request) => {
+                scheduling::answer(machine, &request, self.uptime.read(&machine.credentials, cx.clock.now()))
+            }
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
         cx.answer(asker, None, Ok(response));
@@ -582,7 +599,13 @@ impl ClusterLead {
 
     /// What the health model needs to know from this leader.
     pub(crate) fn observe(&self, cx: &ClusterContext<'_>) -> Observation {
-        self.nodes.observe(cx)
+        let machine = &cx.replica.machine;
+        let tasks = scheduling::statuses(
+            machine,
+            machine.volumes.values(),
+            self.uptime.peek(&machine.credentials, cx.clock.now()),
+        );
+        Observation { tasks, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }
     }
 
     /// Whether this server leads, and has no events in flight.
@@ -620,6 +643,14 @@ impl ClusterLead {
             && let Some(command) = self.nodes.heard().and_then(|heard| self.retention.tick(cx, heard))
         {
             self.propose_work(cx, Work::Retention, command);
+        }
+        if scheduling::is_due(cx)
+            && self.is_ready(cx)
+            && !self.in_flight.contains(&Work::Schedules)
+            && let Some(command) =
+                scheduling::look(cx, self.uptime.read(&cx.replica.machine.credentials, cx.clock.now()))
+        {
+            self.propose_work(cx, Work::Schedules, ClusterCommand::Schedule(command));
         }
         if cx.clock.ticks().is_multiple_of(AGE_TICKS)
             && self.is_ready(cx)

@@ -32,6 +32,9 @@ mod progress;
 mod rebuild;
 mod retention;
 pub(crate) mod rights;
+mod runs;
+mod schedules;
+pub(crate) mod scheduling;
 pub(crate) mod servers;
 mod slow;
 pub(crate) mod snapshots;
@@ -69,6 +72,7 @@ use holdfast_wire::level::Level;
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::Labels;
+use schedules::Schedules;
 use std::collections::BTreeMap;
 
 /// Shard 0's state machine.
@@ -84,6 +88,7 @@ pub(crate) struct Cluster {
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
     pub(crate) events: EventList,
     pub(crate) credentials: Credentials,
+    pub(crate) schedules: Schedules,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     deltas: Deltas,
 }
@@ -94,6 +99,7 @@ impl Machine for Cluster {
         machine.deleted = DeletedVolumes::load(view)?;
         machine.families = Families::load(view)?;
         machine.credentials = Credentials::load(view)?;
+        machine.schedules = Schedules::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -150,6 +156,7 @@ impl Machine for Cluster {
             }
             ClusterCommand::Snapshot(command) => snapshots::apply(self, txn, context, command)?,
             ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
+            ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done
@@ -254,7 +261,7 @@ impl Cluster {
             }));
         };
         if !read_only && self.families.listed(record.id).is_some() {
-            let reason = format!("{volume:?} is a snapshot, which can only be mounted read-only");
+            let reason = format!("{volume:?} {}", holdfast_wire::snapshot::READ_ONLY);
             return Err(Fail::Refused(MetadataError::Invalid { reason }));
         }
         let opened =

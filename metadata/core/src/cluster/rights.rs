@@ -220,7 +220,7 @@ impl Cluster {
     }
 
     /// Fences the sessions of credentials that are no longer valid, and tells the storage nodes.
-    fn fence_retired(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, retired: &[CredentialId]) {
+    pub(super) fn fence_retired(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, retired: &[CredentialId]) {
         if retired.contains(&CredentialId::CLIENT) {
             // A session from before the upgrade that has not renewed since counts as that credential's.
             for session in self.live.keys().copied().collect::<Vec<_>>() {

@@ -1,4 +1,4 @@
-//! The leader's reading of the clock that credentials expire by.
+//! The leader's reading of the clock that credentials expire by, and that schedules run by.
 //!
 //! It continues the recorded uptime with this server's monotonic clock, so a jump of the wall clock expires nothing. An
 //! outage and each election make a credential last longer.
@@ -16,11 +16,20 @@ pub(super) struct Uptime(Option<(u64, Instant)>);
 impl Uptime {
     /// The current uptime in milliseconds.
     pub(super) fn read(&mut self, credentials: &Credentials, now: Instant) -> u64 {
-        let counted = self.0.map(|(then_ms, then)| then_ms + now.since(then).as_millis() as u64);
-        counted.filter(|counted| *counted >= credentials.uptime_ms()).unwrap_or_else(|| {
+        self.counted(credentials, now).unwrap_or_else(|| {
             self.0 = Some((credentials.uptime_ms(), now));
             credentials.uptime_ms()
         })
+    }
+
+    /// Like [`Self::read`], but does not start to count.
+    pub(super) fn peek(&self, credentials: &Credentials, now: Instant) -> u64 {
+        self.counted(credentials, now).unwrap_or(credentials.uptime_ms())
+    }
+
+    fn counted(&self, credentials: &Credentials, now: Instant) -> Option<u64> {
+        let counted = self.0.map(|(then_ms, then)| then_ms + now.since(then).as_millis() as u64);
+        counted.filter(|counted| *counted >= credentials.uptime_ms())
     }
 
     /// The uptime, if it must be recorded now.

@@ -9,6 +9,7 @@
 mod certificates;
 mod code;
 mod observation;
+mod schedules;
 mod servers;
 mod space;
 mod storage;
@@ -41,6 +42,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     let mut findings = servers::findings(seen);
     findings.extend(storage::findings(seen));
     findings.extend(space::findings(seen));
+    findings.extend(schedules::findings(seen));
     findings.extend(certificates::findings(seen));
     merge(Vec::new(), findings)
 }

@@ -4,10 +4,12 @@ use holdfast_types::{DiskId, NodeId, ServerId};
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
+use holdfast_wire::credential::CredentialId;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PoolSpace;
+use holdfast_wire::scheduler::TaskStatus;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The authorities and the age, and each server's last report on its certificate.
@@ -46,6 +48,10 @@ pub struct Observation {
     pub level: Level,
     /// `None` if the metadata servers have no signing key.
     pub certificates: Option<Certificates>,
+    /// The scheduled tasks.
+    pub tasks: Vec<TaskStatus>,
+    /// The credential of this leader's scheduler, if that has work.
+    pub scheduler: Option<CredentialId>,
 }
 
 impl Observation {
@@ -67,6 +73,8 @@ impl Observation {
             builds: BTreeSet::new(),
             level: Level::V1,
             certificates: None,
+            tasks: Vec::new(),
+            scheduler: None,
         }
     }
 }

@@ -14,6 +14,8 @@ use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Limits;
+use holdfast_wire::schedule::Schedule;
+use holdfast_wire::scheduler::{self, ScheduleRequest};
 use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -43,7 +45,18 @@ impl Changes {
             return;
         }
         // Plugins keep their records in labels, which would fill the list.
-        if matches!(request, Request::LabelVolume { .. }) && !is_administrator(from, cluster) {
+        if matches!(request, Request::LabelVolume { .. })
+            && !is_administrator(from, cluster)
+            && !changes_schedule(request, cluster)
+        {
+            return;
+        }
+        // So would the scheduler's snapshots.
+        if from
+            .credential()
+            .and_then(|id| cluster.credentials.get(id))
+            .is_some_and(|row| row.name == scheduler::CREDENTIAL)
+        {
             return;
         }
         let Some(draft) = describe(request, cluster) else { return };
@@ -95,18 +108,16 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         Request::LabelVolume { volume, version, .. } => {
             cluster.volumes.get(volume).is_some_and(|row| row.labels_version > *version)
         }
+        Request::Schedule(request) => match &**request {
+            ScheduleRequest::SetTarget { name, target } => cluster.schedules.targets().get(name) == target.as_ref(),
+            _ => true,
+        },
+        Request::Snapshot(request) => is_snapshot_in_effect(request, cluster),
         Request::CreateCredential(new) => is_valid(&new.name),
         Request::RevokeCredential { name } => !is_valid(name),
         Request::PublishVolume { volume, node, publication, .. } => {
             cluster.credentials.publication(*volume, node) == publication.as_ref()
         }
-        Request::Snapshot(request) => match &**request {
-            SnapshotRequest::Delete { snapshot } => cluster.families.listed(*snapshot).is_none(),
-            SnapshotRequest::Clone { snapshot, nonce, .. } | SnapshotRequest::Rollback { snapshot, nonce, .. } => {
-                cluster.families.listed(*snapshot).is_some_and(|found| cluster.families.has_nonce(found.family, *nonce))
-            }
-            _ => true,
-        },
         _ => true,
     }
 }
@@ -126,6 +137,18 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         }
         Request::PublishVolume { volume, node, publication: None, .. } => {
             ("volume_unpublished", volume_of(volume)?, format!("is no longer published to node {node}"))
+        }
+        Request::LabelVolume { volume, labels, .. } if changes_schedule(request, cluster) => {
+            let Schedule { snapshots, backups } = Schedule::of(labels).ok()?;
+            let snapshots = snapshots.map_or_else(|| "none".into(), |rules| rules.to_string());
+            let backups = backups.map_or_else(|| "none".into(), |(rules, target)| format!("{rules} to {target}"));
+            ("schedule_set", volume_of(volume)?, format!("now has snapshots {snapshots} and backups {backups}"))
+        }
+        Request::Snapshot(request) => of_snapshot(request, cluster)?,
+        Request::Schedule(request) => {
+            let ScheduleRequest::SetTarget { name, target } = &**request else { return None };
+            let what = target.as_ref().map_or_else(|| "was removed".into(), |target| format!("is now {}", target.url));
+            ("backup_target_set", format!("backup target {name}"), what)
         }
         Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
         Request::CreateVolume { name, limits, .. } => {
@@ -177,30 +200,53 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             ("server_removal_started", subject, "is to be removed".into())
         }
         Request::RaiseLevel { to } => ("upgrade_finalized", CLUSTER.into(), format!("is at feature level {to}")),
-        Request::Snapshot(request) => describe_snapshot(request, cluster)?,
         _ => return None,
     };
     Some(Draft::new(code, &subject, format!("{subject} {what}"), "requested"))
 }
 
-/// The code, the subject and the change of a request about a snapshot.
-fn describe_snapshot(request: &SnapshotRequest, cluster: &Cluster) -> Option<(&'static str, String, String)> {
+fn is_snapshot_in_effect(request: &SnapshotRequest, cluster: &Cluster) -> bool {
+    let families = &cluster.families;
+    match request {
+        SnapshotRequest::Create(new) => {
+            let row =
+                cluster.volumes.get(&new.volume).and_then(|volume| families.named(&volume.record.name, &new.name));
+            row.is_some_and(|row| row.pending.is_none() && row.nonce == new.nonce)
+        }
+        SnapshotRequest::Delete { snapshot } => families.listed(*snapshot).is_none(),
+        SnapshotRequest::Clone { snapshot, nonce, .. } | SnapshotRequest::Rollback { snapshot, nonce, .. } => {
+            families.listed(*snapshot).is_some_and(|found| families.has_nonce(found.family, *nonce))
+        }
+        SnapshotRequest::Seal(_) | SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => true,
+    }
+}
+
+/// The code, subject and text of a request about snapshots.
+fn of_snapshot(request: &SnapshotRequest, cluster: &Cluster) -> Option<(&'static str, String, String)> {
+    let volume_of = |id| cluster.volumes.get(id).map(|row| volume_subject(&row.record.name));
     Some(match request {
+        SnapshotRequest::Create(new) => {
+            ("snapshot_created", volume_of(&new.volume)?, format!("has the new snapshot {}", new.name))
+        }
         SnapshotRequest::Delete { snapshot } => {
             let found = cluster.families.listed(*snapshot)?;
             ("snapshot_deleted", volume_subject(&found.volume), format!("no longer has the snapshot {}", found.name))
         }
-        SnapshotRequest::Clone { snapshot, name, .. } => {
+        SnapshotRequest::Clone { snapshot, name, limits, .. } => {
             let from = cluster.families.listed(*snapshot)?.full_name();
-            ("volume_created", volume_subject(name), format!("was created from {from}"))
+            ("volume_created", volume_subject(name), format!("was created from {from} with {}", shown(*limits)))
         }
         SnapshotRequest::Rollback { snapshot, .. } => {
             let found = cluster.families.listed(*snapshot)?;
-            let subject = volume_subject(&cluster.volumes.get(&found.source)?.record.name);
-            ("volume_rolled_back", subject, format!("was rolled back to the snapshot {}", found.name))
+            ("volume_rolled_back", volume_of(&found.source)?, format!("was rolled back to the snapshot {}", found.name))
         }
-        _ => return None,
+        SnapshotRequest::Seal(_) | SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => return None,
     })
+}
+
+fn changes_schedule(request: &Request, cluster: &Cluster) -> bool {
+    let Request::LabelVolume { volume, labels, .. } = request else { return false };
+    cluster.volumes.get(volume).is_some_and(|row| Schedule::of(&row.labels) != Schedule::of(labels))
 }
 
 /// What a new credential is, or `None` if its volume does not exist.

@@ -55,6 +55,8 @@
 //! | 0x32 | 0 | volume, node | [`holdfast_wire::credential::Publication`] |
 //! | 0x33 | 0 | volume | [`credential::CreatorRow`] |
 //! | 0x34 | 0 | – | [`credential::UptimeRow`] |
+//! | 0x44 | 0 | volume, task | [`schedule::ProgressRow`] |
+//! | 0x45 | 0 | name | [`holdfast_wire::scheduler::Target`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -72,6 +74,7 @@ pub(crate) mod lock;
 pub(crate) mod mark;
 pub(crate) mod members;
 pub(crate) mod purge;
+pub(crate) mod schedule;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod versions;

@@ -316,6 +316,7 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     deletions(&mut lines, sample);
     credentials(&mut lines);
     snapshots(&mut lines);
+    schedules(&mut lines);
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
 }
 
@@ -404,6 +405,34 @@ fn snapshots(lines: &mut Lines) {
     let row = versions::FamilyRow { family, rows_swept: 1, sweep: Some((2, "key".into())), chunks_swept: 3 };
     lines.row("family", versions::family(VOLUME), row);
     lines.row("purge-in-layer", purge::purge_in((VOLUME, INODE, GENERATION), tip), purge::PurgeRow { end: 77 });
+}
+
+fn schedules(lines: &mut Lines) {
+    use crate::command::ScheduleCommand as S;
+    use crate::tables::schedule::{self as rows, ProgressRow};
+    use holdfast_wire::scheduler::{Run, Target, Task};
+    let row = ProgressRow {
+        revision: 1,
+        setting: Some("daily=7".into()),
+        origin_ms: 2,
+        runs: 3,
+        open: Some((Run { number: 3, offset_ms: 4, began: time(5) }, 6)),
+        due_ms: 7,
+        begin_ms: 8,
+        success: Some((9, time(10))),
+        failures: 11,
+        error: Some("why".into()),
+    };
+    let target = Target { url: "s3://bucket".into(), key_file: Some("file".into()), ..Target::default() };
+    let commands = [
+        S::Appoint,
+        S::Advance { uptime_ms: 12, rows: vec![((VOLUME, Task::Backup), row.clone())] },
+        S::Forget { volume: VOLUME },
+        S::SetTarget { name: "name".into(), target: Some(target.clone()) },
+    ];
+    commands.into_iter().for_each(|command| lines.command(Command::Cluster(ClusterCommand::Schedule(command))));
+    lines.row("progress", rows::progress(VOLUME, Task::Backup), row);
+    lines.row("target", rows::target("name"), target);
 }
 
 fn deletions(lines: &mut Lines, event: ClusterEvent) {

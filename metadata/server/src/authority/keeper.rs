@@ -7,7 +7,7 @@ use crate::node::{Node, now};
 use holdfast_metadata_core::authority::{Custodian, Invitations};
 use holdfast_metadata_core::health::Certificates;
 use holdfast_rpc::Link;
-use holdfast_rpc::ca::{self, Authority};
+use holdfast_rpc::ca::{self, Applicant, Authority, Issued};
 use holdfast_rpc::renewal::{self, Renewal};
 use holdfast_types::{ClusterId, ServerId};
 use holdfast_wire::authority::{
@@ -128,6 +128,13 @@ impl Keeper {
             (Request::Join(application), _) => Ok(self.join(link, &application)),
         };
         result.unwrap_or_else(|reason| (Answer::Refused(reason), None))
+    }
+
+    /// Issues a certificate and a key for a client in this process.
+    pub fn issue(&self, holder: Holder) -> Result<Issued, String> {
+        let applicant = Applicant::new().map_err(|error| error.to_string())?;
+        let certified = self.certify(holder, &applicant.application())?;
+        Ok(applicant.complete(certified))
     }
 
     fn certify(&self, holder: Holder, application: &Application) -> Result<Certified, String> {

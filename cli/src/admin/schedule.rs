@@ -1,0 +1,212 @@
+//! `holdfast admin schedule`: sets and lists schedules and their backup targets.
+
+use super::clock::date;
+use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
+use super::names;
+use super::output::Output;
+use crate::args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
+use crate::scheduler;
+use anyhow::{Result, bail, ensure};
+use holdfast_client::{Cluster, RequestError, Schedules};
+use holdfast_types::{ShardId, VolumeId, escape, readable};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::VolumeFacts;
+use holdfast_wire::schedule::{Schedule, TARGET_DEFAULT};
+use holdfast_wire::scheduler::{Target, Task, TaskStatus};
+use serde::Serialize;
+use serde_json::json;
+
+/// A task of a volume in JSON, documented in docs/monitoring.md. Fields may only be added.
+#[derive(Serialize)]
+pub struct TaskReport {
+    volume: String,
+    task: Task,
+    rules: String,
+    target: Option<String>,
+    /// `waiting`, `running`, `overdue` or `failed`.
+    state: &'static str,
+    last_success_at: Option<String>,
+    /// `None` while it runs.
+    next_in_seconds: Option<u64>,
+    failures: u32,
+    error: Option<String>,
+}
+
+impl TaskReport {
+    fn new(status: TaskStatus) -> Self {
+        let state = match (&status.error, status.overdue_ms, status.next_ms) {
+            (Some(_), ..) => "failed",
+            (None, Some(_), _) => "overdue",
+            (None, None, None) => "running",
+            (None, None, Some(_)) => "waiting",
+        };
+        Self {
+            volume: status.name,
+            task: status.task,
+            rules: status.rules,
+            target: status.target,
+            state,
+            last_success_at: status.last_success.map(date),
+            next_in_seconds: status.next_ms.map(|ms| ms.div_ceil(1000)),
+            failures: status.failures,
+            error: status.error,
+        }
+    }
+
+    /// The task and its settings in words.
+    pub fn summary(&self) -> String {
+        let to = self.target.as_ref().map(|target| format!(" to {}", escape::name(target))).unwrap_or_default();
+        format!("{}s {}{to}", self.task, self.rules)
+    }
+
+    fn row(self) -> [String; 7] {
+        let state = self.error.map_or_else(|| self.state.into(), |error| format!("{}: {error}", self.state));
+        let next = self.next_in_seconds.map_or_else(|| "-".into(), readable::seconds);
+        let (target, last) =
+            (self.target.unwrap_or_else(|| "-".into()), self.last_success_at.unwrap_or_else(|| "never".into()));
+        [self.volume, self.task.to_string(), self.rules, target, last, next, state]
+    }
+}
+
+/// Runs a schedule subcommand.
+pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) -> Result<()> {
+    match command {
+        ScheduleCommand::Set { volume, schedule } => {
+            ensure!(
+                schedule.is_given(),
+                "nothing to set; give --snapshots or --backups, such as hourly=24,daily=7,weekly=4"
+            );
+            change(cluster, &volume, &schedule, output).await
+        }
+        ScheduleCommand::Clear { volume } => {
+            let none = || Some(MaybeRules(None));
+            change(cluster, &volume, &ScheduleArguments { snapshots: none(), backups: none(), to: None }, output).await
+        }
+        ScheduleCommand::List { volume } => {
+            let reports = match volume {
+                Some(name) => of_volume(cluster, describe(cluster, &name).await?.record.id).await?,
+                None => Schedules::of(cluster, LEADER_TIMEOUT).list().await?.into_iter().map(TaskReport::new).collect(),
+            };
+            if output.json {
+                return output.print(&reports, "");
+            }
+            let head = ["VOLUME", "TASK", "RULES", "TARGET", "LAST SUCCESS", "NEXT IN", "STATE"].map(str::to_owned);
+            print_table(&std::iter::once(head).chain(reports.into_iter().map(TaskReport::row)).collect::<Vec<_>>())
+        }
+        ScheduleCommand::Target(command) => target(cluster, command, output).await,
+    }
+}
+
+/// The tasks of a volume.
+pub async fn of_volume(cluster: &Cluster, volume: VolumeId) -> Result<Vec<TaskReport>> {
+    let tasks = names::or_none(Schedules::of(cluster, LEADER_TIMEOUT).of_volume(volume).await)?;
+    Ok(tasks.into_iter().map(TaskReport::new).collect())
+}
+
+/// Returns `before` with the given settings replaced. Defines a target that is given as a URL.
+pub async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArguments) -> Result<Schedule> {
+    let (old_rules, old_target) = before.backups.unzip();
+    let replaced = |given: &Option<MaybeRules>, old| given.clone().map_or(old, |MaybeRules(new)| new);
+    let (snapshots, backups) = (replaced(&given.snapshots, before.snapshots), replaced(&given.backups, old_rules));
+    ensure!(backups.is_some() || given.to.is_none(), "--to needs a schedule of backups, such as --backups daily=7");
+    let name = given.to.clone().or(old_target).unwrap_or_else(|| TARGET_DEFAULT.into());
+    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    let is_changed = backups.is_some() && (given.backups.is_some() || given.to.is_some());
+    if is_changed && !schedules.targets().await?.contains_key(&name) {
+        ensure!(
+            name.contains('/'),
+            "there is no backup target {name:?}; give --to a URL, or define it: holdfast admin schedule target set NAME URL"
+        );
+        define(schedules, &name, Target { url: name.clone(), ..Target::default() }).await?;
+    }
+    Ok(Schedule { snapshots, backups: backups.map(|rules| (rules, name)) })
+}
+
+/// Defines a target. The S3 server is the one that `admin backup` would use in this environment.
+async fn define(schedules: Schedules<'_>, name: &str, mut target: Target) -> Result<Target> {
+    let variable =
+        |names: &[&str]| names.iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()));
+    if holdfast_backup::directory_of(&target.url)?.is_none() {
+        target.endpoint =
+            target.endpoint.or_else(|| variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]));
+        target.region = target.region.or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
+    }
+    scheduler::check_target(&target)?;
+    schedules.set_target(name, Some(target.clone())).await?;
+    if target.key_file.is_none() && variable(&["HOLDFAST_BACKUP_KEY"]).is_some() {
+        eprintln!("holdfast: these backups are encrypted only if every metadata server has HOLDFAST_BACKUP_KEY too");
+    }
+    Ok(target)
+}
+
+async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
+    match cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name: name.into() }, LEADER_TIMEOUT).await {
+        Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => Ok(one.swap_remove(0)),
+        Ok(other) => unexpected_response(&other),
+        Err(RequestError::Refused(MetadataError::NoVolume { .. })) => bail!("{}", names::no_volume(name)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments, output: Output) -> Result<()> {
+    // A leader of release 0.1.0 would store the labels and never act on them.
+    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    let mut facts = describe(cluster, name).await?;
+    schedules.of_volume(facts.record.id).await?;
+    loop {
+        let mut labels = facts.labels.clone();
+        after(cluster, Schedule::of(&labels).unwrap_or_default(), given).await?.write(&mut labels);
+        if labels == facts.labels {
+            break;
+        }
+        let request = Request::LabelVolume { volume: facts.record.id, version: facts.labels_version, labels };
+        match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
+            Response::VolumeFacts(mut one) if !one.is_empty() => facts = one.swap_remove(0),
+            other => return unexpected_response(&other),
+        }
+    }
+    let tasks = of_volume(cluster, facts.record.id).await?;
+    let text = match tasks.iter().map(TaskReport::summary).collect::<Vec<_>>().join(", and ") {
+        none if none.is_empty() => "no schedule; its snapshots and backups stay".into(),
+        some => some,
+    };
+    output.print(&tasks, format!("volume {} has {text}", escape::name(name)))
+}
+
+async fn target(cluster: &Cluster, command: TargetCommand, output: Output) -> Result<()> {
+    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    let report = |name: &str, target: &Target| {
+        let mut value = json!(target);
+        value["name"] = name.into();
+        value
+    };
+    match command {
+        TargetCommand::Set { name, url, key_file, endpoint, region, instance_credentials } => {
+            let target =
+                define(schedules, &name, Target { url, key_file, endpoint, region, instance_credentials }).await?;
+            output.print(
+                &report(&name, &target),
+                format!("target {} is {}", escape::name(&name), escape::name(&target.url)),
+            )
+        }
+        TargetCommand::Remove { name } => {
+            let list = "`holdfast admin schedule target list`";
+            ensure!(schedules.targets().await?.contains_key(&name), "there is no backup target {name:?}; see {list}");
+            schedules.set_target(&name, None).await?;
+            output.print(&json!({ "name": name, "removed": true }), format!("removed target {}", escape::name(&name)))
+        }
+        TargetCommand::List => {
+            let targets = schedules.targets().await?;
+            if output.json {
+                return output
+                    .print(&targets.iter().map(|(name, target)| report(name, target)).collect::<Vec<_>>(), "");
+            }
+            let row = |(name, target): (String, Target)| {
+                [Some(name), Some(target.url), target.endpoint, target.key_file]
+                    .map(|cell| cell.unwrap_or_else(|| "-".into()))
+            };
+            let head = ["NAME", "URL", "ENDPOINT", "KEY FILE"].map(str::to_owned);
+            print_table(&std::iter::once(head).chain(targets.into_iter().map(row)).collect::<Vec<_>>())
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! `holdfast admin snapshot`, and the volume commands that start from a snapshot: clones and rollbacks.
+
+use super::clock::date;
+use super::common::{LEADER_TIMEOUT, ask_status, print_table, volumes};
+use super::confirm::Prompt;
+use super::output::Output;
+use super::{deleted, names};
+use crate::args::{SnapshotCommand, SnapshotName};
+use anyhow::{Result, anyhow, bail, ensure};
+use holdfast_client::{Cluster, RequestError, Snapshots};
+use holdfast_types::{VolumeId, escape, readable};
+use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::namespace::Labels;
+use holdfast_wire::scheduler::is_scheduled;
+use holdfast_wire::snapshot::{Held, Snapshot, split_name};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+const LIST: &str = "`holdfast admin snapshot list`";
+/// How long a listing waits for the surveys of space.
+const MEASURE_PATIENCE: Duration = Duration::from_secs(30);
+/// How many families are surveyed at once. Each survey asks every group.
+const MEASURED_AT_ONCE: usize = 4;
+
+/// A snapshot in JSON, documented in docs/monitoring.md. Fields may only be added.
+#[derive(Serialize)]
+struct SnapshotReport<'a> {
+    id: u64,
+    volume: &'a str,
+    name: &'a str,
+    created_at: String,
+    bytes_used: u64,
+    inodes_used: u64,
+    /// What deleting it would free. `None`: not measured.
+    bytes_exclusive: Option<u64>,
+    scheduled: bool,
+    volume_deleted: bool,
+}
+
+impl<'a> SnapshotReport<'a> {
+    fn new(snapshot: &'a Snapshot) -> Self {
+        Self {
+            id: snapshot.id.0,
+            volume: &snapshot.volume,
+            name: &snapshot.name,
+            created_at: date(snapshot.created),
+            bytes_used: snapshot.bytes,
+            inodes_used: snapshot.inodes,
+            bytes_exclusive: None,
+            scheduled: is_scheduled(snapshot),
+            volume_deleted: false,
+        }
+    }
+
+    fn row(&self) -> [String; 7] {
+        let notes = [(self.scheduled, "scheduled"), (self.volume_deleted, "volume deleted")];
+        [
+            self.volume.into(),
+            self.name.into(),
+            self.created_at.clone(),
+            readable::bytes(self.bytes_used),
+            self.inodes_used.to_string(),
+            self.bytes_exclusive.map_or_else(|| "unknown".into(), readable::bytes),
+            notes.iter().filter(|(holds, _)| *holds).map(|(_, note)| *note).collect::<Vec<_>>().join(", "),
+        ]
+    }
+}
+
+/// Runs a snapshot subcommand.
+pub async fn run(cluster: &Cluster, command: SnapshotCommand, prompt: Prompt, output: Output) -> Result<()> {
+    match command {
+        SnapshotCommand::Create(which) => create(cluster, &which, output).await,
+        SnapshotCommand::List { volume, quick } => list(cluster, volume.as_deref(), quick, output).await,
+        SnapshotCommand::Delete(which) => {
+            let snapshot = get(cluster, which.split()?).await?;
+            let full = snapshot.full_name();
+            prompt
+                .ask(&format!("This deletes snapshot {full:?} of {}. It cannot be undone.", date(snapshot.created)))?;
+            if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).delete(snapshot.id).await {
+                return Err(explain_busy(cluster, error, snapshot.id, format!("delete snapshot {full:?}")).await);
+            }
+            let text = format!(
+                "deleted snapshot {}; the space that it alone held is freed in the background",
+                escape::name(&full)
+            );
+            output.print(
+                &json!({ "id": snapshot.id, "volume": snapshot.volume, "name": snapshot.name, "deleted": true }),
+                text,
+            )
+        }
+    }
+}
+
+/// A snapshot that must exist.
+pub async fn get(cluster: &Cluster, (volume, name): (&str, &str)) -> Result<Snapshot> {
+    let found = Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await?;
+    found.ok_or_else(|| anyhow!("there is no snapshot {:?}; see {LIST}", format!("{volume}@{name}")))
+}
+
+async fn create(cluster: &Cluster, which: &SnapshotName, output: Output) -> Result<()> {
+    let (volume, name) = which.split()?;
+    let (full, known) = (format!("{volume}@{name}"), volumes(cluster).await?);
+    let is_shadowed = known.iter().any(|record| record.name == full);
+    ensure!(
+        which.name.is_some() || !is_shadowed,
+        "{full:?} is a volume; give the snapshot's name as a second argument"
+    );
+    ensure!(!is_shadowed, "a volume has the name {full:?}, so that snapshot could not be mounted; choose another name");
+    ensure!(known.iter().any(|record| record.name == volume), "{}", names::no_volume(volume));
+    let snapshot = match Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, Labels::new()).await {
+        Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. })) => {
+            bail!("{error}; choose another name, or delete it first")
+        }
+        Err(error @ RequestError::Unavailable { .. }) => bail!("{error}; {LIST} shows whether the snapshot was taken"),
+        taken => taken?,
+    };
+    output.print(&SnapshotReport::new(&snapshot), format!("created snapshot {}", escape::name(&full)))
+}
+
+/// Prints all snapshots, those of a volume name, or one.
+pub async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, output: Output) -> Result<()> {
+    let known = volumes(cluster).await?;
+    let source = known.iter().find(|record| Some(record.name.as_str()) == only).map(|record| record.id);
+    let mut snapshots = Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?;
+    snapshots.retain(|snapshot| only.is_none_or(|name| snapshot.volume == name) || Some(snapshot.source) == source);
+    if let Some(name) = only.filter(|_| snapshots.is_empty() && source.is_none()) {
+        let is_deleted = deleted::list(cluster).await?.iter().any(|volume| volume.name == name);
+        match split_name(name) {
+            _ if is_deleted => {}
+            Some(both) => snapshots.push(get(cluster, both).await?),
+            None => bail!("there is no volume {name:?}, and no snapshot of one; see {LIST}"),
+        }
+    }
+    let families = snapshots.iter().map(|snapshot| snapshot.family).filter(|_| !quick).collect();
+    let (held, in_use) =
+        (measure(cluster, families).await, known.iter().map(|record| record.id).collect::<BTreeSet<_>>());
+    let reports = snapshots.iter().map(|snapshot| SnapshotReport {
+        bytes_exclusive: held.get(&snapshot.family).map(|held| held.get(&snapshot.id).copied().unwrap_or(0)),
+        volume_deleted: !in_use.contains(&snapshot.source),
+        ..SnapshotReport::new(snapshot)
+    });
+    let reports: Vec<SnapshotReport<'_>> = reports.collect();
+    if !quick && reports.iter().any(|report| report.bytes_exclusive.is_none()) {
+        eprintln!("holdfast: the storage nodes have not reported all space in time; see `holdfast admin status`");
+    }
+    if output.json {
+        return output.print(&reports, "");
+    }
+    let head = ["VOLUME", "NAME", "CREATED", "USED", "INODES", "EXCLUSIVE", "NOTE"].map(str::to_owned);
+    print_table(&std::iter::once(head).chain(reports.iter().map(SnapshotReport::row)).collect::<Vec<_>>())
+}
+
+/// The surveys of the families that finish in time.
+async fn measure(cluster: &Cluster, mut families: BTreeSet<VolumeId>) -> BTreeMap<VolumeId, Held> {
+    let (started, mut surveys, mut done) = (Instant::now(), JoinSet::new(), BTreeMap::new());
+    loop {
+        let patience = MEASURE_PATIENCE.saturating_sub(started.elapsed());
+        if surveys.len() < MEASURED_AT_ONCE
+            && !patience.is_zero()
+            && let Some(family) = families.pop_first()
+        {
+            let cluster = cluster.clone();
+            surveys.spawn(
+                async move { (family, Snapshots::of(&cluster, LEADER_TIMEOUT).measure(family, patience).await) },
+            );
+            continue;
+        }
+        match surveys.join_next().await {
+            Some(Ok((family, Ok(Some(held))))) => drop(done.insert(family, held)),
+            Some(_) => {}
+            None => return done,
+        }
+    }
+}
+
+/// Gives a volume the contents of one of its snapshots.
+pub async fn roll_back(cluster: &Cluster, which: &SnapshotName, prompt: Prompt, output: Output) -> Result<()> {
+    let snapshot = get(cluster, which.split()?).await?;
+    let (full, taken) = (snapshot.full_name(), date(snapshot.created));
+    let Some(volume) = names::of_volumes(cluster).await?.remove(&snapshot.source) else {
+        bail!(
+            "the volume of snapshot {full:?} was deleted; undelete it, or make a new one with `holdfast admin volume \
+             create NEW --from VOLUME@NAME`"
+        );
+    };
+    prompt.ask(&format!(
+        "This returns volume {volume:?} to {taken}. All changes since are lost, except in later snapshots, which stay."
+    ))?;
+    if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).roll_back(&snapshot).await {
+        return Err(explain_busy(cluster, error, snapshot.source, format!("roll back volume {volume:?}")).await);
+    }
+    let text =
+        format!("rolled volume {} back to snapshot {} of {taken}", escape::name(&volume), escape::name(&snapshot.name));
+    output
+        .print(&json!({ "id": snapshot.source, "name": volume, "snapshot": snapshot.name, "rolled_back": true }), text)
+}
+
+/// Names the mounts that are in the way, if that is the error.
+async fn explain_busy(cluster: &Cluster, error: RequestError, mounted: VolumeId, action: String) -> anyhow::Error {
+    if !matches!(error, RequestError::Refused(MetadataError::Busy { .. })) {
+        return error.into();
+    }
+    let sessions = ask_status(cluster).await.map(|status| status.sessions).unwrap_or_default();
+    match sessions.iter().find(|session| session.volume == mounted) {
+        Some(first) => anyhow!(
+            "cannot {action}: it is mounted at {}:{} (session {}). Unmount it everywhere, or end its sessions with \
+             `holdfast admin fence`",
+            first.host,
+            first.mount_point,
+            first.id.0
+        ),
+        None => error.into(),
+    }
+}

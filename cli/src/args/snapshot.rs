@@ -1,0 +1,127 @@
+//! The arguments of `holdfast admin snapshot` and `holdfast admin schedule`.
+
+use clap::{Args, Subcommand};
+use holdfast_wire::schedule::Rules;
+use holdfast_wire::snapshot::split_name;
+
+/// A snapshot's two names, as two arguments or as one.
+#[derive(Clone, Debug, Args)]
+pub struct SnapshotName {
+    /// Name of the volume, or VOLUME@NAME.
+    pub volume: String,
+    /// Name of the snapshot.
+    pub name: Option<String>,
+}
+
+impl SnapshotName {
+    /// The volume's name and the snapshot's.
+    pub fn split(&self) -> anyhow::Result<(&str, &str)> {
+        let both = self.name.as_deref().map(|name| (self.volume.as_str(), name)).or_else(|| split_name(&self.volume));
+        both.ok_or_else(|| anyhow::anyhow!("{:?} names no snapshot; write VOLUME NAME or VOLUME@NAME", self.volume))
+    }
+}
+
+/// The subcommands of `holdfast admin snapshot`.
+#[derive(Debug, Subcommand)]
+pub enum SnapshotCommand {
+    /// Take a snapshot: one instant across all hosts, with every write that has returned. It copies no data.
+    ///
+    /// Fails, and fences nobody, if a mount that can write does not flush in time.
+    Create(SnapshotName),
+    /// List the snapshots, oldest first, with the space that each alone holds.
+    List {
+        /// Only the snapshots of this volume, or only VOLUME@NAME.
+        volume: Option<String>,
+        /// Do not ask the storage nodes for the space that each alone holds.
+        #[arg(long)]
+        quick: bool,
+    },
+    /// Delete a snapshot that is not mounted. Its clones keep their data.
+    Delete(SnapshotName),
+}
+
+/// Rules, or `none`.
+#[derive(Clone, Debug)]
+pub struct MaybeRules(pub Option<Rules>);
+
+fn rules(text: &str) -> Result<MaybeRules, String> {
+    if text == "none" { Ok(MaybeRules(None)) } else { text.parse().map(|rules| MaybeRules(Some(rules))) }
+}
+
+/// A volume's schedule. Omitted settings are unchanged.
+#[derive(Clone, Debug, Args)]
+pub struct ScheduleArguments {
+    /// How often the cluster takes snapshots and how many it keeps, such as `hourly=24,daily=7,weekly=4` or `15min=8`;
+    /// or `none`.
+    #[arg(long, value_name = "RULES", value_parser = rules)]
+    pub snapshots: Option<MaybeRules>,
+    /// The same for backups.
+    #[arg(long, value_name = "RULES", value_parser = rules)]
+    pub backups: Option<MaybeRules>,
+    /// Where backups go: a name from `schedule target list` (at first `default`), or for administrators a URL.
+    #[arg(long, value_name = "TARGET")]
+    pub to: Option<String>,
+}
+
+impl ScheduleArguments {
+    /// Whether any setting is given.
+    pub fn is_given(&self) -> bool {
+        self.snapshots.is_some() || self.backups.is_some() || self.to.is_some()
+    }
+}
+
+/// The subcommands of `holdfast admin schedule`.
+#[derive(Debug, Subcommand)]
+pub enum ScheduleCommand {
+    /// Set a volume's schedule. Omitted settings are unchanged. What changes runs at once, and then at its intervals.
+    Set {
+        /// Name of the volume.
+        volume: String,
+        #[command(flatten)]
+        schedule: ScheduleArguments,
+    },
+    /// List the schedules, with their last success, their next run and their errors.
+    List {
+        /// Only the schedule of this volume.
+        volume: Option<String>,
+    },
+    /// Remove a volume's schedule. Its snapshots and backups stay.
+    Clear {
+        /// Name of the volume.
+        volume: String,
+    },
+    /// Define where scheduled backups may go.
+    #[command(subcommand)]
+    Target(TargetCommand),
+}
+
+/// The subcommands of `holdfast admin schedule target`.
+#[derive(Debug, Subcommand)]
+pub enum TargetCommand {
+    /// Define or replace a target. The metadata servers take the keys for S3 from their own environment.
+    Set {
+        /// Its name. Schedules that name no target use `default`.
+        name: String,
+        /// As for `admin backup create`. A directory must be the same one on every metadata server.
+        url: String,
+        /// Encrypt the backups with the key in this file, which every metadata server must have.
+        #[arg(long, value_name = "FILE")]
+        key_file: Option<String>,
+        /// The S3 server's URL. By default AWS_ENDPOINT_URL: this command's, or else the metadata servers'.
+        #[arg(long, value_name = "URL")]
+        endpoint: Option<String>,
+        /// The bucket's region. By default AWS_REGION, likewise.
+        #[arg(long)]
+        region: Option<String>,
+        /// Let a metadata server without S3 keys use its cloud instance's role.
+        #[arg(long)]
+        instance_credentials: bool,
+    },
+    /// List the targets.
+    List,
+    /// Remove a target that no schedule names. Its backups stay.
+    Remove {
+        /// Its name.
+        name: String,
+    },
+}

@@ -1,0 +1,164 @@
+//! The scheduler: carries out the runs that shard 0's leader opens, in that server's process.
+//!
+//! It is an ordinary client with a credential of its own, and keeps no state. `metadata/core/src/cluster/runs.rs` decides
+//! when to run, and [`holdfast_wire::schedule::Rules`] what to keep.
+//!
+//! Invariants:
+//! * It has its own threads, so that compressing a backup does not delay the server's heartbeats.
+//! * It can be dropped at any moment. A run stays open, and the next scheduler finds its result or repeats it.
+
+mod backups;
+mod snapshots;
+
+pub use backups::check_target;
+
+use anyhow::{Context, Result};
+use holdfast_backup::Control;
+use holdfast_client::{Cluster, ClusterFile, MetadataAddress, Schedules, Snapshots, TlsFiles};
+use holdfast_metadata_server::config::Config;
+use holdfast_metadata_server::{Listening, Mandate};
+use holdfast_types::{ClusterId, VolumeId};
+use holdfast_wire::scheduler::{Job, Outcome, Task};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// How long a request waits for a leader.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// The time between two requests for open runs, and the pause after an error.
+const POLL: Duration = Duration::from_millis(250);
+const PAUSE: Duration = Duration::from_secs(5);
+/// How many runs of each task are carried out at once. A snapshot mostly waits, and a backup can use a core.
+const SNAPSHOTS_AT_ONCE: usize = 16;
+const BACKUPS_AT_ONCE: usize = 2;
+
+type Mandates = watch::Receiver<Option<Mandate>>;
+
+/// Runs a metadata server, and the scheduler while that leads.
+pub async fn with_server(
+    config: Config,
+    stopped: watch::Receiver<bool>,
+    ready: Box<dyn FnOnce(Listening) + Send>,
+) -> Result<()> {
+    let (cluster, (granted, mandates)) = (config.cluster_id(), watch::channel(None));
+    let server = holdfast_metadata_server::run(config, stopped, granted, ready);
+    // It ends when the server drops the sender.
+    let (ended, ()) = tokio::join!(server, follow(cluster, mandates));
+    Ok(ended?)
+}
+
+/// The scheduler's threads. Dropping them ends all its tasks.
+struct Threads(Option<Runtime>);
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+async fn follow(cluster: ClusterId, mut mandates: Mandates) {
+    let mut threads = Threads(None);
+    while mandates.changed().await.is_ok() {
+        drop(std::mem::replace(&mut threads, Threads(None)));
+        if mandates.borrow_and_update().is_none() {
+            continue;
+        }
+        match tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .thread_name("scheduler")
+            .enable_all()
+            .build()
+        {
+            Ok(runtime) => drop(threads.0.insert(runtime).spawn(work(cluster, mandates.clone()))),
+            Err(error) => tracing::error!(%error, "cannot start the scheduler's threads, so no schedule runs"),
+        }
+    }
+}
+
+/// How the scheduler reaches the cluster now.
+fn cluster_file(cluster: ClusterId, mandates: &Mandates) -> Result<ClusterFile> {
+    let Mandate { files, servers } = mandates.borrow().clone().context("this server no longer leads")?;
+    let tls = TlsFiles { authority: files.authority, certificate: files.certificate, key: files.key };
+    let metadata = servers.into_iter().map(|(id, address)| MetadataAddress { id: id.0, address }).collect();
+    Ok(ClusterFile { cluster, tls, metadata })
+}
+
+async fn work(id: ClusterId, mandates: Mandates) {
+    let cluster = loop {
+        match cluster_file(id, &mandates).and_then(|file| Ok(Cluster::connect(&file)?)) {
+            Ok(cluster) => break cluster,
+            Err(error) => tracing::warn!(%error, "the scheduler cannot connect; retrying"),
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+    tokio::spawn(snapshots::keep_pruned(cluster.clone(), TIMEOUT));
+    // Each run that is being carried out, with its number and what cancels it.
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(VolumeId, Task), (u64, watch::Sender<bool>)>::new());
+    while let Ok(file) = cluster_file(id, &mandates) {
+        cluster.learn(&file.metadata.iter().map(|server| (server.server(), server.address.clone())).collect());
+        let jobs = match Schedules::of(&cluster, TIMEOUT).jobs().await {
+            Ok(jobs) => jobs,
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the open runs; retrying");
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
+        };
+        for (key, (number, cancel)) in &running {
+            if !jobs.iter().any(|job| (job.volume, job.task) == *key && job.run.number == *number) {
+                cancel.send_replace(true);
+            }
+        }
+        for job in jobs {
+            let most = if job.task == Task::Snapshot { SNAPSHOTS_AT_ONCE } else { BACKUPS_AT_ONCE };
+            let has_room = running.keys().filter(|(_, task)| *task == job.task).count() < most;
+            if has_room && !running.contains_key(&(job.volume, job.task)) {
+                let (cancel, cancelled) = watch::channel(false);
+                running.insert((job.volume, job.task), (job.run.number, cancel));
+                tasks.spawn(carry_out(file.clone(), cluster.clone(), job, cancelled));
+            }
+        }
+        tokio::select! {
+            Some(Ok(ended)) = tasks.join_next() => drop(running.remove(&ended)),
+            () = tokio::time::sleep(POLL) => {}
+        }
+    }
+}
+
+/// Carries out a run and reports its outcome. Leaves it open if the outcome is unknown.
+async fn carry_out(
+    file: ClusterFile,
+    cluster: Cluster,
+    job: Job,
+    cancelled: watch::Receiver<bool>,
+) -> (VolumeId, Task) {
+    let (asked, wanted) = (cluster.clone(), job.clone());
+    let attempt = tokio::spawn(async move {
+        let (taker, control) =
+            (Snapshots::of(&asked, TIMEOUT), Control { cancel: Some(cancelled), ..Control::default() });
+        match wanted.task {
+            Task::Snapshot => snapshots::take(taker, &wanted).await,
+            Task::Backup => backups::make(&file, taker, &wanted, &control).await,
+        }
+    });
+    let outcome = attempt.await.unwrap_or_else(|panic| Ok(Outcome::Failed(format!("{panic}; please report this bug"))));
+    let (volume, task, run) = (job.name.as_str(), job.task, job.run.number);
+    match &outcome {
+        Ok(Outcome::Done) => tracing::info!(volume, %task, run, "scheduled run succeeded"),
+        Ok(Outcome::Unpruned(error) | Outcome::Failed(error)) => {
+            tracing::warn!(volume, %task, run, error, "scheduled run failed")
+        }
+        Err(_) => {}
+    }
+    let finished = match outcome {
+        Ok(outcome) => Schedules::of(&cluster, TIMEOUT).finish(&job, outcome).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = finished {
+        tracing::warn!(volume, %task, run, %error, "scheduled run is still open; retrying");
+        tokio::time::sleep(PAUSE).await;
+    }
+    (job.volume, job.task)
+}

@@ -1,0 +1,92 @@
+//! Reads and changes schedules and their backup targets, and carries the scheduler's requests.
+
+use crate::cluster::{Cluster, RequestError};
+use crate::credentials::unexpected;
+use holdfast_types::{ShardId, VolumeId};
+use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::scheduler::{Job, Outcome, ScheduleAnswer, ScheduleRequest, Target, TaskStatus};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A cluster's schedules. Every method fails with [`RequestError`].
+#[derive(Clone, Copy)]
+pub struct Schedules<'a> {
+    cluster: &'a Cluster,
+    timeout: Duration,
+}
+
+impl<'a> Schedules<'a> {
+    /// `timeout` is how long each request waits for a leader.
+    pub fn of(cluster: &'a Cluster, timeout: Duration) -> Self {
+        Self { cluster, timeout }
+    }
+
+    /// The tasks of all volumes in use, by volume id.
+    pub async fn list(self) -> Result<Vec<TaskStatus>, RequestError> {
+        let mut all: Vec<TaskStatus> = Vec::new();
+        loop {
+            let page = self.page(all.last().map_or(VolumeId(0), |last| last.volume)).await?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+
+    /// The tasks of one volume.
+    pub async fn of_volume(self, volume: VolumeId) -> Result<Vec<TaskStatus>, RequestError> {
+        let page = self.page(VolumeId(volume.0.saturating_sub(1))).await?;
+        Ok(page.into_iter().filter(|status| status.volume == volume).collect())
+    }
+
+    /// The backup targets, by name.
+    pub async fn targets(self) -> Result<BTreeMap<String, Target>, RequestError> {
+        match self.ask(ScheduleRequest::Targets).await? {
+            Response::Schedules(ScheduleAnswer::Targets(targets)) => Ok(targets),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Defines, replaces or removes a backup target.
+    pub async fn set_target(self, name: &str, target: Option<Target>) -> Result<(), RequestError> {
+        self.ask(ScheduleRequest::SetTarget { name: name.into(), target }).await.map(drop)
+    }
+
+    /// For the scheduler: the open runs that have waited longest.
+    pub async fn jobs(self) -> Result<Vec<Job>, RequestError> {
+        match self.ask(ScheduleRequest::Jobs).await? {
+            Response::Schedules(ScheduleAnswer::Jobs(jobs)) => Ok(jobs),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// For the scheduler: closes a run.
+    pub async fn finish(self, job: &Job, outcome: Outcome) -> Result<(), RequestError> {
+        let request = ScheduleRequest::Finish { volume: job.volume, task: job.task, number: job.run.number, outcome };
+        self.ask(request).await.map(drop)
+    }
+
+    /// For the scheduler: the purged volumes that had a schedule.
+    pub async fn purged(self) -> Result<Vec<VolumeId>, RequestError> {
+        match self.ask(ScheduleRequest::Purged).await? {
+            Response::Schedules(ScheduleAnswer::Purged(volumes)) => Ok(volumes),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// For the scheduler: a purged volume has no scheduled snapshot left.
+    pub async fn forget(self, volume: VolumeId) -> Result<(), RequestError> {
+        self.ask(ScheduleRequest::Forget { volume }).await.map(drop)
+    }
+
+    async fn page(self, after: VolumeId) -> Result<Vec<TaskStatus>, RequestError> {
+        match self.ask(ScheduleRequest::List { after }).await? {
+            Response::Schedules(ScheduleAnswer::Tasks(page)) => Ok(page),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn ask(self, request: ScheduleRequest) -> Result<Response, RequestError> {
+        self.cluster.request(ShardId::CLUSTER, Request::Schedule(Box::new(request)), self.timeout).await
+    }
+}

@@ -1,0 +1,277 @@
+//! Schedules: how often the cluster snapshots and backs up a volume, and which of the results it keeps. Feature level 2.
+//!
+//! A schedule is stored in its volume's labels, so `CreateVolume` and `Clone` set it atomically:
+//!
+//! ```
+//! # use holdfast_wire::{namespace::Labels, schedule::Schedule};
+//! let mut labels = Labels::new();
+//! Schedule::parse(Some("hourly=24,daily=7"), Some("weekly=4"), Some("offsite"))?.write(&mut labels);
+//! # Ok::<(), String>(())
+//! ```
+//! It names its backups' target, and only an administrator can define one ([`crate::scheduler::Target`]).
+//!
+//! Invariant: nothing here reads a wall clock. An *offset* is the cluster's running time since the first run.
+
+use crate::namespace::Labels;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+/// The label with the [`Rules`] of a volume's snapshots.
+pub const SNAPSHOTS_LABEL: &str = "holdfast.io/snapshots";
+/// The label with the [`Rules`] of a volume's backups.
+pub const BACKUPS_LABEL: &str = "holdfast.io/backups";
+/// The label with the name of the backups' target.
+pub const TARGET_LABEL: &str = "holdfast.io/backup-target";
+/// The target of a schedule that names none.
+pub const TARGET_DEFAULT: &str = "default";
+/// The longest name of a target, in bytes. A URL can serve as its own name.
+pub const TARGET_NAME_BYTES_MAX: usize = 1024;
+/// The most that all rules of one kind keep together: a quarter of a family, which leaves room for clones.
+pub const KEPT_MAX: u32 = 1000;
+
+const DAY: u64 = 86_400;
+/// The longest interval, in seconds. It catches a wrong unit.
+const INTERVAL_MAX: u64 = 366 * DAY;
+const NAMED: [(&str, u64); 5] =
+    [("hourly", 3600), ("daily", DAY), ("weekly", 7 * DAY), ("monthly", 30 * DAY), ("yearly", 365 * DAY)];
+/// Largest first. The first spelling of each is the one that is printed.
+const UNITS: [(&str, u64); 6] = [("w", 7 * DAY), ("d", DAY), ("h", 3600), ("min", 60), ("m", 60), ("s", 1)];
+const GRAMMAR: &str = "write INTERVAL=COUNT, separated by commas, such as hourly=24,daily=7,weekly=4 or 15min=8";
+
+/// Intervals in seconds, each with the number of results to keep: `hourly=24,daily=7,weekly=4`. Never empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rules(BTreeMap<u64, u32>);
+
+impl Rules {
+    /// The shortest interval, in milliseconds.
+    pub fn shortest_ms(&self) -> u64 {
+        self.0.keys().next().map_or(0, |seconds| seconds * 1000)
+    }
+
+    /// The first offset after `offset_ms` at which one of the intervals starts again.
+    pub fn next_ms(&self, offset_ms: u64) -> u64 {
+        let next = |seconds: &u64| (offset_ms / (seconds * 1000) + 1).saturating_mul(seconds * 1000);
+        self.0.keys().map(next).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether to keep each result, given their offsets from the oldest result to the newest.
+    ///
+    /// A rule keeps the first result of each of its last `COUNT` intervals that have one. So only a new result can
+    /// displace an old one: time alone does not. The newest is always kept.
+    pub fn keeps(&self, offsets_ms: &[u64]) -> Vec<bool> {
+        let mut kept = vec![false; offsets_ms.len()];
+        for (seconds, count) in &self.0 {
+            let interval = |at: usize| offsets_ms[at] / (seconds * 1000);
+            let firsts = (0..offsets_ms.len()).rev().filter(|at| *at == 0 || interval(*at - 1) != interval(*at));
+            firsts.take(*count as usize).for_each(|at| kept[at] = true);
+        }
+        if let Some(newest) = kept.last_mut() {
+            *newest = true;
+        }
+        kept
+    }
+}
+
+fn interval_seconds(text: &str) -> Option<u64> {
+    if let Some((_, seconds)) = NAMED.iter().find(|(name, _)| *name == text) {
+        return Some(*seconds);
+    }
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+    let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit.trim_start())?;
+    number.parse::<u64>().ok()?.checked_mul(*factor).filter(|seconds| (1..=INTERVAL_MAX).contains(seconds))
+}
+
+impl FromStr for Rules {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut rules = BTreeMap::new();
+        for rule in text.split(',') {
+            let (interval, count) = rule.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
+            let (interval, count) = (interval.trim(), count.trim());
+            let seconds = interval_seconds(interval).ok_or_else(|| {
+                format!(
+                    "{interval:?} is not an interval: use hourly, daily, weekly, monthly, yearly, or a whole number with \
+                     s, min, h, d or w, from 1s to 366d"
+                )
+            })?;
+            let count = count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count)).ok_or_else(|| {
+                format!("{rule:?} does not say how many to keep: use a count from 1 to {KEPT_MAX}, or omit the rule")
+            })?;
+            if rules.insert(seconds, count).is_some() {
+                return Err(format!("the interval {interval:?} has two rules; keep one"));
+            }
+            if rules.values().sum::<u32>() > KEPT_MAX {
+                return Err(format!("the rules may keep at most {KEPT_MAX} together"));
+            }
+        }
+        Ok(Self(rules))
+    }
+}
+
+impl fmt::Display for Rules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, (seconds, count)) in self.0.iter().enumerate() {
+            let comma = if at == 0 { "" } else { "," };
+            let (unit, factor) = UNITS.iter().find(|(_, factor)| seconds.is_multiple_of(*factor)).unwrap_or(&("s", 1));
+            match NAMED.iter().find(|(_, named)| named == seconds) {
+                Some((name, _)) => write!(f, "{comma}{name}={count}")?,
+                None => write!(f, "{comma}{}{unit}={count}", seconds / factor)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A volume's schedule. The default does nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Schedule {
+    /// The rules of its snapshots.
+    pub snapshots: Option<Rules>,
+    /// The rules of its backups, and the name of their target.
+    pub backups: Option<(Rules, String)>,
+}
+
+impl Schedule {
+    /// Parses the three settings as users write them. Rules that are empty or `none` count as absent.
+    ///
+    /// # Errors
+    /// A message that names the setting and states its grammar.
+    pub fn parse(snapshots: Option<&str>, backups: Option<&str>, target: Option<&str>) -> Result<Self, String> {
+        let rules = |text: Option<&str>, what: &str| {
+            let text = text.filter(|text| !matches!(text.trim(), "" | "none"));
+            text.map(str::parse::<Rules>).transpose().map_err(|reason| format!("the schedule of {what}: {reason}"))
+        };
+        let target = target.filter(|name| !name.is_empty());
+        let backups = match (rules(backups, "backups")?, target) {
+            (None, Some(_)) => return Err("a backup target needs a schedule of backups, such as daily=7".into()),
+            (rules, name) => rules.map(|rules| (rules, name.unwrap_or(TARGET_DEFAULT).to_owned())),
+        };
+        target.map(check_target_name).transpose()?;
+        Ok(Self { snapshots: rules(snapshots, "snapshots")?, backups })
+    }
+
+    /// The schedule in a volume's labels.
+    ///
+    /// # Errors
+    /// As for [`Self::parse`].
+    pub fn of(labels: &Labels) -> Result<Self, String> {
+        let label = |name: &str| labels.get(name).map(String::as_str);
+        Self::parse(label(SNAPSHOTS_LABEL), label(BACKUPS_LABEL), label(TARGET_LABEL))
+    }
+
+    /// Replaces the schedule in a volume's labels.
+    pub fn write(&self, labels: &mut Labels) {
+        let values = [
+            (SNAPSHOTS_LABEL, self.snapshots.as_ref().map(Rules::to_string)),
+            (BACKUPS_LABEL, self.backups.as_ref().map(|(rules, _)| rules.to_string())),
+            (TARGET_LABEL, self.backups.as_ref().map(|(_, target)| target.clone())),
+        ];
+        for (name, value) in values {
+            match value {
+                Some(value) => labels.insert(name.into(), value),
+                None => labels.remove(name),
+            };
+        }
+    }
+
+    /// Whether it does nothing.
+    pub fn is_empty(&self) -> bool {
+        self.snapshots.is_none() && self.backups.is_none()
+    }
+}
+
+/// Checks the name of a backup target.
+///
+/// # Errors
+/// A message that states the rule.
+pub fn check_target_name(name: &str) -> Result<(), String> {
+    if name.is_empty() || name.len() > TARGET_NAME_BYTES_MAX || name.contains(char::is_control) || name.trim() != name {
+        return Err(format!(
+            "a backup target's name has 1 to {TARGET_NAME_BYTES_MAX} bytes, without control characters and outer spaces"
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    fn rules(text: &str) -> Rules {
+        text.parse().unwrap()
+    }
+
+    /// The offsets that remain if each result is followed by a prune.
+    fn survivors(rules: &Rules, offsets_ms: impl IntoIterator<Item = u64>) -> Vec<u64> {
+        offsets_ms.into_iter().fold(Vec::new(), |mut kept, offset_ms| {
+            kept.push(offset_ms);
+            let mut keeps = rules.keeps(&kept).into_iter();
+            kept.retain(|_| keeps.next().unwrap());
+            kept
+        })
+    }
+
+    #[test]
+    fn rules_are_printed_in_one_form() {
+        assert_eq!(rules("weekly=4, 60 m = 24,24h=7").to_string(), "hourly=24,daily=7,weekly=4");
+        assert_eq!(rules("90s=1,900s=2,14d=3").to_string(), "90s=1,15min=2,2w=3");
+    }
+
+    #[test]
+    fn bad_rules_are_refused_with_their_cause() {
+        let cases = [
+            ("daily", "not a rule"),
+            ("daily=7,", "not a rule"),
+            ("5=1", "not an interval"),
+            ("0s=1", "not an interval"),
+            ("367d=1", "not an interval"),
+            ("99999999999999999999w=1", "not an interval"),
+            ("daily=0", "how many"),
+            ("daily=-1", "how many"),
+            ("daily=1,1d=2", "two rules"),
+            ("hourly=600,daily=600", "at most 1000"),
+        ];
+        for (text, cause) in cases {
+            assert!(text.parse::<Rules>().unwrap_err().contains(cause), "{text}");
+        }
+    }
+
+    #[test]
+    fn each_rule_keeps_the_first_result_of_its_last_intervals() {
+        let kept = survivors(&rules("hourly=3,daily=2,weekly=2"), (0..=400).map(|hour| hour * HOUR_MS + 70));
+        assert_eq!(kept.iter().map(|ms| ms / HOUR_MS).collect::<Vec<_>>(), [168, 336, 360, 384, 398, 399, 400]);
+    }
+
+    #[test]
+    fn a_long_gap_displaces_one_result_only() {
+        let offsets = [0, 1, 2, 100_000].map(|hour| hour * HOUR_MS);
+        assert_eq!(survivors(&rules("hourly=3"), offsets), offsets[1..]);
+    }
+
+    #[test]
+    fn the_newest_results_stay_if_a_restore_has_set_the_offsets_back() {
+        let offsets = [50, 51, 52, 7, 8].map(|hour| hour * HOUR_MS);
+        assert_eq!(survivors(&rules("hourly=3"), offsets), offsets[2..]);
+        assert_eq!(rules("daily=1").keeps(&[0, 1, 2]), [true, false, true]);
+    }
+
+    #[test]
+    fn a_late_run_does_not_delay_the_next() {
+        assert_eq!([0, 5_900, 6_000, 9_999].map(|at| rules("3s=1,5s=1").next_ms(at)), [3_000, 6_000, 9_000, 10_000]);
+    }
+
+    #[test]
+    fn a_schedule_survives_in_labels_beside_others() {
+        let mut labels = Labels::from([("other".into(), "x".into())]);
+        let schedule = Schedule::parse(Some("hourly=2"), Some("daily=1"), None).unwrap();
+        schedule.write(&mut labels);
+        assert_eq!((Schedule::of(&labels), labels[TARGET_LABEL].as_str()), (Ok(schedule), TARGET_DEFAULT));
+        Schedule::parse(Some("none"), Some(""), Some("")).unwrap().write(&mut labels);
+        assert_eq!(labels.len(), 1);
+        assert!(Schedule::parse(None, None, Some("offsite")).unwrap_err().contains("needs a schedule"));
+    }
+}

@@ -1,0 +1,203 @@
+//! Requests about running [`crate::schedule`]s. Shard 0 answers them. Feature level 2.
+//!
+//! ```text
+//! leader of shard 0                                    scheduler: a task in the same process
+//!   commits a run when it is due ── Jobs ────────────▶ takes the snapshot or backup, unless the run already has one
+//!   commits the outcome ◀────────── Finish ───────────
+//! ```
+//! A run stays open across elections, and its number identifies its result. So none is skipped and none is repeated.
+
+use crate::schedule::check_target_name;
+use crate::snapshot::Snapshot;
+use holdfast_types::{Timestamp, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The name of the scheduler's credential. It is an administrator's, and each leader replaces it. Users cannot choose such a name.
+pub const CREDENTIAL: &str = ".scheduler";
+/// The label of a scheduled snapshot or backup. Its value is [`Run::offset_ms`].
+pub const SCHEDULED_LABEL: &str = "holdfast.io/scheduled";
+/// The label of a scheduled backup, and of the snapshot that it reads while its run is open. Its value is [`Run::number`].
+pub const RUN_LABEL: &str = "holdfast.io/run";
+/// The most backup targets. All fit in one answer.
+pub const TARGETS_MAX: usize = 256;
+/// The most bytes of a target's URL, and of each of its options.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// Whether the scheduler took a snapshot, and will delete it.
+pub fn is_scheduled(snapshot: &Snapshot) -> bool {
+    [SCHEDULED_LABEL, RUN_LABEL].iter().any(|label| snapshot.labels.contains_key(*label))
+}
+
+/// What a schedule does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum Task {
+    /// Takes snapshots.
+    Snapshot,
+    /// Makes backups.
+    Backup,
+}
+
+/// Where scheduled backups may go. It holds no secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// The repository. A directory is one on the metadata servers.
+    pub url: String,
+    /// The file on the metadata servers with the repository's encryption key.
+    pub key_file: Option<String>,
+    /// The S3 server's URL. `None`: as in the metadata servers' environment.
+    pub endpoint: Option<String>,
+    /// The bucket's region. `None`: as in that environment.
+    pub region: Option<String>,
+    /// A server without S3 keys may use its cloud instance's role.
+    pub instance_credentials: bool,
+}
+
+/// One attempt at a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// Counts the runs of its volume and task.
+    pub number: u64,
+    /// The cluster's running time between the first run and this one.
+    pub offset_ms: u64,
+    /// When it began, by the leader's wall clock. For names only.
+    pub began: Timestamp,
+}
+
+/// An open run, and what the scheduler needs for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// What to do.
+    pub task: Task,
+    /// The run.
+    pub run: Run,
+    /// The task's [`crate::schedule::Rules`].
+    pub rules: String,
+    /// For a backup: its target's name, and the target if it is defined.
+    pub target: Option<(String, Option<Target>)>,
+}
+
+/// How a run ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// Its result exists.
+    Done,
+    /// Its result exists, but older ones could not be removed, for this reason.
+    Unpruned(String),
+    /// It has no result, for this reason.
+    Failed(String),
+}
+
+/// The state of one task of a volume. Durations are in the cluster's running time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskStatus {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// The task.
+    pub task: Task,
+    /// Its [`crate::schedule::Rules`].
+    pub rules: String,
+    /// For backups: their target's name.
+    pub target: Option<String>,
+    /// When the last successful run began, by the wall clock.
+    pub last_success: Option<Timestamp>,
+    /// The time since then, or since the task was first set.
+    pub age_ms: u64,
+    /// The time until the next run. `None` while one is open.
+    pub next_ms: Option<u64>,
+    /// How long ago a result was due, if that is more than a run should take.
+    pub overdue_ms: Option<u64>,
+    /// The runs that have failed since the last success.
+    pub failures: u32,
+    /// What went wrong in the last run. Without `failures`, it could only not prune.
+    pub error: Option<String>,
+}
+
+/// A request about schedules.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleRequest {
+    /// Lists the tasks of the volumes in use, by volume id. Answer: `Tasks`, which is empty only if there are no more.
+    List {
+        /// Start after this id; 0 for the first page.
+        after: VolumeId,
+    },
+    /// Answer: `Targets`.
+    Targets,
+    /// Defines or replaces a target, or removes one that no volume names. Idempotent. Answer: `Response::Done`.
+    SetTarget {
+        /// Its name.
+        name: String,
+        /// `None` removes it.
+        target: Option<Target>,
+    },
+    /// Sent by the scheduler. Answer: `Jobs`.
+    Jobs,
+    /// Closes a run, if it is still open. Sent by the scheduler. Answer: `Response::Done`.
+    Finish {
+        /// The volume.
+        volume: VolumeId,
+        /// The task.
+        task: Task,
+        /// The run's number.
+        number: u64,
+        /// How it ended.
+        outcome: Outcome,
+    },
+    /// Lists purged volumes that had a schedule. Sent by the scheduler. Answer: `Purged`.
+    Purged,
+    /// A purged volume has no scheduled snapshot left. Sent by the scheduler. Answer: `Response::Done`.
+    Forget {
+        /// The volume.
+        volume: VolumeId,
+    },
+}
+
+impl ScheduleRequest {
+    /// Whether only the scheduler may send it.
+    pub fn is_schedulers(&self) -> bool {
+        match self {
+            Self::Jobs | Self::Finish { .. } | Self::Purged | Self::Forget { .. } => true,
+            Self::List { .. } | Self::Targets | Self::SetTarget { .. } => false,
+        }
+    }
+
+    /// Checks the sizes of its texts.
+    ///
+    /// # Errors
+    /// A message that states the rule.
+    pub fn check(&self) -> Result<(), String> {
+        let Self::SetTarget { name, target: Some(Target { url, key_file, endpoint, region, .. }) } = self else {
+            return Ok(());
+        };
+        if [key_file, endpoint, region]
+            .into_iter()
+            .flatten()
+            .chain([url])
+            .any(|text| text.is_empty() || text.len() > TEXT_BYTES_MAX)
+        {
+            return Err(format!("a backup target's URL and options have 1 to {TEXT_BYTES_MAX} bytes each"));
+        }
+        check_target_name(name)
+    }
+}
+
+/// The answer to a [`ScheduleRequest`] that reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleAnswer {
+    /// Tasks.
+    Tasks(Vec<TaskStatus>),
+    /// All targets, by name.
+    Targets(BTreeMap<String, Target>),
+    /// The open runs of each task that have waited longest.
+    Jobs(Vec<Job>),
+    /// Purged volumes.
+    Purged(Vec<VolumeId>),
+}

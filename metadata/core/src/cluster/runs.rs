@@ -1,0 +1,143 @@
+//! Decides when a scheduled task runs, and when it is overdue.
+//!
+//! ```text
+//! waiting ──due, or its setting changes──▶ open ──success──▶ waiting for the next interval
+//!                                            └────failure──▶ waiting for a retry
+//! ```
+//! Invariants:
+//! * Every decision uses the uptime. The wall clock only goes into names.
+//! * A task has at most one open run, and one successful run in each interval unless its setting changes.
+
+use crate::tables::schedule::ProgressRow;
+use holdfast_types::Timestamp;
+use holdfast_wire::schedule::Rules;
+use holdfast_wire::scheduler::{Outcome, Run, Task};
+
+/// The pause after a first failure and the longest pause. It doubles, but never exceeds the shortest interval.
+const RETRY_MS: (u64, u64) = (10_000, 600_000);
+/// A result is overdue after half of the shortest interval, but an election or a slow flush must not cause that.
+const GRACE_MS_MIN: u64 = 30_000;
+/// A snapshot's time does not depend on its volume, so a long interval gives it no longer grace than this.
+const SNAPSHOT_GRACE_MS_MAX: u64 = 600_000;
+/// The most characters of an error that are stored.
+const ERROR_CHARS_MAX: usize = 600;
+
+/// The progress that follows, if something is due. `wanted` has the task's rules, and all its settings as text.
+pub(super) fn step(
+    row: &ProgressRow,
+    wanted: Option<(&Rules, &str)>,
+    (now_ms, began): (u64, Timestamp),
+) -> Option<ProgressRow> {
+    let is_changed = row.setting.as_deref() != wanted.map(|(_, setting)| setting);
+    if !is_changed && (wanted.is_none() || row.open.is_some() || now_ms < row.begin_ms) {
+        return None;
+    }
+    let mut next = ProgressRow { revision: row.revision + 1, ..row.clone() };
+    if is_changed {
+        next.setting = wanted.map(|(_, setting)| setting.to_owned());
+        (next.open, next.due_ms, next.failures, next.error) = (None, now_ms, 0, None);
+    }
+    if let Some((rules, _)) = wanted {
+        next.origin_ms = if row.runs == 0 { now_ms } else { row.origin_ms };
+        next.runs += 1;
+        let offset_ms = now_ms.saturating_sub(next.origin_ms);
+        let then_ms = next.origin_ms.saturating_add(rules.next_ms(offset_ms));
+        next.open = Some((Run { number: next.runs, offset_ms, began }, then_ms));
+    }
+    Some(next)
+}
+
+/// The progress after a run has ended. `None` if that run is not open.
+pub(super) fn finish(
+    row: &ProgressRow,
+    rules: &Rules,
+    (number, outcome): (u64, &Outcome),
+    now_ms: u64,
+) -> Option<ProgressRow> {
+    let (run, then_ms) = row.open.filter(|(run, _)| run.number == number)?;
+    let mut next = ProgressRow { revision: row.revision + 1, open: None, error: None, ..row.clone() };
+    if let Outcome::Unpruned(error) | Outcome::Failed(error) = outcome {
+        next.error = Some(error.chars().take(ERROR_CHARS_MAX).collect());
+    }
+    if let Outcome::Failed(_) = outcome {
+        let pause_ms = (RETRY_MS.0 << row.failures.min(16)).min(RETRY_MS.1).min(rules.shortest_ms());
+        (next.begin_ms, next.failures) = (now_ms + pause_ms, row.failures.saturating_add(1));
+    } else {
+        (next.due_ms, next.begin_ms, next.failures) = (then_ms, then_ms, 0);
+        next.success = Some((row.origin_ms + run.offset_ms, run.began));
+    }
+    Some(next)
+}
+
+/// How long ago a result was due, if that is more than a run should take.
+pub(super) fn overdue_ms(row: &ProgressRow, task: Task, rules: &Rules, now_ms: u64) -> Option<u64> {
+    let longest_ms = if task == Task::Snapshot { SNAPSHOT_GRACE_MS_MAX } else { u64::MAX };
+    let grace_ms = (rules.shortest_ms() / 2).clamp(GRACE_MS_MIN, longest_ms);
+    now_ms.checked_sub(row.due_ms).filter(|late_ms| row.setting.is_some() && *late_ms > grace_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: u64 = 3_600_000;
+    const WALL: Timestamp = Timestamp { seconds: 5, nanos: 0 };
+
+    fn hourly() -> Rules {
+        "hourly=2".parse().unwrap()
+    }
+
+    fn stepped(row: &ProgressRow, now_ms: u64) -> Option<ProgressRow> {
+        step(row, Some((&hourly(), "a")), (now_ms, WALL))
+    }
+
+    fn ended(row: &ProgressRow, outcome: &Outcome, now_ms: u64) -> ProgressRow {
+        finish(row, &hourly(), (row.runs, outcome), now_ms).unwrap()
+    }
+
+    #[test]
+    fn each_interval_has_one_run_whatever_the_wall_clock_and_the_elections_do() {
+        let (mut row, mut now_ms, mut intervals) = (ProgressRow::default(), 777, Vec::new());
+        for look in 0..10_000i64 {
+            // An election loses the uptime since the last record.
+            now_ms = if look % 97 == 96 { now_ms - 30_000 } else { now_ms + 7_001 };
+            let wall = Timestamp { seconds: (look % 3 - 1) * 1_000_000_000, nanos: 0 };
+            row = step(&row, Some((&hourly(), "a")), (now_ms, wall)).unwrap_or(row);
+            if let Some((run, _)) = row.open.filter(|_| look % 5 == 0) {
+                intervals.push(run.offset_ms / HOUR);
+                row = ended(&row, &Outcome::Done, now_ms);
+            }
+            assert_eq!(overdue_ms(&row, Task::Snapshot, &hourly(), now_ms), None);
+        }
+        assert_eq!(intervals, (0..=now_ms / HOUR).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn failures_are_retried_ever_later_and_the_result_becomes_overdue() {
+        let (mut row, mut now_ms, mut pauses) = (ProgressRow::default(), 0, Vec::new());
+        for _ in 0..9 {
+            row = ended(&stepped(&row, now_ms).unwrap(), &Outcome::Failed("no".repeat(999)), now_ms);
+            assert_eq!(stepped(&row, row.begin_ms - 1), None);
+            pauses.push((row.begin_ms - now_ms) / 1000);
+            now_ms = row.begin_ms;
+        }
+        assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 600, 600, 600]);
+        assert_eq!((row.failures, row.success, row.error.as_ref().unwrap().len()), (9, None, ERROR_CHARS_MAX));
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), now_ms), Some(now_ms));
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), HOUR / 2), None);
+        row = ended(&stepped(&row, now_ms).unwrap(), &Outcome::Unpruned("why".into()), now_ms);
+        assert_eq!((row.failures, row.error.as_deref(), row.begin_ms), (0, Some("why"), HOUR));
+    }
+
+    #[test]
+    fn a_new_setting_runs_at_once_and_outdates_the_open_run() {
+        let first = stepped(&ProgressRow::default(), 10).unwrap();
+        let second = step(&first, Some((&hourly(), "b")), (20, WALL)).unwrap();
+        assert_eq!(second.open, Some((Run { number: 2, offset_ms: 10, began: WALL }, HOUR + 10)));
+        assert_eq!(finish(&second, &hourly(), (1, &Outcome::Done), 30), None);
+        let cleared = step(&second, None, (30, WALL)).unwrap();
+        assert_eq!((cleared.open, step(&cleared, None, (9 * HOUR, WALL))), (None, None));
+        assert_eq!(overdue_ms(&cleared, Task::Backup, &hourly(), 9 * HOUR), None);
+        assert_eq!(overdue_ms(&stepped(&cleared, 9 * HOUR).unwrap(), Task::Backup, &hourly(), 9 * HOUR), None);
+    }
+}

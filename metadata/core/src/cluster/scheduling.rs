@@ -1,0 +1,235 @@
+//! What shard 0's leader does for schedules: it appoints the scheduler, opens runs, and records their outcomes.
+//!
+//! Invariant: the scheduler's credential belongs to one term. Replacing it fences the previous scheduler's sessions and
+//! refuses its requests, so two schedulers never work at once.
+
+use super::context::ClusterContext;
+use super::{Cluster, runs};
+use crate::api::ticks;
+use crate::command::ScheduleCommand;
+use crate::error::{Applied, Fail};
+use crate::machine::Context;
+use crate::replica::Replica;
+use crate::tables::cluster::VolumeEntryRow;
+use crate::tables::schedule::ProgressRow;
+use crate::txn::Txn;
+use holdfast_types::VolumeId;
+use holdfast_types::checksum::crc32;
+use holdfast_wire::codec;
+use holdfast_wire::credential::{CredentialId, Standing};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::schedule::{Rules, Schedule, TARGET_LABEL};
+use holdfast_wire::scheduler::{CREDENTIAL, Job, ScheduleAnswer, ScheduleRequest, Task, TaskStatus};
+use std::time::Duration;
+
+/// The time between two looks. Each reads every volume, so it grows by as much again for each `VOLUMES_PER_LOOK`.
+const LOOK_TICKS: u64 = ticks(Duration::from_millis(200));
+const VOLUMES_PER_LOOK: usize = 500;
+/// How often the uptime is recorded while there is a schedule: the most that an election delays a run.
+const RECORD_MS: u64 = 30_000;
+/// The most rows in one command, and the most volumes in one answer. Each has up to 3 KiB.
+const BATCH_MAX: usize = 256;
+
+/// A task that a volume's labels ask for.
+struct Wanted<'a> {
+    entry: &'a VolumeEntryRow,
+    task: Task,
+    rules: Rules,
+    target: Option<String>,
+}
+
+impl Wanted<'_> {
+    fn key(&self) -> (VolumeId, Task) {
+        (self.entry.record.id, self.task)
+    }
+
+    /// Everything whose change calls for a run at once.
+    fn setting(&self, machine: &Cluster) -> String {
+        match self.target.as_ref().and_then(|name| machine.schedules.targets().get(name)) {
+            Some(target) => format!("{} {:08x}", self.rules, crc32(&codec::encode(target))),
+            None => self.rules.to_string(),
+        }
+    }
+}
+
+/// The tasks of a volume in use.
+fn tasks(entry: &VolumeEntryRow) -> impl Iterator<Item = Wanted<'_>> {
+    let Schedule { snapshots, backups } =
+        Schedule::of(&entry.labels).ok().filter(|_| !entry.deleting).unwrap_or_default();
+    let snapshots = snapshots.map(|rules| Wanted { entry, task: Task::Snapshot, rules, target: None });
+    snapshots.into_iter().chain(backups.map(|(rules, name)| Wanted {
+        entry,
+        task: Task::Backup,
+        rules,
+        target: Some(name),
+    }))
+}
+
+fn task_of(machine: &Cluster, key: (VolumeId, Task)) -> Option<Wanted<'_>> {
+    tasks(machine.volumes.get(&key.0)?).find(|wanted| wanted.key() == key)
+}
+
+fn is_purged(machine: &Cluster, volume: VolumeId) -> bool {
+    machine.volumes.get(&volume).is_none_or(|row| row.deleting) && !machine.deleted.rows().contains_key(&volume)
+}
+
+/// The credential of this term's scheduler.
+pub(crate) fn scheduler(replica: &Replica<Cluster>) -> Option<CredentialId> {
+    let (id, row) = replica.machine.credentials.named(CREDENTIAL)?;
+    (row.standing == Standing::Valid && row.nonce == u128::from(replica.term().0)).then_some(id)
+}
+
+/// The same, if it may have anything to do. A schedule that was cleared can still have a backup to clean up after.
+pub(super) fn busy_scheduler(replica: &Replica<Cluster>) -> Option<CredentialId> {
+    scheduler(replica).filter(|_| !replica.machine.schedules.progress().is_empty())
+}
+
+/// Whether [`look`] is due at this tick.
+pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
+    let machine = &cx.replica.machine;
+    let period = LOOK_TICKS * (1 + machine.volumes.len() / VOLUMES_PER_LOOK) as u64;
+    cx.clock.ticks().is_multiple_of(period) && machine.level() >= Level::V2
+}
+
+/// The leader's next command, if there is one.
+pub(super) fn look(cx: &ClusterContext<'_>, uptime_ms: u64) -> Option<ScheduleCommand> {
+    let (machine, now, none) = (&cx.replica.machine, (uptime_ms, cx.clock.stamp()), ProgressRow::default());
+    let progress = machine.schedules.progress();
+    if !progress.is_empty() && scheduler(cx.replica).is_none() {
+        return Some(ScheduleCommand::Appoint);
+    }
+    let begun = machine.volumes.values().flat_map(tasks).filter_map(|wanted| {
+        let (row, setting) = (progress.get(&wanted.key()).unwrap_or(&none), wanted.setting(machine));
+        Some((wanted.key(), runs::step(row, Some((&wanted.rules, &setting)), now)?))
+    });
+    let unwanted = progress.iter().filter(|(key, row)| row.setting.is_some() && task_of(machine, **key).is_none());
+    let stopped = unwanted.filter_map(|(key, row)| Some((*key, runs::step(row, None, now)?)));
+    let rows: Vec<_> = begun.chain(stopped).take(BATCH_MAX).collect();
+    let is_unrecorded =
+        uptime_ms >= machine.credentials.uptime_ms() + RECORD_MS && progress.values().any(|row| row.setting.is_some());
+    (is_unrecorded || !rows.is_empty()).then_some(ScheduleCommand::Advance { uptime_ms, rows })
+}
+
+/// The command for a request that changes something. `None` for one that reads.
+pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u64) -> Option<ScheduleCommand> {
+    match request {
+        ScheduleRequest::SetTarget { name, target } => {
+            Some(ScheduleCommand::SetTarget { name: name.clone(), target: target.clone() })
+        }
+        ScheduleRequest::Finish { volume, task, number, outcome } => {
+            let key = (*volume, *task);
+            let known = machine.schedules.progress().get(&key).zip(task_of(machine, key));
+            let next = known.and_then(|(row, wanted)| runs::finish(row, &wanted.rules, (*number, outcome), uptime_ms));
+            Some(ScheduleCommand::Advance { uptime_ms, rows: next.map(|row| (key, row)).into_iter().collect() })
+        }
+        ScheduleRequest::Forget { volume } => Some(ScheduleCommand::Forget { volume: *volume }),
+        ScheduleRequest::List { .. } | ScheduleRequest::Targets | ScheduleRequest::Jobs | ScheduleRequest::Purged => {
+            None
+        }
+    }
+}
+
+/// The answer to a request that reads.
+pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u64) -> Response {
+    Response::Schedules(match request {
+        ScheduleRequest::List { after } => {
+            let later = machine.volumes.range(*after..).filter(|(id, row)| *id > after && tasks(row).next().is_some());
+            ScheduleAnswer::Tasks(statuses(machine, later.take(BATCH_MAX).map(|(_, row)| row), uptime_ms))
+        }
+        ScheduleRequest::Targets => ScheduleAnswer::Targets(machine.schedules.targets().clone()),
+        ScheduleRequest::Jobs => ScheduleAnswer::Jobs(
+            [Task::Snapshot, Task::Backup].into_iter().flat_map(|task| jobs(machine, task)).collect(),
+        ),
+        ScheduleRequest::Purged => {
+            let volumes = machine.schedules.progress().keys().map(|(volume, _)| *volume);
+            let mut purged: Vec<VolumeId> = volumes.filter(|volume| is_purged(machine, *volume)).collect();
+            purged.dedup();
+            ScheduleAnswer::Purged(purged)
+        }
+        ScheduleRequest::SetTarget { .. } | ScheduleRequest::Finish { .. } | ScheduleRequest::Forget { .. } => {
+            unreachable!("these are commands")
+        }
+    })
+}
+
+/// The state of these volumes' tasks.
+pub(super) fn statuses<'a>(
+    machine: &'a Cluster,
+    volumes: impl Iterator<Item = &'a VolumeEntryRow>,
+    uptime_ms: u64,
+) -> Vec<TaskStatus> {
+    let none = ProgressRow { origin_ms: uptime_ms, ..ProgressRow::default() };
+    let status = |wanted: Wanted<'_>| {
+        let row = machine.schedules.progress().get(&wanted.key()).unwrap_or(&none);
+        // The next look starts afresh with a changed setting.
+        let current = if row.setting == Some(wanted.setting(machine)) { row } else { &none };
+        TaskStatus {
+            volume: wanted.entry.record.id,
+            name: wanted.entry.record.name.clone(),
+            task: wanted.task,
+            rules: wanted.rules.to_string(),
+            last_success: row.success.map(|(_, at)| at),
+            age_ms: uptime_ms.saturating_sub(row.success.map_or(row.origin_ms, |(at_ms, _)| at_ms)),
+            next_ms: current.open.is_none().then(|| current.begin_ms.saturating_sub(uptime_ms)),
+            overdue_ms: runs::overdue_ms(current, wanted.task, &wanted.rules, uptime_ms),
+            failures: current.failures,
+            error: current.error.clone(),
+            target: wanted.target,
+        }
+    };
+    volumes.flat_map(tasks).map(status).collect()
+}
+
+/// The oldest open runs of a task.
+fn jobs(machine: &Cluster, task: Task) -> Vec<Job> {
+    let rows = machine.schedules.progress().iter().filter(|(key, _)| key.1 == task);
+    let mut open: Vec<_> = rows.filter_map(|(key, row)| Some((*key, row, row.open?.0))).collect();
+    open.sort_by_key(|(_, row, run)| row.origin_ms + run.offset_ms);
+    let jobs = open.into_iter().filter_map(|(key, row, run)| {
+        let wanted = task_of(machine, key).filter(|wanted| row.setting == Some(wanted.setting(machine)))?;
+        let target = wanted.target.map(|name| (name.clone(), machine.schedules.targets().get(&name).cloned()));
+        Some(Job {
+            volume: key.0,
+            name: wanted.entry.record.name.clone(),
+            task,
+            run,
+            rules: wanted.rules.to_string(),
+            target,
+        })
+    });
+    jobs.take(BATCH_MAX).collect()
+}
+
+impl Cluster {
+    /// Applies a command about schedules.
+    pub(super) fn apply_schedule(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &mut Context<'_>,
+        command: &ScheduleCommand,
+    ) -> Applied<Response> {
+        match command {
+            ScheduleCommand::Appoint => {
+                let previous = self.credentials.appoint_scheduler(txn, context);
+                self.fence_retired(txn, context, previous.as_slice());
+            }
+            ScheduleCommand::Advance { uptime_ms, rows } => {
+                self.credentials.set_uptime(txn, *uptime_ms);
+                rows.iter().for_each(|(key, row)| self.schedules.advance(txn, *key, row));
+            }
+            ScheduleCommand::Forget { volume } if is_purged(self, *volume) => self.schedules.forget(txn, *volume),
+            ScheduleCommand::Forget { .. } => {}
+            ScheduleCommand::SetTarget { name, target } => {
+                let names_it = |row: &&VolumeEntryRow| !row.deleting && row.labels.get(TARGET_LABEL) == Some(name);
+                if let Some(user) = self.volumes.values().find(names_it).filter(|_| target.is_none()) {
+                    let reason =
+                        format!("volume {:?} is backed up to this target; change its schedule first", user.record.name);
+                    return Err(Fail::Refused(MetadataError::Invalid { reason }));
+                }
+                self.schedules.set_target(txn, name, target.as_ref())?;
+            }
+        }
+        Ok(Response::Done)
+    }
+}

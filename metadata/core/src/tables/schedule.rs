@@ -1,0 +1,54 @@
+//! Shard 0's rows about schedules. The schedules themselves are labels of their volumes. Feature level 2.
+
+use super::{Key, Row};
+use holdfast_types::{Timestamp, VolumeId};
+use holdfast_wire::scheduler::{Run, Target, Task};
+use serde::{Deserialize, Serialize};
+
+/// The progress of each volume's tasks.
+pub(crate) const PROGRESS: u8 = 0x44;
+/// The backup targets.
+pub(crate) const TARGET: u8 = 0x45;
+
+/// The progress of one task of a volume. It stays until the volume is purged. Times are readings of the uptime.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProgressRow {
+    /// Rises by one with each change. 0: there is no row.
+    pub(crate) revision: u64,
+    /// The rules and the target of the last run. `None` while the volume has no such task, or is deleted.
+    pub(crate) setting: Option<String>,
+    /// When the first run began. All intervals count from it.
+    pub(crate) origin_ms: u64,
+    /// The number of the last run.
+    pub(crate) runs: u64,
+    /// The open run, and when the next result is due if it succeeds.
+    pub(crate) open: Option<(Run, u64)>,
+    /// When the next result is due.
+    pub(crate) due_ms: u64,
+    /// When the next run begins: then, or after a failure later.
+    pub(crate) begin_ms: u64,
+    /// The last successful run.
+    pub(crate) success: Option<(u64, Timestamp)>,
+    /// The runs that have failed since.
+    pub(crate) failures: u32,
+    pub(crate) error: Option<String>,
+}
+
+impl Row for ProgressRow {}
+
+impl Row for Target {}
+
+/// Key of a task's progress.
+pub(crate) fn progress(volume: VolumeId, task: Task) -> Vec<u8> {
+    Key::of(PROGRESS).number(volume.0).number(u64::from(task == Task::Backup)).done()
+}
+
+/// The volume and task in the key of a progress.
+pub(crate) fn progress_in(key: &[u8]) -> (VolumeId, Task) {
+    (VolumeId(super::number_at(key, 0)), if super::number_at(key, 1) == 0 { Task::Snapshot } else { Task::Backup })
+}
+
+/// Key of a target.
+pub(crate) fn target(name: &str) -> Vec<u8> {
+    Key::of(TARGET).name(name.as_bytes()).done()
+}

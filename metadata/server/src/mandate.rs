@@ -1,0 +1,93 @@
+//! Gives the scheduler its certificate while this server leads shard 0 and a volume has a schedule.
+//!
+//! The scheduler is an ordinary client of the cluster, so the program that runs this server supplies it.
+
+use crate::authority::Keeper;
+use crate::node::Node;
+use holdfast_rpc::PeerIdentity;
+use holdfast_rpc::files::Files;
+use holdfast_types::ServerId;
+use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::credential::CredentialId;
+use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The directory of the certificate, in the server's data directory.
+const DIRECTORY: &str = "scheduler";
+/// The time between two looks at the leader's last assessment.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// The scheduler's right to work. It ends with this server's term.
+#[derive(Clone, Debug)]
+pub struct Mandate {
+    /// The scheduler's certificate.
+    pub files: Files,
+    /// The metadata servers' addresses. They are kept current without notifying the receivers.
+    pub servers: BTreeMap<ServerId, String>,
+}
+
+/// Withdraws the mandate when the server stops.
+struct Granted {
+    mandates: watch::Sender<Option<Mandate>>,
+    directory: PathBuf,
+}
+
+impl Drop for Granted {
+    fn drop(&mut self) {
+        self.mandates.send_replace(None);
+        // The next leader's appointment makes a remaining key useless.
+        let _ = std::fs::remove_dir_all(&self.directory);
+    }
+}
+
+/// Keeps `mandates` current until it is aborted.
+pub(crate) async fn follow(
+    data: PathBuf,
+    node: Weak<Node>,
+    keeper: Arc<Keeper>,
+    mandates: watch::Sender<Option<Mandate>>,
+) {
+    let directory = data.join(DIRECTORY);
+    let (mut held, mut warned) = (None::<(CredentialId, Granted)>, None);
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let overview = node.upgrade().and_then(|node| node.overview());
+        let wanted = overview.as_ref().and_then(|overview| overview.seen.scheduler);
+        held.take_if(|(id, _)| Some(*id) != wanted);
+        let Some((id, overview)) = wanted.zip(overview) else { continue };
+        let present = overview.seen.status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
+        let servers: BTreeMap<ServerId, String> = present.map(|server| (server.id, server.address.clone())).collect();
+        if held.is_some() {
+            mandates.send_if_modified(|mandate| {
+                mandate.iter_mut().for_each(|mandate| mandate.servers.clone_from(&servers));
+                false
+            });
+            continue;
+        }
+        let (keeper, at) = (Arc::clone(&keeper), directory.clone());
+        match tokio::task::spawn_blocking(move || write(&keeper, id, &at))
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+        {
+            Ok(()) => {
+                mandates.send_replace(Some(Mandate { files: Files::within(&directory), servers }));
+                held = Some((id, Granted { mandates: mandates.clone(), directory: directory.clone() }));
+            }
+            Err(error) if warned.replace(id) != Some(id) => {
+                tracing::warn!(error, "cannot issue the scheduler's certificate, so no schedule runs; retrying");
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+fn write(keeper: &Keeper, id: CredentialId, directory: &Path) -> Result<(), String> {
+    let issued = keeper.issue(PeerIdentity::of_credential(id).into())?;
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    created.map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+    issued.write(directory).map_err(|error| error.to_string())
+}

@@ -1,0 +1,134 @@
+//! Snapshots and backups that the cluster takes and prunes by itself.
+
+use anyhow::{Result, ensure};
+use holdfast_tests::command::{holdfast, quote, shell};
+use holdfast_tests::lab::Lab;
+use holdfast_tests::{can_mount, metrics, until};
+use serde_json::json;
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(90);
+
+fn wait<T>(what: &str, condition: impl FnMut() -> Result<T>) -> T {
+    until(what, LIMIT, condition).expect("in time")
+}
+
+/// Waits until the names of a volume's snapshots satisfy a condition, and returns them.
+fn wait_for_names(lab: &Lab, volume: &str, holds: impl Fn(&[String]) -> bool) -> Vec<String> {
+    wait("the snapshots", || {
+        let names = lab.column(&format!("snapshot list {volume} --quick"), "name");
+        ensure!(holds(&names), "{names:?}");
+        Ok(names)
+    })
+}
+
+fn kill_leader(lab: &mut Lab) {
+    let leader = lab.leader().expect("a leader");
+    lab.server(&leader).and_then(|server| server.kill()).expect("killed");
+}
+
+#[test]
+fn scheduled_snapshots_survive_an_election_and_only_they_are_pruned() {
+    if !can_mount("schedules::scheduled_snapshots_survive_an_election_and_only_they_are_pruned", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(3, 1);
+    lab.refuses("schedule set main --snapshots daily", "INTERVAL=COUNT");
+    lab.refuses("schedule set main --backups daily=1", "no backup target");
+    lab.run("volume create db --snapshots 1s=1000");
+    lab.run("schedule set main --snapshots hourly=5");
+    let before = wait_for_names(&lab, "db", |names| names.len() >= 2).len();
+    kill_leader(&mut lab);
+    let names = wait_for_names(&lab, "db", |names| names.len() >= before + 3);
+    let runs: Vec<usize> =
+        names.iter().map(|name| name.rsplit('-').next().and_then(|run| run.parse().ok()).expect("a run")).collect();
+    assert_eq!(runs, (1..=names.len()).collect::<Vec<_>>(), "no run is skipped or repeated");
+    assert_eq!(
+        lab.column("snapshot list main", "name").len(),
+        1,
+        "the new leader knows that the hour has its snapshot"
+    );
+
+    lab.run("snapshot create db auto-by-hand");
+    let (mounted, _) = lab.attach(&format!("db@{}", names[0]), "");
+    lab.run("schedule set db --snapshots hourly=1");
+    let kept = wait_for_names(&lab, "db", |names| names.len() == 3);
+    assert_eq!(kept[..2], [names[0].as_str(), "auto-by-hand"], "the first of the hour, and then the newest");
+    lab.run("schedule set db --snapshots 1s=1");
+    wait_for_names(&lab, "db", |now| now.len() == 3 && now[..2] == kept[..2] && now[2] != kept[2]);
+    lab.detach(mounted);
+    wait_for_names(&lab, "db", |names| names[0] == "auto-by-hand");
+
+    lab.run("schedule clear db");
+    assert_eq!(lab.column("schedule list", "volume"), ["main"]);
+    lab.run("volume delete db");
+    assert!(lab.column("snapshot list db --quick", "name").len() > 1, "an undelete would bring them back");
+    lab.run("volume purge db");
+    wait_for_names(&lab, "db", |names| names == ["auto-by-hand"]);
+}
+
+#[test]
+fn scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing() {
+    if !can_mount("schedules::scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(3, 1);
+    let (repository, key, out) = (lab.folder().join("backups"), lab.folder().join("key"), lab.folder().join("plugin"));
+    let (url, secret) = (repository.display(), "a passphrase that only this test knows");
+    std::fs::write(&key, secret).expect("written");
+    let backups = format!("backup list {url} --key-file {}", key.display());
+    lab.within("main", "echo precious > file");
+    lab.run(&format!("backup create main {url} --key-file {}", key.display()));
+    let by_hand = lab.column(&backups, "id");
+    lab.run(&format!("schedule target set default {url} --key-file {}", key.display()));
+
+    lab.run(&format!("credential create plugin --role provisioner --out {}", out.display()));
+    let plugin =
+        format!("{} admin --cluster {} schedule", quote(holdfast().expect("built")), quote(out.join("cluster.toml")));
+    let elsewhere = quote(lab.folder().join("elsewhere"));
+    let said = shell(&format!("! {plugin} set main --backups 1s=2 --to {elsewhere} 2>&1"), LIMIT).expect("refused");
+    assert!(said.contains("needs the role administrator"), "{said}");
+    shell(&format!("{plugin} set main --backups 2s=2"), LIMIT).expect("it may use a target");
+    lab.refuses("schedule target remove default", "\"main\"");
+
+    let wait_for_new = |lab: &Lab, old: &[String]| {
+        wait("two new backups, and no others but the manual one", || {
+            let ids = lab.column(&backups, "id");
+            ensure!(ids.len() == 3 && ids[0] == by_hand[0] && ids[1..].iter().all(|id| !old.contains(id)), "{ids:?}");
+            Ok(ids)
+        })
+    };
+    let first = wait_for_new(&lab, &[]);
+    kill_leader(&mut lab);
+    wait_for_new(&lab, &first);
+
+    let moved = lab.folder().join("moved");
+    std::fs::rename(&key, &moved).expect("renamed");
+    let telemetry = metrics::address(lab.folder(), &lab.leader().expect("a leader")).expect("configured");
+    let has_failed = |times: f64| {
+        wait("failed runs", || {
+            let text = metrics::get(&telemetry, "/metrics")?;
+            ensure!(
+                metrics::value(&text, "holdfast_cluster_schedule_failures{volume=\"main\",task=\"backup\"}")? >= times
+            );
+            Ok(text)
+        })
+    };
+    has_failed(1.0);
+    let kept = lab.column(&format!("backup list {url} --key-file {}", moved.display()), "id");
+    assert!(has_failed(3.0).contains("holdfast_cluster_findings{code=\"backup_failed\"} 1"));
+    assert!(lab.status().expect("a status")["findings"].to_string().contains(&*key.to_string_lossy()));
+    assert_eq!(lab.column(&format!("backup list {url} --key-file {}", moved.display()), "id"), kept);
+    std::fs::rename(&moved, &key).expect("renamed");
+    lab.run("schedule set main --backups daily=2");
+    wait("a success that leaves no snapshot and no session", || {
+        ensure!(
+            lab.column("schedule list", "state") == ["waiting"] && lab.json("schedule list")[0]["next_in_seconds"] != 0
+        );
+        ensure!(lab.json("snapshot list --quick") == json!([]) && lab.json("sessions") == json!([]));
+        Ok(())
+    });
+    let newest = lab.column(&backups, "id").pop().expect("a backup");
+    lab.run(&format!("backup restore {url} {newest} --as restored --key-file {}", key.display()));
+    assert_eq!(lab.within("restored", "cat file"), "precious\n");
+}
