@@ -17,18 +17,17 @@ use crate::proto::{
     ValidateVolumeCapabilitiesResponse, Volume, VolumeCondition, controller_get_volume_response, list_volumes_response,
     validate_volume_capabilities_response,
 };
+use crate::snapshots;
 use crate::status::{finish, status};
 use holdfast_volume::OpenPolicy;
 use holdfast_volume::{
-    Attachment, BYTES_MAX, Cluster, Condition, Conditions, Limits, VolumeFacts, VolumeSpec, Volumes,
+    Attachment, BYTES_MAX, Clones, Cluster, Condition, Conditions, Limits, Schedule, VolumeFacts, VolumeSpec, Volumes,
 };
 use std::collections::HashMap;
 use tonic::{Request, Response, Status, async_trait};
 
 /// The driver label of the volumes that this driver creates.
 pub(crate) const DRIVER: &str = "csi";
-/// The prefix of a listing's pagination token. The rest of the token is the last name listed.
-const TOKEN: &str = "after:";
 /// The publish context key that holds the instance name for the node's mounts.
 pub(crate) const INSTANCE: &str = "instance";
 /// The key that holds that instance's generation.
@@ -69,7 +68,12 @@ impl<C: Cluster> ControllerService<C> {
             capacity_bytes: size(facts.record.bytes_max),
             volume_id: facts.record.name.clone(),
             volume_context: HashMap::new(),
-            content_source: None,
+            content_source: self
+                .volumes
+                .managed(facts)
+                .ok()
+                .and_then(|managed| managed.source)
+                .map(snapshots::content_source),
             accessible_topology: vec![params::topology(&self.cluster)],
         }
     }
@@ -91,26 +95,28 @@ impl<C: Cluster> ControllerService<C> {
             .map_err(|Unsupported(reason)| Status::invalid_argument(reason))?;
         let parameters = params::parameters(&request.parameters)?;
         let mutable = params::mutable_parameters(&request.mutable_parameters)?;
-        if request.volume_content_source.is_some() {
-            return Err(Status::invalid_argument(
-                "creating a volume from a snapshot or another volume is not supported",
-            ));
-        }
+        let source = request.volume_content_source.as_ref().map(snapshots::source).transpose()?;
         let capacity = params::capacity(request.capacity_range.as_ref()).map_err(status)?;
         if !params::reaches(request.accessibility_requirements.as_ref(), &self.cluster) {
             let reason =
                 format!("this cluster's volumes are reachable only where {} is {}", params::TOPOLOGY, self.cluster);
             return Err(Status::resource_exhausted(reason));
         }
+        let schedule = parameters.scheduled(&Schedule::default()).and_then(|of_class| mutable.scheduled(&of_class));
         let spec = VolumeSpec {
             name: name.into(),
             capacity,
             inodes: mutable.inodes.or(parameters.inodes).flatten(),
             open: mutable.opened(parameters.opened(OpenPolicy::default())),
+            schedule: schedule.map_err(Status::invalid_argument)?,
             parameters: parameters.written,
             ephemeral_on: None,
         };
-        let facts = self.volumes.create(&spec).await.map_err(status)?;
+        let facts = match &source {
+            Some(source) => Clones::of(&self.volumes).create(&spec, source).await,
+            None => self.volumes.create(&spec).await,
+        };
+        let facts = facts.map_err(status)?;
         Ok(CreateVolumeResponse { volume: Some(self.volume(&facts)) })
     }
 
@@ -154,16 +160,8 @@ impl<C: Cluster> ControllerService<C> {
     }
 
     async fn list(self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
-        let Ok(count) = usize::try_from(request.max_entries) else {
-            return Err(Status::invalid_argument(format!("max_entries is {}", request.max_entries)));
-        };
-        let after = match request.starting_token.as_str() {
-            "" => "",
-            token => token.strip_prefix(TOKEN).ok_or_else(|| {
-                Status::aborted(format!("starting_token {token:?} is invalid; list again without one"))
-            })?,
-        };
-        let (found, next) = self.volumes.list(after, count).await.map_err(status)?;
+        let (count, after) = params::page::<String>(request.max_entries, &request.starting_token)?;
+        let (found, next) = self.volumes.list(&after, count).await.map_err(status)?;
         let now = self.volumes.conditions().await.map_err(status)?;
         let entry = |facts: &VolumeFacts| {
             let (published_node_ids, volume_condition) = self.published(facts, &now);
@@ -172,10 +170,7 @@ impl<C: Cluster> ControllerService<C> {
                 status: Some(list_volumes_response::VolumeStatus { published_node_ids, volume_condition }),
             }
         };
-        Ok(ListVolumesResponse {
-            entries: found.iter().map(entry).collect(),
-            next_token: next.map_or_else(String::new, |name| format!("{TOKEN}{name}")),
-        })
+        Ok(ListVolumesResponse { entries: found.iter().map(entry).collect(), next_token: params::token(next) })
     }
 
     async fn get(self, request: ControllerGetVolumeRequest) -> Result<ControllerGetVolumeResponse, Status> {
@@ -224,16 +219,13 @@ impl<C: Cluster> ControllerService<C> {
         let name = params::required("volume_id", &request.volume_id)?;
         // Without parameters nothing changes, but the volume must still exist.
         let wanted = params::mutable_parameters(&request.mutable_parameters)?;
+        // First, because it may find the request invalid.
+        self.volumes.set_schedule(name, |before| wanted.scheduled(before)).await.map_err(status)?;
         let change = |before: Limits| Limits { inodes: wanted.inodes.unwrap_or(before.inodes), ..before };
         self.volumes.set_limits(name, change).await.map_err(status)?;
         self.volumes.set_open(name, |before| wanted.opened(before)).await.map_err(status)?;
         Ok(ControllerModifyVolumeResponse {})
     }
-}
-
-/// Snapshots are not implemented.
-fn no_snapshots<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("snapshots are not supported"))
 }
 
 #[async_trait]
@@ -253,6 +245,7 @@ impl<C: Cluster> Controller for ControllerService<C> {
         finish(&self.metrics, "DeleteVolume", async move {
             let name = params::required("volume_id", &request.volume_id)?;
             this.volumes.delete(name, &[]).await.map_err(status)?;
+            Clones::of(&this.volumes).drop_temporary(name, None).await.map_err(status)?;
             Ok(DeleteVolumeResponse {})
         })
         .await
@@ -309,6 +302,9 @@ impl<C: Cluster> Controller for ControllerService<C> {
             RpcType::PublishUnpublishVolume,
             RpcType::ListVolumes,
             RpcType::GetCapacity,
+            RpcType::CreateDeleteSnapshot,
+            RpcType::ListSnapshots,
+            RpcType::CloneVolume,
             RpcType::PublishReadonly,
             RpcType::ExpandVolume,
             RpcType::ListVolumesPublishedNodes,
@@ -346,26 +342,26 @@ impl<C: Cluster> Controller for ControllerService<C> {
 
     async fn create_snapshot(
         &self,
-        _: Request<CreateSnapshotRequest>,
+        request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
-        no_snapshots()
+        finish(&self.metrics, "CreateSnapshot", snapshots::create(self.volumes.clone(), request.into_inner())).await
     }
 
     async fn delete_snapshot(
         &self,
-        _: Request<DeleteSnapshotRequest>,
+        request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        no_snapshots()
+        finish(&self.metrics, "DeleteSnapshot", snapshots::delete(self.volumes.clone(), request.into_inner())).await
     }
 
     async fn list_snapshots(
         &self,
-        _: Request<ListSnapshotsRequest>,
+        request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
-        no_snapshots()
+        finish(&self.metrics, "ListSnapshots", snapshots::list(self.volumes.clone(), request.into_inner())).await
     }
 
     async fn get_snapshot(&self, _: Request<GetSnapshotRequest>) -> Result<Response<GetSnapshotResponse>, Status> {
-        no_snapshots()
+        Err(Status::unimplemented("GetSnapshot is not supported; use ListSnapshots"))
     }
 }

@@ -4,8 +4,8 @@
 //! It only translates: [`holdfast_volume`] defines volumes, and decides which node may mount and which is fenced.
 //!
 //! `identity`, `controller` and `node` are the services, which `run` serves on a socket. `params` validates requests,
-//! `status` maps errors to gRPC codes, `group` applies `fsGroup`, `kept` holds the node's local files, and `proto` is
-//! the generated interface.
+//! `status` maps errors to gRPC codes, `group` applies `fsGroup`, `kept` holds the node's local files, `snapshots` has the
+//! controller's calls about snapshots, and `proto` is the generated interface.
 //!
 //! Invariants:
 //! * A call runs to its end even if its caller gives up, so that it is never left half done. The next call for that
@@ -13,8 +13,7 @@
 //! * The driver may be killed at any moment, restarted, or run twice: its state is in the cluster and in files
 //!   (`kept`).
 //!
-//! Snapshots and clones are not implemented. Secrets in controller calls are ignored, because the controller has its
-//! own credential.
+//! Secrets in controller calls are ignored, because the controller has its own credential.
 
 mod config;
 mod controller;
@@ -28,6 +27,7 @@ pub mod proto;
 mod readiness;
 mod root;
 mod run;
+mod snapshots;
 mod status;
 
 pub use config::{Config, ConfigError, DRIVER_NAME, Role, STATE_DIR, socket_of};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The calls that are counted; those that only describe the driver are not.
-const CALLS: [&str; 16] = [
+const CALLS: [&str; 19] = [
     "CreateVolume",
     "DeleteVolume",
     "ControllerPublishVolume",
@@ -16,6 +16,9 @@ const CALLS: [&str; 16] = [
     "ControllerExpandVolume",
     "ControllerGetVolume",
     "ControllerModifyVolume",
+    "CreateSnapshot",
+    "DeleteSnapshot",
+    "ListSnapshots",
     "NodeStageVolume",
     "NodeUnstageVolume",
     "NodePublishVolume",

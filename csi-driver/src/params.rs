@@ -6,18 +6,24 @@ use crate::proto::{CapacityRange, Topology, TopologyRequirement, VolumeCapabilit
 use crate::root::Root;
 use holdfast_config::{Size, Span};
 use holdfast_volume::{Access, Capacity, VolumeError};
-use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
+use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule, Schedule};
 use std::collections::{BTreeMap, HashMap};
+use std::fmt::Display;
+use std::str::FromStr;
 use tonic::Status;
 
 /// The only topology key: a volume is reachable from every node of the same cluster.
 pub(crate) const TOPOLOGY: &str = "topology.holdfast.io/cluster";
 /// The prefix of informational parameters that Kubernetes adds.
 const FROM_KUBERNETES: &str = "csi.storage.k8s.io/";
+/// The prefix of a listing's pagination token. The rest of the token is the key of the last entry listed.
+const TOKEN: &str = "after:";
 /// The volume context key that marks an inline volume.
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 /// The key that names its pod.
 const POD: &str = "csi.storage.k8s.io/pod.uid";
+/// The parameters of a volume's schedule, in the order of [`Schedule::parse`].
+const SCHEDULE: [&str; 3] = ["snapshotSchedule", "backupSchedule", "backupTarget"];
 /// The longest accepted pod id in bytes; Kubernetes uses 36.
 const POD_BYTES_MAX: usize = 64;
 /// The longest name in bytes, which is the specification's limit for strings.
@@ -38,7 +44,7 @@ pub(crate) fn path<'a>(field: &str, value: &'a str) -> Result<&'a std::path::Pat
     if path.is_absolute() { Ok(path) } else { invalid(format!("{field} {value:?} is not an absolute path")) }
 }
 
-/// Validates the name of a new volume.
+/// Validates the name of a new volume or snapshot.
 pub(crate) fn name(name: &str) -> Result<&str, Status> {
     required("name", name)?;
     let banned = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
@@ -46,6 +52,23 @@ pub(crate) fn name(name: &str) -> Result<&str, Status> {
         return invalid(format!("name has at most {NAME_BYTES_MAX} bytes and no control characters"));
     }
     Ok(name)
+}
+
+/// Parses a listing's page: the most entries (0: all), and the key after which it starts.
+pub(crate) fn page<K: Default + FromStr>(max_entries: i32, token: &str) -> Result<(usize, K), Status> {
+    let Ok(count) = usize::try_from(max_entries) else { return invalid(format!("max_entries is {max_entries}")) };
+    if token.is_empty() {
+        return Ok((count, K::default()));
+    }
+    match token.strip_prefix(TOKEN).and_then(|key| key.parse().ok()) {
+        Some(after) => Ok((count, after)),
+        None => Err(Status::aborted(format!("starting_token {token:?} is invalid; list again without one"))),
+    }
+}
+
+/// The token of the page after a key. Empty without one.
+pub(crate) fn token(after: Option<impl Display>) -> String {
+    after.map_or_else(String::new, |key| format!("{TOKEN}{key}"))
 }
 
 /// Validates a capacity range.
@@ -146,17 +169,20 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
                 Some(wait) => read.open_wait = Some(wait),
                 None => return invalid(format!("parameter openWait: {text:?} is not 0 to {OPEN_WAIT_MAX} seconds")),
             },
-            (key, ..) if Root::KEYS.contains(&key) => {}
+            (key, ..) if Root::KEYS.contains(&key) || SCHEDULE.contains(&key) => {}
             _ => {
-                let root = Root::KEYS.join(", ");
+                let more = [Root::KEYS, SCHEDULE].concat().join(", ");
                 return invalid(format!(
-                    "unknown parameter {key:?}; the parameters are inodes, open, openWait, {root}"
+                    "unknown parameter {key:?}; the parameters are inodes, open, openWait, {more}"
                 ));
             }
         }
         read.written.insert(key.clone(), value.clone());
     }
     Root::parse(given).map_err(Status::invalid_argument)?;
+    // A target may belong to rules that another class gives.
+    let [snapshots, backups, _] = SCHEDULE.map(|key| given.get(key).map(String::as_str));
+    Schedule::parse(snapshots, backups, None).map_err(Status::invalid_argument)?;
     Ok(read)
 }
 
@@ -170,7 +196,26 @@ pub(crate) fn mutable_parameters(given: &HashMap<String, String>) -> Result<Para
     }
 }
 
+/// Checks the parameters of a snapshot class, which has none of its own.
+pub(crate) fn snapshot_parameters(given: &HashMap<String, String>) -> Result<(), Status> {
+    match given.keys().find(|key| !key.starts_with(FROM_KUBERNETES)) {
+        Some(key) => invalid(format!("unknown parameter {key:?}; a snapshot class takes no parameters")),
+        None => Ok(()),
+    }
+}
+
 impl Parameters {
+    /// Applies the given schedule parameters to a schedule.
+    pub(crate) fn scheduled(&self, before: &Schedule) -> Result<Schedule, String> {
+        let [snapshots, backups, target] = SCHEDULE.map(|key| self.written.get(key).cloned());
+        let (rules_before, target_before) = before.backups.clone().unzip();
+        let snapshots = snapshots.or(before.snapshots.as_ref().map(ToString::to_string));
+        let backups = backups.or(rules_before.as_ref().map(ToString::to_string));
+        let has_backups = Schedule::parse(None, backups.as_deref(), None)?.backups.is_some();
+        let target = target.or(target_before.filter(|_| has_backups));
+        Schedule::parse(snapshots.as_deref(), backups.as_deref(), target.as_deref())
+    }
+
     /// Applies the given open parameters to a policy.
     pub(crate) fn opened(&self, before: OpenPolicy) -> OpenPolicy {
         OpenPolicy { rule: self.open.unwrap_or(before.rule), wait: self.open_wait.unwrap_or(before.wait) }

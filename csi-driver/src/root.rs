@@ -1,6 +1,7 @@
 //! Applies the class parameters for the owner and mode of a volume's root directory.
 //!
-//! Invariant: they are applied once. A marker on the root is set last, and later changes by pods stay.
+//! Invariant: they are applied once. A marker on the root is set last, and later changes by pods stay. A clone inherits
+//! the marker, so the marker holds the parameters: a clone of a class with other ones gets them too.
 
 use rustix::fs::{Mode, OFlags, XattrFlags, fchmod, fchown, fgetxattr, fsetxattr, open};
 use rustix::io::Errno;
@@ -48,9 +49,12 @@ impl Root {
             return Ok(());
         }
         let root = open(at, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-        match fgetxattr(&root, MARKER, &mut [0u8; 8][..]) {
-            Err(Errno::NODATA) => {}
-            done => return done.map(drop),
+        let marker = [self.uid, self.gid, self.mode].map(|part| part.map(|part| part.to_string()).unwrap_or_default());
+        let (marker, mut found) = (marker.join(":"), [0u8; 64]);
+        match fgetxattr(&root, MARKER, &mut found[..]) {
+            Ok(length) if found[..length] == *marker.as_bytes() => return Ok(()),
+            Ok(_) | Err(Errno::NODATA | Errno::RANGE) => {}
+            Err(errno) => return Err(errno),
         }
         if self.uid.is_some() || self.gid.is_some() {
             fchown(&root, self.uid.map(Uid::from_raw), self.gid.map(Gid::from_raw))?;
@@ -58,6 +62,6 @@ impl Root {
         if let Some(mode) = self.mode {
             fchmod(&root, Mode::from_raw_mode(mode))?;
         }
-        fsetxattr(&root, MARKER, b"", XattrFlags::empty())
+        fsetxattr(&root, MARKER, marker.as_bytes(), XattrFlags::empty())
     }
 }

@@ -10,6 +10,7 @@ use crate::proto::controller_server::ControllerServer;
 use crate::proto::identity_server::IdentityServer;
 use crate::proto::node_server::NodeServer;
 use crate::readiness::Readiness;
+use crate::snapshots::sweep;
 use crate::status::status;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_telemetry::http;
@@ -138,6 +139,7 @@ async fn serve(
     tokio::select! {
         ended = &mut served => return Ok(ended?),
         () = readiness.follow() => {}
+        () = sweep(volumes.clone()), if config.role.controls() => {}
         _ = stopped.wait_for(|stop| *stop) => {}
     }
     if timeout(STOP_PATIENCE, served).await.is_err() {

@@ -8,15 +8,19 @@ use tonic::{Code, Response, Status};
 /// The code that the CSI specification prescribes for an error.
 pub(crate) fn code(error: &VolumeError) -> Code {
     match error {
-        VolumeError::NoVolume { .. } | VolumeError::NoNode { .. } => Code::NotFound,
-        VolumeError::Different { .. } | VolumeError::AttachedOtherwise { .. } | VolumeError::Occupied { .. } => {
-            Code::AlreadyExists
-        }
+        VolumeError::NoVolume { .. } | VolumeError::NoSnapshot { .. } | VolumeError::NoNode { .. } => Code::NotFound,
+        VolumeError::Different { .. }
+        | VolumeError::SnapshotExists { .. }
+        | VolumeError::AttachedOtherwise { .. }
+        | VolumeError::Occupied { .. } => Code::AlreadyExists,
         VolumeError::Invalid { .. } => Code::InvalidArgument,
         VolumeError::OutOfRange { .. } => Code::OutOfRange,
         VolumeError::InUse { .. }
         | VolumeError::Foreign { .. }
         | VolumeError::Administrators { .. }
+        | VolumeError::SnapshotKept { .. }
+        | VolumeError::NotTaken { .. }
+        | VolumeError::Unfinalized
         | VolumeError::AttachedElsewhere { .. }
         | VolumeError::NotAttached { .. }
         | VolumeError::Unpublished { .. }

@@ -10,10 +10,12 @@ use crate::users::is_elsewhere;
 use crate::volumes::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
 use holdfast_mounts::gate::Gates;
 use holdfast_volume::{
-    Attachment, Capacity, Cluster, Launcher, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, volume_name,
+    Attachment, Capacity, Clones, Cluster, Launcher, MountHow, Mounts, Schedule, Snapshot, Snapshots, Source,
+    VolumeError, VolumeFacts, VolumeSpec, snapshot_id, volume_name,
 };
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::snapshot::split_name;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,6 +25,7 @@ const DRIVER: &str = "docker";
 /// Keys of a volume's stored parameters, named after the options.
 const ACCESS: &str = "access";
 const READ_ONLY: &str = "read-only";
+const FROM: &str = "from";
 /// A guest's mount waits until the holder has stopped caching. If the holder renews its session but keeps caching for
 /// this long in a healthy cluster, the plugin fences it, because it would block every successor. Slightly below the
 /// timeout of one mount attempt.
@@ -86,7 +89,29 @@ impl<C: Cluster> ClusterVolumes<C> {
         };
         let (size_bytes, open) = (facts.record.bytes_max, facts.record.open.rule);
         let read_only = kept(READ_ONLY) == Some("true");
-        Ok(Volume { name: managed.name, size_bytes, access, read_only, open })
+        let (from, schedule) = (kept(FROM).map(str::to_owned), Schedule::of(&facts.labels).unwrap_or_default());
+        Ok(Volume { name: managed.name, size_bytes, access, read_only, open, from, schedule })
+    }
+
+    /// The snapshot `VOLUME@NAME`. VOLUME is Docker's name of a volume, or else its name in the cluster.
+    async fn snapshot(&self, from: &str) -> Result<Snapshot, VolumeError> {
+        let snapshots = Snapshots::of(&self.volumes);
+        let (volume, name) = split_name(from).ok_or_else(|| VolumeError::NoSnapshot { name: from.into() })?;
+        let escaped = format!("{}@{name}", volume_name(volume)?);
+        match snapshots.find(&escaped).await? {
+            Some(snapshot) => Ok(snapshot),
+            None => snapshots.get(from).await,
+        }
+    }
+
+    /// Creates a clone. It has the snapshot's limits and open policy, unless options set them.
+    async fn clone_of(&self, from: &str, spec: VolumeSpec, wanted: &Wanted) -> Result<VolumeFacts, VolumeError> {
+        let snapshot = self.snapshot(from).await?;
+        let open = OpenPolicy { rule: wanted.open.unwrap_or(snapshot.open.rule), ..snapshot.open };
+        let inodes = snapshot.limits.inodes.map(|inodes| inodes.max(snapshot.inodes));
+        let mut spec = VolumeSpec { inodes, open, ..spec };
+        spec.parameters.insert(FROM.into(), from.into());
+        Clones::of(&self.volumes).shrinking().create(&spec, &Source::Snapshot(snapshot_id(&snapshot))).await
     }
 
     /// Attaches this host: as a guest, if the volume is single-writer and another host is attached.
@@ -172,13 +197,18 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
             name: name.into(),
             capacity: Capacity { required: bytes, limit: bytes },
             open: OpenPolicy { rule: wanted.open.unwrap_or_default(), ..OpenPolicy::default() },
+            schedule: wanted.schedule.clone().unwrap_or_default(),
             parameters: parameters
                 .map(|(name, value)| (name.to_owned(), value))
                 .into_iter()
                 .collect::<BTreeMap<_, _>>(),
             ..VolumeSpec::default()
         };
-        match self.volumes.create(&spec).await {
+        let created = match &wanted.from {
+            Some(from) => self.clone_of(from, spec, wanted).await,
+            None => self.volumes.create(&spec).await,
+        };
+        match created {
             Ok(_) => Ok(Created::New),
             Err(VolumeError::Different { .. }) => Ok(Created::Exists),
             Err(error) => Err(error.into()),

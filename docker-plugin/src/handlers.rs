@@ -12,6 +12,7 @@ use crate::catalog::{Catalog, Guess};
 use crate::engine::Engine;
 use crate::engine_api::EngineApi;
 use crate::error::{CallError, failed};
+use crate::existing::as_wanted;
 use crate::metrics::Metrics;
 use crate::options::Wanted;
 use crate::propagation::Propagation;
@@ -20,7 +21,6 @@ use crate::restarts::Restarts;
 use crate::status::{Shown, Status, Unconfirmed};
 use crate::users::needs_takeover;
 use crate::volumes::{Cause, Created, Failure, Takeover, Use, User, Volume, Volumes};
-use holdfast_config::Size;
 use holdfast_mounts::gate::{Question, Verdict};
 use holdfast_volume::{VolumeError, volume_name};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -564,27 +564,4 @@ async fn by_deadline<T>(deadline: Instant, step: impl Future<Output = Result<T, 
 fn shown(user: &User) -> String {
     let state = if user.alive { "" } else { ", which is silent" };
     format!("mounted on host {} at {}{state}", user.host, user.mount_point)
-}
-
-/// Checks an existing volume against the requested options. Omitted options match any value.
-fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallError> {
-    let name = || present.name.clone();
-    let size = |bytes: Option<u64>| bytes.map_or("no limit".into(), |bytes| Size(bytes).to_string());
-    if let Some(bytes) = wanted.size_bytes.filter(|bytes| present.size_bytes != Some(*bytes)) {
-        let (present, wanted) = (size(present.size_bytes), size(Some(bytes)));
-        return Err(CallError::Differs { name: name(), option: "size", present, wanted });
-    }
-    if let Some(access) = wanted.access.filter(|access| present.access != *access) {
-        let (present, wanted) = (present.access.to_string(), access.to_string());
-        return Err(CallError::Differs { name: name(), option: "access", present, wanted });
-    }
-    if let Some(flag) = wanted.read_only.filter(|flag| present.read_only != *flag) {
-        let (present, wanted) = (present.read_only.to_string(), flag.to_string());
-        return Err(CallError::Differs { name: name(), option: "read-only", present, wanted });
-    }
-    if let Some(rule) = wanted.open.filter(|rule| present.open != *rule) {
-        let (present, wanted) = (present.open.to_string(), rule.to_string());
-        return Err(CallError::Differs { name: name(), option: "open", present, wanted });
-    }
-    Ok(())
 }

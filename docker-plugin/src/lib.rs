@@ -19,6 +19,7 @@ mod durable;
 pub mod engine;
 mod engine_api;
 pub mod error;
+mod existing;
 mod gate;
 pub mod handlers;
 pub mod host;

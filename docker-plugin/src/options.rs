@@ -5,11 +5,14 @@
 
 use holdfast_config::{Size, nearest};
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::schedule::Schedule;
+use holdfast_wire::snapshot::split_name;
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// Options in the order of the documentation.
-const KNOWN: [&str; 5] = ["size", "replicas", "access", "read-only", "open"];
+const KNOWN: [&str; 9] =
+    ["size", "replicas", "access", "read-only", "open", "from", "snapshots", "backups", "backup-target"];
 
 /// How many hosts may use a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,6 +58,10 @@ pub struct Wanted {
     pub read_only: Option<bool>,
     /// The open policy.
     pub open: Option<OpenRule>,
+    /// The snapshot to clone, as `VOLUME@NAME`.
+    pub from: Option<String>,
+    /// The snapshots and backups that the cluster takes.
+    pub schedule: Option<Schedule>,
 }
 
 /// Why options are refused.
@@ -62,8 +69,9 @@ pub struct Wanted {
 pub enum OptionError {
     /// There is no such option.
     #[error(
-        "unknown option {given:?}{} Options are size, replicas, access, read-only and open",
-        .nearest.map_or(".".into(), |nearest| format!("; did you mean {nearest:?}?"))
+        "unknown option {given:?}{} Options are {}",
+        .nearest.map_or(".".into(), |nearest| format!("; did you mean {nearest:?}?")),
+        KNOWN.join(", ")
     )]
     Unknown {
         /// The given name.
@@ -81,6 +89,9 @@ pub enum OptionError {
         /// A description of the valid values.
         wanted: &'static str,
     },
+    /// The schedule is invalid.
+    #[error("{0}")]
+    Schedule(String),
 }
 
 impl Wanted {
@@ -112,6 +123,13 @@ impl Wanted {
                     wanted.read_only = Some(flag);
                 }
                 "open" => wanted.open = Some(value.parse().map_err(|_| wrong("open", OPEN))?),
+                "from" if split_name(value).is_some() => wanted.from = Some(value.clone()),
+                "from" => return Err(wrong("from", FROM)),
+                "snapshots" | "backups" | "backup-target" => {
+                    let given = |name: &str| options.get(name).map(String::as_str);
+                    let schedule = Schedule::parse(given("snapshots"), given("backups"), given("backup-target"));
+                    wanted.schedule = Some(schedule.map_err(OptionError::Schedule)?);
+                }
                 _ => {
                     return Err(OptionError::Unknown {
                         given: name.clone(),
@@ -124,6 +142,8 @@ impl Wanted {
     }
 }
 
+/// The valid values, as an error describes them.
+const FROM: &str = "a snapshot, VOLUME@NAME; `holdfast admin snapshot create VOLUME NAME` takes one";
 /// The valid values, as an error describes them.
 const OPEN: &str = "\"shared\", \"single-writer\" or \"exclusive\"";
 /// The valid values, as an error describes them.
@@ -157,6 +177,10 @@ mod tests {
             ("access", "single-writer"),
             ("read-only", "true"),
             ("open", "exclusive"),
+            ("from", "db@nightly"),
+            ("snapshots", "hourly=2,daily=7"),
+            ("backups", "daily=1"),
+            ("backup-target", "far"),
         ]);
         let wanted = Wanted {
             size_bytes: Some(20 << 30),
@@ -164,6 +188,8 @@ mod tests {
             access: Some(Access::SingleWriter),
             read_only: Some(true),
             open: Some(OpenRule::Exclusive),
+            from: Some("db@nightly".into()),
+            schedule: Schedule::parse(Some("hourly=2,daily=7"), Some("daily=1"), Some("far")).ok(),
         };
         assert_eq!(all, Ok(wanted));
         assert_eq!(parse(&[("read-only", "")]).expect("a flag").read_only, Some(true));
@@ -184,6 +210,11 @@ mod tests {
             let said = said(&[("size", wrong)]);
             assert!(said.contains(&format!("{wrong:?}")) && said.contains("GiB"), "{said}");
         }
+        for wrong in ["db", "db@", "@x", ""] {
+            assert!(said(&[("from", wrong)]).contains("VOLUME@NAME"));
+        }
+        assert!(said(&[("snapshots", "daily")]).contains("INTERVAL=COUNT"));
+        assert!(said(&[("backup-target", "far")]).contains("needs a schedule"));
         assert!(said(&[("replicas", "0")]).contains("whole number"));
         assert!(said(&[("access", "exclusive")]).contains("single-writer"));
         assert!(said(&[("open", "alone")]).contains("single-writer"));

@@ -16,6 +16,15 @@ pub struct Status {
     read_only: bool,
     /// The default open policy of its files.
     open: String,
+    /// The snapshot that it was created from, through this plugin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from: Option<String>,
+    /// The rules of its scheduled snapshots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    snapshots: Option<String>,
+    /// The rules of its scheduled backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backups: Option<String>,
     /// This host's containers with an open request.
     containers_here: usize,
     /// Its mounts on all hosts.
@@ -66,6 +75,9 @@ impl Status {
             access: volume.access.as_str(),
             read_only: volume.read_only,
             open: volume.open.to_string(),
+            from: volume.from.clone(),
+            snapshots: volume.schedule.snapshots.as_ref().map(ToString::to_string),
+            backups: volume.schedule.backups.as_ref().map(|(rules, _)| rules.to_string()),
             containers_here,
             mounted_by: usage.users.into_iter().map(by).collect(),
         }

@@ -4,6 +4,7 @@
 use crate::options::{Access, Wanted};
 use holdfast_volume::VolumeError;
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::schedule::Schedule;
 use std::error::Error;
 use std::future::Future;
 use std::path::PathBuf;
@@ -21,6 +22,10 @@ pub struct Volume {
     pub read_only: bool,
     /// The default open policy of its files.
     pub open: OpenRule,
+    /// The option `from` that it was created with.
+    pub from: Option<String>,
+    /// The snapshots and backups that the cluster takes.
+    pub schedule: Schedule,
 }
 
 /// A mount of a volume, on any host.

@@ -6,14 +6,14 @@ use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
 use holdfast_csi_driver::proto::volume_capability::{AccessMode, AccessType, BlockVolume};
 use holdfast_csi_driver::proto::{
     CapacityRange, ControllerExpandVolumeRequest, ControllerGetVolumeRequest, ControllerModifyVolumeRequest,
-    ControllerPublishVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest, ListVolumesRequest,
-    NodeExpandVolumeRequest, NodeGetVolumeStatsRequest, NodePublishVolumeRequest, NodeStageVolumeRequest,
-    NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Topology, TopologyRequirement,
-    ValidateVolumeCapabilitiesRequest, VolumeCapability, VolumeContentSource,
+    ControllerPublishVolumeRequest, CreateVolumeRequest, ListVolumesRequest, NodeExpandVolumeRequest,
+    NodeGetVolumeStatsRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
+    NodeUnstageVolumeRequest, Topology, TopologyRequirement, ValidateVolumeCapabilitiesRequest, VolumeCapability,
+    VolumeContentSource,
 };
 use tonic::Code::{
     self, Aborted, AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Ok as Good, OutOfRange,
-    ResourceExhausted, Unimplemented,
+    ResourceExhausted,
 };
 
 fn block() -> VolumeCapability {
@@ -188,7 +188,6 @@ async fn invalid_controller_queries_and_changes_are_refused() {
         let shown = format!("{request:?}");
         assert_eq!(code(c.controller_modify_volume(request).await), wanted, "{shown}");
     }
-    assert_eq!(code(c.create_snapshot(CreateSnapshotRequest::default()).await), Unimplemented);
     gone(&mut a, &id).await;
     world.assert_nothing_left(&[]);
 }

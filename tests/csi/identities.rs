@@ -1,11 +1,12 @@
 //! The chart's controller and node plugins on a cluster of release 0.1.0, through the end of its upgrade: each node gets
 //! its own credential while its pods keep their files open. `api_server.py` stands in for Kubernetes.
 
-use crate::orchestrator::{OnNode, code, gone, made, unpublish};
+use crate::orchestrator::{MIB, OnNode, code, create, delete, gone, made, unpublish};
+use crate::snapshots::{copy, deletion, restore, snapshot, taken};
 use crate::world::{Driver, LIMIT};
 use anyhow::{Result, ensure};
-use holdfast_csi_driver::proto::NodePublishVolumeRequest;
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
+use holdfast_csi_driver::proto::{CreateVolumeRequest, ListSnapshotsRequest, NodePublishVolumeRequest};
 use holdfast_tests::chart::{can_render, objects};
 use holdfast_tests::command::{holdfast, must, quote, repository};
 use holdfast_tests::process::field;
@@ -147,6 +148,7 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     a.node.node_publish_volume(inline(&scratch)).await?;
     let mut files = [File::create(claim.target.join("file"))?, File::create(scratch.target.join("file"))?];
     assert!(release.shares_keys(), "nothing else works before the upgrade is finalized");
+    snapshots_wait_for_the_upgrade(&mut a).await?;
 
     until("finalizing", LIMIT, || release.site.admin(&["upgrade", "finalize", "--yes"]))?;
     until("the signing key", LIMIT, || release.site.admin(&["ca", "import"]))?;
@@ -178,6 +180,21 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     a_node_keeps_its_credential_until_that_is_revoked(&mut release).await
 }
 
+async fn snapshots_wait_for_the_upgrade(a: &mut Driver) -> Result<()> {
+    let parameters = [("snapshotSchedule".to_owned(), "daily=7".to_owned())].into();
+    for refused in [
+        a.controller.create_snapshot(snapshot("old", "s")).await.map(drop),
+        a.controller.create_volume(copy("new", "old")).await.map(drop),
+        a.controller.create_volume(CreateVolumeRequest { parameters, ..create("new", MIB) }).await.map(drop),
+    ] {
+        let refused = refused.expect_err("refused");
+        assert!(refused.code() == Code::FailedPrecondition && refused.message().contains("finalize"), "{refused}");
+    }
+    assert!(a.controller.list_snapshots(ListSnapshotsRequest::default()).await?.into_inner().entries.is_empty());
+    a.controller.delete_volume(delete("new")).await?;
+    Ok(())
+}
+
 async fn a_node_reaches_only_its_own_volumes(release: &mut Release) -> Result<()> {
     let (mut a, mut b) = (release.driver("a"), release.driver("b"));
     let (mut on_a, mut on_b, scratch) =
@@ -185,6 +202,8 @@ async fn a_node_reaches_only_its_own_volumes(release: &mut Release) -> Result<()
     on_a.up(&mut a).await;
     a.node.node_publish_volume(inline(&scratch)).await?;
     assert_eq!(code(b.node.node_stage_volume(on_b.stage()).await), Code::FailedPrecondition);
+    let kept = taken(&mut a, "old", "s").await.snapshot_id;
+    a.controller.create_volume(restore("new", &kept)).await?;
     let point = text(release.at("keys"));
     for (node, command, words) in [
         ("b", "mount", &["old", &point][..]),
@@ -193,11 +212,23 @@ async fn a_node_reaches_only_its_own_volumes(release: &mut Release) -> Result<()
         ("b", "admin", &["volume", "delete", "csi-a"]),
         ("a", "admin", &["volume", "delete", "old"]),
         ("a", "admin", &["volume", "create", "squatted"]),
+        // Not even the node that has the volume: a snapshot holds what was deleted since.
+        ("a", "mount", &["old@s", &point]),
+        ("b", "mount", &["old@s", &point]),
+        ("a", "mount", &["new", &point]),
+        ("a", "admin", &["volume", "create", "stolen", "--from", "old@s"]),
+        ("a", "admin", &["snapshot", "create", "csi-a", "s"]),
+        ("a", "admin", &["snapshot", "delete", "old", "s"]),
     ] {
         let said = release.refusal(node, command, words);
         assert!(said.contains("permission denied"), "{node}: {words:?}: {said}");
     }
     a.node.node_unpublish_volume(scratch.unpublish()).await?;
+    a.controller.delete_snapshot(deletion(&kept)).await?;
+    let mut clone = release.volume("new", "b");
+    clone.up(&mut b).await;
+    assert_eq!(std::fs::read_to_string(clone.target.join("file"))?, "line\n");
+    clone.down(&mut b).await;
 
     // A failover takes the volume from a node that then cleans up without it.
     let mut zombie = File::create(on_a.target.join("zombie"))?;

@@ -14,5 +14,6 @@ mod life;
 mod many;
 mod orchestrator;
 mod places;
+mod snapshots;
 mod steps;
 mod world;

@@ -15,20 +15,50 @@ use serde_json::Value;
 const MANIFESTS: &str = "deploy/kubernetes/holdfast.yaml";
 const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for the namespace `holdfast`. docs/kubernetes.md says how it is used.\n\
     # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy\n";
+const SNAPSHOT_MANIFESTS: &str = "deploy/kubernetes/snapshots.yaml";
+const SNAPSHOT_HEAD: &str = "# Apply this after holdfast.yaml if the cluster has the snapshot CRDs. It adds the snapshotter sidecar and a class.\n\
+    # Generated in the same way as holdfast.yaml.\n";
+/// Makes the renderer's cluster one with the snapshot CRDs.
+const SNAPSHOT_API: &str = "-api=snapshot.storage.k8s.io/v1";
 
 #[test]
 fn plain_manifests_match_the_default_chart() {
     if !can_render("kubernetes::plain_manifests_match_the_default_chart") {
         return;
     }
-    let path = repository().join(MANIFESTS);
-    let made = format!("{HEAD}{}", render(&["-no-hooks", "deploy/kubernetes/chart"]));
-    assert!(!made.contains("kind: Job"), "kubectl would run a hook at once");
-    if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &made).expect("written");
+    let plain = render(&["-no-hooks", "deploy/kubernetes/chart"]);
+    assert!(!plain.contains("kind: Job"), "kubectl would run a hook at once");
+    let with_snapshots = render(&["-no-hooks", SNAPSHOT_API, "deploy/kubernetes/chart"]);
+    let changed: Vec<&str> = with_snapshots.split("---\n").filter(|object| !plain.contains(object)).collect();
+    let snapshots = format!("{SNAPSHOT_HEAD}---\n{}", changed.join("---\n"));
+    for (name, made) in [(MANIFESTS, format!("{HEAD}{plain}")), (SNAPSHOT_MANIFESTS, snapshots)] {
+        let path = repository().join(name);
+        if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
+            std::fs::write(&path, &made).expect("written");
+        }
+        let kept = std::fs::read_to_string(&path).unwrap_or_default();
+        assert!(kept == made, "{name} differs from the rendered chart; see its second line");
     }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(kept == made, "{MANIFESTS} differs from the rendered chart; see its second line");
+}
+
+#[test]
+fn snapshots_are_installed_only_where_their_resources_exist() {
+    if !can_render("kubernetes::snapshots_are_installed_only_where_their_resources_exist") {
+        return;
+    }
+    let parts = |words: &[&str]| {
+        let objects = objects(words);
+        let has_sidecar = |object: &&Value| object.to_string().contains("csi-snapshotter:");
+        let sidecars = objects.iter().filter(has_sidecar).inspect(|pods| assert_known::<Deployment>(pods)).count();
+        (sidecars, objects.iter().filter(|object| object["kind"] == "VolumeSnapshotClass").count())
+    };
+    assert_eq!(parts(&[]), (0, 0), "the install would fail without the CRDs");
+    assert_eq!(parts(&["-set=csi.snapshots=true"]), (1, 1));
+    assert_eq!(parts(&[SNAPSHOT_API, "-set=csi.snapshots=false"]), (0, 0));
+    assert_eq!(parts(&[SNAPSHOT_API, "-set=volumeSnapshotClasses=[]"]), (1, 0));
+    let lacking = ["-set=csi.snapshots=null", "-set=csi.sidecars.snapshotter=null", "-set=volumeSnapshotClasses=null"];
+    let reused = objects(&[&[SNAPSHOT_API][..], &lacking[..]].concat());
+    assert!(reused == objects(&[SNAPSHOT_API]), "`helm upgrade --reuse-values` would give other objects");
 }
 
 /// Asserts that an object round-trips through its declared type. A field unknown to Kubernetes would be lost.
@@ -106,6 +136,7 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
     let lacking = [
         "-set=monitoring=null",
         "-set=failover=null",
+        "-set=csi.snapshots=null",
         "-set=finalizeUpgrade=null",
         "-set=metadata.replace=null",
         "-set=storage.replace=null",
@@ -164,7 +195,11 @@ fn sidecars_match_the_driver_capabilities() {
         containers.flatten().filter(knows).map(name).collect()
     };
     let served = "-api=storage.k8s.io/v1beta1/VolumeAttributesClass";
-    assert_eq!(with_classes(&[served]), ["provisioner", "resizer"], "MODIFY_VOLUME would never be asked for");
+    assert_eq!(
+        with_classes(&[served, SNAPSHOT_API]),
+        ["provisioner", "resizer"],
+        "MODIFY_VOLUME would never be asked for"
+    );
     assert!(with_classes(&[]).is_empty(), "the resizer would log errors for ever");
     assert!(with_classes(&[served, "-set", "csi.volumeAttributesClasses=false"]).is_empty());
 }

@@ -1,7 +1,7 @@
 //! The plugins' interface to the cluster.
 
 use crate::error::VolumeError;
-use holdfast_client::{RequestError, has_credentials, list_credentials};
+use holdfast_client::{RequestError, Snapshots, has_credentials, list_credentials};
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::credential::{Publication, Scope, Standing};
@@ -9,6 +9,7 @@ use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::snapshot::Snapshot;
 use std::future::Future;
 use std::time::Duration;
 
@@ -27,9 +28,18 @@ pub enum Refusal {
     /// There is no such volume.
     #[error("no such volume")]
     NoVolume,
-    /// The volume exists already.
-    #[error("the volume exists already")]
+    /// There is no such snapshot.
+    #[error("no such snapshot")]
+    NoSnapshot,
+    /// The volume or snapshot exists already.
+    #[error("it exists already")]
     Exists,
+    /// The snapshot was not taken.
+    #[error("{0}")]
+    NotTaken(String),
+    /// The request needs a finalized upgrade.
+    #[error("the upgrade is not finalized")]
+    Unfinalized,
     /// The volume is mounted.
     #[error("mounted by {sessions} session(s)")]
     Busy {
@@ -59,6 +69,9 @@ impl Refusal {
         let name = name.to_owned();
         match self {
             Self::NoVolume => VolumeError::NoVolume { name },
+            Self::NoSnapshot => VolumeError::NoSnapshot { name },
+            Self::NotTaken(reason) => VolumeError::NotTaken { name, reason },
+            Self::Unfinalized => VolumeError::Unfinalized,
             Self::Exists => VolumeError::Different { name, difference: "was just created by another request".into() },
             Self::Busy { sessions } => VolumeError::InUse {
                 name,
@@ -103,6 +116,34 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     /// Deletes an unmounted volume if its labels are unchanged since `seen`. Returns whether it did.
     fn delete(&self, seen: &VolumeFacts) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
+    /// Takes a snapshot of a volume.
+    fn snapshot(
+        &self,
+        volume: &str,
+        name: &str,
+        labels: Labels,
+    ) -> impl Future<Output = Result<Snapshot, Refusal>> + Send;
+
+    /// The next snapshots after an id that have these names, oldest first. Empty at the end.
+    fn snapshots(
+        &self,
+        volume: Option<&str>,
+        name: Option<&str>,
+        after: VolumeId,
+    ) -> impl Future<Output = Result<Vec<Snapshot>, Refusal>> + Send;
+
+    /// Deletes an unmounted snapshot. Succeeds if there is none.
+    fn delete_snapshot(&self, snapshot: VolumeId) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Creates a volume with the contents of a snapshot.
+    fn clone_volume(
+        &self,
+        snapshot: VolumeId,
+        name: &str,
+        settings: (Limits, OpenPolicy),
+        labels: Labels,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
     /// Fences all sessions of an instance with a lower generation. When this returns, servers refuse their requests and
     /// admit no new such session.
     fn raise_generation(
@@ -122,6 +163,9 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         label: (String, String),
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
+    /// Whether the upgrade from release 0.1.0 is finalized.
+    fn is_finalized(&self) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
     /// Whether a node has a valid credential of its own.
     fn has_credential(&self, node: &str) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
@@ -139,7 +183,11 @@ impl From<RequestError> for Refusal {
                 Self::Unavailable(error.to_string())
             }
             RequestError::Refused(MetadataError::NoVolume { .. }) => Self::NoVolume,
-            RequestError::Refused(MetadataError::VolumeExists { .. }) => Self::Exists,
+            RequestError::Refused(MetadataError::NoSnapshot { .. }) => Self::NoSnapshot,
+            RequestError::Refused(MetadataError::VolumeExists { .. } | MetadataError::SnapshotExists { .. }) => {
+                Self::Exists
+            }
+            RequestError::Refused(MetadataError::SnapshotFailed { reason }) => Self::NotTaken(reason),
             RequestError::Refused(MetadataError::Busy { sessions, .. }) => Self::Busy { sessions },
             RequestError::Refused(MetadataError::Invalid { reason }) => Self::Invalid(reason),
             RequestError::Refused(MetadataError::Denied { .. } | MetadataError::Forbidden) => {
@@ -169,6 +217,18 @@ async fn volume(cluster: &holdfast_client::Cluster, request: Request) -> Result<
     match cluster.request(ShardId::CLUSTER, request, PATIENCE).await? {
         Response::Volume(_) | Response::Done => Ok(()),
         other => odd(&other),
+    }
+}
+
+/// Converts the error of a request that needs a finalized upgrade.
+async fn refusal(cluster: &holdfast_client::Cluster, error: RequestError) -> Refusal {
+    if !matches!(error, RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) {
+        return error.into();
+    }
+    match cluster.is_finalized().await {
+        Ok(true) => error.into(),
+        Ok(false) => Refusal::Unfinalized,
+        Err(refusal) => refusal,
     }
 }
 
@@ -219,6 +279,42 @@ impl Cluster for holdfast_client::Cluster {
         }
     }
 
+    async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
+        match Snapshots::of(self, PATIENCE).create(volume, name, labels).await {
+            Ok(snapshot) => Ok(snapshot),
+            Err(error) => Err(refusal(self, error).await),
+        }
+    }
+
+    async fn snapshots(
+        &self,
+        volume: Option<&str>,
+        name: Option<&str>,
+        after: VolumeId,
+    ) -> Result<Vec<Snapshot>, Refusal> {
+        match Snapshots::of(self, PATIENCE).page(volume, name, after).await {
+            Ok(page) => Ok(page),
+            Err(error) => match refusal(self, error).await {
+                Refusal::Unfinalized => Ok(Vec::new()),
+                other => Err(other),
+            },
+        }
+    }
+
+    async fn delete_snapshot(&self, snapshot: VolumeId) -> Result<(), Refusal> {
+        Ok(Snapshots::of(self, PATIENCE).delete(snapshot).await?)
+    }
+
+    async fn clone_volume(
+        &self,
+        snapshot: VolumeId,
+        name: &str,
+        settings: (Limits, OpenPolicy),
+        labels: Labels,
+    ) -> Result<(), Refusal> {
+        Ok(Snapshots::of(self, PATIENCE).clone_volume(snapshot, name, settings, labels).await.map(drop)?)
+    }
+
     async fn raise_generation(&self, of: VolumeId, instance: &str, generation: u64) -> Result<(), Refusal> {
         let (instance, generation) = (instance.to_owned(), InstanceGeneration(generation));
         let request = Request::RaiseGeneration { volume: of, instance, generation };
@@ -244,6 +340,10 @@ impl Cluster for holdfast_client::Cluster {
             }
             done => Ok(done?),
         }
+    }
+
+    async fn is_finalized(&self) -> Result<bool, Refusal> {
+        Ok(has_credentials(self, PATIENCE).await?)
     }
 
     async fn has_credential(&self, node: &str) -> Result<bool, Refusal> {

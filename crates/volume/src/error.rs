@@ -33,6 +33,42 @@ pub enum VolumeError {
         /// How it differs.
         difference: String,
     },
+    /// There is no such snapshot.
+    #[error("there is no snapshot {name:?}; see `holdfast admin snapshot list`")]
+    NoSnapshot {
+        /// Its id, or `VOLUME@NAME`.
+        name: String,
+    },
+    /// A snapshot of that name exists for another request.
+    #[error("snapshot {name:?} exists, and {difference}; choose another name")]
+    SnapshotExists {
+        /// Its name.
+        name: String,
+        /// How it differs.
+        difference: String,
+    },
+    /// The snapshot may not be deleted.
+    #[error("cannot delete snapshot {name:?}: {reason}")]
+    SnapshotKept {
+        /// `VOLUME@NAME`
+        name: String,
+        /// Why, and the remedy.
+        reason: String,
+    },
+    /// The snapshot was not taken. Another attempt may succeed.
+    #[error("cannot take a snapshot of volume {name:?}: {reason}")]
+    NotTaken {
+        /// The volume's name.
+        name: String,
+        /// Names the mount that held it up, if one did.
+        reason: String,
+    },
+    /// The cluster's upgrade from release 0.1.0 is not finalized.
+    #[error(
+        "snapshots, clones and schedules need a finalized upgrade; upgrade every server, then run `holdfast admin \
+         upgrade finalize`"
+    )]
+    Unfinalized,
     /// The request is invalid.
     #[error("{reason}")]
     Invalid {

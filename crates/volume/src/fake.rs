@@ -10,8 +10,12 @@ use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The bytes in the files of every snapshot.
+const SNAPSHOT_BYTES: u64 = 10;
 
 /// When the fake cluster stops answering requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +29,7 @@ pub struct Cut {
 #[derive(Debug, Default)]
 struct State {
     volumes: BTreeMap<String, VolumeFacts>,
+    snapshots: BTreeMap<VolumeId, Snapshot>,
     newest: u64,
     sessions: Vec<SessionStatus>,
     least: BTreeMap<(VolumeId, String), u64>,
@@ -107,6 +112,11 @@ impl FakeCluster {
         self.state().volumes.keys().cloned().collect()
     }
 
+    /// All snapshots as `VOLUME@NAME`, including temporary ones.
+    pub fn snapshot_names(&self) -> Vec<String> {
+        self.state().snapshots.values().map(Snapshot::full_name).collect()
+    }
+
     async fn ask<T>(&self, act: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
         // Let other tasks run between requests, as with a real cluster.
         tokio::task::yield_now().await;
@@ -140,6 +150,29 @@ impl State {
         Ok(())
     }
 
+    fn create(&mut self, name: &str, (limits, open): (Limits, OpenPolicy), labels: Labels) -> Result<(), Refusal> {
+        check_volume_name(name).and_then(|()| check_labels(&labels)).map_err(Refusal::Invalid)?;
+        if self.volumes.contains_key(name) {
+            return Err(Refusal::Exists);
+        }
+        self.newest += 1;
+        let record = VolumeRecord {
+            id: VolumeId(self.newest),
+            name: name.into(),
+            groups: 1,
+            placement_version: 1,
+            snapshot: SnapshotNumber(0),
+            origin: None,
+            bytes_max: limits.bytes,
+            inodes_max: limits.inodes,
+            open,
+            limits_version: 0,
+            shard: ShardId::VOLUMES,
+        };
+        self.volumes.insert(name.into(), VolumeFacts { record, labels_version: 0, labels });
+        Ok(())
+    }
+
     fn volume(&mut self, name: &str) -> Result<&mut VolumeFacts, Refusal> {
         self.volumes.get_mut(name).ok_or(Refusal::NoVolume)
     }
@@ -153,29 +186,7 @@ impl State {
 
 impl Cluster for FakeCluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
-        self.ask(|state| {
-            check_volume_name(name).and_then(|()| check_labels(&labels)).map_err(Refusal::Invalid)?;
-            if state.volumes.contains_key(name) {
-                return Err(Refusal::Exists);
-            }
-            state.newest += 1;
-            let record = VolumeRecord {
-                id: VolumeId(state.newest),
-                name: name.into(),
-                groups: 1,
-                placement_version: 1,
-                snapshot: SnapshotNumber(0),
-                origin: None,
-                bytes_max: limits.bytes,
-                inodes_max: limits.inodes,
-                open,
-                limits_version: 0,
-                shard: ShardId::VOLUMES,
-            };
-            state.volumes.insert(name.into(), VolumeFacts { record, labels_version: 0, labels });
-            Ok(())
-        })
-        .await
+        self.ask(|state| state.create(name, (limits, open), labels)).await
     }
 
     async fn describe(&self, name: &str) -> Result<Option<VolumeFacts>, Refusal> {
@@ -236,6 +247,71 @@ impl Cluster for FakeCluster {
         .await
     }
 
+    async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
+        self.ask(|state| {
+            let record = state.volume(volume)?.record.clone();
+            let new = NewSnapshot { volume: record.id, name: name.into(), labels, nonce: 0 };
+            new.check().map_err(Refusal::Invalid)?;
+            if state.snapshots.values().any(|other| other.volume == volume && other.name == name) {
+                return Err(Refusal::Exists);
+            }
+            state.newest += 1;
+            let snapshot = Snapshot {
+                id: VolumeId(state.newest),
+                source: record.id,
+                volume: volume.into(),
+                name: new.name,
+                family: record.family(),
+                created: Timestamp::default(),
+                bytes: SNAPSHOT_BYTES,
+                inodes: 1,
+                limits: record.limits(),
+                open: record.open,
+                labels: new.labels,
+            };
+            state.snapshots.insert(snapshot.id, snapshot.clone());
+            Ok(snapshot)
+        })
+        .await
+    }
+
+    async fn snapshots(
+        &self,
+        volume: Option<&str>,
+        name: Option<&str>,
+        after: VolumeId,
+    ) -> Result<Vec<Snapshot>, Refusal> {
+        let is_wanted = |snapshot: &&Snapshot| {
+            snapshot.id > after
+                && volume.is_none_or(|volume| volume == snapshot.volume)
+                && name.is_none_or(|name| name == snapshot.name)
+        };
+        // Short pages, so that tests cross their ends.
+        self.ask(|state| Ok(state.snapshots.values().filter(is_wanted).take(2).cloned().collect())).await
+    }
+
+    async fn delete_snapshot(&self, snapshot: VolumeId) -> Result<(), Refusal> {
+        self.ask(|state| {
+            state.snapshots.remove(&snapshot);
+            Ok(())
+        })
+        .await
+    }
+
+    async fn clone_volume(
+        &self,
+        snapshot: VolumeId,
+        name: &str,
+        settings: (Limits, OpenPolicy),
+        labels: Labels,
+    ) -> Result<(), Refusal> {
+        self.ask(|state| {
+            state.snapshots.get(&snapshot).ok_or(Refusal::NoSnapshot)?;
+            state.create(name, settings, labels)
+        })
+        .await
+    }
+
     async fn publish(
         &self,
         volume: VolumeId,
@@ -253,6 +329,10 @@ impl Cluster for FakeCluster {
             Ok(())
         })
         .await
+    }
+
+    async fn is_finalized(&self) -> Result<bool, Refusal> {
+        self.ask(|_| Ok(true)).await
     }
 
     async fn has_credential(&self, _: &str) -> Result<bool, Refusal> {

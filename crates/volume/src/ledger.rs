@@ -5,6 +5,7 @@
 //! | `holdfast.io/driver` | the managing orchestrator |
 //! | `holdfast.io/name` | the orchestrator's name for the volume |
 //! | `holdfast.io/parameters` | its parameters, as a JSON object |
+//! | `holdfast.io/source` | for a clone, its [`Source`] as a JSON object |
 //! | `holdfast.io/ephemeral` | for an inline volume, the node of its pod |
 //! | `holdfast.io/generation` | the highest generation of any attachment or detachment |
 //! | `holdfast.io/node.DIGEST` | an [`Attachment`] as a JSON object; DIGEST is of the orchestrator and the node's id |
@@ -13,12 +14,14 @@
 
 use crate::attachment::Attachment;
 use crate::error::VolumeError;
-use crate::spec::VolumeSpec;
+use crate::spec::{Source, VolumeSpec};
 use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
 use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, VolumeFacts, labels_bytes};
 use std::collections::BTreeMap;
 
-const DRIVER: &str = "holdfast.io/driver";
+/// Snapshots have this label too.
+pub(crate) const DRIVER: &str = "holdfast.io/driver";
+const SOURCE: &str = "holdfast.io/source";
 const PARAMETERS: &str = "holdfast.io/parameters";
 const GENERATION: &str = "holdfast.io/generation";
 const NODE: &str = "holdfast.io/node.";
@@ -55,10 +58,16 @@ impl Ledger {
         labels.insert(DRIVER.into(), driver.into());
         labels.insert(NAME_LABEL.into(), spec.name.clone());
         labels.insert(PARAMETERS.into(), parameters_text(&spec.parameters));
+        spec.schedule.write(&mut labels);
         if let Some(node) = &spec.ephemeral_on {
             labels.insert(INLINE_LABEL.into(), node.clone());
         }
         Self { name: name.into(), labels }
+    }
+
+    pub(crate) fn with_source(mut self, source: &Source) -> Self {
+        self.labels.insert(SOURCE.into(), serde_json::to_string(source).expect("a plain structure"));
+        self
     }
 
     pub(crate) fn into_labels(self) -> Labels {
@@ -84,6 +93,10 @@ impl Ledger {
 
     pub(crate) fn parameters(&self) -> Result<BTreeMap<String, String>, VolumeError> {
         self.word(PARAMETERS).map_or_else(|| Ok(BTreeMap::new()), |text| self.read(PARAMETERS, text))
+    }
+
+    pub(crate) fn source(&self) -> Result<Option<Source>, VolumeError> {
+        self.word(SOURCE).map(|text| self.read(SOURCE, text)).transpose()
     }
 
     fn generation(&self) -> Result<u64, VolumeError> {

@@ -2,6 +2,7 @@
 //!
 //! * [`Volumes`] creates, finds, expands and deletes volumes, and attaches them to nodes: [`Volumes::attach`] gives a
 //!   node the right to mount, and [`Volumes::detach`] revokes it and *fences* the remaining mounts.
+//! * [`Snapshots`] takes, lists and deletes snapshots, and [`Clones`] creates volumes from them or from other volumes.
 //! * [`Mounts`] mounts volumes on this host. Each mount is a separate process that outlives the plugin, and with
 //!   [`Launcher`] also the plugin's cgroup or container.
 //! * [`listen`] binds the socket on which a plugin serves its orchestrator.
@@ -21,6 +22,7 @@
 
 mod attach;
 mod attachment;
+mod clones;
 mod cluster;
 mod condition;
 mod errands;
@@ -35,11 +37,13 @@ mod outlive;
 mod publications;
 mod publish;
 mod scratch;
+mod snapshots;
 mod socket;
 mod spec;
 mod turns;
 
 pub use attachment::{Access, Attachment};
+pub use clones::Clones;
 pub use cluster::{Cluster, Refusal};
 pub use condition::{Condition, Conditions};
 pub use error::VolumeError;
@@ -47,10 +51,13 @@ pub use holdfast_mounts::host_name;
 pub use holdfast_wire::acl;
 pub use holdfast_wire::namespace::{Limits, VolumeFacts};
 pub use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
+pub use holdfast_wire::schedule::Schedule;
+pub use holdfast_wire::snapshot::Snapshot;
 pub use ledger::digest;
 pub use lifecycle::{Managed, Volumes};
 pub use mount::{MountHow, Mounts, PathUsage};
 pub use outlive::{Launcher, Outlive, OutliveError, leave_cgroup, leave_root};
+pub use snapshots::{Snapshots, snapshot_id, snapshot_size};
 pub use socket::{ListenError, listen};
-pub use spec::{BYTES_MAX, Capacity, VolumeSpec, volume_name};
+pub use spec::{BYTES_MAX, Capacity, Source, VolumeSpec, volume_name};
 pub use turns::Turn;

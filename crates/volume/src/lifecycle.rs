@@ -5,11 +5,12 @@ use crate::cluster::{Cluster, PAGE, Refusal};
 use crate::condition::Conditions;
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
-use crate::spec::{Capacity, NODES_PREFIX, VolumeSpec, volume_name};
+use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
 use holdfast_wire::admin::{SessionStatus, StoragePlace};
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::schedule::Schedule;
 use std::collections::BTreeMap;
 
 /// One orchestrator's view of a cluster's volumes. Cheap to clone; clones serialize their operations on a volume.
@@ -35,6 +36,8 @@ pub struct Managed {
     pub parameters: BTreeMap<String, String>,
     /// For an inline volume, the node of its pod.
     pub ephemeral_on: Option<String>,
+    /// For a clone that the orchestrator created, its source.
+    pub source: Option<Source>,
 }
 
 impl<C: Cluster> Volumes<C> {
@@ -90,7 +93,7 @@ impl<C: Cluster> Volumes<C> {
     }
 
     /// A volume that this orchestrator may use, if there is one of that name.
-    async fn usable(&self, name: &str) -> Result<Option<VolumeFacts>, VolumeError> {
+    pub(crate) async fn usable(&self, name: &str) -> Result<Option<VolumeFacts>, VolumeError> {
         // The volumes of the node registry are internal.
         let found = self.find(name).await?.filter(|facts| !facts.record.name.starts_with(NODES_PREFIX));
         match found.as_ref().and_then(|facts| self.other_driver(facts)) {
@@ -120,6 +123,7 @@ impl<C: Cluster> Volumes<C> {
             name: ledger.asked().to_owned(),
             parameters: ledger.parameters()?,
             ephemeral_on: ledger.ephemeral_on().map(str::to_owned),
+            source: ledger.source()?,
         })
     }
 
@@ -140,27 +144,40 @@ impl<C: Cluster> Volumes<C> {
         let name = volume_name(&spec.name)?;
         let _turn = self.turn(&name).await?;
         loop {
-            match self.find(&name).await? {
-                None => {
-                    let labels = Ledger::new(&name, self.driver, spec).into_labels();
-                    match self.cluster.create(&name, spec.limits(), spec.open, labels).await {
-                        // The next lookup shows whether it is ours.
-                        Ok(()) | Err(Refusal::Exists) => {}
-                        Err(refusal) => return Err(refusal.about(&name)),
-                    }
-                }
-                Some(facts) => {
-                    return match self.difference(&facts, spec)? {
-                        None => Ok(facts),
-                        Some(difference) => Err(VolumeError::Different { name: spec.name.clone(), difference }),
-                    };
-                }
+            if let Some(facts) = self.existing(&name, spec, None).await? {
+                return Ok(facts);
+            }
+            self.check_schedule(&spec.schedule).await?;
+            let labels = Ledger::new(&name, self.driver, spec).into_labels();
+            match self.cluster.create(&name, spec.limits(), spec.open, labels).await {
+                // The next lookup shows whether it is ours.
+                Ok(()) | Err(Refusal::Exists) => {}
+                Err(refusal) => return Err(refusal.about(&name)),
             }
         }
     }
 
+    /// The volume of that name, if there is one. It must have been created for the same specification and source.
+    pub(crate) async fn existing(
+        &self,
+        name: &str,
+        spec: &VolumeSpec,
+        source: Option<&Source>,
+    ) -> Result<Option<VolumeFacts>, VolumeError> {
+        let Some(facts) = self.find(name).await? else { return Ok(None) };
+        match self.difference(&facts, spec, source)? {
+            None => Ok(Some(facts)),
+            Some(difference) => Err(VolumeError::Different { name: spec.name.clone(), difference }),
+        }
+    }
+
     /// Describes how a volume differs from a specification.
-    fn difference(&self, facts: &VolumeFacts, spec: &VolumeSpec) -> Result<Option<String>, VolumeError> {
+    fn difference(
+        &self,
+        facts: &VolumeFacts,
+        spec: &VolumeSpec,
+        source: Option<&Source>,
+    ) -> Result<Option<String>, VolumeError> {
         let managed = self.managed(facts)?;
         let by = |driver: &Option<String>| driver.clone().unwrap_or_else(|| "an administrator".into());
         if managed.driver.as_deref() != Some(self.driver) {
@@ -168,6 +185,13 @@ impl<C: Cluster> Volumes<C> {
         }
         if managed.name != spec.name {
             return Ok(Some(format!("was made for {:?}", managed.name)));
+        }
+        if managed.source.as_ref() != source {
+            return Ok(Some(match managed.source {
+                Some(Source::Snapshot(id)) => format!("was made from snapshot {id:?}"),
+                Some(Source::Volume(name)) => format!("was made from volume {name:?}"),
+                None => "was made empty".into(),
+            }));
         }
         if managed.parameters != spec.parameters {
             let (has, wanted) = (&managed.parameters, &spec.parameters);
@@ -272,6 +296,39 @@ impl<C: Cluster> Volumes<C> {
             self.cluster.set_open(name, after).await.map_err(|refusal| refusal.about(name))?;
         }
         Ok(())
+    }
+
+    /// Changes a volume's schedule. The snapshots and backups that exist stay.
+    ///
+    /// # Errors
+    /// [`VolumeError::NoVolume`], [`VolumeError::Unfinalized`], [`VolumeError::Invalid`] if `change` fails.
+    pub async fn set_schedule(
+        &self,
+        name: &str,
+        change: impl Fn(&Schedule) -> Result<Schedule, String>,
+    ) -> Result<(), VolumeError> {
+        let _turn = self.turn(name).await?;
+        loop {
+            let mut facts = self.get(name).await?;
+            let before = Schedule::of(&facts.labels).unwrap_or_default();
+            let after = change(&before).map_err(|reason| VolumeError::Invalid { reason })?;
+            if after == before {
+                return Ok(());
+            }
+            self.check_schedule(&after).await?;
+            after.write(&mut facts.labels);
+            if self.relabel(&facts, Ledger::of(&facts)).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Refuses a schedule that the cluster would store but not run.
+    async fn check_schedule(&self, schedule: &Schedule) -> Result<(), VolumeError> {
+        if schedule.is_empty() || self.cluster.is_finalized().await.map_err(|refusal| refusal.about(""))? {
+            return Ok(());
+        }
+        Err(VolumeError::Unfinalized)
     }
 
     /// Lists up to `count` volumes (0: all) in name order, starting after `after`, without other orchestrators'

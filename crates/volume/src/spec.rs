@@ -4,6 +4,8 @@ use crate::error::VolumeError;
 use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::schedule::Schedule;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -47,6 +49,16 @@ impl Capacity {
         }
     }
 
+    /// Like [`Self::chosen`], for a clone that needs `least` bytes.
+    pub(crate) fn chosen_for(self, least: u64) -> Result<Option<u64>, VolumeError> {
+        let most = self.required.max(self.limit);
+        if most > 0 && most < least {
+            let reason = format!("{most} bytes are too few for a clone of this source; ask for at least {least}");
+            return Err(VolumeError::OutOfRange { reason });
+        }
+        Ok(self.chosen().map(|bytes| bytes.max(least)))
+    }
+
     /// Whether a volume of this size (`None`: no limit) is acceptable.
     pub fn admits(self, bytes: Option<u64>) -> bool {
         match bytes {
@@ -55,6 +67,16 @@ impl Capacity {
             Some(bytes) => bytes >= self.required && (self.limit == 0 || bytes <= self.limit),
         }
     }
+}
+
+/// Where a clone's contents come from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    /// A snapshot, by its id or as `VOLUME@NAME`.
+    Snapshot(String),
+    /// A volume, by its name in the cluster.
+    Volume(String),
 }
 
 /// A requested volume.
@@ -68,6 +90,8 @@ pub struct VolumeSpec {
     pub inodes: Option<u64>,
     /// The default open policy of its files.
     pub open: OpenPolicy,
+    /// Its snapshots and backups, which the cluster takes.
+    pub schedule: Schedule,
     /// The orchestrator's further parameters. A repeated request must match them.
     pub parameters: BTreeMap<String, String>,
     /// For an inline volume, the node of its pod.

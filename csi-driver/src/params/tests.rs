@@ -65,6 +65,8 @@ fn misspelt_parameters_fail_and_orchestrator_parameters_pass() {
         ("rootGid", "4294967295"),
         ("rootMode", "0790"),
         ("rootMode", "17777"),
+        ("snapshotSchedule", "daily"),
+        ("backupSchedule", "daily=0"),
         ("inodes", "0"),
         ("inodes", "many"),
         ("inode", "7"),
@@ -72,6 +74,18 @@ fn misspelt_parameters_fail_and_orchestrator_parameters_pass() {
     ] {
         assert_eq!(code(of(key, value)), Code::InvalidArgument, "{key}={value}");
     }
+}
+
+#[test]
+fn a_schedule_keeps_the_parts_that_are_not_given() {
+    let before = Schedule::parse(Some("hourly=2"), Some("daily=7"), Some("far")).expect("read");
+    let after = |key: &str, value: &str| {
+        parameters(&[(key.to_owned(), value.to_owned())].into()).expect("read").scheduled(&before)
+    };
+    assert_eq!(after("inodes", "7"), Ok(before.clone()));
+    assert_eq!(after("backupTarget", "near"), Schedule::parse(Some("hourly=2"), Some("daily=7"), Some("near")));
+    assert_eq!(after("backupSchedule", "weekly=1"), Schedule::parse(Some("hourly=2"), Some("weekly=1"), Some("far")));
+    assert_eq!(after("backupSchedule", "none"), Schedule::parse(Some("hourly=2"), None, None));
 }
 
 #[test]

@@ -63,8 +63,10 @@ csi:
   driverName: csi.holdfast.io
   # The `--root-dir` of the kubelets.
   kubeletDirectory: /var/lib/kubelet
-  # Lets a VolumeAttributesClass change `inodes`, `open` and `openWait`, if the API server serves it as storage.k8s.io/v1beta1.
+  # Lets a VolumeAttributesClass change `inodes`, `open`, `openWait` and the schedule, if the API server serves it as storage.k8s.io/v1beta1.
   volumeAttributesClasses: true
+  # The snapshotter sidecar and the volumeSnapshotClasses: true, false, or auto if the cluster has the snapshot CRDs.
+  snapshots: auto
   controller:
     replicas: 2
   node:
@@ -79,6 +81,7 @@ csi:
     provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
     attacher: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
     resizer: registry.k8s.io/sig-storage/csi-resizer:v1.13.1
+    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 
 # A claim's access modes, not its class, decide whether one node or many can use it.
@@ -103,3 +106,9 @@ storageClasses:
   # Application logs: many small writes. A node crash loses up to five seconds of them.
   - name: holdfast-logs
     mountOptions: [noatime, noexec, writeback_delay=5s]
+
+volumeSnapshotClasses:
+  - name: holdfast
+    # Used for this driver's claims by a VolumeSnapshot that names no class.
+    default: true
+    deletionPolicy: Delete

@@ -1,6 +1,7 @@
 //! Tests against an in-memory cluster that can fail at any request. A session that the test opens stands for a mount.
 
 use super::*;
+use crate::existing::as_wanted;
 use crate::host::node_id;
 use crate::requests::Requests;
 use crate::volumes::Cause;
@@ -28,6 +29,8 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         access: Some(Access::SingleWriter),
         read_only: Some(true),
         open: Some(OpenRule::Exclusive),
+        from: None,
+        schedule: Schedule::parse(Some("daily=7"), None, None).ok(),
     };
     assert_eq!(host.create("db", &wanted).await.expect("answered"), Created::New);
     // An identical request also succeeds: it may be a retry after a lost answer, or a race with another host.
@@ -39,6 +42,8 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         access: Access::SingleWriter,
         read_only: true,
         open: OpenRule::Exclusive,
+        from: None,
+        schedule: wanted.schedule.clone().expect("read"),
     };
     assert_eq!(host.find("db").await.expect("answered"), Some(volume.clone()));
     assert_eq!(host.list().await.expect("answered"), [volume]);
@@ -60,10 +65,35 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,
+        from: None,
+        schedule: Schedule::default(),
     };
     assert_eq!(host.list().await.expect("answered"), [made]);
     let error = host.find("pvc").await.expect_err("not ours").to_string();
     assert!(error.contains("managed by csi"), "{error}");
+}
+
+#[tokio::test]
+async fn a_clone_has_its_snapshots_limits_and_its_own_options() {
+    let cluster = FakeCluster::default();
+    let host = host(&cluster, "a");
+    let (access, open) = (Some(Access::SingleWriter), Some(OpenRule::Exclusive));
+    let schedule = Schedule::parse(Some("daily=7"), None, None).ok();
+    let source = Wanted { size_bytes: Some(1 << 30), access, open, schedule, ..Wanted::default() };
+    host.create("my db", &source).await.expect("created");
+    cluster.snapshot("my%20db", "s", Default::default()).await.expect("taken");
+    let from = |from: &str| Wanted { from: Some(from.into()), ..Wanted::default() };
+    for (name, source) in [("one", "my db@s"), ("two", "my%20db@s")] {
+        assert_eq!(host.create(name, &from(source)).await.expect("answered"), Created::New);
+        let clone = host.find(name).await.expect("answered").expect("there");
+        assert_eq!((clone.size_bytes, clone.open, clone.access), (Some(1 << 30), OpenRule::Exclusive, Access::Shared));
+        assert!(clone.schedule.is_empty() && as_wanted(&clone, &from(source)).is_ok(), "{clone:?}");
+        assert!(as_wanted(&clone, &from("my db@other")).is_err());
+    }
+    let small = Wanted { size_bytes: Some(4096), ..from("my db@s") };
+    host.create("small", &small).await.expect("the files fit");
+    let error = host.create("three", &from("my db@none")).await.expect_err("refused").to_string();
+    assert!(error.contains("no snapshot \"my db@none\""), "{error}");
 }
 
 #[tokio::test]

@@ -173,6 +173,8 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,
+        from: None,
+        schedule: Default::default(),
     };
     served.memory.state().volumes.insert("made".into(), made);
     served.must("Create", json!({ "Name": "made" })).await;

@@ -91,6 +91,8 @@ impl Volumes for Memory {
             access: wanted.access.unwrap_or(Access::Shared),
             read_only: wanted.read_only.unwrap_or(false),
             open: wanted.open.unwrap_or_default(),
+            from: wanted.from.clone(),
+            schedule: wanted.schedule.clone().unwrap_or_default(),
         };
         let mut state = self.call("create", name)?;
         if state.volumes.contains_key(name) {

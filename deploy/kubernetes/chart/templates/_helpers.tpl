@@ -70,3 +70,11 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: {{ .kind }}, name: {{ .nam
 subjects:
   - { kind: ServiceAccount, name: {{ .name }}, namespace: {{ .root.Release.Namespace }} }
 {{- end }}
+
+{{- /* Not empty if snapshots are enabled. `helm upgrade --reuse-values` from release 0.1.0 has no `csi.snapshots`. */ -}}
+{{- define "holdfast.snapshots" -}}
+{{- $wanted := toString .Values.csi.snapshots }}
+{{- $apis := .Capabilities.APIVersions }}
+{{- $served := or ($apis.Has "snapshot.storage.k8s.io/v1") ($apis.Has "snapshot.storage.k8s.io/v1/VolumeSnapshotClass") }}
+{{- if or (eq $wanted "true") (and $served (ne $wanted "false")) }}true{{ end }}
+{{- end }}

@@ -1,6 +1,12 @@
 {{- $name := printf "%s-csi-controller" .Release.Name }}
 {{- $about := dict "root" . "part" "csi-controller" }}
 {{- $attributes := and .Values.csi.volumeAttributesClasses (.Capabilities.APIVersions.Has "storage.k8s.io/v1beta1/VolumeAttributesClass") }}
+{{- $sidecars := list "provisioner" "attacher" "resizer" }}
+{{- if include "holdfast.snapshots" . }}
+{{- $sidecars = append $sidecars "snapshotter" }}
+{{- end }}
+{{- /* `helm upgrade --reuse-values` from release 0.1.0 has no snapshotter. */}}
+{{- $images := merge (dict) .Values.csi.sidecars (dict "snapshotter" "registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0") }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -52,9 +58,9 @@ spec:
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: socket, mountPath: /csi }
         {{- /* A fence may have to wait until an unresponsive storage node is declared down. */}}
-        {{- range $sidecar := list "provisioner" "attacher" "resizer" }}
+        {{- range $sidecar := $sidecars }}
         - name: {{ $sidecar }}
-          image: {{ index $.Values.csi.sidecars $sidecar }}
+          image: {{ index $images $sidecar }}
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -65,7 +71,7 @@ spec:
             - --leader-election-renew-deadline=8s
             - --leader-election-retry-period=1s
             {{- end }}
-            {{- if and $attributes (ne $sidecar "attacher") }}
+            {{- if and $attributes (has $sidecar (list "provisioner" "resizer")) }}
             - --feature-gates=VolumeAttributesClass=true
             {{- end }}
           securityContext:

@@ -1,0 +1,92 @@
+use super::*;
+use crate::attachment::Access;
+use crate::fake::{Cut, FakeCluster};
+use crate::snapshots::snapshot_id;
+use crate::spec::Capacity;
+
+fn spec(name: &str, required: u64, limit: u64) -> VolumeSpec {
+    VolumeSpec { name: name.into(), capacity: Capacity { required, limit }, ..VolumeSpec::default() }
+}
+
+async fn world() -> (FakeCluster, Volumes<FakeCluster>, Source) {
+    let cluster = FakeCluster::default();
+    let volumes = Volumes::new(cluster.clone(), "test");
+    volumes.create(&spec("source", 100, 0)).await.expect("made");
+    (cluster, volumes, Source::Volume("source".into()))
+}
+
+#[tokio::test]
+async fn a_repeated_request_needs_the_same_source_but_not_its_existence() {
+    let (_, volumes, of_volume) = world().await;
+    volumes.register_node("a").await.expect("written down");
+    volumes.attach("source", "a", Access::SingleNodeWriter, false).await.expect("attached");
+    let id = snapshot_id(&Snapshots::of(&volumes).take("source", "s").await.expect("taken"));
+    let (clones, wanted, source) = (Clones::of(&volumes), spec("clone", 100, 0), Source::Snapshot(id.clone()));
+    let made = clones.create(&wanted, &source).await.expect("made");
+    assert!(volumes.attachments(&made).expect("read").is_empty());
+    assert_eq!(volumes.managed(&made).expect("read").source.as_ref(), Some(&source));
+    Snapshots::of(&volumes).delete(&id).await.expect("deleted");
+    assert_eq!(clones.create(&wanted, &source).await.expect("the same").record, made.record);
+    for refused in [
+        clones.create(&wanted, &of_volume).await,
+        volumes.create(&wanted).await,
+        clones.create(&spec("source", 100, 0), &of_volume).await,
+    ] {
+        assert!(matches!(refused, Err(VolumeError::Different { .. })), "{refused:?}");
+    }
+    assert!(matches!(clones.create(&spec("late", 100, 0), &source).await, Err(VolumeError::NoSnapshot { .. })));
+}
+
+#[tokio::test]
+async fn a_clone_is_as_large_as_its_source_and_a_refusal_leaves_nothing() {
+    let (cluster, volumes, source) = world().await;
+    let table = [(0, 0, Some(100)), (200, 0, Some(200)), (1, 150, Some(100)), (99, 0, None), (1, 99, None)];
+    for (required, limit, bytes) in table {
+        match Clones::of(&volumes).create(&spec(&format!("{required}-{limit}"), required, limit), &source).await {
+            Ok(made) => assert_eq!(made.record.bytes_max, bytes),
+            Err(error) => assert!(bytes.is_none() && matches!(error, VolumeError::OutOfRange { .. }), "{error}"),
+        }
+    }
+    let shrunk = Clones::of(&volumes).shrinking().create(&spec("small", 50, 50), &source).await.expect("it fits");
+    assert_eq!(shrunk.record.bytes_max, Some(50));
+    let refused = Clones::of(&volumes).shrinking().create(&spec("tiny", 1, 1), &source).await;
+    assert!(matches!(refused, Err(VolumeError::OutOfRange { .. })), "{refused:?}");
+    assert_eq!(cluster.snapshot_names(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_retry_or_the_sweep_deletes_the_temporary_snapshot_of_an_interrupted_clone() {
+    let mut leftovers = 0;
+    for (after, takes_effect) in (0..9).flat_map(|after| [(after, false), (after, true)]) {
+        for is_retried in [true, false] {
+            let (cluster, volumes, source) = world().await;
+            let (clones, wanted) = (Clones::of(&volumes), spec("clone", 100, 0));
+            cluster.cut(Some(Cut { after, takes_effect }));
+            let first = clones.create(&wanted, &source).await;
+            assert!(matches!(first, Ok(_) | Err(VolumeError::Unavailable { .. })), "{first:?}");
+            cluster.cut(None);
+            leftovers += cluster.snapshot_names().len();
+            assert!(Snapshots::of(&volumes).list(None, 0, 0).await.expect("listed").0.is_empty());
+            Snapshots::of(&volumes).take("source", "kept").await.expect("taken");
+            if is_retried {
+                clones.create(&wanted, &source).await.expect("made");
+            } else {
+                let seen = clones.sweep(&BTreeSet::new()).await.expect("swept");
+                assert_eq!(seen.len() + 1, cluster.snapshot_names().len(), "a clone may still need it");
+                clones.sweep(&seen).await.expect("swept");
+            }
+            assert_eq!(cluster.snapshot_names(), ["source@kept"], "cut after {after}");
+        }
+    }
+    assert!(leftovers > 0);
+}
+
+#[tokio::test]
+async fn two_processes_make_one_clone() {
+    let (cluster, one, source) = world().await;
+    let (other, wanted) = (Volumes::new(cluster.clone(), "test"), spec("clone", 100, 0));
+    let (one, other) = (Clones::of(&one), Clones::of(&other));
+    let (first, second) = tokio::join!(one.create(&wanted, &source), other.create(&wanted, &source));
+    assert_eq!(first.expect("made").record, second.expect("the same").record);
+    assert_eq!(cluster.snapshot_names(), [""; 0]);
+}

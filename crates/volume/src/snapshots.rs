@@ -1,0 +1,228 @@
+//! One orchestrator's view of a cluster's snapshots: its own, and those that an administrator or a schedule took.
+//!
+//! Invariants:
+//! * A [`snapshot_id`] never names a later snapshot.
+//! * A repeated request never returns the snapshot of an earlier volume that had the same name.
+//! * An orchestrator deletes only the snapshots that it took.
+
+use crate::cluster::{Cluster, Refusal};
+use crate::error::VolumeError;
+use crate::ledger::{DRIVER, Ledger, digest};
+use crate::lifecycle::Volumes;
+use crate::spec::volume_name;
+use holdfast_types::VolumeId;
+use holdfast_wire::deletion::NAME_LABEL;
+use holdfast_wire::snapshot::{Snapshot, split_name};
+use std::collections::BTreeMap;
+
+/// The label of a temporary snapshot, which names the clone that it was taken for.
+pub(crate) const TEMPORARY: &str = "holdfast.io/for-clone";
+
+/// An orchestrator's id for a snapshot. The digest keeps an id from another cluster from matching.
+pub fn snapshot_id(snapshot: &Snapshot) -> String {
+    format!("snap-{}-{}", snapshot.id.0, digest(&format!("{}/{}", snapshot.created.as_nanos(), snapshot.name)))
+}
+
+/// The size of a snapshot's volume: its limit at the time, or without one the space in use.
+pub fn snapshot_size(snapshot: &Snapshot) -> u64 {
+    snapshot.limits.bytes.unwrap_or(0).max(snapshot.bytes)
+}
+
+/// The orchestrator that took a snapshot.
+pub(crate) fn taker(snapshot: &Snapshot) -> Option<&str> {
+    snapshot.labels.get(DRIVER).map(String::as_str)
+}
+
+/// The snapshots available to an orchestrator. Every method fails if the cluster does not answer.
+#[derive(Debug)]
+pub struct Snapshots<'a, C> {
+    volumes: &'a Volumes<C>,
+}
+
+impl<'a, C: Cluster> Snapshots<'a, C> {
+    /// The snapshots of the orchestrator of `volumes`.
+    pub fn of(volumes: &'a Volumes<C>) -> Self {
+        Self { volumes }
+    }
+
+    /// Takes a snapshot, or returns the one that was taken for the same request. `asked` is unique among the
+    /// orchestrator's snapshots of all volumes.
+    ///
+    /// # Errors
+    /// [`VolumeError::NoVolume`], [`VolumeError::SnapshotExists`], [`VolumeError::NotTaken`],
+    /// [`VolumeError::Unfinalized`].
+    pub async fn take(&self, volume: &str, asked: &str) -> Result<Snapshot, VolumeError> {
+        let name = volume_name(asked)?;
+        // No volume's name contains a slash.
+        let _turn = self.volumes.turn(&format!("snapshot/{name}")).await?;
+        let exists = |difference: String| VolumeError::SnapshotExists { name: asked.into(), difference };
+        let (mut taken, mut was_refused) = (None::<VolumeId>, false);
+        loop {
+            let named = self.all(None, Some(&name)).await?;
+            let source = self.volumes.usable(volume).await?.map(|facts| facts.record.id);
+            if let Some(first) = named.iter().find(|snapshot| self.is_own(snapshot)) {
+                if source.map_or(first.volume == volume, |source| source == first.source) {
+                    return Ok(first.clone());
+                }
+                // Another process has used the name for another volume at the same time.
+                if let Some(surplus) = taken.filter(|taken| *taken != first.id) {
+                    self.volumes.cluster().delete_snapshot(surplus).await.map_err(|refusal| refusal.about(volume))?;
+                }
+                let which = if first.volume == volume { "an earlier volume" } else { "volume" };
+                return Err(exists(format!("was taken of {which} {:?}", first.volume)));
+            }
+            if source.is_none() {
+                return Err(VolumeError::NoVolume { name: volume.into() });
+            }
+            if named.iter().any(|snapshot| snapshot.volume == volume) {
+                return Err(exists(format!("was not taken by {}", self.volumes.driver())));
+            }
+            let labels = [(DRIVER.into(), self.volumes.driver().into()), (NAME_LABEL.into(), asked.into())].into();
+            match self.volumes.cluster().snapshot(volume, &name, labels).await {
+                Ok(snapshot) => taken = Some(snapshot.id),
+                Err(Refusal::Exists) if was_refused => {
+                    let reason = format!("a volume has the name \"{volume}@{name}\"; choose another for the snapshot");
+                    return Err(VolumeError::Invalid { reason });
+                }
+                // The next lookup shows whether it is ours.
+                Err(Refusal::Exists) => was_refused = true,
+                Err(refusal) => return Err(refusal.about(volume)),
+            }
+        }
+    }
+
+    /// Looks a snapshot up by its [`snapshot_id`], or as `VOLUME@NAME`.
+    ///
+    /// # Errors
+    /// [`VolumeError::Foreign`].
+    pub async fn find(&self, id: &str) -> Result<Option<Snapshot>, VolumeError> {
+        let found = if let Some((volume, name)) = split_name(id) {
+            self.page(Some(volume), Some(name), VolumeId(0)).await?.pop()
+        } else if let Some(before) = number_in(id).and_then(|number| number.checked_sub(1)) {
+            self.page(None, None, VolumeId(before)).await?.into_iter().next().filter(|next| snapshot_id(next) == id)
+        } else {
+            None
+        };
+        let Some(snapshot) = found.filter(|snapshot| !snapshot.labels.contains_key(TEMPORARY)) else { return Ok(None) };
+        match self.other_driver(&snapshot).await? {
+            Some(driver) => Err(VolumeError::Foreign { name: snapshot.volume, driver }),
+            None => Ok(Some(snapshot)),
+        }
+    }
+
+    /// Like [`Self::find`], but the snapshot must exist.
+    ///
+    /// # Errors
+    /// [`VolumeError::NoSnapshot`], [`VolumeError::Foreign`].
+    pub async fn get(&self, id: &str) -> Result<Snapshot, VolumeError> {
+        self.find(id).await?.ok_or_else(|| VolumeError::NoSnapshot { name: id.into() })
+    }
+
+    /// Deletes a snapshot. Succeeds if there is none. Its clones are unaffected.
+    ///
+    /// # Errors
+    /// [`VolumeError::SnapshotKept`] if it is mounted or was not taken by this orchestrator.
+    pub async fn delete(&self, id: &str) -> Result<(), VolumeError> {
+        let Some(snapshot) = self.find(id).await? else { return Ok(()) };
+        let kept = |reason: String| Err(VolumeError::SnapshotKept { name: snapshot.full_name(), reason });
+        if !self.is_own(&snapshot) {
+            return kept("an administrator or a schedule took it; use `holdfast admin snapshot delete`".into());
+        }
+        match self.volumes.cluster().delete_snapshot(snapshot.id).await {
+            Err(Refusal::Busy { sessions }) => {
+                kept(format!("it has {sessions} mount(s), listed by `holdfast admin sessions`; unmount first"))
+            }
+            done => done.map_err(|refusal| refusal.about(&snapshot.full_name())),
+        }
+    }
+
+    /// Lists up to `count` snapshots (0: all), oldest first, whose numbers are above `after`. The second value says
+    /// whether there are more. `volume` selects those of the volume with that name, or if there is none, of the deleted
+    /// ones.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn list(
+        &self,
+        volume: Option<&str>,
+        after: u64,
+        count: usize,
+    ) -> Result<(Vec<Snapshot>, bool), VolumeError> {
+        let source = match volume {
+            Some(name) => self.volumes.find(name).await?.map(|facts| facts.record.id),
+            None => None,
+        };
+        let (mut found, mut after, mut foreign) = (Vec::new(), VolumeId(after), BTreeMap::new());
+        loop {
+            let page = self.page(volume, None, after).await?;
+            let Some(last) = page.last() else { return Ok((found, false)) };
+            after = last.id;
+            for snapshot in page {
+                if snapshot.labels.contains_key(TEMPORARY) || source.is_some_and(|source| source != snapshot.source) {
+                    continue;
+                }
+                let key = (snapshot.source, taker(&snapshot).map(str::to_owned));
+                let is_foreign = match foreign.get(&key).copied() {
+                    Some(known) => known,
+                    None => self.other_driver(&snapshot).await?.is_some(),
+                };
+                foreign.insert(key, is_foreign);
+                if is_foreign {
+                    continue;
+                }
+                if count > 0 && found.len() == count {
+                    return Ok((found, true));
+                }
+                found.push(snapshot);
+            }
+        }
+    }
+
+    /// All snapshots with these names, whoever took them, oldest first.
+    pub(crate) async fn all(&self, volume: Option<&str>, name: Option<&str>) -> Result<Vec<Snapshot>, VolumeError> {
+        let mut all: Vec<Snapshot> = Vec::new();
+        loop {
+            let after = all.last().map_or(VolumeId(0), |last| last.id);
+            let page = self.page(volume, name, after).await?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+
+    async fn page(
+        &self,
+        volume: Option<&str>,
+        name: Option<&str>,
+        after: VolumeId,
+    ) -> Result<Vec<Snapshot>, VolumeError> {
+        let page = self.volumes.cluster().snapshots(volume, name, after).await;
+        page.map_err(|refusal| refusal.about(volume.unwrap_or_default()))
+    }
+
+    fn is_own(&self, snapshot: &Snapshot) -> bool {
+        taker(snapshot) == Some(self.volumes.driver())
+    }
+
+    /// The orchestrator that took a snapshot or manages its volume, if it is another one.
+    async fn other_driver(&self, snapshot: &Snapshot) -> Result<Option<String>, VolumeError> {
+        let driver = match taker(snapshot) {
+            Some(driver) => Some(driver.to_owned()),
+            None => {
+                let source = self.volumes.find(&snapshot.volume).await?;
+                let source = source.filter(|facts| facts.record.id == snapshot.source);
+                source.and_then(|facts| Ledger::of(&facts).driver().map(str::to_owned))
+            }
+        };
+        Ok(driver.filter(|driver| driver != self.volumes.driver()))
+    }
+}
+
+/// The snapshot's number in a [`snapshot_id`].
+fn number_in(id: &str) -> Option<u64> {
+    id.strip_prefix("snap-")?.split_once('-')?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,82 @@
+use super::*;
+use crate::fake::{Cut, FakeCluster};
+use crate::spec::VolumeSpec;
+
+async fn world() -> (FakeCluster, Volumes<FakeCluster>) {
+    let cluster = FakeCluster::default();
+    let volumes = Volumes::new(cluster.clone(), "test");
+    for name in ["a", "b"] {
+        volumes.create(&VolumeSpec { name: name.into(), ..VolumeSpec::default() }).await.expect("made");
+    }
+    (cluster, volumes)
+}
+
+#[tokio::test]
+async fn a_name_that_is_used_again_never_yields_the_earlier_object() {
+    let (_, volumes) = world().await;
+    let snapshots = Snapshots::of(&volumes);
+    let first = snapshots.take("a", "x@/y").await.expect("taken");
+    volumes.delete("a", &[]).await.expect("deleted");
+    assert_eq!(snapshots.take("a", "x@/y").await.expect("it outlives its volume"), first);
+    assert_eq!(snapshots.list(Some("a"), 0, 0).await.expect("listed").0, std::slice::from_ref(&first));
+
+    volumes.create(&VolumeSpec { name: "a".into(), ..VolumeSpec::default() }).await.expect("made anew");
+    for volume in ["a", "b", "none"] {
+        let refused = snapshots.take(volume, "x@/y").await;
+        assert!(matches!(refused, Err(VolumeError::SnapshotExists { .. })), "{volume}: {refused:?}");
+    }
+    assert!(snapshots.list(Some("a"), 0, 0).await.expect("listed").0.is_empty());
+
+    let old = snapshot_id(&first);
+    snapshots.delete(&old).await.expect("deleted");
+    let second = snapshots.take("a", "x@/y").await.expect("the name is free");
+    snapshots.delete(&old).await.expect("a late duplicate");
+    assert_eq!(snapshots.find(&old).await.expect("asked"), None);
+    assert_eq!(snapshots.find(&format!("snap-{}-0", second.id.0)).await.expect("asked"), None);
+    assert_eq!(snapshots.get(&snapshot_id(&second)).await.expect("it stays"), second);
+}
+
+#[tokio::test]
+async fn an_administrators_snapshots_are_read_only_and_other_orchestrators_hidden() {
+    let (cluster, volumes) = world().await;
+    let (snapshots, others) = (Snapshots::of(&volumes), Volumes::new(cluster.clone(), "other"));
+    let nightly = cluster.snapshot("a", "nightly", Default::default()).await.expect("taken");
+    assert_eq!(snapshots.get("a@nightly").await.expect("found by its name"), nightly);
+    assert!(matches!(snapshots.delete("a@nightly").await, Err(VolumeError::SnapshotKept { .. })));
+    assert!(matches!(snapshots.take("a", "nightly").await, Err(VolumeError::SnapshotExists { .. })));
+    let own = snapshots.take("b", "nightly").await.expect("only its own names are unique");
+    assert_eq!(snapshots.list(None, 0, 1).await.expect("listed"), (vec![nightly.clone()], true));
+    assert_eq!(snapshots.list(None, nightly.id.0, 1).await.expect("listed"), (vec![own], false));
+
+    let others = Snapshots::of(&others);
+    assert!(others.list(None, 0, 0).await.expect("listed").0.is_empty());
+    for id in ["a@nightly", "b@nightly"] {
+        assert!(matches!(others.find(id).await, Err(VolumeError::Foreign { .. })), "{id}");
+    }
+    assert!(matches!(others.take("a", "theirs").await, Err(VolumeError::Foreign { .. })));
+}
+
+#[tokio::test]
+async fn an_interrupted_snapshot_is_taken_once() {
+    for (after, takes_effect) in (0..6).flat_map(|after| [(after, false), (after, true)]) {
+        let (cluster, volumes) = world().await;
+        cluster.cut(Some(Cut { after, takes_effect }));
+        let first = Snapshots::of(&volumes).take("a", "s").await;
+        assert!(matches!(first, Ok(_) | Err(VolumeError::Unavailable { .. })), "{first:?}");
+        cluster.cut(None);
+        Snapshots::of(&volumes).take("a", "s").await.expect("taken");
+        assert_eq!(cluster.snapshot_names(), ["a@s"]);
+    }
+}
+
+#[tokio::test]
+async fn two_processes_give_a_name_to_one_volume() {
+    let (cluster, one) = world().await;
+    let other = Volumes::new(cluster.clone(), "test");
+    let (one, other) = (Snapshots::of(&one), Snapshots::of(&other));
+    let (of_a, of_b) = tokio::join!(one.take("a", "s"), other.take("b", "s"));
+    assert_ne!(of_a.is_ok(), of_b.is_ok(), "{of_a:?} {of_b:?}");
+    let (first, second) = tokio::join!(one.take("a", "t"), other.take("a", "t"));
+    assert_eq!(first.expect("taken"), second.expect("the same"));
+    assert_eq!(cluster.snapshot_names().len(), 2);
+}

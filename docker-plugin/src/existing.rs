@@ -1,0 +1,41 @@
+//! Compares an existing volume with the options of a repeated create.
+
+use crate::error::CallError;
+use crate::options::Wanted;
+use crate::volumes::Volume;
+use holdfast_config::Size;
+use holdfast_wire::schedule::Schedule;
+
+/// Checks an existing volume against the requested options. Omitted options match any value.
+pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallError> {
+    let differs = |option, has: String, wanted: String| {
+        Err(CallError::Differs { name: present.name.clone(), option, present: has, wanted })
+    };
+    let size = |bytes: Option<u64>| bytes.map_or("no limit".into(), |bytes| Size(bytes).to_string());
+    if let Some(bytes) = wanted.size_bytes.filter(|bytes| present.size_bytes != Some(*bytes)) {
+        return differs("size", size(present.size_bytes), size(Some(bytes)));
+    }
+    if let Some(access) = wanted.access.filter(|access| present.access != *access) {
+        return differs("access", present.access.to_string(), access.to_string());
+    }
+    if let Some(flag) = wanted.read_only.filter(|flag| present.read_only != *flag) {
+        return differs("read-only", present.read_only.to_string(), flag.to_string());
+    }
+    if let Some(rule) = wanted.open.filter(|rule| present.open != *rule) {
+        return differs("open", present.open.to_string(), rule.to_string());
+    }
+    if let Some(from) = wanted.from.clone().filter(|_| present.from != wanted.from) {
+        return differs("from", present.from.clone().unwrap_or_else(|| "none".into()), from);
+    }
+    let Some(Schedule { snapshots, backups }) = &wanted.schedule else { return Ok(()) };
+    if let Some(rules) = snapshots.as_ref().filter(|_| present.schedule.snapshots != *snapshots) {
+        let has = present.schedule.snapshots.as_ref().map_or_else(|| "none".into(), ToString::to_string);
+        return differs("snapshots", has, rules.to_string());
+    }
+    if let Some((rules, target)) = backups.as_ref().filter(|_| present.schedule.backups != *backups) {
+        let has = present.schedule.backups.as_ref();
+        let has = has.map_or_else(|| "none".into(), |(rules, target)| format!("{rules} to {target:?}"));
+        return differs("backups", has, format!("{rules} to {target:?}"));
+    }
+    Ok(())
+}
