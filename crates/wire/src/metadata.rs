@@ -111,8 +111,8 @@ pub enum Request {
         member: MemberId,
         /// The member that sends the request.
         reporter: MemberId,
-        /// Other in-sync members that are slow to answer the primary. If too few remain, the primary is the isolated
-        /// one.
+        /// Members, in sync or syncing, that are slow to answer the primary. If too few remain, the primary is the
+        /// isolated one. `member` itself is listed only if it answers no probe either.
         silent: Vec<MemberId>,
     },
     /// A storage node found a peer's port closed, so that process has exited. The leader acts on two such reports, or

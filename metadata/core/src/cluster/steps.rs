@@ -7,6 +7,8 @@
 //! * The last in-sync members stay listed while they are silent.
 //! * A hung disk on a live node may resume at any moment, and other disks may hang with it (one device, one cable). It
 //!   is removed only from views that have enough members without it.
+//! * A report takes a view below `min_in_sync` only if a partition has already stopped its writes, and one side has
+//!   enough members to resume them.
 //! * A disk with a new incarnation is a different member.
 
 use super::heard::DiskHealth;
@@ -20,6 +22,7 @@ use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
 use holdfast_types::{GroupId, InjectedBug, MemberId, NodeId};
 use holdfast_wire::evidence::BlockedGroups;
+use holdfast_wire::map::View;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -149,8 +152,8 @@ impl ViewPlanner {
         steps
     }
 
-    /// Decides which member to remove when `reporter` asks to evict `member`. `silent` lists the other members that owe
-    /// the reporter a reply.
+    /// Decides which member to remove when `reporter` asks to evict `member`. `silent` lists the members that do not
+    /// answer the reporter.
     ///
     /// A primary that reaches too few members to write could never evict them all, so the group would stall for the
     /// whole partition. If the leader hears from all those members, the primary is the isolated one and is removed.
@@ -168,19 +171,13 @@ impl ViewPlanner {
         if member != reporter && slow.is_impaired(reporter.node) {
             return None;
         }
-        if reporter == view.primary
-            && member != reporter
-            && view.in_sync.contains(&member)
-            && view.in_sync.len() > needed
-        {
+        if reporter == view.primary && member != reporter && view.in_sync.contains(&member) {
+            if view.in_sync.len() <= needed {
+                return on_smaller_side(live, view, member, silent);
+            }
             let unheard = |other: &&MemberId| **other == member || silent.contains(other);
             let unheard: Vec<&MemberId> = view.in_sync.iter().filter(unheard).collect();
-            let alive = |other: &&MemberId| {
-                live.heard().contains_key(&other.node)
-                    && !live.is_reported_gone(other.node)
-                    && live.silent_for(other.node) <= ticks(NODE_TTL) / 2
-            };
-            if view.in_sync.len() - unheard.len() < needed && unheard.iter().all(alive) {
+            if view.in_sync.len() - unheard.len() < needed && unheard.iter().all(|other| is_on_time(live, other.node)) {
                 return Some(reporter);
             }
         }
@@ -188,7 +185,7 @@ impl ViewPlanner {
     }
 
     /// Whether a report justifies an eviction. A backup is evicted on the primary's report. The primary is evicted on
-    /// two members' reports, or on one if it is also silent. The view never drops below `min_in_sync`.
+    /// two members' reports, or on one if it is also silent. The view must keep `min_in_sync` members.
     fn may_evict(&mut self, live: Liveness<'_>, group: GroupId, member: MemberId, reporter: MemberId) -> bool {
         let Some(row) = live.machine.groups.get(group.0 as usize) else { return false };
         let view = &row.view;
@@ -214,6 +211,26 @@ impl ViewPlanner {
         }
         granted
     }
+}
+
+/// Decides whether the primary or the in-sync `member` leaves a view that can spare neither.
+///
+/// If the primary cannot reach `member`, nothing commits, so no syncing member can be promoted either. The view must
+/// first shrink to the side of the partition that has `min_in_sync` members, counting syncing ones. Every in-sync
+/// member holds all acknowledged data, so either side can resync its own.
+fn on_smaller_side(live: Liveness<'_>, view: &View, member: MemberId, silent: &[MemberId]) -> Option<MemberId> {
+    let needed = live.machine.settings.min_in_sync as usize;
+    let serves = |other: &MemberId| is_on_time(live, other.node) && live.health(*other) == DiskHealth::Serves;
+    let (far, near): (Vec<_>, Vec<_>) = view.members().filter(serves).partition(|other| silent.contains(other));
+    if !far.contains(&member) || !near.contains(&view.primary) {
+        return None;
+    }
+    if near.len() >= needed { Some(member) } else { (far.len() >= needed).then_some(view.primary) }
+}
+
+/// Whether a node's heartbeats arrive on time.
+fn is_on_time(live: Liveness<'_>, node: NodeId) -> bool {
+    live.heard().contains_key(&node) && !live.is_reported_gone(node) && live.silent_for(node) <= ticks(NODE_TTL) / 2
 }
 
 /// The health of a view's members. If one has restarted, the others' heartbeats may predate the cause (a power loss

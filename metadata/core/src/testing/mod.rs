@@ -27,6 +27,7 @@ mod members;
 mod model;
 mod namespace;
 mod opens;
+mod partitions;
 mod raft;
 mod rebuild;
 mod released;

@@ -8,6 +8,7 @@ use crate::change;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::compare::Comparison;
+use crate::group::probes::PROBE_ROUND;
 use crate::group::verification::Verified;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome};
 use crate::node_state::Ctx;
@@ -116,7 +117,7 @@ impl Member {
 
     /// Records a message from this epoch's primary.
     pub(crate) fn heard(&mut self, base: &mut Base, now: Instant, settled: OpNumber, body: &GroupBody) {
-        if matches!(body, GroupBody::Idle { stream: 0, .. }) {
+        if matches!(body, GroupBody::Idle { stream: 0, .. } | GroupBody::Confirm { round: PROBE_ROUND }) {
             self.told_to_wait = true;
         } else {
             self.heard = Some(now);

@@ -18,6 +18,7 @@ pub(crate) mod discard;
 pub(crate) mod member;
 pub(crate) mod pipeline;
 pub(crate) mod primary;
+mod probes;
 mod query;
 pub(crate) mod read;
 pub(crate) mod reconcile;
@@ -423,6 +424,7 @@ fn to_primary(
     from: MemberId,
     body: GroupBody,
 ) {
+    primary.probes.heard(from);
     match body {
         GroupBody::Here => {
             primary.here.insert(from);

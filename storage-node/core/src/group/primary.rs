@@ -13,6 +13,7 @@ use crate::group::adopt::Adoptions;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{PendingOp, Pipeline, refusal};
+use crate::group::probes::Probes;
 use crate::group::read::Reads;
 use crate::group::repair::{CopyProgress, Repairs};
 use crate::group::scrub::Scrub;
@@ -37,6 +38,7 @@ pub(crate) struct Primary {
     /// Chunks adopted from other members during reconciliation.
     pub(crate) adoptions: Adoptions,
     pub(crate) scrub: Scrub,
+    pub(crate) probes: Probes,
     /// Members whose eviction was requested, and the time of the last request.
     pub(crate) evictions: BTreeMap<MemberId, Instant>,
     /// Members that have announced themselves in this epoch.
@@ -57,6 +59,7 @@ impl Primary {
             repairs: Repairs::default(),
             adoptions: Adoptions::default(),
             scrub: Scrub::default(),
+            probes: Probes::default(),
             evictions: BTreeMap::new(),
             here: BTreeSet::new(),
             nudged: BTreeMap::new(),
@@ -148,6 +151,7 @@ impl Primary {
         self.repairs = Repairs::default();
         self.pipeline.promoting.clear();
         self.evictions.clear();
+        self.probes = Probes::default();
         self.here.clear();
         self.nudged.clear();
         self.adoptions.end();

@@ -1,9 +1,10 @@
-//! The primary's timers: resends, evictions, resyncs and promotion requests.
+//! The primary's timers: resends, probes, evictions, resyncs and promotion requests.
 
 use crate::group::base::Base;
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Phase, Pipeline};
 use crate::group::primary::Primary;
+use crate::group::probes::Probes;
 use crate::group::repair::Repair;
 use crate::group::stream::StreamOut;
 use crate::local::KeyRange;
@@ -38,6 +39,7 @@ impl Primary {
         for member in self.pipeline.promoting.keys().copied().collect::<Vec<_>>() {
             self.ask_promotion(base, ctx, member);
         }
+        self.probe(base, ctx);
         self.lose_patience(base, checks, ctx);
         !self.at_rest(base)
     }
@@ -67,6 +69,7 @@ impl Primary {
             query.since = now;
         }
         self.reads.excuse(now);
+        self.probes = Probes::default();
     }
 
     /// Starts resyncs of members that have announced themselves, and drops those that fell behind.
@@ -189,20 +192,39 @@ impl Primary {
         [stream, repair, round, query].into_iter().flatten().min()
     }
 
+    /// Probes the members while an in-sync one is late, early enough to know the result when patience ends.
+    fn probe(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+        let since = Pipeline::others(base).filter_map(|member| self.silent_since(member)).min();
+        if since.is_some_and(|since| ctx.now.since(since) >= ctx.config.limits.member_patience / 4) {
+            self.probes.send(base, ctx);
+        } else {
+            self.probes = Probes::default();
+        }
+    }
+
+    /// The `silent` list of a request to evict `member`, from which the leader tells the sides of a partition.
+    fn silent_members(&self, base: &Base, ctx: &Ctx<'_>, member: MemberId) -> Vec<MemberId> {
+        let (now, patience) = (ctx.now, ctx.config.limits.member_patience);
+        let is_silent = |other: &MemberId| {
+            if *other == member {
+                // Listing it may leave this primary as the only member in sync, which a damaged one must not be.
+                return !self.pipeline.steps_down && self.probes.is_unanswered(member, now, patience);
+            }
+            // In a partition, several members fall silent at slightly different times.
+            let owes = self.silent_since(*other).is_some_and(|since| now.since(since) >= patience / 2);
+            (owes && base.view.in_sync.contains(other)) || self.probes.is_unanswered(*other, now, patience / 2)
+        };
+        base.view.members().filter(|other| *other != base.me).filter(is_silent).collect()
+    }
+
     /// Requests the eviction of counted members that are silent or stuck. Also requests this primary's own eviction if
     /// its replica is damaged and another member is in sync.
     fn lose_patience(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>) {
         let patience = ctx.config.limits.member_patience;
         let mut gone: Vec<MemberId> = Vec::new();
-        let mut doubtful: Vec<MemberId> = Vec::new();
         let mut given_up = false;
         for member in Pipeline::others(base).chain(self.pipeline.promoting.keys().copied()) {
-            let since = self.silent_since(member).map(|since| ctx.now.since(since));
-            let silent = since.is_some_and(|since| since >= patience);
-            // In a partition, several members fall silent at slightly different times.
-            if since.is_some_and(|since| since >= patience / 2) {
-                doubtful.push(member);
-            }
+            let silent = self.silent_since(member).is_some_and(|since| ctx.now.since(since) >= patience);
             let stuck = self.pipeline.streams.get(&member).and_then(|stream| stream.stuck);
             if silent || stuck.is_some() {
                 gone.push(member);
@@ -217,7 +239,7 @@ impl Primary {
             if asked.is_none_or(|asked| ctx.now.since(*asked) >= ctx.config.limits.ask_again) {
                 self.evictions.insert(member, ctx.now);
                 let (group, epoch, reporter) = (base.group, base.view.epoch, base.me);
-                let silent = doubtful.iter().copied().filter(|other| *other != member).collect();
+                let silent = self.silent_members(base, ctx, member);
                 ctx.ask_view(Request::Evict { group, epoch, member, reporter, silent });
             }
         }

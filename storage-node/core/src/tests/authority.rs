@@ -178,7 +178,6 @@ impl Authority {
                 if view.epoch != epoch || !view.has(member) || !view.in_sync.contains(&reporter) {
                     return;
                 }
-                // A primary that reaches too few members evicts itself, if the group can spare it.
                 let needed = self.map.min_in_sync as usize;
                 let heard = view.in_sync.iter().filter(|m| **m != member && !silent.contains(m)).count();
                 let alone = reporter == view.primary && heard < needed && view.in_sync.len() > needed;
@@ -186,8 +185,15 @@ impl Authority {
                     self.is_live(now, *m)
                         && self.heard.get(&m.node).is_some_and(|heard| now - heard.at <= NODE_TTL_MS / 2)
                 };
+                // A primary that reaches too few members evicts itself, if the group can spare it.
                 let alone = alone && view.in_sync.iter().all(heard_lately);
-                let member = if alone { reporter } else { member };
+                // Otherwise the side of a partition that has enough members, counting syncing ones, continues.
+                let (far, near): (Vec<_>, Vec<_>) =
+                    view.members().filter(heard_lately).partition(|m| silent.contains(m));
+                let is_split = view.in_sync.len() <= needed && view.in_sync.contains(&member);
+                let is_split = is_split && far.contains(&member) && near.contains(&reporter);
+                let is_split = is_split && far.len().max(near.len()) >= needed;
+                let member = if alone || (is_split && near.len() < needed) { reporter } else { member };
                 let reporters = self.reports.entry((group, epoch)).or_default();
                 reporters.insert(reporter);
                 // Evicting a primary takes reports from two other members.
@@ -195,7 +201,7 @@ impl Authority {
                     return;
                 }
                 let left = view.in_sync.iter().filter(|m| **m != member).count();
-                if view.syncing.contains(&member) || left >= self.map.min_in_sync as usize {
+                if is_split || view.syncing.contains(&member) || left >= self.map.min_in_sync as usize {
                     self.change(now, group, |view| {
                         view.syncing.retain(|m| *m != member);
                         view.in_sync.retain(|m| *m != member);

@@ -7,6 +7,7 @@ mod client;
 mod discard;
 mod member;
 mod pace;
+mod partitions;
 mod primary;
 mod random;
 mod repairs;

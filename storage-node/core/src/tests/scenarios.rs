@@ -19,7 +19,7 @@ pub(super) fn quiet(seed: u64, nodes: usize, replicas: u32, bugs: InjectedBugs) 
     world
 }
 
-fn write(world: &mut World, index: u64, offset: u32, length: u32) {
+pub(super) fn write(world: &mut World, index: u64, offset: u32, length: u32) {
     let mut out: Vec<Outgoing> = Vec::new();
     let (chunk, now) = (world.clients[0].chunk(index), world.now);
     world.clients[0].write(now, chunk, offset, length, &mut out);
