@@ -143,11 +143,8 @@ fn the_same_count_in_two_epochs_names_two_operations() {
     written(&mut world, 0, 0, 9000);
     world.run(200);
     let (old, others) = (primary(&world), backups(&world));
-    for other in 0..4 {
-        if other != old {
-            world.cut(old, other);
-        }
-    }
+    world.authority.readmit = false; // A promotion would number another mark.
+    (0..4).filter(|other| *other != old).for_each(|other| world.cut(old, other));
     write(&mut world, 0, 500, 700); // Only the old primary gets it.
     world.run(100);
     let lone = world.nodes[old].store.groups[&G].last;
