@@ -44,7 +44,7 @@ impl Version {
 pub struct Composition {
     /// Its length in bytes.
     pub length: u32,
-    /// The blocks that it shares with the nearest older version on its path.
+    /// The blocks that it shares with the older version that has the most of them.
     pub shared: Option<SharedBlocks>,
     /// Its other written blocks, sorted and disjoint.
     pub own: Vec<Range<u32>>,

@@ -4,6 +4,7 @@ use super::keys;
 use super::read::{Miss, chunk_row, stored_sums};
 use super::rows::{ChunkRow, ZERO_SUM};
 use super::shares::Counts;
+use super::space::Run;
 use holdfast_storage_core::local::{Composition, Cover, KeyRange, LocalOutcome, Version};
 use holdfast_store::View;
 use holdfast_types::checksum::crc32;
@@ -11,6 +12,9 @@ use holdfast_types::{ChunkKey, GroupId, SnapshotNumber as Layer};
 use holdfast_wire::family::Ancestry;
 use holdfast_wire::group::SharedBlocks;
 use std::ops::{Bound, Range};
+
+/// The versions in other branches that a copy considers as its base. By eye: a fraction of a millisecond.
+const BASES_MAX: usize = 64;
 
 /// A chunk's key and row.
 pub(super) type Found = (ChunkKey, ChunkRow);
@@ -103,8 +107,7 @@ pub(super) fn composition(
     path: Option<&Ancestry>,
 ) -> Result<Option<Composition>, Miss> {
     let Some(row) = chunk_row(view, group, &chunk)? else { return Ok(None) };
-    let older = KeyRange { first: chunk.at(Layer(0)), last: chunk.at(Layer(chunk.born.0.saturating_sub(1))) };
-    let base = path.and_then(|path| rows(view, index_range(group, older), Some(path)).next_back()).transpose()?;
+    let base = path.map(|path| base_of(view, group, (chunk, &row), path)).transpose()?.flatten();
     let sums = stored_sums(view, group, &chunk, 0..row.blocks())?;
     let base_sums = match &base {
         Some((key, _)) => stored_sums(view, group, key, 0..row.blocks())?,
@@ -124,6 +127,28 @@ pub(super) fn composition(
     let digest = digest(blocks.iter().flat_map(Range::clone).map(|block| sums[block as usize]));
     let shared = base.filter(|_| !blocks.is_empty()).map(|(key, _)| SharedBlocks { from: key.born, blocks, digest });
     Ok(Some(Composition { length: row.length, shared, own, reserved: row.reserved, contenders: row.contenders }))
+}
+
+/// The older version that shares the most blocks with this one. That is the nearest one on its path, unless their common
+/// ancestor was deleted and lives on in another branch.
+fn base_of(
+    view: &dyn View,
+    group: GroupId,
+    (chunk, row): (ChunkKey, &ChunkRow),
+    path: &Ancestry,
+) -> Result<Option<Found>, Miss> {
+    let Some(last) = chunk.born.0.checked_sub(1) else { return Ok(None) };
+    let older = index_range(group, KeyRange { first: chunk.at(Layer(0)), last: chunk.at(Layer(last)) });
+    let nearest = rows(view, older.clone(), Some(path)).next_back();
+    let candidates = rows(view, older, None).rev().take(BASES_MAX).chain(nearest).collect::<Result<Vec<_>, _>>()?;
+    let shared = |base: &ChunkRow, (at, run): (u32, Run)| -> u32 {
+        let is_same = |(from, other): &(u32, Run)| (other.file, other.start) == (run.file, run.start + (from - at));
+        base.runs(at..at + run.blocks).filter(is_same).map(|(_, other)| other.blocks).sum()
+    };
+    // Among equals, the last one wins.
+    Ok(candidates
+        .into_iter()
+        .max_by_key(|(_, base)| row.runs(0..row.blocks()).map(|run| shared(base, run)).sum::<u32>()))
 }
 
 /// See [`holdfast_storage_core::local::LocalCommand::Cover`].

@@ -199,6 +199,31 @@ fn a_fork_shares_written_blocks_and_takes_the_reservation_along() {
 }
 
 #[test]
+fn a_copy_shares_with_another_branch_once_their_ancestor_is_deleted() {
+    let (_disk, _table, mut store) = fresh(1);
+    let mut family = holdfast_wire::family::Family::of(VolumeId(1));
+    let sealed = family.seal(VolumeId(1), VolumeId(2)).unwrap();
+    family.branch_from(VolumeId(2), VolumeId(3)).unwrap();
+    let [origin, clone] = [1, 3].map(|volume| chunk(2, 0).at(family.layer(VolumeId(volume)).unwrap()));
+    apply(&mut store, write(chunk(2, 0), 0, vec![1; 40_960]));
+    for version in [origin, clone] {
+        apply(&mut store, Change::Fork { chunk: version, from: sealed, moves_reservation: false });
+        apply(&mut store, write(version, 0, vec![2; 4096]));
+    }
+    let base = |store: &Store| {
+        let command =
+            LocalCommand::Composition { group: GroupId(0), chunk: clone, path: Some(family.ancestry(clone.born)) };
+        let Ok(LocalOutcome::Composition { found: Some(found) }) = store.reader().serve(&command) else {
+            panic!("it exists")
+        };
+        found.shared.map(|shared| (shared.from, shared.blocks.into_iter().flatten().count()))
+    };
+    assert_eq!(base(&store), Some((sealed, 9)));
+    apply(&mut store, Change::DeleteChunk { chunk: chunk(2, 0) });
+    assert_eq!(base(&store), Some((origin.born, 9)));
+}
+
+#[test]
 fn scattered_writes_and_copies_take_only_their_blocks() {
     let (_disk, _table, mut store) = fresh(1);
     (0..50).for_each(|n| apply(&mut store, write(chunk(2, 0), n * 20 * 4096, vec![1; 4096])));
