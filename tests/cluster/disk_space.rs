@@ -95,7 +95,7 @@ fn a_database_works_on_when_another_program_fills_the_host() {
     write(&table, 0, 12 * MIB, 1).expect("written");
     fallocate(&log, FallocateFlags::empty(), 0, 12 * MIB).expect("reserved");
     let filler = quote(cluster.folder().join("cluster/storage-1/filler"));
-    shell(&format!("dd if=/dev/zero of={filler} bs=64k 2>/dev/null; sync -f {filler}"), LIMIT).expect("filled");
+    shell(&format!("dd if=/dev/zero of={filler} bs=64k 2>/dev/null || sync -f {filler}"), LIMIT).expect("filled");
     until("a full pool", LIMIT, || {
         ensure!(rustix::fs::statvfs(&at)?.f_bavail == 0, "it has room");
         Ok(())
