@@ -67,9 +67,9 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::RestoredDiskTrusted, 70),
     (InjectedBug::FloorIgnored, 10),
     (InjectedBug::ChangedBeforeLeading, 12),
-    (InjectedBug::PausedBeforeFlush, 1),
+    (InjectedBug::PausedBeforeFlush, 2),
     (InjectedBug::PauseMapForgotten, 1),
     (InjectedBug::SharedBlocksFreed, 1),
     (InjectedBug::OlderVersionsSkipped, 1),
-    (InjectedBug::ForkNotCompared, 1),
+    (InjectedBug::ForkNotCompared, 3),
 ];

@@ -238,7 +238,7 @@ impl Sim {
             }
             Effect::Local { ticket, command, .. } => self.read_later(at, ticket, command),
             Effect::SendPeer { to, message, payload } => {
-                let compares = matches!(message.body, GroupBody::Compare { .. });
+                let (compares, group) = (matches!(message.body, GroupBody::Compare { .. }), message.group);
                 let to = to.0 as usize - 1;
                 match process.peers.get(&to) {
                     Some(Peer::Open) => {
@@ -250,6 +250,7 @@ impl Sim {
                 }
                 if compares {
                     self.catching_up(at);
+                    self.comparing(group);
                 }
             }
             Effect::Answer { id, answer, payload } => {

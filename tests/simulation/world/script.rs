@@ -101,6 +101,11 @@ impl Script {
         self.directories.iter().chain(&self.files).copied()
     }
 
+    /// The files that it has open for writing.
+    pub(super) fn handles(&self) -> &[(HandleId, InodeId)] {
+        &self.handles
+    }
+
     /// A file that it has open for writing.
     pub(super) fn written(&self) -> Option<InodeId> {
         self.handles.first().map(|(_, inode)| *inode)

@@ -16,7 +16,7 @@ use super::{Local, Sim};
 use album::Album;
 use hands::Hands;
 use holdfast_client_core::{ClientError, Reply};
-use holdfast_sim::{Actor, Clock};
+use holdfast_sim::{Actor, Clock, WorldTime};
 use holdfast_types::prng::Prng;
 use holdfast_types::{SessionId, ShardId};
 use holdfast_wire::metadata::Request;
@@ -37,6 +37,8 @@ pub(super) struct Operator {
     pub(super) prng: Prng,
     /// The sessions of the operator's mounts.
     pub(super) sessions: BTreeSet<SessionId>,
+    /// The earliest time for the next writes that are aimed at a resync.
+    pub(super) forks_after: WorldTime,
     visitor: Visitor,
     tasks: BTreeMap<u64, Task>,
     /// Unanswered requests by call id, each with its task and its server.
@@ -58,6 +60,7 @@ impl Sim {
             album: Rc::default(),
             prng: Prng::new(self.seed).fork(0x5a90),
             sessions: BTreeSet::new(),
+            forks_after: self.world.now(),
             visitor: Visitor::new(visitor),
             tasks: BTreeMap::new(),
             asked: BTreeMap::new(),

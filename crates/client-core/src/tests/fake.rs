@@ -470,6 +470,7 @@ impl Service {
         }
     }
 
+    // tidy: long because it is one table, a few lines for each request
     fn plain(&mut self, term: Term, request: &Request) -> Option<Result<Response, MetadataError>> {
         let volume = self.volume();
         Some(Ok(match request {

@@ -1,8 +1,11 @@
-//! Faults at the moment when a client has paused for a snapshot, so that they meet the seal, the commit or the release.
+//! Ambushes in runs with snapshots: faults that meet the seal, the commit or the release of a pause, and writes that
+//! fork chunks during a resync.
 
-use crate::{Local, Phase, Sim};
+use crate::script::State;
+use crate::{AUDITOR, Local, Phase, Sim, draw};
 use holdfast_journal::memory::Loss;
 use holdfast_sim::Actor;
+use holdfast_types::GroupId;
 use std::time::Duration;
 
 impl Sim {
@@ -11,6 +14,27 @@ impl Sim {
         if self.phase == Phase::Hostile && !self.setup.directed && self.operator().prng.chance(1, 4) {
             let delay = Duration::from_micros(self.operator().prng.below(8_000));
             self.world.after(self.director, delay, Local::Paused { client });
+        }
+    }
+
+    /// Trigger: a primary has a member compare its chunks. In a resync, the clients write to all their open files.
+    pub(crate) fn comparing(&mut self, group: GroupId) {
+        let now = self.world.now();
+        if self.phase != Phase::Hostile || self.operator.as_ref().is_none_or(|operator| now < operator.forks_after) {
+            return;
+        }
+        if self.leaders_map().is_none_or(|map| map.view(group).is_none_or(|view| view.syncing.is_empty())) {
+            return;
+        }
+        self.operator().forks_after = now + Duration::from_millis(500);
+        for at in 0..AUDITOR {
+            let client = &self.clients[at];
+            if client.script.state == State::Live && self.world.is_running(client.actor) {
+                for file in client.script.handles().to_vec() {
+                    let slots = draw::run(&mut self.prng);
+                    self.write_at_once(at, file, slots);
+                }
+            }
         }
     }
 
