@@ -3,6 +3,7 @@
 //! The kernel checks permissions against these values (`default_permissions`), so the kind, mode, owner and group must
 //! be correct.
 
+use holdfast_wire::blocks::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind};
 
 /// `st_blksize`, the preferred I/O size. Buffered files in C and Python use exactly this size, and without the kernel's
@@ -13,15 +14,18 @@ pub const BLOCK_SIZE_SHOWN: u32 = 64 * 1024;
 /// Block size that `statfs(2)` counts in.
 pub const BLOCK_SIZE_COUNTED: u64 = 4096;
 
-/// `st_blocks`, in 512-byte units. Only the storage nodes know how much of a file is holes. A file that may be sparse
-/// reports one block less than its size needs, because cp(1) and tar(1) look for holes only then. It never reports zero
-/// blocks, which would mean that it has no data.
+/// `st_blocks`, in 512-byte units. Until a file from feature level 1 is recounted, only the storage nodes know its
+/// holes. It then reports one block less than its size needs, because cp(1) and tar(1) look for holes only then, but
+/// never zero blocks, which would mean that it has no data.
 pub fn blocks(attributes: &Attributes) -> u64 {
+    if let Allocation::Mapped(bytes) = attributes.allocation() {
+        return bytes / 512;
+    }
     match attributes.kind {
         FileKind::File | FileKind::Symlink => {
             let all = attributes.size.div_ceil(512);
             let block = BLOCK_SIZE_COUNTED / 512;
-            if attributes.sparse && all > block { (all - block).max(block) } else { all }
+            if attributes.awaits_recount() && all > block { (all - block).max(block) } else { all }
         }
         FileKind::Directory | FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice => 0,
     }

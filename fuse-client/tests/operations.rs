@@ -303,7 +303,7 @@ fn fallocate_accepts_only_supported_modes() {
             asker.ask(inode, Operation::Allocate { handle, offset, length, mode }).map(drop)
         };
         assert_eq!(allocate(0, 50, 0), Ok(()));
-        assert_eq!(allocate(0, 1000, libc::FALLOC_FL_KEEP_SIZE), Ok(()), "nothing is reserved, and nothing grows");
+        assert_eq!(allocate(0, 1000, libc::FALLOC_FL_KEEP_SIZE), Ok(()), "nothing grows");
         assert_eq!(allocate(0, 1, libc::FALLOC_FL_INSERT_RANGE), Err(Errno::OPNOTSUPP));
         assert_eq!(allocate(0, 1, libc::FALLOC_FL_COLLAPSE_RANGE), Err(Errno::OPNOTSUPP));
         assert_eq!(allocate(u64::MAX, 1, 0), Err(Errno::FBIG));

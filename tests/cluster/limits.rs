@@ -182,7 +182,7 @@ fn df_shows_the_limit_or_else_the_pool() {
     .expect("in time");
     let hole = write("hole", 0);
     hole.set_len(20 << 20).expect("longer");
-    expect(8 * kib + 20 * mib, 4, "with a limit holes count");
+    expect(8 * kib, 4, "holes cost nothing");
 
     // Without a limit `df` shows the pool: three nodes with one replica each share one disk, and report its space.
     set(&cluster, &here, "none", "none");

@@ -17,6 +17,7 @@ mod exclusive;
 mod fsck;
 mod full_disk;
 mod health;
+mod holes;
 mod kernel_cache;
 mod large_directory;
 mod leases;

@@ -196,12 +196,12 @@ fn a_full_pool_fails_the_write_or_the_close_and_fallocate() {
     })
     .expect("it does");
     assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, left + 12 * MIB), Err(Errno::NOSPC));
-    fallocate(&file, FallocateFlags::empty(), 0, left + MIB).expect("the holes fit");
+    fallocate(&file, FallocateFlags::empty(), 0, 16 * MIB).expect("these holes fit");
     drop(file);
 
     // Another program takes nearly all of the disk, and a stream takes the rest.
     let ballast = cluster.folder().join("cluster/storage-1/ballast");
-    shell(&format!("fallocate -l {} {}", left - 8 * MIB, quote(&ballast)), LIMIT).expect("filled");
+    shell(&format!("fallocate -l {} {}", left - 16 * MIB, quote(&ballast)), LIMIT).expect("filled");
     let stream = format!("! dd if=/dev/zero of={} bs=1M count=512 2> /dev/null", quote(at.join("stream")));
     shell(&stream, LIMIT).expect("dd fails");
     cluster.mounted(number).unmount().expect("unmounts");

@@ -260,10 +260,26 @@ fn level_2_messages_keep_their_encoding() {
     fixtures.check("locate", &Locate { role: 1, id: 7 });
     fixtures.check("located", &Located { addresses: vec![[10, 0, 0, 7].into(), [7u16; 8].into()] });
     fixtures.check("peer.history", &PeerMessage::History(Box::new(history_report())));
+    check_blocks(&mut fixtures);
     check_health(&mut fixtures);
     check_chunk_space(&mut fixtures);
     check_credentials(&mut fixtures);
     crate::authority::check(&mut fixtures);
     crate::schedules::check(&mut fixtures);
     fixtures.finish();
+}
+
+fn check_blocks(fixtures: &mut Fixtures) {
+    use holdfast_wire::blocks::{Allocation, Count};
+    use holdfast_wire::chunk::ByteRange;
+    let (inode, used, freed) = (InodeId(7), vec![ByteRange::new(4096, 8192)], vec![ByteRange::new(0, 4096)]);
+    let generation = holdfast_types::Generation(2);
+    let count =
+        Count { generation, written: 3, keep: Some(4), used: used.clone(), freed: freed.clone(), overdraw: true };
+    fixtures.check("mutation.count", &Mutation::Count { inode, count: Box::new(count) });
+    let set = holdfast_wire::namespace::SetAttributes { size: Some(5), ..Default::default() };
+    fixtures.check("mutation.resize", &Mutation::Resize { inode, set, written: 3, is_cut: true });
+    let mut attributes = crate::samples::attributes();
+    attributes.parent = Allocation::Mapped(8192).encode();
+    fixtures.check("outcome.counted", &Outcome::Counted { attributes, tail: 6, nearby: used, added: freed });
 }

@@ -1,16 +1,13 @@
 //! Differences from a local file system, by design or forced by the kernel: the rows of `docs/posix.md`. If a test
 //! fails because its difference is gone, remove the test and the row.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use holdfast_tests::command::{holdfast, must, run};
-use holdfast_tests::{Up, can_mount, until};
-use rustix::io::Errno;
+use holdfast_tests::command::run;
+use holdfast_tests::{Up, can_mount};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -96,31 +93,4 @@ def open_by(kind, data):
     assert_eq!(python(up.mount(), &again), "ESTALE", "a local disk finds it");
     assert_eq!(fs::read_to_string(up.mount().join("f")).expect("reads"), "found");
     assert_eq!(python(up.mount(), &again), "found", "the kernel knows the inode again");
-}
-
-#[test]
-fn holes_count_in_the_limit_of_a_volume() {
-    if !can_mount("differences::holes_count_in_the_limit_of_a_volume", &[]) {
-        return;
-    }
-    let up = Up::start(&[]).expect("up is ready");
-    let mut limit = Command::new(holdfast().expect("built"));
-    limit.arg("admin").arg("--cluster").arg(up.folder().join("data/cluster.toml"));
-    must(limit.args(["volume", "limit", "main", "--bytes", "64 MiB"]), LIMIT).expect("set");
-    until("the limit to hold", LIMIT, || {
-        let shown = rustix::fs::statvfs(up.mount())?;
-        anyhow::ensure!(shown.f_blocks * shown.f_frsize == 64 << 20, "{} blocks", shown.f_blocks);
-        Ok(())
-    })
-    .expect("in time");
-    let errno = |result: io::Result<()>| result.err().and_then(|error| Errno::from_io_error(&error));
-    let file = File::create(up.mount().join("f")).expect("made");
-    file.set_len(60 << 20).expect("a hole, and it fits");
-    assert_eq!(errno(file.set_len(70 << 20)), Some(Errno::DQUOT), "a local disk counts blocks");
-    let second = File::create(up.mount().join("g")).expect("made");
-    let written = second.write_all_at(&vec![1; 8 << 20], 0).and_then(|()| second.sync_all());
-    assert_eq!(errno(written), Some(Errno::DQUOT), "the hole counts towards the limit");
-    file.set_len(0).expect("given back");
-    let third = File::create(up.mount().join("h")).expect("made");
-    third.write_all_at(&vec![1; 8 << 20], 0).and_then(|()| third.sync_all()).expect("space is free");
 }

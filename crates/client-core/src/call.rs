@@ -67,8 +67,10 @@ pub enum Durability {
 /// What `fallocate(2)` is to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ZeroMode {
-    /// The range reads as zeros; the size stays (`PUNCH_HOLE`, `ZERO_RANGE|KEEP_SIZE`).
+    /// The range reads as zeros; the size stays; its whole blocks no longer count (`PUNCH_HOLE`).
     KeepSize,
+    /// The range reads as zeros; the size stays, and so does the count of blocks (`ZERO_RANGE|KEEP_SIZE`).
+    Clear,
     /// The range reads as zeros; the size grows to its end if it was less (`ZERO_RANGE`).
     Extend,
 }
@@ -262,6 +264,16 @@ pub enum Call {
         /// What becomes of the size.
         mode: ZeroMode,
     },
+    /// Sets space aside for a range, so that neither the volume's limit nor a full pool refuses writes to it. The size
+    /// and the content stay. Below feature level 2 it does nothing. Reply: `Done`.
+    Allocate {
+        /// The handle.
+        handle: HandleId,
+        /// First byte.
+        offset: u64,
+        /// Bytes.
+        length: u64,
+    },
     /// Finds the first byte of data, or the first hole, at or after a position. A hole consists of whole blocks that
     /// were never written or were zeroed. Reply: `Position`.
     Seek {
@@ -360,6 +372,7 @@ impl Call {
             | Self::Write { .. }
             | Self::SetWriteTime { .. }
             | Self::Zero { .. }
+            | Self::Allocate { .. }
             | Self::SetXattr { .. }
             | Self::RemoveXattr { .. }
             | Self::SetAcl { .. } => true,

@@ -1,8 +1,11 @@
 //! Files in use: handles, buffered writes, sizes, reads, and the space that they take.
 
+mod allocating;
 mod assembly;
+mod blocks;
 mod buffer;
 mod confirmed;
+pub(crate) mod counting;
 mod dropped;
 mod extents;
 mod freshness;
@@ -23,6 +26,7 @@ mod survey;
 mod table;
 mod writeback;
 
+pub(crate) use allocating::Allocating;
 pub(crate) use assembly::Content;
 pub(crate) use buffer::Buffer;
 pub(crate) use losses::MountLosses;

@@ -7,6 +7,7 @@ pub(crate) mod answer;
 mod append;
 mod async_ops;
 pub(crate) mod atime;
+mod blocks;
 mod cache;
 mod close;
 pub(crate) mod dispatch;

@@ -1,12 +1,14 @@
 //! The core against a small service of its own: what callers were promised, under loss, delay and reordering.
 
 mod access;
+mod block_map;
 mod caching;
 mod delegations;
 mod early;
 mod fake;
 mod files;
 mod herd;
+mod holes;
 mod lease_memory;
 mod leases;
 mod locks;

@@ -117,6 +117,7 @@ impl Flights {
             | Call::Read { handle, .. }
             | Call::Write { handle, .. }
             | Call::Zero { handle, .. }
+            | Call::Allocate { handle, .. }
             | Call::Seek { handle, .. } => self.handles.get(handle).map_or(Interest::None, |of| Interest::Inode(*of)),
             Call::Lookup { parent: inode, .. }
             | Call::Create { parent: inode, .. }

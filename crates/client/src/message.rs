@@ -117,6 +117,8 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::RemoveDirectory { parent: inode, .. }
         | Mutation::Rename { from_parent: inode, .. }
         | Mutation::SetAttributes { inode, .. }
+        | Mutation::Resize { inode, .. }
+        | Mutation::Count { inode, .. }
         | Mutation::Reserve { inode, .. }
         | Mutation::Publish { inode, .. }
         | Mutation::Open { inode, .. }

@@ -10,6 +10,7 @@
 pub mod acl;
 pub mod admin;
 pub mod authority;
+pub mod blocks;
 pub mod build;
 pub mod chunk;
 mod client;

@@ -4,6 +4,8 @@
 
 // tidy: long because it is a list: every operation on a namespace, each field said
 
+use crate::blocks::Count;
+use crate::chunk::ByteRange;
 use crate::lock::{HeldLock, Lock};
 use crate::open::{Access, OpenPolicy};
 use bytes::Bytes;
@@ -64,7 +66,8 @@ pub struct Attributes {
     pub trim_from: Option<u64>,
     /// The requesting session's size reservation, which `Reserve` extends. 0: it may not write beyond `size`.
     pub size_bound: u64,
-    /// A directory's parent, for `..`. The root is its own parent. 0 for other inodes.
+    /// A directory's parent, for `..`. The root is its own parent. For a regular file, see
+    /// [`Self::allocation`]. 0 for other inodes.
     pub parent: InodeId,
     /// The number of shrinking truncations. While it is unchanged, no byte below the size has been removed.
     pub cuts: u64,
@@ -115,7 +118,7 @@ pub struct SetAttributes {
     pub uid: Option<u32>,
     /// New group.
     pub gid: Option<u32>,
-    /// New size: 0 starts a new generation; less than before sets `trim_from`; more leaves a hole.
+    /// New size: 0 starts a new generation; less than before sets `trim_from`; more adds zeros.
     pub size: Option<u64>,
     /// New access time.
     pub atime: Option<SetTime>,
@@ -401,7 +404,8 @@ pub enum Mutation {
         release: bool,
         /// Clear the set-id bits, because an unprivileged process wrote.
         clear_set_ids: bool,
-        /// The writes left a hole.
+        /// The writes left a hole. For a file with a block map: their blocks are counted. Release 0.1.0 never sets
+        /// it for a file that is `sparse` already, and the service then recounts the file.
         sparse: bool,
     },
     /// Records access times. Each applies only if it is later than the file's `atime` and the file's `ctime` is
@@ -508,6 +512,24 @@ pub enum Mutation {
         /// At most [`crate::lease::BATCH_MAX`], each with the access mode to record if the session has it open.
         inodes: Vec<(InodeId, Option<Access>)>,
     },
+    /// Changes which blocks of a file count as used. Answer: `Counted`.
+    Count {
+        /// Which file.
+        inode: InodeId,
+        /// The change.
+        count: Box<Count>,
+    },
+    /// `SetAttributes` with a size, where the bytes that the file gains are a hole that costs nothing.
+    Resize {
+        /// Which file.
+        inode: InodeId,
+        /// What to change.
+        set: SetAttributes,
+        /// As in [`Count`].
+        written: u64,
+        /// The file does not grow as the mount knows it, so all blocks above the size are freed.
+        is_cut: bool,
+    },
 }
 
 /// A change that the mount has already answered.
@@ -531,6 +553,7 @@ impl Mutation {
     pub fn level_2_feature(&self) -> Option<&'static str> {
         match self {
             Self::Acquire { .. } | Self::Release { .. } => Some("a write lease"),
+            Self::Count { .. } | Self::Resize { .. } => Some("counting the blocks of a file"),
             _ => self.leaves_whiteout().then_some("RENAME_WHITEOUT"),
         }
     }
@@ -559,7 +582,7 @@ pub struct DirectoryEntry {
 /// Totals of a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeUsage {
-    /// Sum of the files' sizes rounded up to blocks, in bytes.
+    /// The bytes of the files' used blocks. See [`crate::blocks`].
     pub bytes_used: u64,
     /// Inodes in use.
     pub inodes_used: u64,
@@ -689,6 +712,17 @@ pub enum Outcome {
         /// The least `map_min` of the session's data requests from now on. An older map would write into the snapshot.
         map_min: holdfast_types::MapVersion,
     },
+    /// The result of `Count`.
+    Counted {
+        /// The file's attributes.
+        attributes: Attributes,
+        /// Where its tail begins.
+        tail: u64,
+        /// Some of the used blocks near those that were asked for, so that the mount need not ask for them.
+        nearby: Vec<ByteRange>,
+        /// The first of the requested blocks that did not count before.
+        added: Vec<ByteRange>,
+    },
 }
 
 impl Outcome {
@@ -698,6 +732,7 @@ impl Outcome {
             Self::Entry { attributes }
             | Self::Attributes { attributes }
             | Self::Created { attributes, .. }
+            | Self::Counted { attributes, .. }
             | Self::Removed { attributes, .. } => (Some(attributes), None, &[]),
             Self::Renamed { moved, replaced, .. } => (Some(moved), replaced.as_ref(), &[]),
             Self::Directory { entries, .. } => (None, None, entries),
@@ -889,7 +924,7 @@ pub struct VolumeFacts {
 /// A volume's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Limit on the files' sizes, rounded up to blocks, plus their size reservations. `None`: limited only by the pool.
+    /// Limit on the files' used blocks plus their size reservations. `None`: limited only by the pool.
     pub bytes: Option<u64>,
     /// Inodes. `None`: any number.
     pub inodes: Option<u64>,

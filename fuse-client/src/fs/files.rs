@@ -12,6 +12,7 @@ use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, OpenMode, Reply as Answered, Seek, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
+use holdfast_wire::blocks::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode, SetAttributes, SetTime, VolumeUsage};
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -79,8 +80,7 @@ struct HoleSearch {
 /// The continuation of a request.
 type Then<V> = Box<dyn FnOnce(&Arc<FileSystem<V>>, Reply) + Send>;
 
-/// The error, if `length` bytes cannot be allocated. `new` of them lie beyond the end of the file; holes in the rest
-/// are counted later.
+/// The error, if `length` bytes cannot be allocated. At least `new` of them are not allocated yet.
 fn allocation_error(usage: &VolumeUsage, length: u64, new: u64) -> Option<Errno> {
     if usage.is_limited() && new > usage.bytes_free {
         return Some(Errno::DQUOT);
@@ -399,8 +399,7 @@ impl<V: Volume> FileSystem<V> {
         );
     }
 
-    /// `fallocate(2)`. It fails if the space is not free, but reserves none in the pool: it grows the file or zeroes a
-    /// range.
+    /// `fallocate(2)`. Except when it punches a hole, it first sets the space aside. So a refusal changes no byte.
     pub(super) fn allocate(
         self: &Arc<Self>,
         reply: Reply,
@@ -422,18 +421,22 @@ impl<V: Volume> FileSystem<V> {
         }
         let handle = HandleId(handle);
         let (call, grow_to) = match mode {
-            // Space is not reserved, so if the size stays the same only the times need an update.
             KEEP_SIZE => (None, None),
             // Do not zero the last byte: the kernel may hold it in a dirty page, and be writing it back right now.
             0 if self.writes_back() => {
                 (Some(Call::Zero { handle, offset: end, length: 0, mode: ZeroMode::Extend }), None)
             }
             0 => (None, Some(end)),
-            PUNCH_HOLE | ZERO_KEEP => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }), None),
+            PUNCH_HOLE => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }), None),
+            ZERO_KEEP => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::Clear }), None),
             ZERO_RANGE => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::Extend }), None),
             _ => return reply.error(Errno::OPNOTSUPP),
         };
         let then = move |fs: &Arc<Self>, reply: Reply| match (call, grow_to) {
+            // Zeroing gives the range's space back to the pool.
+            (Some(call), _) if mode & ZERO_RANGE != 0 => {
+                fs.ask(reply, call, move |fs, reply, _| fs.ask_done(reply, Call::Allocate { handle, offset, length }));
+            }
             (Some(call), _) => fs.ask_done(reply, call),
             (None, Some(end)) => fs.grow(reply, inode, handle, end),
             (None, None) => fs.touch(reply, inode),
@@ -441,10 +444,15 @@ impl<V: Volume> FileSystem<V> {
         let then = move |fs: &Arc<Self>, reply: Reply| {
             fs.drop_privileges(reply, inode, fs.changer(caller, None), then);
         };
-        if mode == PUNCH_HOLE { then(self, reply) } else { self.check_space_then(reply, (inode, handle), range, then) }
+        if mode == PUNCH_HOLE {
+            return then(self, reply);
+        }
+        self.check_space_then(reply, (inode, handle), range, move |fs, reply| {
+            fs.ask(reply, Call::Allocate { handle, offset, length }, move |fs, reply, _| then(fs, reply));
+        });
     }
 
-    /// Fails a request if a range of a file needs more space than is free.
+    /// Fails a request if a range of a file surely needs more space than is free, before it fills the pool in vain.
     fn check_space_then(
         self: &Arc<Self>,
         reply: Reply,
@@ -454,8 +462,11 @@ impl<V: Volume> FileSystem<V> {
     ) {
         self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| {
             let Answered::Attributes(file) = answered else { return unexpected(reply) };
-            let new = (offset + length).saturating_sub(offset.max(file.size.next_multiple_of(BLOCK_BYTES)));
-            if new == 0 && !file.sparse {
+            let new = match file.allocation() {
+                Allocation::Mapped(used) => length.saturating_sub(used),
+                _ => (offset + length).saturating_sub(offset.max(file.size.next_multiple_of(BLOCK_BYTES))),
+            };
+            if new == 0 && !file.awaits_recount() {
                 return then(fs, reply);
             }
             fs.ask(reply, Call::StatVolume, move |fs, reply, answered| {
@@ -463,7 +474,7 @@ impl<V: Volume> FileSystem<V> {
                 match allocation_error(&usage, length, new) {
                     Some(errno) => reply.error(errno),
                     // Skip this if the volume's limit hides the pool's free space. A limit already counts holes.
-                    None if file.sparse && usage.shows_pool() && !usage.has_no_storage() => {
+                    None if file.awaits_recount() && usage.shows_pool() && !usage.has_no_storage() => {
                         let search = HoleSearch {
                             handle,
                             at: offset,

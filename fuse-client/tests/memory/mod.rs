@@ -217,6 +217,7 @@ fn name(call: &Call) -> &'static str {
         Call::SyncAll => "sync-all",
         Call::SetWriteTime { .. } => "set-write-time",
         Call::Zero { .. } => "zero",
+        Call::Allocate { .. } => "allocate",
         Call::Seek { .. } => "seek",
         Call::ReadDirectory { .. } => "read-directory",
         Call::GetXattr { .. } => "get-xattr",

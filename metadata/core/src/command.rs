@@ -3,12 +3,14 @@
 //! A command carries everything that its effect depends on: the time, random choices, and decisions based on the
 //! leader's local state. `apply` revalidates each command, because the state may have changed since it was proposed.
 
+use crate::tables::blocks::RecountRow;
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence, ServerId,
     SessionId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::family::Family;
@@ -87,6 +89,10 @@ pub(crate) enum VolumesCommand {
     Squashed { session: SessionId, attach: Box<VolumesCommand> },
     /// Changes a family of volumes and snapshots.
     Family(Box<FamilyCommand>),
+    /// Queues the files to recount among the next `rows` inodes of a volume.
+    SearchHoles { volume: VolumeId, rows: u32 },
+    /// Records which blocks the storage nodes hold of queued files.
+    Recounted { files: Vec<Recounted> },
 }
 
 /// Shard 1's commands about families. Feature level 2.
@@ -157,6 +163,19 @@ pub(crate) struct Measured {
     pub(crate) generation: Generation,
     /// The end of the stored data.
     pub(crate) length: u64,
+}
+
+/// A file's blocks as the storage nodes list them, and the file's state before they were asked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recounted {
+    pub(crate) volume: VolumeId,
+    pub(crate) inode: InodeId,
+    pub(crate) generation: Generation,
+    pub(crate) cuts: u64,
+    pub(crate) size: u64,
+    pub(crate) queued: RecountRow,
+    /// Sorted, disjoint and in whole blocks.
+    pub(crate) used: Vec<ByteRange>,
 }
 
 /// Commands of shard 0.

@@ -208,6 +208,8 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         | VolumesCommand::ReportUses { .. }
         | VolumesCommand::Limit { .. }
         | VolumesCommand::Room { .. }
+        | VolumesCommand::SearchHoles { .. }
+        | VolumesCommand::Recounted { .. }
         | VolumesCommand::DropVolume { .. }
         | VolumesCommand::DropStep { .. }
         | VolumesCommand::Dropped { .. } => VolumesEntry::Other,

@@ -5,6 +5,7 @@
 //! * Link counts, directory sizes and volume totals are correct.
 //! * An inode is unreachable only if it is an orphan that some session has open.
 //! * Size reservations and trims match their index rows.
+//! * Block maps hold what their inodes count.
 //! * An ended session holds nothing.
 //! * Locks do not conflict, and their counts are correct.
 //! * ACLs agree with modes.
@@ -19,6 +20,7 @@ use crate::command::home;
 use crate::error::{Applied, Fail};
 use crate::logical::Logical;
 use crate::replica::describe;
+use crate::tables::blocks::{self, PageRow, PageSum};
 use crate::tables::cluster as cluster_rows;
 use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::entry::{self, CookieRow, EntryRow};
@@ -165,6 +167,7 @@ fn check_volumes(view: &dyn View) -> Applied<Vec<String>> {
     all_of_it.check_sessions(view)?;
     all_of_it.check_locks(view, &kept)?;
     all_of_it.check_xattrs(view, &kept)?;
+    all_of_it.check_blocks(view, &kept)?;
     Ok(all_of_it.wrong)
 }
 
@@ -303,6 +306,19 @@ impl Namespace {
                 .map(|(s, v, i)| format!("{v}/{i}: {s} holds a size reservation that the inode does not list")),
         );
         self.wrong.extend(trims.keys().map(|(v, i)| format!("{v}/{i}: a trim is queued that the inode does not list")));
+        Ok(())
+    }
+
+    /// Each block map holds the bytes that its inode counts.
+    fn check_blocks(&mut self, view: &dyn View, kept: &dyn Fn(&[u8]) -> bool) -> Applied<()> {
+        let mut maps: BTreeMap<_, _> = self.inodes.keys().map(|place| (*place, PageSum::default())).collect();
+        for (key, page) in all::<PageRow>(view, blocks::BLOCKS)?.iter().filter(|(key, _)| kept(key)) {
+            maps.entry((VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))).or_default().add(key, page);
+        }
+        for ((volume, number), pages) in maps {
+            let fault = pages.fault(self.inodes.get(&(volume, number)).map_or((0, 0), InodeRow::mapped));
+            self.wrong.extend(fault.map(|fault| format!("{volume}/{number}: {fault}")));
+        }
         Ok(())
     }
 

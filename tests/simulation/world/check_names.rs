@@ -9,7 +9,7 @@ use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_sim::check::{Place, order_respects_real_time};
 use holdfast_sim::{History, WorldTime};
 use holdfast_types::{FileName, InodeId, Sequence, SessionId, Timestamp, VolumeId};
-use holdfast_wire::namespace::{Attributes, Mutation, NamespaceError, Outcome, Query};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
 use std::collections::BTreeMap;
 
 /// Positions per log entry. Each asynchronous directory operation in an entry has its own position.
@@ -87,17 +87,22 @@ impl Timeline {
     }
 }
 
-/// Strips the times, which the model does not track.
+/// Strips the times and the count of blocks, which the model does not track.
 fn timeless(mut attributes: Attributes) -> Attributes {
     let never = Timestamp::default();
     (attributes.atime, attributes.mtime, attributes.ctime, attributes.btime) = (never, never, never, never);
+    if attributes.kind == FileKind::File {
+        attributes.parent = InodeId(0);
+    }
     attributes
 }
 
 fn without_times(outcome: &Outcome) -> Outcome {
     match outcome.clone() {
         Outcome::Entry { attributes } => Outcome::Entry { attributes: timeless(attributes) },
-        Outcome::Attributes { attributes } => Outcome::Attributes { attributes: timeless(attributes) },
+        Outcome::Attributes { attributes } | Outcome::Counted { attributes, .. } => {
+            Outcome::Attributes { attributes: timeless(attributes) }
+        }
         Outcome::Created { attributes, new, inherited } => {
             Outcome::Created { attributes: timeless(attributes), new, inherited }
         }

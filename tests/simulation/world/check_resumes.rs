@@ -106,6 +106,7 @@ fn writes(mutation: &Mutation, outcome: &Outcome) -> Vec<InodeId> {
         Mutation::Open { access: Access::Write, .. }
         | Mutation::Publish { .. }
         | Mutation::SetAttributes { .. }
+        | Mutation::Resize { .. }
         | Mutation::Link { .. }
         | Mutation::Unlink { .. } => outcome.attributes().map(|attributes| attributes.inode).collect(),
         _ => Vec::new(),

@@ -53,6 +53,8 @@ pub(super) struct Inode {
     stale_bound: u64,
     cuts: u64,
     sparse: bool,
+    /// Blocks below this offset may count although the size does not reach them.
+    counted_to: u64,
     trim: Option<(u64, u64)>,
     locks: Vec<Held>,
 }
@@ -106,6 +108,7 @@ impl Inode {
             stale_bound: 0,
             cuts: 0,
             sparse: false,
+            counted_to: 0,
             trim: None,
             locks: Vec::new(),
         }
@@ -520,6 +523,8 @@ impl Names {
                 [name(from_parent, from_name), name(to_parent, to_name)].concat()
             }
             Mutation::SetAttributes { inode, .. }
+            | Mutation::Resize { inode, .. }
+            | Mutation::Count { inode, .. }
             | Mutation::Publish { inode, .. }
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
@@ -649,7 +654,26 @@ impl Names {
             }
             Mutation::SetAttributes { inode, set } => {
                 self.may_truncate(session, caching, *inode, set)?;
-                self.set_attributes(session, *inode, set)
+                self.set_attributes(session, *inode, set, false)
+            }
+            Mutation::Resize { inode, set, is_cut, .. } => {
+                self.may_truncate(session, caching, *inode, set)?;
+                self.set_attributes(session, *inode, set, *is_cut)
+            }
+            Mutation::Count { inode, count } => {
+                let file = self.file(*inode)?;
+                if file.generation != count.generation.0 {
+                    return Err(NamespaceError::Stale);
+                }
+                let written = count.written.min(file.bounds.get(&session).copied().unwrap_or(0));
+                let used = count.used.last().map_or(0, |last| last.end);
+                file.counted_to = file.counted_to.max(used).max(written.next_multiple_of(BLOCK_BYTES));
+                file.sparse = true;
+                if let Some(keep) = count.keep {
+                    file.bounds.entry(session).and_modify(|bound| *bound = keep.max(1).min(*bound));
+                    file.settle();
+                }
+                self.answer(session, *inode)
             }
             Mutation::Reserve { inode, generation, bound, .. } => {
                 let file = self.file(*inode)?;
@@ -1045,20 +1069,34 @@ impl Names {
         Ok(Outcome::Renamed { moved, replaced, orphan: false })
     }
 
-    fn set_attributes(&mut self, session: SessionId, inode: InodeId, set: &SetAttributes) -> Result<Outcome> {
+    fn set_attributes(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        set: &SetAttributes,
+        is_cut: bool,
+    ) -> Result<Outcome> {
         if let Some(size) = set.size {
+            let level_2 = self.level_2;
             let file = self.file(inode)?;
-            let end = file.end();
-            if size == 0 && end > 0 {
+            let (end, is_cut) = (file.end(), is_cut || size <= file.size);
+            let is_counted_above = |size: u64| file.counted_to > size.next_multiple_of(BLOCK_BYTES);
+            let extent = if is_counted_above(file.size) { end.max(file.counted_to) } else { end };
+            let frees = is_cut && is_counted_above(size.max(file.size));
+            if is_cut {
+                file.counted_to = 0;
+            }
+            if size == 0 && extent > 0 {
+                let keeps = !(file.sparse && level_2);
                 file.generation += 1;
                 file.trim = None;
                 file.stale_bound = 0;
-                file.bounds.retain(|holder, _| *holder == session);
+                file.bounds.retain(|holder, _| *holder == session && keeps);
                 file.late.clear();
-            } else if size < end && !(size >= file.size && file.bounds.is_empty() && file.late.is_empty()) {
+            } else if frees || size < end && !(size >= file.size && file.bounds.is_empty() && file.late.is_empty()) {
                 let from = if file.stale_bound > file.size && !file.may_grow() { file.size.min(size) } else { size };
                 file.unbind(session);
-                file.trim_from(from, end);
+                file.trim_from(from, extent);
             }
             file.cuts += u64::from(size < file.size);
             file.sparse = size > 0 && (file.sparse || size.div_ceil(BLOCK_BYTES) > file.size.div_ceil(BLOCK_BYTES));

@@ -113,6 +113,8 @@ impl Sim {
 fn concerns(mutation: &Mutation, inode: InodeId) -> bool {
     match mutation {
         Mutation::SetAttributes { inode: of, .. }
+        | Mutation::Resize { inode: of, .. }
+        | Mutation::Count { inode: of, .. }
         | Mutation::Reserve { inode: of, .. }
         | Mutation::Publish { inode: of, .. }
         | Mutation::Open { inode: of, .. }

@@ -10,6 +10,7 @@
 use super::kept::Kept;
 use bytes::Bytes;
 use holdfast_types::Instant;
+use holdfast_wire::chunk::ByteRange;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Writes shorter than this are copied into a growing segment, so that a stream of tiny appends stays cheap.
@@ -101,6 +102,15 @@ impl Extents {
 
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The dirty parts of a range, in order.
+    pub fn ranges(&self, range: ByteRange) -> impl Iterator<Item = ByteRange> + '_ {
+        let first = self.segments.range(..=range.start).next_back().map_or(range.start, |(at, _)| *at);
+        let found = self.segments.range(first..range.end);
+        found
+            .map(move |(at, s)| ByteRange::new(*at, at + s.content.len() as u64).within(range))
+            .filter(|r| !r.is_empty())
     }
 
     /// End of the last dirty byte; 0 if there is none.

@@ -8,6 +8,7 @@ use super::state::File;
 use holdfast_types::Instant;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Mutation, SetAttributes};
 use std::time::Duration;
@@ -30,9 +31,17 @@ pub(crate) enum Step {
         bound: u64,
         least: u64,
     },
+    Claim,
     CheckRaced,
     Commit,
     Append,
+}
+
+/// What the dirty bytes that are due wait for.
+#[derive(Default)]
+pub(crate) struct Awaited {
+    pub trim: bool,
+    pub claim: bool,
 }
 
 /// The circumstances of one file at one moment.
@@ -76,15 +85,17 @@ impl Policy {
             return Some(self.reserve(file, file.data.surviving_end()));
         }
         file.size.extend(file.data.take_surviving_end());
-        let end = file.data.dirty().end();
+        let end = file.block_view().reservable(file.data.dirty().end());
         if !file.data.raced().is_empty() {
             Some(Step::CheckRaced)
         } else if file.queue.next_change().is_some() {
             self.next_change(file)
         } else if self.is_commit_due(file) {
             Some(Step::Commit)
-        } else if (end > file.limit() && !self.is_refused) || self.nears_limit(file) {
+        } else if (end > file.limit() && !self.is_refused) || self.nears_limit(file, end) {
             Some(self.reserve(file, end))
+        } else if self.is_claim_due(file, is_stale) {
+            Some(Step::Claim)
         } else if is_stale {
             Some(Step::Refresh)
         } else {
@@ -158,8 +169,14 @@ impl Policy {
 
     // ---- size reservations ----
 
-    fn nears_limit(&self, file: &File) -> bool {
-        let (end, known) = (file.data.dirty().end(), file.limit().max(file.size.requested().0));
+    /// A claim also refreshes the attributes. What looks like a gap in outdated ones may be another host's data.
+    fn is_claim_due(&self, file: &File, is_stale: bool) -> bool {
+        let is_due = file.block_view().is_claim_due() || (!self.buffers() && file.block_view().has_unclaimed());
+        is_due && !self.is_refused && (!is_stale || file.base().allocation().is_mapped())
+    }
+
+    fn nears_limit(&self, file: &File, end: u64) -> bool {
+        let known = file.limit().max(file.size.requested().0);
         self.buffers()
             && !self.is_reclaiming
             && file.size.is_reserved()
@@ -175,7 +192,8 @@ impl Policy {
             return 0;
         }
         let least = if self.is_limited { blocks(end) - end } else { CHUNK_BYTES };
-        end.clamp(least, RESERVE_BYTES).min(self.spare_bytes)
+        let prepaid = file.block_view().tail().saturating_sub(end);
+        end.clamp(least, RESERVE_BYTES).min(self.spare_bytes.saturating_add(prepaid))
     }
 
     fn reserve(&self, file: &File, end: u64) -> Step {
@@ -184,29 +202,35 @@ impl Policy {
 
     // ---- flushes ----
 
-    /// The next range to flush, and whether any range waits for a trim. `is_urgent`: the write-back delay does not
-    /// apply.
-    pub fn next_flush(&self, file: &File, request_bytes: u64, is_urgent: bool) -> (Option<(u64, u64)>, bool) {
+    /// The next range to flush, and what others wait for. `is_urgent`: the write-back delay does not apply.
+    pub fn next_flush(&self, file: &File, request_bytes: u64, is_urgent: bool) -> (Option<(u64, u64)>, Awaited) {
         if file.holds_back_flushes() {
-            return (None, false);
+            return (None, Awaited::default());
         }
         let (dirty, limit) = (file.data.dirty(), file.limit());
         let is_urgent = is_urgent || !self.buffers() || file.is_recalled() || self.is_reclaiming;
         let target = file.syncs().iter().map(|sync| sync.target).max().unwrap_or(0);
         // A full block waits for its reservation. Only a range that is due is cut at the limit.
         let full = dirty.full_blocks().take(SEARCH_MAX).map(|start| (start, start + request_bytes));
-        let full = full.filter(|(_, end)| file.fresh.covers_all() && *end <= limit);
+        let blocks = file.block_view();
+        let is_unclaimed = |start, end| blocks.holds_back(ByteRange::new(start, end));
+        let full = full.filter(|(start, end)| file.fresh.covers_all() && (*end <= limit || is_unclaimed(*start, *end)));
         let due = dirty.by_age().take(SEARCH_MAX).take_while(|(number, since, _)| {
             let is_due = is_urgent || *number <= target || *since + self.writeback_delay <= self.now;
             is_due && file.fresh.covers(*number, *number)
         });
         let due = due.filter_map(|(.., at)| dirty.run_around(at, |oldest, newest| file.fresh.covers(oldest, newest)));
-        let mut awaits_trim = false;
-        let found = full.chain(due).map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
-            awaits_trim |= *end > file.trim_from();
+        let mut awaited = Awaited::default();
+        let claimed = full.chain(due).filter(|(start, end)| {
+            let waits = is_unclaimed(*start, *end);
+            awaited.claim |= waits;
+            !waits
+        });
+        let found = claimed.map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
+            awaited.trim |= *end > file.trim_from();
             *end <= file.trim_from() && start < end && !file.data.overlaps_in_flight(*start, *end)
         });
-        (found, awaits_trim)
+        (found, awaited)
     }
 
     /// The next deadline of a file that buffers. What is overdue waits for an event, which triggers another look.

@@ -1,7 +1,9 @@
 //! The metadata operations of one file. At most one is in flight.
 
+use super::allocating::Allocating;
 use super::survey::{Survey, Zeroing};
 use crate::call::{Call, CallId, HandleId, Reply};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::SetAttributes;
 use std::collections::VecDeque;
 
@@ -13,6 +15,10 @@ pub(crate) enum Op {
         release: bool,
     },
     Reserve,
+    /// A claim of blocks, which may lower the size reservation to `keep`.
+    Claim {
+        keep: Option<u64>,
+    },
     Refresh,
     /// A change of attributes other than the size.
     Set {
@@ -22,7 +28,7 @@ pub(crate) enum Op {
     Check {
         left: usize,
     },
-    /// A truncate, or the requests of a zeroing. Reads and writes wait.
+    /// A truncate, or the requests of `fallocate`. Reads and writes wait.
     Change {
         left: usize,
     },
@@ -37,6 +43,9 @@ pub(crate) enum Change {
         is_part: bool,
     },
     Zero(Zeroing),
+    Allocate(Allocating),
+    /// The second half of a call that has punched a hole, or has failed to set space aside.
+    Free(Vec<ByteRange>),
 }
 
 impl Change {
@@ -77,6 +86,7 @@ pub(crate) struct OpQueue {
     /// Appends that wait for a reservation at the end of a contended file.
     appends: VecDeque<(CallId, Call)>,
     survey: Option<Box<Survey>>,
+    allocating: Option<Box<Allocating>>,
     /// A query waits until storage has removed the bytes of a truncate.
     awaits_trim: bool,
 }
@@ -168,6 +178,29 @@ impl OpQueue {
 
     pub fn finish_survey(&mut self) -> Option<Box<Survey>> {
         self.survey.take_if(|survey| survey.is_complete()).inspect(|_| self.current = None)
+    }
+
+    pub fn begin_allocating(&mut self, allocating: Allocating) {
+        (self.current, self.allocating) = (Some(Op::Change { left: 1 }), Some(Box::new(allocating)));
+    }
+
+    pub fn allocating(&mut self) -> Option<&mut Allocating> {
+        self.allocating.as_deref_mut()
+    }
+
+    pub fn finish_allocating(&mut self) -> Option<Box<Allocating>> {
+        self.allocating.take_if(|allocating| !allocating.is_waiting()).inspect(|_| self.current = None)
+    }
+
+    /// The bytes that unfinished calls may set aside.
+    pub fn allocating_bytes(&self) -> u64 {
+        let waiting =
+            self.changes.iter().filter_map(|change| if let Change::Allocate(of) = change { Some(of) } else { None });
+        waiting.chain(self.allocating.as_deref()).fold(0, |sum, of| of.range().outer().bytes().saturating_add(sum))
+    }
+
+    pub fn is_about_to_free(&self) -> bool {
+        matches!(self.changes.front(), Some(Change::Free(_)))
     }
 
     pub fn awaits_trim(&self) -> bool {

@@ -65,14 +65,17 @@ impl Reclaim {
 
     /// Lets the refused files retry when it is time.
     pub fn advance(&mut self, files: &mut Files, now: Instant) {
-        self.retrying.retain(|inode| files.get(*inode).is_some_and(|file| file.data.dirty().end() > file.limit()));
+        let needs_space = |file: &File| file.data.dirty().end() > file.limit() || file.block_view().has_unclaimed();
+        self.retrying.retain(|inode| files.get(*inode).is_some_and(needs_space));
         let is_late = now >= self.since + PATIENCE;
         let is_patient = !is_late && now >= self.impatient_until;
         // Such a file only waits for the cluster, and will release.
         let is_held_up = |file: &File| {
             file.size.written_at() <= self.since && (file.queue.current().is_some() || !file.data.is_clean())
         };
-        if self.refused.is_empty() || files.iter().any(|file| has_spare(file) && (is_patient || is_held_up(file))) {
+        // A refused file gives up its own reservation when it retries.
+        let will_release = |file: &File| !self.is_refused(file.inode()) && has_spare(file);
+        if self.refused.is_empty() || files.iter().any(|file| will_release(file) && (is_patient || is_held_up(file))) {
             return;
         }
         if is_late {

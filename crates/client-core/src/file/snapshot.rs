@@ -112,7 +112,7 @@ pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestam
 pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Instant, is_through: bool) {
     let number = file.data.next_number();
     file.data.enable_journal();
-    data.iter().for_each(|bytes| file.data.insert(at, bytes.clone(), number, since));
+    data.iter().for_each(|bytes| file.insert(at, bytes.clone(), number, since));
     file.losses.acknowledge(number);
     if is_through {
         file.fresh.require(number);

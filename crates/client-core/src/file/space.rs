@@ -25,6 +25,7 @@ use crate::sink::{Sink, Timer};
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Instant};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::VolumeUsage;
 use std::collections::{BTreeMap, VecDeque};
@@ -45,7 +46,9 @@ const NO_SHARE_PAUSE: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy)]
 pub(crate) struct Need {
     pub inode: InodeId,
-    /// The file counts as this long.
+    /// Where holes are free, only the blocks from here to `end` count. `None`: a size reservation.
+    pub start: Option<u64>,
+    /// Elsewhere the file counts as this long.
     pub end: u64,
     pub pool_bytes: u64,
 }
@@ -58,16 +61,32 @@ impl Need {
                 let start = if mode.append { files.get(inode)?.length() } else { *offset };
                 Some(Self {
                     inode,
+                    start: Some(start),
                     end: start.saturating_add(length),
                     pool_bytes: blocks(start % BLOCK_BYTES + length),
                 })
             }
             Call::Zero { handle, offset, length, mode: ZeroMode::Extend } => {
-                Some(Self { inode: files.handle(*handle)?.0, end: offset.saturating_add(*length), pool_bytes: 0 })
+                let end = offset.saturating_add(*length);
+                Some(Self { inode: files.handle(*handle)?.0, start: Some(end), end, pool_bytes: 0 })
             }
-            Call::SetAttributes { inode, set } => Some(Self { inode: *inode, end: set.size?, pool_bytes: 0 }),
+            Call::Allocate { handle, offset, length } => {
+                let (inode, end) = (files.handle(*handle)?.0, offset.saturating_add(*length));
+                Some(Self { inode, start: Some(*offset), end, pool_bytes: *length })
+            }
+            Call::SetAttributes { inode, set } => {
+                Some(Self { inode: *inode, start: set.size, end: set.size?, pool_bytes: 0 })
+            }
             _ => None,
         }
+    }
+
+    /// Whether the service has yet to grant any of it.
+    fn is_beyond(self, file: &File) -> bool {
+        let view = file.block_view();
+        let Some(start) = self.start.filter(|_| view.has_free_holes()) else { return self.end > file.limit() };
+        let (range, below_tail) = (ByteRange::new(start, self.end), ByteRange::new(0, view.tail()));
+        view.missing(range.within(below_tail)) > 0 || (!range.is_empty() && self.end > file.limit().max(view.tail()))
     }
 }
 
@@ -135,6 +154,19 @@ pub(super) fn blocks(bytes: u64) -> u64 {
     bytes.min(FILE_BYTES_MAX).next_multiple_of(BLOCK_BYTES)
 }
 
+/// The bytes that the service last counted for a file.
+fn counted(file: &File) -> u64 {
+    file.base().allocation().bytes(file.base().size)
+}
+
+/// What a file may cost if it is reserved up to `end`, and the answer to a query may not show.
+fn unseen(file: &File, end: u64) -> u128 {
+    let view = file.block_view();
+    let written = if view.is_dense() { blocks(file.length()) - counted(file) } else { view.uncounted() };
+    let freed = if file.queue.is_changing_data() { counted(file) } else { 0 };
+    [written, blocks(end) - blocks(file.length()), freed, file.queue.allocating_bytes()].map(u128::from).iter().sum()
+}
+
 impl Space {
     pub fn new(is_exclusive: bool) -> Self {
         Self { is_exclusive, ..Self::default() }
@@ -152,12 +184,20 @@ impl Space {
 
     fn growth(&self, need: Need, file: Option<&File>) -> u64 {
         let charged = self.charged.get(&need.inode).copied().unwrap_or(0);
-        blocks(need.end).saturating_sub(blocks(file.map_or(0, File::length).max(charged)))
+        let length = blocks(file.map_or(0, File::length));
+        let Some(view) = file.map(File::block_view).filter(|view| view.has_free_holes()) else {
+            return blocks(need.end).saturating_sub(length.max(blocks(charged)));
+        };
+        let prepaid = ByteRange::new(length.max(view.tail()), blocks(charged));
+        match need.start.map(|start| ByteRange::new(start, need.end).outer()) {
+            Some(range) => view.missing(range) - view.missing(range.within(prepaid)),
+            None => blocks(need.end).saturating_sub(prepaid.end),
+        }
     }
 
     /// Whether a write may be answered from the buffer. An earlier charge does not help if the grant is overdrawn.
     pub fn covers(&self, need: Need, file: Option<&File>, leases: &Leases) -> bool {
-        let grows = file.is_none_or(|file| need.end > file.limit());
+        let grows = file.is_none_or(|file| need.is_beyond(file));
         let fits = || self.volume.charged + u128::from(self.growth(need, file)) <= self.volume.granted;
         (!grows || !self.counts_volume(leases) || fits()) && (!self.is_exclusive || need.pool_bytes <= self.pool.left())
     }
@@ -168,15 +208,18 @@ impl Space {
         let growth = if leases.is_shared() { 0 } else { self.growth(need, file) };
         self.volume.charged += u128::from(growth);
         self.pool.charged += u128::from(need.pool_bytes);
-        self.charged.extend((growth > 0).then_some((need.inode, need.end)));
+        if growth > 0 {
+            let charged = self.charged.entry(need.inode).or_default();
+            *charged = need.end.max(*charged);
+        }
         self.is_query_due |= (growth > 0 && self.volume.charged > self.volume.low) || self.pool.charged > self.pool.low;
         is_covered
     }
 
     /// Lets `close` rely on the grant for a buffered write, instead of waiting for its reservation. Under a limit that
     /// needs `may_overdraw`: a service that can exceed a lowered limit.
-    pub fn promise(&mut self, inode: InodeId, end: u64, leases: &Leases, is_limited: bool, may_overdraw: bool) {
-        let is_unlimited = !self.is_limited && !is_limited;
+    pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, may_overdraw: bool) {
+        let (inode, is_unlimited) = (file.inode(), !self.is_limited && !is_limited);
         let may = match self.counts_volume(leases) {
             true => is_unlimited || may_overdraw,
             false => is_unlimited && leases.table.rights(Scope::Inode(inode)).has(Rights::CHANGE),
@@ -184,6 +227,7 @@ impl Space {
         if may {
             let promised = self.promised.entry(inode).or_default();
             *promised = end.max(*promised);
+            file.blocks.promise();
         }
     }
 
@@ -191,12 +235,17 @@ impl Space {
     pub fn take_broken_promise(&mut self, file: &File) -> bool {
         let is_broken = self.promised.remove(&file.inode()).is_some_and(|end| end > file.limit());
         if is_broken {
-            self.volume.set(self.volume.charged.saturating_sub(1));
-            // Its answer may predate the change.
-            self.query.iter_mut().for_each(|query| query.cache_epoch = 0);
-            self.is_query_due = true;
+            self.on_limit_lowered();
         }
         is_broken
+    }
+
+    /// The grant has promised too much, and holds no longer.
+    pub fn on_limit_lowered(&mut self) {
+        self.volume.set(self.volume.charged.saturating_sub(1));
+        // Its answer may predate the change.
+        self.query.iter_mut().for_each(|query| query.cache_epoch = 0);
+        self.is_query_due = true;
     }
 
     /// A truncated file is charged again if it grows.
@@ -204,7 +253,7 @@ impl Space {
         self.charged.entry(file.inode()).and_modify(|end| *end = size.min(*end));
         self.promised.entry(file.inode()).and_modify(|end| *end = size.min(*end));
         // The answer may show as free what the file keeps under its reservation.
-        self.query.iter_mut().for_each(|query| query.unseen += u128::from(blocks(file.base().size)));
+        self.query.iter_mut().for_each(|query| query.unseen += u128::from(counted(file)));
     }
 
     pub fn on_refused(&mut self, inode: InodeId) {
@@ -237,7 +286,8 @@ impl Space {
         closers.retain(|closer| sink.calls.is_pending(closer.id));
         let is_done = |closer: &Closer, file: &File| {
             let granted = file.limit().max(self.promised.get(&inode).copied().unwrap_or(0));
-            let is_granted = closer.end.min(file.data.dirty().end()) <= granted && self.is_pool_ample();
+            let is_counted = file.blocks.is_promised() || !file.block_view().has_unclaimed();
+            let is_granted = closer.end.min(file.data.dirty().end()) <= granted && is_counted && self.is_pool_ample();
             is_granted || closer.target < file.data.durable_below() || file.losses.concerns(closer.handle)
         };
         let done = closers.iter().position(|closer| file.is_none_or(|file| is_done(closer, file)));
@@ -272,8 +322,7 @@ impl Space {
         for file in files.iter().filter(|file| !file.is_gone()) {
             let requested = before.get(&file.inode()).copied().filter(|_| !file.queue.is_idle());
             let end = file.length().max(file.limit()).max(requested.unwrap_or(0));
-            let shown = if file.queue.is_changing_data() { 0 } else { file.base().size };
-            unseen += u128::from(blocks(end) - blocks(shown));
+            unseen += self::unseen(file, end);
             self.charged.extend((end > file.length()).then_some((file.inode(), end)));
         }
         self.query = Some(Query { cache_epoch, charged: self.volume.charged, unseen });

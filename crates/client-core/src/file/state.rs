@@ -1,5 +1,6 @@
 //! One file that is open, dirty or being changed: the service's attributes, and the transitions that span its parts.
 
+use super::blocks::{BlockView, Blocks};
 use super::confirmed::Confirmed;
 use super::freshness::Freshness;
 use super::losses::FileLosses;
@@ -13,6 +14,7 @@ use crate::error::ClientError;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::{
     AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, without_set_ids,
 };
@@ -23,6 +25,7 @@ pub(crate) struct File {
     pub open: OpenState,
     pub data: WriteBack,
     pub size: SizeState,
+    pub blocks: Blocks,
     pub queue: OpQueue,
     pub fresh: Freshness,
     pub losses: FileLosses,
@@ -47,6 +50,7 @@ impl File {
             open: OpenState::new(now),
             data: WriteBack::new(request_bytes),
             size: SizeState::new(now),
+            blocks: Blocks::default(),
             queue: OpQueue::default(),
             fresh: Freshness::default(),
             losses: FileLosses::default(),
@@ -129,6 +133,15 @@ impl File {
         self.base.size.max(self.size.uncommitted_end())
     }
 
+    /// No byte at or above this was sent to storage since the size was committed.
+    pub(super) fn sent_end(&self) -> u64 {
+        self.size.uncommitted_end().max(self.data.in_flight().next_back().map_or(0, |flush| flush.end))
+    }
+
+    pub fn block_view(&self) -> BlockView<'_> {
+        self.blocks.view(&self.base, self.sent_end())
+    }
+
     /// Bytes from here on belong to a truncate that storage has yet to carry out.
     pub fn trim_from(&self) -> u64 {
         self.base.trim_from.unwrap_or(u64::MAX)
@@ -141,7 +154,8 @@ impl File {
     /// How far bytes may be sent. An answer may show a reservation that was released since.
     pub fn limit(&self) -> u64 {
         let is_reserved = self.size.is_reserved() && self.queue.current() != Some(Op::Commit { release: true });
-        self.base.size.max(if is_reserved { self.base.size_bound } else { 0 })
+        let kept = if let Some(Op::Claim { keep: Some(keep) }) = self.queue.current() { keep } else { u64::MAX };
+        self.base.size.max(if is_reserved { self.base.size_bound.min(kept) } else { 0 })
     }
 
     /// Whether a stored write counts: not if another session has truncated the file since.
@@ -178,6 +192,7 @@ impl File {
     pub fn show(&self, shown: &mut Attributes) {
         shown.size = shown.size.max(self.length());
         self.size.show(shown);
+        self.block_view().show(shown);
     }
 
     /// Returns whether a timer for this time is needed.
@@ -203,6 +218,7 @@ impl File {
             self.version = *versions;
         }
         let generation = self.base.generation;
+        self.blocks.on_update(&self.base, attributes, self.data.dirty());
         (self.base, self.base_at) = (attributes.clone(), at);
         if !self.counts(generation, self.size.uncommitted_end()) {
             // A truncate has taken the reservation, and the bytes with it.
@@ -231,6 +247,7 @@ impl File {
         self.is_gone = true;
         self.fresh.on_gone();
         self.data.discard();
+        self.blocks.forget(&self.base, self.data.dirty());
         self.size.set_reserved(false);
         self.size.drop_all();
     }
@@ -245,6 +262,9 @@ impl File {
     pub fn on_granted(&mut self, is_new: bool, at: Option<LogIndex>) {
         if is_new && !self.is_gone && at.is_none_or(|at| !self.is_committed() || self.base_at < at) {
             self.fresh.distrust();
+        }
+        if is_new {
+            self.blocks.forget(&self.base, self.data.dirty());
         }
         self.size.forget_mark();
     }
@@ -283,9 +303,23 @@ impl File {
         }
         let leaves_hole = !self.base.sparse && offset > self.length().next_multiple_of(BLOCK_BYTES);
         let has_set_ids = self.base.kind == FileKind::File && without_set_ids(self.base.mode) != self.base.mode;
-        self.data.insert(offset, data, number, now);
+        if is_through {
+            self.blocks.forget(&self.base, self.data.dirty());
+        }
+        self.insert(offset, data, number, now);
         self.size.on_write(by.mtime.unwrap_or(self.mtime()), by.clear_set_ids && has_set_ids, leaves_hole, now);
         number
+    }
+
+    pub(super) fn insert(&mut self, offset: u64, data: Bytes, number: u64, since: Instant) {
+        self.blocks.on_write(&self.base, ByteRange::new(offset, offset + data.len() as u64));
+        self.data.insert(offset, data, number, since);
+    }
+
+    /// Drops dirty bytes that can never be stored.
+    pub fn drop_dirty(&mut self, range: ByteRange) {
+        self.data.drop_dirty(range.start, range.end);
+        self.blocks.on_dropped(&self.base, self.data.dirty(), range);
     }
 
     fn mtime(&self) -> Timestamp {
@@ -304,10 +338,11 @@ impl File {
     pub fn zero(&mut self, start: u64, end: u64, stamp: Timestamp, now: Instant) -> u64 {
         let length = self.length();
         let replaced = self.data.cut(start, end);
+        self.blocks.on_dropped(&self.base, self.data.dirty(), ByteRange::new(start, end));
         if self.length() < length {
             // One byte keeps the file's end in place. A sync that waited for the replaced write waits for it instead.
             let (number, since) = replaced.unwrap_or((self.data.next_number(), now));
-            self.data.insert(length - 1, Bytes::from_static(&[0]), number, since);
+            self.insert(length - 1, Bytes::from_static(&[0]), number, since);
         }
         self.size.on_zero(&self.base, stamp, now);
         self.data.next_number()
@@ -316,6 +351,7 @@ impl File {
     /// Takes a dirty range out to send it. With `marks_end`, storage learns the size if no byte below is missing.
     pub fn take_flush(&mut self, start: u64, end: u64, cache_epoch: u64, marks_end: bool) -> Flush {
         let (flush, size) = (self.data.take(start, end, self.base.generation), self.base.size);
+        self.blocks.on_sent(&self.base, ByteRange::new(start, end));
         let is_last = marks_end
             && end > size
             && self.data.dirty().start_above(size).is_none_or(|dirty| dirty >= end)
@@ -390,7 +426,7 @@ impl File {
     }
 
     pub fn take_finished_syncs(&mut self, defers_size: bool) -> Vec<Sync> {
-        if self.syncs.is_empty() || self.queue.is_changing_data() {
+        if self.syncs.is_empty() || self.queue.is_changing_data() || self.queue.is_about_to_free() {
             return Vec::new();
         }
         let (durable, mut syncs) = (self.data.durable_below(), std::mem::take(&mut self.syncs));
@@ -432,6 +468,7 @@ impl File {
         self.fresh.on_request();
         self.data.begin_confirm(if within < end { within } else { u64::MAX });
         let commit = Commit { covers: self.data.durable_below() - 1, size, mtime, clear_set_ids, sparse };
+        let sparse = if self.base.allocation().is_mapped() { !self.blocks.take_uncounted() } else { sparse };
         (Mutation::Publish { inode: self.inode(), generation, size, mtime, release, clear_set_ids, sparse }, commit)
     }
 
@@ -502,7 +539,7 @@ impl File {
         self.fresh.invalidate();
     }
 
-    pub fn begin_set(&mut self, set: &SetAttributes) {
+    pub(super) fn begin_set(&mut self, set: &SetAttributes) {
         self.queue.begin(if set.size.is_some() {
             Op::Change { left: 1 }
         } else {
@@ -512,10 +549,12 @@ impl File {
         if let Some(size) = set.size {
             self.syncs.iter_mut().for_each(|sync| sync.end = sync.end.min(size));
             self.data.truncate(size);
+            self.blocks.on_truncate(&self.base, self.data.dirty(), size);
         }
     }
 
     pub fn on_set(&mut self, is_ok: bool) {
+        self.blocks.on_set(&self.base, is_ok);
         match self.queue.finish().filter(|_| is_ok) {
             Some(Op::Set { mode: true }) => self.size.on_mode_set(),
             Some(Op::Change { .. }) => {

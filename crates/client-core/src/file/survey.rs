@@ -4,7 +4,7 @@
 //! Each group is asked, and asked again if its answer was cut short. The mount writes nothing to the file meanwhile. A
 //! chunk that another host fills after its group has answered keeps its bytes: that write is ordered after the zeroing.
 
-use crate::call::CallId;
+use crate::call::{CallId, ZeroMode};
 use crate::error::ClientError;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, Generation};
@@ -17,8 +17,7 @@ pub(crate) struct Zeroing {
     pub id: CallId,
     pub offset: u64,
     pub length: u64,
-    /// The file grows to the end of the range.
-    pub extend: bool,
+    pub mode: ZeroMode,
 }
 
 /// A question to one group.

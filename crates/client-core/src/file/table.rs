@@ -34,6 +34,8 @@ pub(crate) struct Files {
     closed_during_create: BTreeSet<InodeId>,
     versions: u64,
     request_bytes: u64,
+    /// The cluster has feature level 2.
+    counts_blocks: bool,
 }
 
 impl Files {
@@ -91,8 +93,18 @@ impl Files {
             self.versions += 1;
             let mut file = File::new(base.clone(), at, self.versions, self.request_bytes, now);
             file.set_recalled(is_recalled);
+            if self.counts_blocks {
+                file.blocks.enable();
+            }
             file
         })
+    }
+
+    /// From now on, holes cost nothing.
+    pub fn count_blocks(&mut self) {
+        if !std::mem::replace(&mut self.counts_blocks, true) {
+            self.iter_mut().for_each(|file| file.blocks.enable());
+        }
     }
 
     pub fn remove(&mut self, inode: InodeId) {

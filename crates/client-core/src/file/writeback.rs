@@ -165,8 +165,8 @@ impl WriteBack {
         self.dirty.insert(offset, data, number, since);
     }
 
-    pub fn drop_dirty_from(&mut self, start: u64) {
-        self.dirty.cut(start, u64::MAX);
+    pub(super) fn drop_dirty(&mut self, start: u64, end: u64) {
+        self.dirty.cut(start, end);
     }
 
     /// A newer change replaces a range. Returns the number and time of the oldest dirty write in it.
@@ -187,7 +187,7 @@ impl WriteBack {
 
     /// Drops all but the flushes in flight.
     pub(super) fn discard(&mut self) {
-        self.drop_dirty_from(0);
+        self.drop_dirty(0, u64::MAX);
         (self.unconfirmed, self.raced, self.surviving_end) = Default::default();
     }
 

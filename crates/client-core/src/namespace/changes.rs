@@ -37,6 +37,8 @@ impl Changed {
             // A change of the open policy recalls this session's lease too, so that its opens are recorded.
             Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {}
             Mutation::SetAttributes { inode, .. }
+            | Mutation::Resize { inode, .. }
+            | Mutation::Count { inode, .. }
             | Mutation::Publish { inode, .. }
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }

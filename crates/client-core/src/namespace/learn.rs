@@ -73,7 +73,10 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             names.put_xattr(*inode, &Bytes::from_static(acl::attribute(*default)), stored.cloned(), at);
             names.put_attributes(attributes, at);
         }
-        (Mutation::SetAttributes { inode, set }, Outcome::Attributes { attributes }) => {
+        (
+            Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. },
+            Outcome::Attributes { attributes },
+        ) => {
             set.mode.into_iter().for_each(|mode| names.follow_mode(*inode, mode, at));
             names.put_attributes(attributes, at);
         }
@@ -105,7 +108,9 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             }
             names.forget_attributes(*inode, at);
         }
-        (_, Outcome::Attributes { attributes }) => names.put_attributes(attributes, at),
+        (_, Outcome::Attributes { attributes } | Outcome::Counted { attributes, .. }) => {
+            names.put_attributes(attributes, at)
+        }
         _ => {}
     }
 }

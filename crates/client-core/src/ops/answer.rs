@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
-use super::{append, async_ops, atime, cache, close, dispatch, lease, lock, lookup, open, read};
+use super::{append, async_ops, atime, blocks, cache, close, dispatch, lease, lock, lookup, open, read};
 use super::{pause, recover, remove, request, seek, session, setattr, size, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
@@ -55,6 +55,9 @@ fn of_session(
             if cx.metadata.cluster.on_map(update, is_subscription) {
                 cx.storage.on_map(cx.metadata.cluster.map());
                 request::send_chunks(cx);
+                if cx.metadata.cluster.has_level_2() {
+                    cx.files.count_blocks();
+                }
                 cx.sink.calls.wake(&WaitFor::Map);
             }
             if cx.resume.is_some() && cx.metadata.cluster.lacks_level_2() {
@@ -213,6 +216,9 @@ fn of_file(cx: &mut Mount, inode: InodeId, purpose: FilePurpose, result: Result<
         FilePurpose::Reserve => size::on_reserved(cx, inode, result.map(drop)),
         FilePurpose::ReserveEnd => append::on_reserved(cx, inode, result.map(drop)),
         FilePurpose::Overdraw => size::on_overdrawn(cx, inode),
+        FilePurpose::Claim => blocks::on_claimed(cx, inode, result),
+        FilePurpose::Allocate => blocks::on_counted(cx, inode, result),
+        FilePurpose::Free => blocks::on_freed(cx, inode, result),
         FilePurpose::AwaitTrim => size::on_trimmed(cx, inode, result.map(drop)),
         FilePurpose::Refresh => size::on_refreshed(cx, inode, result.map(drop)),
         FilePurpose::Close { .. } => close::on_closed(cx, inode),
@@ -228,6 +234,7 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => write::on_flushed(cx, inode, start, result.map(drop)),
         StoragePurpose::Zero(inode) => zero::on_zeroed(cx, inode, result.map(drop)),
+        StoragePurpose::SetAside(inode, index) => blocks::on_set_aside(cx, inode, index, result.map(drop)),
         StoragePurpose::Survey(inode, question) => zero::on_allocated(cx, inode, question, result.and_then(allocated)),
         StoragePurpose::Seek(number, question) => seek::on_allocated(cx, number, question, result.and_then(allocated)),
         StoragePurpose::Fetch(fetch) => {

@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{atime, close, lock, lookup, open, read, remove, repeat, request, setattr, sync, write, zero};
+use super::{atime, blocks, close, lock, lookup, open, read, remove, repeat, request, setattr, sync, write, zero};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::lease::Phase;
@@ -77,6 +77,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         }
         _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
         _ if cx.pause.holds_calls() && call.is_change() => return cx.sink.calls.pause(id, call),
+        _ if blocks::needs_level(cx, &call) => return cx.sink.calls.park(WaitFor::Map, id, call),
         _ => {}
     }
     if !repeat::answer(cx, id, &call) {
@@ -131,6 +132,7 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::Zero { .. } => zero::start(cx, id, call),
+        Call::Allocate { .. } => blocks::start(cx, id, call),
         Call::Fsync { .. } | Call::SyncAll => sync::start(cx, id, call),
         Call::SetLock { .. } | Call::TestLock { .. } => lock::start(cx, id, call, None),
     }

@@ -89,7 +89,9 @@ fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientErr
         }
         _ => return None,
     };
-    let is_current = !outcome.attributes().any(|shown| is_changing(cx, shown.inode));
+    // No recall announces a file's first recount.
+    let is_recounted = |shown: &Attributes| shown.awaits_recount() && cx.metadata.cluster.has_level_2();
+    let is_current = !outcome.attributes().any(|shown| is_changing(cx, shown.inode) || is_recounted(shown));
     is_current.then_some(Ok(outcome))
 }
 
@@ -116,6 +118,7 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),
             Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
             Outcome::Early { .. }
+            | Outcome::Counted { .. }
             | Outcome::Numbers { .. }
             | Outcome::Aborted
             | Outcome::Leases(_)
@@ -135,7 +138,8 @@ fn removed(unlinked: Option<Attributes>, orphan: bool) -> Reply {
 /// Counts the durable bytes whose size is not committed yet.
 fn with_uncommitted(cx: &Mount, usage: VolumeUsage) -> VolumeUsage {
     let blocks = |bytes: u64| bytes.next_multiple_of(BLOCK_BYTES);
-    let more: u64 = cx.files.iter().map(|file| blocks(file.stored_end()) - blocks(file.base().size)).sum();
+    let more: u64 =
+        cx.files.iter().map(|file| blocks(file.stored_end()).saturating_sub(file.block_view().tail())).sum();
     VolumeUsage {
         bytes_used: usage.bytes_used.saturating_add(more),
         bytes_free: usage.bytes_free.saturating_sub(more),

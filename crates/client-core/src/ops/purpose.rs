@@ -8,7 +8,7 @@ use crate::namespace::Changed;
 use crate::rpc::Tag;
 use crate::sink::Calls;
 use holdfast_types::limits::LEASE_RENEWAL;
-use holdfast_types::{InodeId, Sequence, Term};
+use holdfast_types::{ChunkIndex, InodeId, Sequence, Term};
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 use std::time::Duration;
@@ -105,6 +105,10 @@ pub(crate) enum FilePurpose {
     ReserveEnd,
     /// A reservation beyond a lowered limit, for acknowledged writes.
     Overdraw,
+    /// A count of blocks: for buffered writes, for `fallocate`, or to free them.
+    Claim,
+    Allocate,
+    Free,
     AwaitTrim,
     Refresh,
     /// `releases`: it also releases a size reservation.
@@ -197,6 +201,7 @@ pub(crate) enum StoragePurpose {
         is_last: bool,
     },
     Zero(InodeId),
+    SetAside(InodeId, ChunkIndex),
     Survey(InodeId, Question),
     /// Whether a write has survived a concurrent truncate.
     Check(InodeId, Sequence),
@@ -210,9 +215,11 @@ impl StoragePurpose {
     /// The file whose release waits for it.
     pub fn file(&self) -> Option<InodeId> {
         match *self {
-            Self::Flush { inode, .. } | Self::Zero(inode) | Self::Survey(inode, _) | Self::Check(inode, _) => {
-                Some(inode)
-            }
+            Self::Flush { inode, .. }
+            | Self::Zero(inode)
+            | Self::SetAside(inode, _)
+            | Self::Survey(inode, _)
+            | Self::Check(inode, _) => Some(inode),
             Self::Fetch(_) | Self::Seek(..) | Self::Replay => None,
         }
     }

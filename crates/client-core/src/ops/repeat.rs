@@ -27,7 +27,9 @@ fn must_report_drop(cx: &mut Mount, call: &Call, durable: Durability) -> bool {
     match *call {
         Call::Read { handle, .. } | Call::Seek { handle, .. } | Call::Flush { handle } => dropped.concerns(handle),
         Call::Write { handle, .. } if durable != Durability::Buffered => dropped.take_handle(handle, journal),
-        Call::Write { handle, .. } | Call::Zero { handle, .. } => dropped.is_gone(handle),
+        Call::Write { handle, .. } | Call::Zero { handle, .. } | Call::Allocate { handle, .. } => {
+            dropped.is_gone(handle)
+        }
         Call::Fsync { inode, handle, .. } => {
             dropped.take_file(inode, journal);
             let fails = handle.is_some_and(|handle| dropped.take_handle(handle, journal));

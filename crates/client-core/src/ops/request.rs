@@ -73,6 +73,7 @@ pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged
         if is_aside {
             cx.sink.expire(Expired::Inodes(changed.all().collect()));
             if let Mutation::SetAttributes { inode, set: SetAttributes { size: Some(_), .. } }
+            | Mutation::Resize { inode, .. }
             | Mutation::Publish { inode, .. } = mutation
             {
                 cx.names.end_data_lease(*inode);

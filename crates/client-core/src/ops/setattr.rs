@@ -5,7 +5,7 @@ use super::purpose::{FilePurpose, Purpose};
 use super::{async_ops, cache, lookup, request, write};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
-use crate::file::{Change, Content, Then};
+use crate::file::{Change, Content, Then, counting};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome, SetAttributes};
@@ -59,8 +59,8 @@ fn enqueue(cx: &mut Mount, id: CallId, inode: InodeId, set: SetAttributes) {
 pub(super) fn run(cx: &mut Mount, id: CallId, inode: InodeId, set: SetAttributes, is_part: bool) {
     let buffers = !write::is_through(cx, inode);
     let Some(file) = cx.files.get_mut(inode) else { return };
-    file.begin_set(&set);
-    if let Some(size) = set.size {
+    let (size, mutation) = (set.size, counting::begin_set(file, set));
+    if let Some(size) = size {
         cx.buffer.recount(file);
         cx.space.on_truncate(file, size);
         cx.pages.remove(inode, size, u64::MAX);
@@ -69,7 +69,6 @@ pub(super) fn run(cx: &mut Mount, id: CallId, inode: InodeId, set: SetAttributes
             cx.reads.replace(inode, size, u64::MAX, &Content::Zeros, None);
         }
     }
-    let mutation = Mutation::SetAttributes { inode, set };
     match async_ops::try_answer(cx, id, &mutation) {
         Some(outcome) => on_set(cx, id, inode, is_part, Ok(outcome)),
         None => request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Set { id, is_part })),

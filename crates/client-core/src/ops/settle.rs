@@ -7,6 +7,7 @@ use super::{async_ops, close, lease, lock, open, pause, recover, remove, request
 use crate::file::{RECORD_AFTER, Sync, Then};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Query;
 
@@ -54,7 +55,7 @@ fn advance_file(cx: &mut Mount, inode: InodeId) {
     let now = cx.now();
     let Some(file) = cx.files.get_mut(inode) else { return close::finish_closers(cx, inode) };
     if file.is_gone() && !file.data.dirty().is_empty() {
-        file.data.drop_dirty_from(0);
+        file.drop_dirty(ByteRange::new(0, u64::MAX));
         cx.buffer.recount(file);
     }
     if file.is_unrecorded() && !file.is_recalled() && now >= file.open.opened_at() + RECORD_AFTER {

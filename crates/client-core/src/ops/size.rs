@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
-use super::{append, cache, close, lease, request, setattr, sync, write, zero};
+use super::{append, blocks, cache, close, lease, request, setattr, sync, write, zero};
 use crate::error::ClientError;
 use crate::file::{Change, Commit, File, Need, Op, Policy, Step};
 use crate::lease::{Scope, State};
@@ -39,6 +39,9 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
         }
         Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, id, inode, set, is_part),
         Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, inode, zeroing),
+        Some(Step::Change(Change::Allocate(allocating))) => blocks::begin(cx, inode, allocating),
+        Some(Step::Change(Change::Free(ranges))) => blocks::free(cx, inode, ranges),
+        Some(Step::Claim) => blocks::claim(cx, inode, policy.is_reclaiming),
         Some(step @ (Step::Commit | Step::Release)) => {
             let must_release = matches!(step, Step::Release);
             let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
@@ -50,7 +53,7 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
             request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Commit(commit)));
         }
         Some(Step::Reserve { bound, least }) => {
-            cx.space.charge(Need { inode, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
+            cx.space.charge(Need { inode, start: None, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
             let mutation = file.begin_reserve(bound, least);
             request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
         }
@@ -96,7 +99,8 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
         _ if is_over_limit && !is_final => cx.space.reclaim.on_refused(&mut cx.sink, &mut cx.files, inode),
         _ if is_over_limit && cx.space.take_broken_promise(file) => {
             // The limit was lowered after the writes were acknowledged. No limit refuses an asynchronous operation.
-            let (end, stamp) = (file.data.dirty().end(), cx.session.clock.stamp(cx.sink.now()));
+            let (end, stamp) =
+                (file.block_view().reservable(file.data.dirty().end()), cx.session.clock.stamp(cx.sink.now()));
             let changes = vec![EarlyChange { stamp, inode: InodeId(0), mutation: file.begin_reserve(end, end) }];
             request::mutate(cx, Mutation::Early { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
         }

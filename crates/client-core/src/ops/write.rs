@@ -14,7 +14,7 @@ use crate::journal::CachedReply;
 use crate::sink::WaitFor;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId};
-use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
@@ -97,9 +97,7 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
     let is_through = is_through(cx, inode);
     let may_buffer = !is_through && mode.durable == Durability::Buffered;
     let is_answered = need.is_none_or(|need| charge(cx, need)) && may_buffer;
-    if is_answered {
-        cx.space.promise(inode, end, &cx.leases, cx.is_limited(), cx.metadata.cluster.has_level_2());
-    }
+    let (is_limited, may_overdraw) = (cx.is_limited(), cx.metadata.cluster.has_level_2());
     let file = cx.files.touch(inode).expect("a handle keeps its file");
     if cx.sink.journal.is_on() {
         file.data.enable_journal();
@@ -116,6 +114,7 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
         cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Wrote { offset, length });
     }
     if is_answered {
+        cx.space.promise(file, end, &cx.leases, is_limited, may_overdraw);
         file.losses.acknowledge(number);
         cx.sink.complete(id, Ok(reply));
     } else {
@@ -137,10 +136,13 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
 // ---- flushing ----
 
 pub(super) fn flush_due(cx: &mut Mount, inode: InodeId, policy: &Policy) {
-    while let Some(file) = cx.files.get(inode).filter(|_| !cx.pause.is_paused()) {
+    while let Some(file) = cx.files.get_mut(inode).filter(|_| !cx.pause.is_paused()) {
         let is_urgent = cx.buffer.is_under_pressure() || cx.space.hurries(file);
-        let (range, awaits_trim) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
-        if awaits_trim {
+        let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
+        if awaited.claim || cx.space.has_closers(inode) {
+            file.blocks.request_claim();
+        }
+        if awaited.trim {
             await_trim(cx, inode);
         }
         match range {
@@ -193,7 +195,7 @@ pub(super) fn await_trim(cx: &mut Mount, inode: InodeId) {
 pub(super) fn drop_dirty(cx: &mut Mount, inode: InodeId, from: fn(&File) -> u64, error: ClientError) {
     let Some(file) = cx.files.get_mut(inode) else { return };
     let number = file.data.durable_below();
-    file.data.drop_dirty_from(from(file));
+    file.drop_dirty(ByteRange::new(from(file), u64::MAX));
     cx.buffer.recount(file);
     sync::lose(cx, inode, number, error);
 }

@@ -5,12 +5,13 @@ use super::purpose::StoragePurpose;
 use super::{cache, request, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
-use crate::file::{Allocated, Change, Content, Op, Question, Survey, Then, Zeroing};
+use crate::file::{Allocated, Change, Content, File, Op, Question, Survey, Then, Zeroing};
 use crate::journal::CachedReply;
 use holdfast_types::InodeId;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::pieces;
-use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::blocks::whole_blocks;
+use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::namespace::{NamespaceError, SetAttributes, SetTime};
 use std::collections::BTreeSet;
 
@@ -32,8 +33,11 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     }
     let file = cx.files.touch(inode).expect("a handle keeps its file");
     match repeated {
-        // The previous worker has zeroed the range. Only the size or the time is left.
-        Some(None) => file.await_writes(id, !is_through, Then::Reply(Reply::Done)),
+        // The previous worker has zeroed the range. Only the count, the size or the time is left.
+        Some(None) => {
+            free_next(file, Zeroing { id, offset, length, mode });
+            file.await_writes(id, !is_through, Then::Reply(Reply::Done));
+        }
         Some(size) => {
             file.queue.push(Change::Set { id, set: SetAttributes { size, ..Default::default() }, is_part: true })
         }
@@ -41,7 +45,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
             if is_through {
                 file.fresh.require(file.data.next_number());
             }
-            file.queue.push(Change::Zero(Zeroing { id, offset, length, extend: mode == ZeroMode::Extend }));
+            file.queue.push(Change::Zero(Zeroing { id, offset, length, mode }));
         }
     }
 }
@@ -79,10 +83,11 @@ pub(super) fn on_allocated(cx: &mut Mount, inode: InodeId, question: Question, a
 }
 
 /// `held`: the chunks that hold data, if the range was surveyed.
-fn run(cx: &mut Mount, inode: InodeId, Zeroing { id, offset, length, extend }: Zeroing, held: Option<BTreeSet<u64>>) {
+fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
+    let Zeroing { id, offset, length, mode } = zeroing;
     let (stamp, is_through) = (cx.stamp(), write::is_through(cx, inode));
     let Some(file) = cx.files.touch(inode) else { return };
-    let end = if extend { offset + length } else { (offset + length).min(file.length()) };
+    let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
     let (size, is_empty) = ((end > file.length()).then_some(end), offset >= end);
     if size.is_some() || is_empty {
         let set = SetAttributes { size, mtime: is_empty.then_some(SetTime::Now), ..SetAttributes::default() };
@@ -105,6 +110,7 @@ fn run(cx: &mut Mount, inode: InodeId, Zeroing { id, offset, length, extend }: Z
         file.queue.begin(Op::Change { left: parts.len() });
     }
     if size.is_none() {
+        free_next(file, zeroing);
         file.await_writes(id, !is_through, Then::Reply(Reply::Done));
     }
     cx.buffer.recount(file);
@@ -119,7 +125,20 @@ fn run(cx: &mut Mount, inode: InodeId, Zeroing { id, offset, length, extend }: Z
     }
 }
 
+/// Has the whole blocks of a punched hole freed, once storage has dropped them.
+fn free_next(file: &mut File, Zeroing { offset, length, mode, .. }: Zeroing) {
+    let freed = ByteRange::new(offset, whole_blocks(file.length()).min(offset + length)).inner();
+    if mode == ZeroMode::KeepSize && !freed.is_empty() && file.block_view().has_free_holes() {
+        file.queue.push_front(Change::Free(vec![freed]));
+    }
+}
+
 pub(super) fn on_zeroed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
-    cx.files.touch(inode).into_iter().for_each(|file| file.queue.finish_part());
+    if let Some(file) = cx.files.touch(inode) {
+        file.queue.finish_part();
+        if result.is_err() && file.queue.is_about_to_free() {
+            file.queue.pop();
+        }
+    }
     result.err().into_iter().for_each(|error| sync::lose(cx, inode, 0, error));
 }

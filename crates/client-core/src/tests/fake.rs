@@ -2,6 +2,7 @@
 
 // tidy: long because it is one service: what each request is answered with, in one place
 
+use super::block_map::BlockMap;
 use bytes::Bytes;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{
@@ -29,6 +30,7 @@ pub const SESSION: SessionId = SessionId(7);
 pub struct Row {
     pub attributes: Attributes,
     pub bound: u64,
+    pub blocks: BlockMap,
     pub opener: bool,
     pub orphan: bool,
 }
@@ -98,6 +100,10 @@ pub struct Service {
     /// The volume's limit, and bytes that storage takes yet.
     pub bytes_max: u64,
     pub pool: u64,
+    /// Bytes that storage has set aside.
+    pub set_aside: u64,
+    /// Size commits of files with a block map whose writes were not counted.
+    pub recounts: u64,
     /// Reads answered with a wrong byte.
     pub damaged: u32,
     pub now: Timestamp,
@@ -193,6 +199,8 @@ impl Service {
             early: Vec::new(),
             stall_early: false,
             making: None,
+            set_aside: 0,
+            recounts: 0,
         };
         service.make(FileKind::Directory, InodeId(1));
         service.map.feature_level = holdfast_wire::level::Level::NEWEST.0;
@@ -252,7 +260,8 @@ impl Service {
             size_bound: 0,
             parent: if kind == FileKind::Directory { parent } else { InodeId(0) },
         };
-        self.inodes.insert(inode, Row { attributes, bound: 0, opener: false, orphan: false });
+        self.inodes
+            .insert(inode, Row { attributes, blocks: BlockMap::default(), bound: 0, opener: false, orphan: false });
         inode
     }
 
@@ -375,7 +384,7 @@ impl Service {
             Mutation::Create { .. } | Mutation::Unlink { .. } | Mutation::Rename { .. } | Mutation::SetXattr { .. } => {
                 !self.caching
             }
-            Mutation::Open { inode, .. } | Mutation::SetAttributes { inode, .. } => {
+            Mutation::Open { inode, .. } | Mutation::SetAttributes { inode, .. } | Mutation::Resize { inode, .. } => {
                 !self.caching && !self.is_opener(*inode)
             }
             _ => false,
@@ -601,7 +610,7 @@ impl Service {
                 .ok_or(NamespaceError::NoAttribute),
             Query::ListLeases => Ok(Outcome::Leases(Vec::new())),
             Query::StatVolume => {
-                let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|row| row.attributes.size));
+                let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|_| 0));
                 let bytes_free = bytes_max.saturating_sub(bytes_used);
                 Ok(Outcome::Usage(VolumeUsage {
                     bytes_max: bytes_max.max(bytes_used),
@@ -616,10 +625,10 @@ impl Service {
         }
     }
 
-    /// Bytes of all files, each counted as so long.
-    fn charged(&self, length: impl Fn(&Row) -> u64) -> u64 {
+    /// Bytes of all files, each with this reservation.
+    fn charged(&self, bound: impl Fn(&Row) -> u64) -> u64 {
         let files = self.inodes.values().filter(|row| row.attributes.kind == FileKind::File);
-        files.map(|row| length(row).next_multiple_of(BLOCK_BYTES)).sum()
+        files.map(|row| row.blocks.cost(row.attributes.size, bound(row))).sum()
     }
 
     /// Whether the limit lets a file be so long.
@@ -700,12 +709,32 @@ impl Service {
                 let (replaced, orphan) = lost.map_or((None, false), |(a, orphan)| (Some(a), orphan));
                 Ok(Outcome::Renamed { moved: self.attributes(moved.0)?, replaced, orphan })
             }
-            Mutation::SetAttributes { inode, set } => {
+            Mutation::Count { inode, count } => {
+                let (others, most) = (self.charged(|row| row.bound), self.bytes_max);
+                let row = self.inodes.get_mut(inode).filter(|row| row.attributes.generation == count.generation);
+                let row = row.ok_or(NamespaceError::Stale)?;
+                let (mut blocks, mut file) = (row.blocks.clone(), row.attributes.clone());
+                let added = blocks.count(&mut file, count, row.bound);
+                let bound = row.bound.min(count.keep.unwrap_or(u64::MAX).max(1));
+                let (before, after) = (row.blocks.cost(file.size, row.bound), blocks.cost(file.size, bound));
+                if after > before && others - before + after > most && !count.overdraw {
+                    return Err(NamespaceError::Quota);
+                }
+                let tail = blocks.tail(file.size);
+                (row.blocks, row.attributes, row.bound) = (blocks, file, bound);
+                Ok(Outcome::Counted { attributes: self.attributes(*inode)?, tail, nearby: Vec::new(), added })
+            }
+            Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => {
                 let now = self.now;
                 let row = self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?;
                 if let Some(size) = set.size {
                     let end = row.attributes.size.max(row.bound);
+                    let (written, is_cut) = match mutation {
+                        Mutation::Resize { written, is_cut, .. } => (row.bound.min(*written), *is_cut),
+                        _ => (size, size <= row.attributes.size),
+                    };
                     if size == 0 && end > 0 {
+                        row.bound *= u64::from(!row.attributes.sparse);
                         row.attributes.generation = row.attributes.generation.next();
                     } else if size < end && !(size >= row.attributes.size && row.bound == 0) {
                         row.bound = 0;
@@ -714,7 +743,7 @@ impl Service {
                     }
                     let grows = size.div_ceil(BLOCK_BYTES) > row.attributes.size.div_ceil(BLOCK_BYTES);
                     row.attributes.sparse = size > 0 && (row.attributes.sparse || grows);
-                    row.attributes.size = size;
+                    row.blocks.resize(&mut row.attributes, size, written, is_cut);
                     row.attributes.mtime = now;
                 }
                 let time = |set: SetTime| match set {
@@ -742,9 +771,11 @@ impl Service {
                     if *size > row.attributes.size && row.bound < *size {
                         return Err(NamespaceError::Stale);
                     }
-                    row.attributes.size = row.attributes.size.max(*size);
                     row.attributes.mtime = *mtime;
                     row.attributes.sparse |= sparse;
+                    let size = row.attributes.size.max(*size);
+                    row.blocks.resize(&mut row.attributes, size, size, false);
+                    self.recounts += u64::from(row.attributes.allocation().is_mapped() && !sparse);
                     row.attributes.mode &= !(0o6000 * u16::from(*clear_set_ids));
                     row.bound = if *release { 0 } else { row.bound };
                 }
@@ -885,6 +916,11 @@ impl Service {
                     let known = self.ends.entry(*chunk).or_default();
                     *known = (*known).max(end as u64);
                 }
+                (done, Bytes::new())
+            }
+            ChunkOp::Allocate { .. } if self.full => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),
+            ChunkOp::Allocate { length, .. } => {
+                self.set_aside += u64::from(*length);
                 (done, Bytes::new())
             }
             ChunkOp::Zero { chunk, offset, length } => {

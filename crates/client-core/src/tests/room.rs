@@ -174,7 +174,7 @@ fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
     for handle in handles {
-        let write = Call::Write { handle, offset: 8 * MIB, data: vec![1; 100].into(), clear_set_ids: false };
+        let write = Call::Write { handle, offset: 0, data: vec![1; 2 * MIB as usize].into(), clear_set_ids: false };
         world.at_once(write).expect("buffered");
     }
     assert_eq!(world.ask(Call::SyncAll).err(), Some(NamespaceError::Quota.into()));

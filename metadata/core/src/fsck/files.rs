@@ -50,7 +50,7 @@ pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result
                 rows.extend([version(&key, &value)?]);
             }
             let facts = |row: Option<InodeRow>| InodeFacts {
-                content: row.as_ref().map(|row| (row.generation, row.end())),
+                content: row.as_ref().map(|row| (row.generation, row.extent())),
                 purging: purging.clone(),
                 volume_gone,
                 whole: row.as_ref().map_or(0, whole),

@@ -3,6 +3,7 @@
 use super::check::{At, Check, Cursor, get};
 use super::names::Names;
 use crate::error::Applied;
+use crate::tables::blocks::{self, PageRow, PageSum};
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease::{self, LeaseRow};
@@ -30,6 +31,7 @@ struct Cursors {
     orphans: Cursor,
     purges: Cursor,
     trims: Cursor,
+    blocks: Cursor,
 }
 
 impl Cursors {
@@ -45,12 +47,13 @@ impl Cursors {
             orphans: cursor(mark::ORPHAN)?,
             purges: cursor(purge::PURGE)?,
             trims: cursor(purge::TRIM)?,
+            blocks: cursor(blocks::BLOCKS)?,
         })
     }
 
-    fn all(&mut self) -> [&mut Cursor; 9] {
-        let Self { inodes, entries, cookies, xattrs, symlinks, openers, orphans, purges, trims } = self;
-        [inodes, entries, cookies, xattrs, symlinks, openers, orphans, purges, trims]
+    fn all(&mut self) -> [&mut Cursor; 10] {
+        let Self { inodes, entries, cookies, xattrs, symlinks, openers, orphans, purges, trims, blocks } = self;
+        [inodes, entries, cookies, xattrs, symlinks, openers, orphans, purges, trims, blocks]
     }
 }
 
@@ -230,13 +233,14 @@ fn hangs_on_root(check: &mut Check<'_>, pass: &mut Pass, at: At, row: &InodeRow)
 fn leftovers(check: &mut Check<'_>, cursors: &mut Cursors, at: At) -> Applied<()> {
     let (volume, number) = at;
     while cursors.purges.take(at)?.is_some() {}
-    let Cursors { xattrs, symlinks, openers, orphans, trims, .. } = cursors;
+    let Cursors { xattrs, symlinks, openers, orphans, trims, blocks, .. } = cursors;
     let what = [
         (xattrs, "an extended attribute"),
         (symlinks, "a symlink's target"),
         (openers, "an opener"),
         (orphans, "an orphan mark"),
         (trims, "a trim"),
+        (blocks, "a block map"),
     ];
     for (cursor, what) in what {
         while cursor.take(at)?.is_some() {
@@ -250,6 +254,13 @@ fn leftovers(check: &mut Check<'_>, cursors: &mut Cursors, at: At) -> Applied<()
 fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeRow) -> Applied<()> {
     let (volume, number) = at;
     while cursors.xattrs.take(at)?.is_some() {}
+    let mut pages = PageSum::default();
+    while let Some((key, value)) = cursors.blocks.take(at)? {
+        check.row::<PageRow>(&key, &value).into_iter().for_each(|page| pages.add(&key, &page));
+    }
+    if let Some(fault) = pages.fault(row.mapped()) {
+        check.found(format!("{volume}/{number}: {fault}"));
+    }
     let target = cursors.symlinks.take(at)?.map(|(_, target)| target.len() as u64);
     if (row.kind == FileKind::Symlink).then_some(row.size) != target {
         check.found(format!("{volume}/{number}: {:?} of size {}, target of {target:?}", row.kind, row.size));

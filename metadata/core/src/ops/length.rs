@@ -6,7 +6,7 @@
 //! * Bytes that an ended session may have written above `size` are removed before another session may write there or
 //!   raise the size.
 
-use super::{InodeRow, Op};
+use super::{InodeRow, Op, block_map};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
@@ -24,7 +24,7 @@ pub(super) struct Published {
 }
 
 impl Op<'_, '_> {
-    fn file(&self, inode: InodeId) -> Applied<InodeRow> {
+    pub(super) fn file(&self, inode: InodeId) -> Applied<InodeRow> {
         let row = self.inode(inode)?;
         match row.kind {
             FileKind::File => Ok(row),
@@ -68,10 +68,13 @@ impl Op<'_, '_> {
                 if row.bound_of(self.session) < done.size {
                     return Err(NamespaceError::Stale.into());
                 }
-                row.size = done.size;
+                block_map::grow(self, inode, &mut row, done.size)?;
             }
             row.mtime = done.mtime;
-            row.sparse |= done.sparse;
+            if done.sparse {
+                block_map::set_sparse(self, &mut row)?;
+            }
+            block_map::on_published(self, inode, &row, done.sparse)?;
             if done.release {
                 self.release(inode, &mut row);
             }

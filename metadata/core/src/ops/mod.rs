@@ -10,6 +10,7 @@
 //! * ctime never decreases.
 
 mod acl;
+pub(crate) mod block_map;
 mod compat;
 mod create;
 mod early;
@@ -192,11 +193,13 @@ impl Op<'_, '_> {
     /// remaining quota, which leaves space for other writers.
     fn affordable(&self, file: &InodeRow, bound: u64, least: u64) -> Applied<u64> {
         let volume = self.volume_row()?;
-        let own = file.charges().total();
+        // Offsets exceed charges by the file's holes.
+        let (charges, holes) = (file.charges().total(), file.tail().saturating_sub(file.charges().bytes));
+        let own = charges + holes;
         let applies = self.given.is_none() && blocks(bound) > own;
         let Some(max) = volume.record.bytes_max.filter(|_| applies) else { return Ok(bound) };
-        let others = (volume.bytes_used + volume.bytes_granted).saturating_sub(u128::from(own));
-        let room = u64::try_from(u128::from(max).saturating_sub(others)).unwrap_or(max);
+        let others = (volume.bytes_used + volume.bytes_granted).saturating_sub(u128::from(charges));
+        let room = u64::try_from(u128::from(max).saturating_sub(others)).unwrap_or(max).saturating_add(holes);
         let need = blocks(least).max(own);
         if need > room.max(own) {
             return Err(NamespaceError::Quota.into());
@@ -249,17 +252,17 @@ impl Op<'_, '_> {
         self.charge(row.charges(), Charges::default(), -1)
     }
 
-    /// Queues the current generation's chunks for purging.
+    /// Queues the current generation's chunks for purging, and drops its block map.
     fn purge(&mut self, inode: InodeId, row: &InodeRow) -> Applied<()> {
         if row.trim.is_some() {
             self.txn.remove(purge::trim(self.volume, inode));
         }
-        let end = row.end();
+        let end = row.extent();
         if end > 0 {
             let (family, layer) = self.txn.place_of(self.volume)?;
             self.txn.put(purge::purge_in((family, inode, row.generation), layer), &purge::PurgeRow { end });
         }
-        Ok(())
+        block_map::forget(self, inode, row)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Routes each mutation to its operation.
 
-use super::{Op, create, length, squash};
+use super::set_attributes::Resize;
+use super::{Op, block_map, create, length, squash};
 use crate::error::Applied;
 use holdfast_types::LogIndex;
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
@@ -27,7 +28,11 @@ impl Op<'_, '_> {
             Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open } => {
                 self.rename((*from_parent, from_name), (*to_parent, to_name), *mode, *open)
             }
-            Mutation::SetAttributes { inode, set } => self.set_attributes(*inode, set),
+            Mutation::SetAttributes { inode, set } => self.set_attributes(*inode, set, Resize::default()),
+            Mutation::Resize { inode, set, written, is_cut } => {
+                self.set_attributes(*inode, set, Resize { written: Some(*written), is_cut: *is_cut })
+            }
+            Mutation::Count { inode, count } => block_map::count(self, *inode, count),
             Mutation::Reserve { inode, generation, bound, least } => {
                 self.reserve(*inode, *generation, (*bound, *least))
             }

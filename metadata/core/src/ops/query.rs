@@ -101,7 +101,6 @@ fn usage(txn: &Txn<'_>, volume: VolumeId, pool: PoolSpace, pool_share: u64) -> A
     let row: Option<VolumeRow> = txn.get(&volume::key(volume))?;
     let row = row.ok_or_else(|| Fail::Broken(format!("{volume} has no row")))?;
     let bytes_used = u64::try_from(row.bytes_used).unwrap_or(u64::MAX);
-    // Without a limit, usage is not subtracted: the sizes of sparse files say little about the space they use.
     let limit = row.record.bytes_max.map(|limit| limit.max(bytes_used));
     let bytes_free = limit.map_or(pool.free, |limit| limit - bytes_used);
     Ok(Outcome::Usage(VolumeUsage {

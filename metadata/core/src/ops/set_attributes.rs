@@ -1,22 +1,31 @@
 //! Attributes and truncation.
 
-use super::{InodeRow, Op};
+use super::{InodeRow, Op, block_map};
 use crate::error::Applied;
 use crate::tables::inode::{self, blocks};
 use crate::tables::{mark, purge};
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{InodeId, Timestamp};
+use holdfast_wire::blocks::Allocation;
+use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{
     ACCESS_TIMES_MAX, AccessTime, FileKind, NamespaceError, Outcome, SetAttributes, SetTime, without_set_ids,
 };
 
+/// What `Mutation::Resize` adds to a truncation. Without it, all that the file gains counts as used.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Resize {
+    pub(super) written: Option<u64>,
+    pub(super) is_cut: bool,
+}
+
 impl Op<'_, '_> {
-    pub(super) fn set_attributes(&mut self, inode: InodeId, set: &SetAttributes) -> Applied<Outcome> {
+    pub(super) fn set_attributes(&mut self, inode: InodeId, set: &SetAttributes, resize: Resize) -> Applied<Outcome> {
         let mut row = self.inode(inode)?;
         let before = row.charges();
         if let Some(size) = set.size {
             self.may_truncate(inode)?;
-            self.truncate(inode, &mut row, size)?;
+            self.truncate(inode, &mut row, size, resize)?;
             row.mtime = self.stamp;
         }
         if set.clear_set_ids && row.kind != FileKind::Directory {
@@ -63,7 +72,7 @@ impl Op<'_, '_> {
     }
 
     /// Sets the size. Anything that may have been written at or above it is removed by a new generation or a trim.
-    fn truncate(&mut self, inode: InodeId, row: &mut InodeRow, size: u64) -> Applied<()> {
+    fn truncate(&mut self, inode: InodeId, row: &mut InodeRow, size: u64, resize: Resize) -> Applied<()> {
         match row.kind {
             FileKind::File => {}
             FileKind::Directory => return Err(NamespaceError::IsDirectory.into()),
@@ -74,14 +83,19 @@ impl Op<'_, '_> {
         if size > FILE_BYTES_MAX {
             return Err(NamespaceError::TooLarge.into());
         }
-        let end = row.end();
-        if size == 0 && end > 0 {
+        let (end, extent, is_cut) = (row.end(), row.extent(), resize.is_cut || size <= row.size);
+        let frees_set_aside = is_cut && row.tail() > blocks(size.max(row.size));
+        if size > 0 {
+            block_map::before_resize(self, inode, row, (size, resize.written), is_cut)?;
+        }
+        if size == 0 && extent > 0 {
             self.purge(inode, row)?;
             row.generation = row.generation.max(self.volume_row()?.generation_floor).next();
             row.trim = None;
             row.stale_bound = 0;
-            // The truncating session will go on writing, so its reservation carries over to the new generation.
-            let own = row.bound_of(self.session);
+            // The truncating session will go on writing, so its reservation carries over to the new generation. That
+            // of a file with holes may reach much further than it was charged for.
+            let own = if row.sparse && self.txn.level()? >= Level::V2 { 0 } else { row.bound_of(self.session) };
             for holder in row.bound_sessions() {
                 row.unbind(holder);
                 self.txn.remove(mark::bound(holder, self.volume, inode));
@@ -89,19 +103,24 @@ impl Op<'_, '_> {
             if own > 0 {
                 self.bind(inode, row, own);
             }
-        } else if size < end && !(size >= row.size && row.bounds.is_empty() && row.late.is_empty()) {
+        } else if frees_set_aside || size < end && !(size >= row.size && row.bounds.is_empty() && row.late.is_empty()) {
             // Without reservations, everything above `size` is empty or already being trimmed. When the file grows, a
             // live session's writes below the new size stay, but an ended session's leftovers are trimmed from the old
             // size. The truncating session has no writes in flight.
             let live = row.bounds.iter().any(|(_, bound)| *bound > row.size);
             let from = if row.stale_bound > row.size && !live { row.size.min(size) } else { size };
             self.release(inode, row);
-            self.start_trim(inode, row, from, end);
+            self.start_trim(inode, row, from, extent);
         }
         row.cuts += u64::from(size < row.size);
-        row.sparse = size > 0 && (row.sparse || blocks(size) > blocks(row.size));
+        if size == 0 {
+            row.sparse = false;
+            row.set_allocation(Allocation::Plain);
+        } else if blocks(size) > blocks(row.size) {
+            block_map::set_sparse(self, row)?;
+        }
         row.size = size;
-        Ok(())
+        block_map::unmap_if_full(self, inode, row)
     }
 
     /// Queues `[from, to)` for removal. No session may write there until the trim is done.

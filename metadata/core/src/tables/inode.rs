@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Key, Row};
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_wire::blocks::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind};
 use holdfast_wire::open::OpenPolicy;
 use serde::{Deserialize, Serialize};
@@ -27,9 +28,10 @@ pub(crate) struct InodeRow {
     pub(crate) ctime: Timestamp,
     pub(crate) btime: Timestamp,
     pub(crate) generation: Generation,
-    /// A directory's parent. The root is its own parent.
+    /// A directory's parent. The root is its own parent. For a regular file, its [`Allocation`].
     pub(crate) parent: InodeId,
-    /// The position of a directory's next entry. It only rises, so positions are never reused.
+    /// The position of a directory's next entry. It only rises, so positions are never reused. For a file with a block
+    /// map, the offset up to which the map decides.
     pub(crate) cookie_next: u64,
     /// Bytes in this range are being removed.
     pub(crate) trim: Option<(u64, u64)>,
@@ -79,6 +81,14 @@ impl InodeRow {
         reach
     }
 
+    /// Lowers a session's reservation to at most `most`.
+    pub(crate) fn lower_bound(&mut self, session: SessionId, most: u64) {
+        self.bounds
+            .iter_mut()
+            .filter(|(holder, _)| *holder == session)
+            .for_each(|(_, bound)| *bound = most.min(*bound));
+    }
+
     /// Revokes all reservations and records them in `late`.
     pub(crate) fn take_bounds_back(&mut self) {
         for (session, bound) in std::mem::take(&mut self.bounds) {
@@ -96,6 +106,46 @@ impl InodeRow {
         let bounds = self.bounds.iter().chain(&self.late).map(|(_, bound)| *bound).max().unwrap_or(0);
         let trim = self.trim.map_or(0, |(_, to)| to);
         self.size.max(bounds).max(trim).max(self.stale_bound)
+    }
+
+    /// The end of everything that storage may hold under this generation, including space that was set aside.
+    pub(crate) fn extent(&self) -> u64 {
+        if self.tail() > blocks(self.size) { self.end().max(self.tail()) } else { self.end() }
+    }
+
+    /// How its blocks are counted.
+    pub(crate) fn allocation(&self) -> Allocation {
+        Allocation::decode(self.kind, self.parent)
+    }
+
+    /// Only for a regular file.
+    pub(crate) fn set_allocation(&mut self, allocation: Allocation) {
+        self.parent = allocation.encode();
+    }
+
+    /// The offset from which blocks count only once the size rises over them.
+    pub(crate) fn tail(&self) -> u64 {
+        blocks(self.size).max(if self.allocation().is_mapped() { self.cookie_next } else { 0 })
+    }
+
+    /// Only for a file with a block map.
+    pub(crate) fn set_tail(&mut self, tail: u64) {
+        self.cookie_next = tail;
+    }
+
+    /// The bytes that its block map must hold, and the offset that they lie below.
+    pub(crate) fn mapped(&self) -> (u64, u64) {
+        if let Allocation::Mapped(bytes) = self.allocation() { (bytes, self.tail()) } else { (0, 0) }
+    }
+
+    /// See [`Attributes::awaits_recount`].
+    pub(crate) fn awaits_recount(&self) -> bool {
+        self.sparse && self.allocation() == Allocation::Plain
+    }
+
+    /// Whether storage may know better than this row which blocks are used.
+    pub(crate) fn may_be_recounted(&self) -> bool {
+        self.awaits_recount() || self.allocation().is_mapped()
     }
 
     /// The attributes as seen by `session`.
@@ -116,7 +166,7 @@ impl InodeRow {
             generation: self.generation,
             trim_from: self.trim.map(|(from, _)| from),
             size_bound: self.bound_of(session),
-            parent: if self.kind == FileKind::Directory { self.parent } else { InodeId(0) },
+            parent: if self.kind == FileKind::Directory { self.parent } else { self.allocation().encode() },
             cuts: self.cuts,
             sparse: self.sparse,
             xattrs: self.xattrs,
@@ -129,12 +179,11 @@ impl InodeRow {
             return Charges::default();
         }
         let bound = self.bounds.iter().map(|(_, bound)| *bound).max().unwrap_or(0);
-        let bytes = blocks(self.size);
-        Charges { bytes, granted: blocks(bound).saturating_sub(bytes) }
+        Charges { bytes: self.allocation().bytes(self.size), granted: blocks(bound).saturating_sub(self.tail()) }
     }
 }
 
-/// Bytes that count against a volume's limit: a file's size, and the space reserved beyond it.
+/// Bytes that count against a volume's limit: a file's used blocks, and the space reserved in its tail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Charges {
     pub(crate) bytes: u64,

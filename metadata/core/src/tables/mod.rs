@@ -37,6 +37,9 @@
 //! | 0x1d | 1 | volume, slot | [`absence::UsesRow`] |
 //! | 0x1e | 1 | volume | [`versions::MemberRow`] (hot) |
 //! | 0x1f | 1 | family | [`versions::FamilyRow`] |
+//! | 0x40 | 1 | volume, inode, limit, snapshot | [`blocks::PageRow`] |
+//! | 0x41 | 1 | volume, inode | [`blocks::RecountRow`] |
+//! | 0x42 | 1 | volume | [`blocks::SearchRow`] |
 //! | 0x20 | 0 | – | [`cluster::SettingsRow`] |
 //! | 0x21 | 0 | node | [`cluster::NodeRow`] |
 //! | 0x22 | 0 | group | [`cluster::GroupRow`] |
@@ -61,6 +64,7 @@
 pub(crate) mod absence;
 pub(crate) mod answer;
 pub(crate) mod applied;
+pub(crate) mod blocks;
 pub(crate) mod cluster;
 pub(crate) mod credential;
 pub(crate) mod deleted;

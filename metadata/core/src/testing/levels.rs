@@ -23,7 +23,7 @@ pub(super) fn mixed() -> World {
     world.when_formed()
 }
 
-fn finalize(world: &mut World, from: Caller, to: Level) -> Result<Response, MetadataError> {
+pub(super) fn finalize(world: &mut World, from: Caller, to: Level) -> Result<Response, MetadataError> {
     world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, Request::RaiseLevel { to })).result
 }
 

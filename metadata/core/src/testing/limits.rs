@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
 
-fn limit(world: &mut World, bytes: Option<u64>, inodes: Option<u64>) {
+pub(super) fn limit(world: &mut World, bytes: Option<u64>, inodes: Option<u64>) {
     let limits = Limits { bytes, inodes };
     let request = Request::LimitVolume { name: "main".into(), limits };
     let refused = world.call_as(Caller::Client, super::envelope(ShardId::CLUSTER, SessionId::NONE, request.clone()));
@@ -23,14 +23,14 @@ fn limit(world: &mut World, bytes: Option<u64>, inodes: Option<u64>) {
     world.run(crate::api::ticks(std::time::Duration::from_secs(1)));
 }
 
-fn usage(world: &mut World, session: SessionId) -> VolumeUsage {
+pub(super) fn usage(world: &mut World, session: SessionId) -> VolumeUsage {
     match world.query(session, Query::StatVolume) {
         Ok(Outcome::Usage(usage)) => usage,
         other => panic!("{other:?}"),
     }
 }
 
-fn reserve(
+pub(super) fn reserve(
     world: &mut World,
     session: SessionId,
     inode: InodeId,

@@ -15,6 +15,7 @@ mod generations;
 mod gone;
 mod guards;
 mod health;
+mod holes;
 mod hostile;
 mod inspections;
 mod late_commands;
@@ -96,6 +97,8 @@ pub(crate) struct World {
     pub(crate) chunks: Vec<ChunkRequest>,
     /// Storage nodes leave chunk requests unanswered.
     pub(crate) chunks_stuck: bool,
+    /// What every group lists as written, of any file.
+    pub(crate) allocated: Vec<holdfast_wire::chunk::ByteRange>,
     /// How far ended sessions have written files durably.
     pub(crate) end: u64,
     config: Config,
@@ -136,6 +139,7 @@ impl World {
             answers: BTreeMap::new(),
             chunks: Vec::new(),
             chunks_stuck: false,
+            allocated: Vec::new(),
             end: 0,
             config,
             sequences: BTreeMap::new(),
@@ -247,7 +251,7 @@ impl World {
                 disk.entries.retain(|entry| entry.at.index > base.index);
             }
             Effect::Chunk { job, request, .. } => {
-                let answer = storage::answer(&request.op, self.end);
+                let answer = storage::answer(&request.op, self.end, &self.allocated);
                 self.chunks.push(request);
                 if !self.chunks_stuck {
                     self.step(id, Input::ChunkDone { job, result: Ok(answer) });

@@ -313,6 +313,7 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     lines.row("event", event::key(11), event::EventRow(sample.clone()));
     lines.row("finding", event::finding("code", "subject"), event::EventRow(sample.clone()));
     resumes(&mut lines);
+    block_maps(&mut lines);
     deletions(&mut lines, sample);
     credentials(&mut lines);
     snapshots(&mut lines);
@@ -472,4 +473,16 @@ fn resumes(lines: &mut Lines) {
     lines.row("absence-count", absence::count(), absence::NumberRow(5001));
     let row = absence::UsesRow { uses: vec![(INODE, locked, a)], evicted_write: b, evicted_lock: c };
     lines.row("uses", absence::uses(VOLUME, InodeId(20_000)), row);
+}
+
+fn block_maps(lines: &mut Lines) {
+    use crate::tables::blocks::{self, BlockMap, PageRow, RecountRow, SearchRow};
+    let (used, queued) = (vec![holdfast_wire::chunk::ByteRange::new(4096, 8192)], RecountRow { requests: 1, frees: 2 });
+    lines.row("blocks", BlockMap(VOLUME, INODE).key(8192), PageRow(used.clone()));
+    lines.row("recount", blocks::recount(VOLUME, INODE), queued);
+    lines.row("search", blocks::search(VOLUME), SearchRow { after: INODE });
+    lines.command(Command::Volumes(VolumesCommand::SearchHoles { volume: VOLUME, rows: 3 }));
+    let generation = Generation(4);
+    let file = crate::command::Recounted { volume: VOLUME, inode: INODE, generation, cuts: 5, size: 6, queued, used };
+    lines.command(Command::Volumes(VolumesCommand::Recounted { files: vec![file] }));
 }

@@ -1,11 +1,12 @@
 //! The storage nodes of the test cluster.
 
 use holdfast_types::{MapVersion, OpNumber};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
 
 /// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
-pub(super) fn answer(op: &ChunkOp, end: u64) -> ChunkAnswer {
+pub(super) fn answer(op: &ChunkOp, end: u64, allocated: &[ByteRange]) -> ChunkAnswer {
     match op {
+        ChunkOp::Allocated { upto, .. } => ChunkAnswer::Allocated { ranges: allocated.to_vec(), through: *upto },
         ChunkOp::End { .. } => ChunkAnswer::End { end },
         ChunkOp::Survey { range } => ChunkAnswer::Surveyed { through: range.last, held: [].into(), has_garbage: false },
         _ => ChunkAnswer::Done { number: OpNumber::default() },

@@ -10,13 +10,22 @@ use super::rows::rows;
 use crate::error::{Applied, Fail};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, absence, lock, mark, purge, versions};
+use crate::tables::{Key, absence, blocks, lock, mark, purge, versions};
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::Response;
 
 /// The tables whose keys begin with the volume, other than those that a family shares.
-const OWN: &[u8] = &[absence::USES, mark::OPENER, mark::ORPHAN, lock::LOCK, purge::TRIM, session::GENERATION];
+const OWN: &[u8] = &[
+    absence::USES,
+    blocks::RECOUNT,
+    blocks::SEARCH,
+    mark::OPENER,
+    mark::ORPHAN,
+    lock::LOCK,
+    purge::TRIM,
+    session::GENERATION,
+];
 
 pub(super) fn drop_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Response> {
     let in_use = rows::<SessionRow>(txn, Key::of(session::SESSION).done(), usize::MAX)?;

@@ -4,6 +4,7 @@
 //! * Every member that can be mounted has a `MemberRow`, and a snapshot has a `VolumeRow` if and only if it is committed.
 //! * A snapshot has no orphan, size reservation or trim, so a volume can start from it as it is.
 
+use super::recount;
 use super::rows::others;
 use super::sessions::make_root;
 use crate::command::{FamilyChange, TakeSnapshot};
@@ -13,7 +14,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, absence, mark, number_at, purge};
+use crate::tables::{Key, absence, blocks, mark, number_at, purge};
 use crate::txn::Txn;
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
@@ -83,7 +84,7 @@ fn start(txn: &mut Txn<'_>, volume: VolumeId, origin: Option<VolumeId>, records:
             (row.inode_next.max(own.inode_next), row.generation_floor.max(own.generation_floor));
     }
     txn.put(volume::key(volume), &row);
-    Ok(())
+    origin.map_or(Ok(()), |origin| recount::inherit(txn, origin, volume))
 }
 
 /// Ends the work on a member's present contents.
@@ -93,6 +94,8 @@ fn stop(txn: &mut Txn<'_>, member: VolumeId) -> Applied<()> {
     }
     remove_all(txn, Key::of(purge::TRIM).number(member.0).done())?;
     remove_all(txn, mark::bounds_in(SessionId::SERVICE, member))?;
+    remove_all(txn, blocks::recounts(member))?;
+    txn.remove(blocks::search(member));
     // No mount may resume with what it knew.
     txn.remove(absence::watch(member));
     Ok(())
@@ -160,6 +163,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         leave_out(txn, (volume, id), InodeId(number_at(&key, 1)), &mut totals)?;
     }
     txn.put(volume::key(id), &totals);
+    recount::inherit(txn, volume, id)?;
     Ok(Response::Done)
 }
 

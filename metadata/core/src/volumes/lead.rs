@@ -16,6 +16,7 @@ use super::measuring::Measuring;
 use super::opens::OpenWaits;
 use super::pending::{Leaving, Purpose, ReadFor, Work};
 use super::purge::Cleaner;
+use super::recount::Recounter;
 use super::reply_cache::live;
 use super::snapshotting::Snapshotting;
 use super::waiting::Waiting;
@@ -53,6 +54,7 @@ pub(crate) struct VolumesLead {
     measuring: Measuring,
     following: Following,
     snapshotting: Snapshotting,
+    recounter: Recounter,
 }
 
 impl VolumesLead {
@@ -492,6 +494,7 @@ impl VolumesLead {
         self.following.drive(cx, |family| self.snapshotting.is_sealing(family));
         self.waiting.drive_sessions(cx);
         self.cleaner.drive_cleaning(cx);
+        self.recounter.drive(cx);
     }
 
     /// Answers the pending renewals, ends and generation raises that now have a result.
@@ -507,6 +510,7 @@ impl VolumesLead {
         job: u64,
         result: Result<ChunkAnswer, ChunkFailure>,
     ) {
+        self.recounter.chunk_done(job, &result);
         self.cleaner.chunk_done(cx, job, result);
     }
 

@@ -11,7 +11,7 @@
 
 use crate::command::Measured;
 use crate::error::Applied;
-use crate::ops::{Op, settle_bounds};
+use crate::ops::{Op, block_map, settle_bounds};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use crate::txn::Txn;
@@ -58,12 +58,13 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         };
         let before = row.charges();
         let length = file.length.min(row.bound_of(session));
+        let mut op = Op { txn, volume, session, caching: false, stamp, given: None };
         if length > row.size {
+            block_map::grow(&mut op, inode, &mut row, length)?;
             // The time of the write is unknown, but no later than now.
-            (row.size, row.mtime) = (length, row.mtime.max(stamp));
+            row.mtime = row.mtime.max(stamp);
             row.ctime = row.ctime.max(stamp);
         }
-        let mut op = Op { txn, volume, session, caching: false, stamp, given: None };
         op.release(inode, &mut row);
         settle_bounds(&mut op, inode, &mut row);
         op.charge(before, row.charges(), 0)?;

@@ -25,6 +25,7 @@ mod measuring;
 mod opens;
 pub(crate) mod pending;
 mod purge;
+mod recount;
 mod reply_cache;
 mod rows;
 mod sessions;
@@ -330,10 +331,11 @@ impl Machine for Volumes {
             }
             VolumesCommand::Park { sessions } => sessions::park(txn, context, sessions)?,
             VolumesCommand::Limit { volume, version, limits, open } => limit(txn, *volume, *version, (*limits, *open))?,
-            VolumesCommand::RaiseLevel { to } => {
-                txn.put(level::key(), &LevelRow(txn.level()?.max(*to)));
-                Response::Done
+            VolumesCommand::RaiseLevel { to } => raise_level(txn, *to)?,
+            VolumesCommand::SearchHoles { volume, rows } => {
+                recount::search(txn, context.stamp, *volume, *rows as usize)?
             }
+            VolumesCommand::Recounted { files } => recount::recounted(txn, context.stamp, files)?,
             VolumesCommand::Room { short: true } => {
                 txn.put_raw(mark::short_of_room(), bytes::Bytes::new());
                 Response::Done
@@ -356,6 +358,15 @@ impl Machine for Volumes {
     fn follow(&mut self, batch: &Batch) -> Applied<()> {
         batch.iter().try_for_each(|(key, value)| self.follow_row(key, value))
     }
+}
+
+fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
+    let from = txn.level()?;
+    if from < Level::V2 && to >= Level::V2 {
+        recount::search_all(txn)?;
+    }
+    txn.put(level::key(), &LevelRow(from.max(to)));
+    Ok(Response::Done)
 }
 
 /// Sets a volume's limits and open policy, unless a newer version is already applied.

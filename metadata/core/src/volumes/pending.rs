@@ -45,6 +45,8 @@ pub(crate) enum Work {
     Drop(holdfast_types::VolumeId),
     Limit(holdfast_types::VolumeId),
     Room,
+    Search,
+    Recounted,
     Level,
     Family(holdfast_types::VolumeId),
     Sweep,

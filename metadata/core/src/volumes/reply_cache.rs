@@ -89,6 +89,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
         Some(
             Mutation::Publish { .. }
             | Mutation::Reserve { .. }
+            | Mutation::Count { .. }
             | Mutation::Close { .. }
             | Mutation::ReturnDelegation { .. }
             | Mutation::Release { .. }

@@ -124,6 +124,8 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
             }
         }
         Mutation::SetAttributes { inode, .. }
+        | Mutation::Resize { inode, .. }
+        | Mutation::Count { inode, .. }
         | Mutation::Publish { inode, .. }
         | Mutation::SetXattr { inode, .. }
         | Mutation::RemoveXattr { inode, .. }

@@ -1,0 +1,156 @@
+//! Has a file's blocks counted and freed, and sets space aside for `fallocate(2)`.
+//!
+//! ```text
+//! fallocate ──▶ counted against the limit ──▶ set aside chunk by chunk ──storage refuses──▶ the rest is freed again
+//! ```
+
+use super::mount::Mount;
+use super::purpose::{FilePurpose, Purpose, StoragePurpose};
+use super::{cache, request, sync, write};
+use crate::call::{Call, CallId, Reply};
+use crate::error::ClientError;
+use crate::file::{Allocating, Change, Need, Op, counting};
+use holdfast_types::limits::FILE_BYTES_MAX;
+use holdfast_types::{ChunkIndex, InodeId};
+use holdfast_wire::chunk::{ByteRange, ChunkOp};
+use holdfast_wire::namespace::{NamespaceError, Outcome};
+
+/// Whether a call may make or reserve a hole, so that it must wait until the feature level is known.
+pub(super) fn needs_level(cx: &Mount, call: &Call) -> bool {
+    let length = |inode| cx.files.get(inode).map_or(0, |file| file.length());
+    cx.metadata.cluster.level().is_none()
+        && (matches!(call, Call::Zero { .. } | Call::Allocate { .. })
+            || Need::of(call, &cx.files).is_some_and(|need| need.start > Some(length(need.inode))))
+}
+
+// ---- claims ----
+
+/// `is_short`: the limit is near, so the file gives up the reservation that it does not need.
+pub(super) fn claim(cx: &mut Mount, inode: InodeId, is_short: bool) {
+    if let Some(mutation) = cx.files.get_mut(inode).map(|file| counting::begin_claim(file, is_short)) {
+        request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Claim));
+    }
+}
+
+pub(super) fn on_claimed(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
+    let (is_contended, is_final) = (cx.leases.is_contended(inode), cx.space.reclaim.on_answer(inode));
+    let Some(file) = cx.files.touch(inode) else { return };
+    file.queue.finish();
+    let Err(error) = counting::on_counted(file, result) else { return file.fresh.on_answer() };
+    let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
+    match error {
+        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx, inode),
+        ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
+        _ if is_over_limit && !is_final => cx.space.reclaim.on_refused(&mut cx.sink, &mut cx.files, inode),
+        _ if is_over_limit && file.blocks.break_promise() => cx.space.on_limit_lowered(),
+        error => {
+            let number = counting::drop_unclaimed(file);
+            cx.buffer.recount(file);
+            cx.space.request_query();
+            sync::lose(cx, inode, number, error);
+        }
+    }
+}
+
+// ---- freeing ----
+
+/// Frees blocks that storage does not hold. Calls that wait for the file's writes also wait for this.
+pub(super) fn free(cx: &mut Mount, inode: InodeId, ranges: Vec<ByteRange>) {
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    file.queue.begin(Op::Change { left: 1 });
+    let mutation = counting::begin_count(file, Vec::new(), ranges, false);
+    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Free));
+}
+
+/// A failure leaves too much counted, and loses nothing.
+pub(super) fn on_freed(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
+    let Some(file) = cx.files.touch(inode) else { return };
+    file.queue.finish();
+    _ = counting::on_counted(file, result);
+    cx.space.request_query();
+}
+
+// ---- allocating ----
+
+pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+    let Call::Allocate { handle, offset, length } = call else { return };
+    let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    if cx.config.read_only {
+        return cx.sink.fail(id, NamespaceError::ReadOnly);
+    }
+    if offset.saturating_add(length) > FILE_BYTES_MAX {
+        return cx.sink.fail(id, NamespaceError::TooLarge);
+    }
+    if length == 0 || !cx.metadata.cluster.has_level_2() {
+        return cx.sink.complete(id, Ok(Reply::Done));
+    }
+    if !write::take_space(cx, id, call) {
+        return;
+    }
+    let is_through = write::is_through(cx, inode);
+    let file = cx.files.touch(inode).expect("a handle keeps its file");
+    if is_through {
+        file.fresh.require(file.data.next_number());
+    }
+    file.queue.push(Change::Allocate(Allocating::new(id, ByteRange::new(offset, offset + length))));
+}
+
+/// The call has its turn.
+pub(super) fn begin(cx: &mut Mount, inode: InodeId, allocating: Allocating) {
+    let is_limited = cx.is_limited();
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    if !cx.sink.calls.is_pending(allocating.id()) {
+        cx.files.touch(inode);
+    } else if file.base().trim_from.is_some() && !file.is_gone() {
+        // The trim would remove what is set aside.
+        file.queue.push_front(Change::Allocate(allocating));
+        write::await_trim(cx, inode);
+    } else if file.block_view().has_free_holes() {
+        let mutation = counting::begin_count(file, vec![allocating.range().outer()], Vec::new(), is_limited);
+        file.queue.begin_allocating(allocating);
+        request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Allocate));
+    } else {
+        // The file awaits its recount. Until then it counts with its size, which the caller raises next.
+        cx.sink.complete(allocating.id(), Ok(Reply::Done));
+        cx.files.touch(inode);
+    }
+}
+
+pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
+    let Some(file) = cx.files.touch(inode) else { return };
+    let added = counting::on_counted(file, result);
+    if let Some(allocating) = file.queue.allocating() {
+        allocating.on_counted(added);
+    }
+    set_aside(cx, inode);
+}
+
+pub(super) fn on_set_aside(cx: &mut Mount, inode: InodeId, index: ChunkIndex, result: Result<(), ClientError>) {
+    if let Some(allocating) = cx.files.touch(inode).and_then(|file| file.queue.allocating()) {
+        allocating.on_answer(index, result);
+        set_aside(cx, inode);
+    }
+}
+
+/// Sends the next requests to storage, or answers the call.
+fn set_aside(cx: &mut Mount, inode: InodeId) {
+    while let Some(file) = cx.files.get_mut(inode)
+        && let Some(part) = file.queue.allocating().and_then(|allocating| allocating.next_part(&cx.sink.calls))
+    {
+        let chunk = cx.session.chunk(file.base(), part.index);
+        let op = ChunkOp::Allocate { chunk, offset: part.offset, length: part.length };
+        request::chunk(cx, (inode, part.index), op, Vec::new(), StoragePurpose::SetAside(inode, part.index));
+    }
+    let Some(file) = cx.files.get_mut(inode) else { return };
+    let Some(allocating) = file.queue.finish_allocating() else { return };
+    let (id, unused) = (allocating.id(), allocating.unused());
+    if !unused.is_empty() {
+        file.queue.push_front(Change::Free(unused));
+    }
+    let result = allocating.result();
+    if result.is_err() {
+        cx.space.on_refused(inode);
+        cx.space.request_query();
+    }
+    cx.sink.complete(id, result.map(|()| Reply::Done));
+}
