@@ -22,6 +22,8 @@ fn admit(cx: &mut Mount, id: CallId, call: Call) -> Option<(InodeId, Call)> {
     let (Call::Read { handle, .. } | Call::Seek { handle, .. }) = call else { return None };
     match cx.files.by_handle(handle) {
         None => cx.sink.fail(id, ClientError::BadHandle),
+        // Storage has purged its chunks, and would answer with holes.
+        Some((file, ..)) if file.is_gone() => cx.sink.fail(id, ClientError::Stale),
         Some((file, ..)) if file.is_blocked() => cx.sink.calls.park(WaitFor::File(file.inode()), id, call),
         Some((file, ..)) => return Some((file.inode(), call)),
     }
@@ -99,9 +101,10 @@ fn begin(cx: &mut Mount, id: CallId, request: (HandleId, u64, u32), lease: Optio
 
 fn finish(cx: &mut Mount, read: Read) {
     let (id, shows_write) = (read.id, read.shows_write);
-    match cx.files.touch(read.inode).filter(|file| !file.is_gone()).zip(shows_write) {
-        Some((file, number)) => file.await_sync(id, number, false, None, Then::Reply(read.reply())),
-        None => cx.sink.complete(id, Ok(read.reply())),
+    match (cx.files.touch(read.inode), shows_write) {
+        (Some(file), _) if file.is_gone() => cx.sink.fail(id, ClientError::Stale),
+        (Some(file), Some(number)) => file.await_sync(id, number, false, None, Then::Reply(read.reply())),
+        _ => cx.sink.complete(id, Ok(read.reply())),
     }
 }
 

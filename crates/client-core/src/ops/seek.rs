@@ -5,7 +5,7 @@ use super::purpose::{Purpose, StoragePurpose};
 use super::{cache, request};
 use crate::call::{CallId, HandleId, Reply, Seek};
 use crate::error::ClientError;
-use crate::file::{Allocated, Question};
+use crate::file::{Allocated, File, Question};
 use crate::lease::Cover;
 
 /// Begins once the file's size is current.
@@ -23,7 +23,9 @@ fn advance(cx: &mut Mount, number: u64) {
     let Some(search) = cx.seeks.get_mut(number) else { return };
     let (file, questions) =
         ((search.inode, search.generation), search.next_round(&cx.sink.calls, cx.session.volume().groups));
-    if !questions.is_empty() {
+    if cx.files.get(file.0).is_some_and(File::is_gone) {
+        cx.seeks.take(number).into_iter().for_each(|search| cx.sink.fail(search.id, ClientError::Stale));
+    } else if !questions.is_empty() {
         for question in questions {
             request::allocated(cx, file, question, StoragePurpose::Seek(number, question));
         }

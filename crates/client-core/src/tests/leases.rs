@@ -2,10 +2,11 @@
 
 use super::fake::Service;
 use super::world::{World, config, name};
-use crate::{Call, Config, HandleId, OpenMode, Reply};
+use crate::{Call, ClientError, Config, HandleId, Notice, OpenMode, Reply, Seek};
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_wire::lease::{Recall, Recalled};
+use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::SetAttributes;
 use std::time::Duration;
 
@@ -352,4 +353,26 @@ fn what_was_used_least_recently_is_given_back() {
         world.ask(Call::GetAttributes { inode }).expect("there");
         assert!(is_known(&mut world, Call::GetAttributes { inode }), "{inode}");
     }
+}
+
+#[test]
+fn a_file_that_was_removed_before_its_open_was_recorded_is_stale_and_not_zeros() {
+    let (mut world, _) = shared(1);
+    let (inode, writer) = world.create("b");
+    world.write(writer, 0, vec![1; 5000]).expect("written");
+    world.ask(Call::Release { handle: writer }).expect("closed");
+    world.run_for(Duration::from_secs(2));
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else {
+        panic!("not opened")
+    };
+    assert!(!world.service.is_opener(inode));
+    // Another host removes the file and leaves.
+    world.service.inodes.remove(&inode);
+    world.service.chunks.clear();
+    world.run_for(Duration::from_secs(2));
+    world.service.caching = true;
+    world.service.events.push((1, Event::StartCaching));
+    world.run_until("the volume lease", |world| world.notices.contains(&Notice::StartCaching));
+    assert_eq!(world.read(handle, 0, 4), Err(ClientError::Stale));
+    assert_eq!(world.ask(Call::Seek { handle, offset: 0, seek: Seek::Data }), Err(ClientError::Stale));
 }
