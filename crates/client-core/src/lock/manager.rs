@@ -238,14 +238,23 @@ impl Locks {
 
     // ---- following the leases ----
 
-    /// Moves waits here whose locks the mount now grants. Returns the queries to cancel.
-    pub fn move_waits_here(&mut self, leases: &Leases, now: Instant) -> Vec<u64> {
+    /// Takes out the remote waits whose locks the mount now grants, each with the query to cancel.
+    pub fn take_waits_from_service(&mut self, leases: &Leases, now: Instant) -> Vec<(u64, LockCall)> {
         let is_local = |(_, call): &(u64, LockCall)| self.decider(call.inode, leases, now) == Some(Decider::Local);
-        let calls: Vec<LockCall> = self.remote_waits.values().copied().filter(is_local).map(|(_, call)| call).collect();
-        let queries = calls.iter().filter_map(|call| self.cancel(call.id)).collect();
-        self.was_released |= !calls.is_empty();
-        self.local_waits.extend(calls);
-        queries
+        let waits: Vec<(u64, LockCall)> = self.remote_waits.values().copied().filter(is_local).collect();
+        waits.iter().for_each(|(_, call)| _ = self.cancel(call.id));
+        waits
+    }
+
+    /// Continues a wait that began at the service.
+    pub fn wait_locally(&mut self, call: LockCall) {
+        self.local_waits.push(call);
+        self.was_released = true;
+    }
+
+    /// Takes out the local waits for a file.
+    pub fn take_local_waits(&mut self, inode: InodeId) -> Vec<CallId> {
+        self.local_waits.extract_if(.., |call| call.inode == inode).map(|call| call.id).collect()
     }
 
     /// Takes out the local waits whose locks the service now grants.

@@ -175,7 +175,7 @@ fn continue_with(
                 Err(error) => cx.sink.fail(call.id, error),
             }
         }
-        (Purpose::HandOver(inode, lock), result) => cx.locks.on_handed_over(inode, lock, result)?,
+        (Purpose::HandOver(inode, lock), result) => lock::on_handed_over(cx, inode, lock, result)?,
         (Purpose::AccessTimes, result) => {
             if let Request::Mutate(Mutation::SetAccessTimes { times }) = request {
                 atime::on_answer(cx, times, result.is_ok());

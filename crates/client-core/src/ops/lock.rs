@@ -3,12 +3,15 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{lease, request};
+use super::{cache, lease, request};
 use crate::call::{Call, CallId, Reply};
-use crate::error::ClientError;
+use crate::error::{ClientError, End};
+use crate::file::Files;
 use crate::lease::Scope;
 use crate::lock::{Decider, LockCall, Next};
 use crate::sink::WaitFor;
+use holdfast_types::InodeId;
+use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
 
@@ -16,8 +19,7 @@ use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Quer
 pub(super) fn start(cx: &mut Mount, id: CallId, call: Call, kind: Option<FileKind>) {
     let (Call::SetLock { inode, lock, .. } | Call::TestLock { inode, lock }) = call else { return };
     let set = if let Call::SetLock { wait, .. } = call { Some(LockCall { id, inode, lock, wait }) } else { None };
-    // The kernel locks only open files, but other callers need not.
-    let is_known = kind.is_some() || cx.files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone());
+    let is_known = kind.is_some() || exists(&cx.files, inode);
     match (cx.locks.decider(inode, &cx.leases, cx.now()), set) {
         (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
@@ -41,11 +43,17 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call, kind: Option<FileKin
     }
 }
 
+/// Whether a file is known to exist. The kernel locks only open files, but other callers need not.
+fn exists(files: &Files, inode: InodeId) -> bool {
+    files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone())
+}
+
 fn send(cx: &mut Mount, call: LockCall) {
     request::mutate(cx, Mutation::SetLock { inode: call.inode, lock: call.lock }, Purpose::Lock(call));
 }
 
 pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, ClientError>) {
+    follow_removal(cx, call.inode, &result);
     match cx.locks.on_answer(&cx.sink.calls, call, result) {
         Next::Undo(unlock) => return send(cx, unlock),
         Next::Wait => {
@@ -58,6 +66,26 @@ pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, 
     cx.locks.next_request(&cx.sink.calls, call).into_iter().for_each(|next| send(cx, next));
 }
 
+pub(super) fn on_handed_over(
+    cx: &mut Mount,
+    inode: InodeId,
+    lock: Lock,
+    result: Result<Outcome, ClientError>,
+) -> Result<(), End> {
+    follow_removal(cx, inode, &result);
+    cx.locks.on_handed_over(inode, lock, result)
+}
+
+/// The locks of a removed file are forgotten without their owners' knowledge, so no other owner may get one.
+fn follow_removal(cx: &mut Mount, inode: InodeId, result: &Result<Outcome, ClientError>) {
+    if matches!(result, Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale))) {
+        cx.locks.take_local_waits(inode).into_iter().for_each(|id| cx.sink.fail(id, NamespaceError::Stale));
+        if exists(&cx.files, inode) {
+            cache::on_gone(cx, inode);
+        }
+    }
+}
+
 /// An administrator is listing locks.
 pub(super) fn on_inspection(cx: &mut Mount, number: u64) {
     // Each renewal repeats the request.
@@ -68,8 +96,9 @@ pub(super) fn on_inspection(cx: &mut Mount, number: u64) {
 
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
 pub(super) fn settle(cx: &mut Mount) {
-    for query in cx.locks.move_waits_here(&cx.leases, cx.sink.now()) {
+    for (query, call) in cx.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
         cx.metadata.cancel(&mut cx.sink, query);
+        if exists(&cx.files, call.inode) { cx.locks.wait_locally(call) } else { start(cx, call.id, call.call(), None) }
     }
     for inode in cx.locks.hidden_waits() {
         if cx.leases.is_shared() && cx.leases.table.get(Scope::Inode(inode)).is_some() {

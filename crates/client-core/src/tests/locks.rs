@@ -348,3 +348,21 @@ fn an_inspection_moves_local_waits_to_the_service() {
     world.run_for(Duration::from_millis(1));
     assert!(world.service.lock_waits > 0 && !world.completed.contains_key(&waiting));
 }
+
+#[test]
+fn a_wait_for_a_removed_file_is_not_granted_under_a_new_lease() {
+    let (mut world, _) = world(false);
+    let (inode, handle) = world.create("g");
+    assert_eq!(world.ask(ask(inode, 1, ALL, EXCLUSIVE, false)), Ok(Reply::Locked { granted: true }));
+    world.service.locked_elsewhere = true;
+    let waiting = world.start(ask(inode, 2, ALL, SHARED, true));
+    world.run_until("it waits", |world| world.service.lock_waits > 0);
+    world.ask(Call::Release { handle }).expect("closed");
+    world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("g") }).expect("removed");
+    world.run_until("it is gone", |world| !world.service.inodes.contains_key(&inode));
+    // This answer makes the mount forget the first owner's lock.
+    assert_eq!(world.ask(ask(inode, 3, ALL, None, false)), Err(NamespaceError::Stale.into()));
+    world.service.caching = true;
+    world.service.events.push((1, Event::StartCaching));
+    assert_eq!(world.wait(waiting), Err(NamespaceError::Stale.into()));
+}
