@@ -6,7 +6,7 @@
 //! ```
 
 use super::clock::LeaderClock;
-use crate::call::{CallId, Reply};
+use crate::call::Reply;
 use crate::journal::SessionRecord;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, InodeId, MapVersion, SessionId};
 use holdfast_wire::namespace::{Attributes, VolumeRecord};
@@ -23,6 +23,8 @@ pub(crate) enum Phase {
     Detaching,
     Over {
         reason: String,
+        /// An unmount has ended it, after everything was flushed.
+        is_unmounted: bool,
     },
 }
 
@@ -34,7 +36,6 @@ pub(crate) struct Session {
     record: Option<SessionRecord>,
     root: Option<Attributes>,
     event_seen: u64,
-    unmounts: Vec<CallId>,
 }
 
 impl Session {
@@ -123,8 +124,7 @@ impl Session {
         (self.phase, self.root, self.event_seen) = (Phase::Live, Some(root), event);
     }
 
-    pub fn unmount(&mut self, id: CallId) {
-        self.unmounts.push(id);
+    pub fn unmount(&mut self) {
         if self.is_live() {
             self.phase = Phase::Leaving;
         }
@@ -134,11 +134,7 @@ impl Session {
         self.phase = Phase::Detaching;
     }
 
-    pub fn take_unmounts(&mut self) -> Vec<CallId> {
-        std::mem::take(&mut self.unmounts)
-    }
-
-    pub fn end(&mut self, id: SessionId, reason: String) {
-        (self.phase, self.id) = (Phase::Over { reason }, Some(id));
+    pub fn end(&mut self, id: SessionId, reason: String, is_unmounted: bool) {
+        (self.phase, self.id) = (Phase::Over { reason, is_unmounted }, Some(id));
     }
 }

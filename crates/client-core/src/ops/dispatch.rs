@@ -67,8 +67,12 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     };
     match cx.session.phase() {
         _ if matches!(call, Call::SyncAll) && is_clean() => {}
-        Phase::Over { reason } => {
+        Phase::Over { reason, is_unmounted } => {
             return match call {
+                // It was to flush what the session has lost.
+                Call::Unmount if !is_unmounted && cx.sink.calls.is_replayed(id) => {
+                    cx.sink.fail(id, ClientError::SessionOver { reason: reason.clone() })
+                }
                 Call::Release { .. } | Call::Unmount => cx.sink.complete(id, Ok(Reply::Done)),
                 // Nothing could interrupt a call that blocks in `close`.
                 _ if cx.config.block_when_over && !matches!(call, Call::Flush { .. } | Call::SetLock { .. }) => {}
@@ -89,7 +93,7 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
     match call {
         Call::Mount => cx.sink.complete(id, Ok(cx.session.mounted())),
         Call::Unmount => {
-            cx.session.unmount(id);
+            cx.session.unmount();
             cx.leases.deactivate();
             cx.files.touch_where(|_| true);
         }

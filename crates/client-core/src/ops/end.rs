@@ -2,13 +2,12 @@
 
 use super::mount::Mount;
 use super::{recover, resume, sync};
-use crate::call::{Call, Reply};
+use crate::call::Reply;
 use crate::effect::{Expired, Notice};
 use crate::error::{ClientError, End};
 use crate::file::File;
 use crate::journal::OverRecord;
 use crate::lease::Phase;
-use crate::sink::WaitFor;
 
 pub(crate) fn session(cx: &mut Mount, end: End) {
     let reason = match end {
@@ -24,17 +23,13 @@ pub(crate) fn session(cx: &mut Mount, end: End) {
     }
     // The end may arrive as an event before the answer to `Detach`. Nothing was left to flush then.
     let unmounted = *cx.session.phase() == Phase::Detaching || cx.recovery.was_leaving();
-    let (mut unmounts, error) = (cx.session.take_unmounts(), ClientError::SessionOver { reason: reason.clone() });
-    if cx.recovery.was_leaving() {
-        let parked = cx.sink.calls.parked(&WaitFor::Session).iter();
-        unmounts.extend(parked.filter(|(_, call)| matches!(call, Call::Unmount)).map(|(id, _)| *id));
-    }
+    let error = ClientError::SessionOver { reason: reason.clone() };
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx);
     let (session, lost_bytes) = (cx.session.id(), cx.files.iter().map(File::unsafe_bytes).sum());
     let lost = sync::lost_files(cx, cx.config.times_above);
     cx.sink.journal.end_session(&OverRecord { session, reason: reason.clone(), unmounted }, &lost);
-    for id in unmounts {
+    for id in cx.sink.calls.unmounts() {
         let error = if unmounted { cx.losses.for_unmount() } else { Some(error.clone()) };
         cx.sink.complete(id, error.map_or(Ok(Reply::Done), Err));
     }
@@ -44,7 +39,7 @@ pub(crate) fn session(cx: &mut Mount, end: End) {
     let old = cx.reset();
     (cx.session, cx.log) = (old.session, old.log);
     cx.log.clear();
-    cx.session.end(session, reason.clone());
+    cx.session.end(session, reason.clone(), unmounted);
     cx.sink.expire(Expired::All);
     cx.sink.notify(Notice::SessionOver { reason, unmounted, lost_bytes, lost, lost_changes });
 }

@@ -53,7 +53,7 @@ pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Re
     if let Some(over) = memory.get(OVER) {
         let (OverRecord { session, reason, unmounted }, lost) = (over.read()?, memory.lost());
         let lost_bytes = lost.iter().map(LostFile::bytes).sum();
-        cx.session.end(session, reason.clone());
+        cx.session.end(session, reason.clone(), unmounted);
         cx.sink.notify(Notice::SessionOver { reason, unmounted, lost_bytes, lost, lost_changes: 0 });
     } else if let Some(record) = memory.get(SESSION) {
         session::adopt(cx, record.read()?);

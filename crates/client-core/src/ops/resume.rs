@@ -15,6 +15,7 @@ use super::purpose::Purpose;
 use super::{cache, dispatch, open, recover, session, sync};
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::effect::{Expired, Notice};
+use crate::error::ClientError;
 use crate::file::{File, Record, Then};
 use crate::journal::{OVER, OverRecord};
 use crate::memory::{Key, Kind};
@@ -162,7 +163,10 @@ fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
     let reason = obstacle.map_or_else(|| held.reason.clone(), |obstacle| format!("{}; {obstacle}", held.reason));
     cx.sink.journal.end_session(&OverRecord { session, reason: reason.clone(), unmounted: false }, attempt.lost());
     if obstacle.is_some() {
-        cx.session.end(session, reason.clone());
+        cx.session.end(session, reason.clone(), false);
+        for id in cx.sink.calls.unmounts() {
+            cx.sink.fail(id, ClientError::SessionOver { reason: reason.clone() });
+        }
         cx.sink.expire(Expired::All);
         let (lost, &Held { lost_bytes, lost_changes, .. }) = (attempt.lost().to_vec(), held);
         cx.sink.notify(Notice::SessionOver { reason, unmounted: false, lost_bytes, lost, lost_changes });

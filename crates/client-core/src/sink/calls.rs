@@ -91,6 +91,11 @@ impl Calls {
         self.pending.iter().map(|(id, pending)| (*id, pending.call.clone())).collect()
     }
 
+    /// The pending unmounts, whether they have begun or are parked.
+    pub fn unmounts(&self) -> Vec<CallId> {
+        self.pending.iter().filter(|(_, pending)| matches!(pending.call, Call::Unmount)).map(|(id, _)| *id).collect()
+    }
+
     pub(super) fn origin(&self, id: CallId) -> Option<Origin> {
         let pending = self.pending.get(&id).filter(|pending| pending.request > 0)?;
         Some((pending.request, <&'static str>::from(&pending.call).into()))
@@ -162,6 +167,11 @@ impl Calls {
         if self.ended_at == u64::MAX {
             self.session_ended(journal);
         }
+    }
+
+    /// Whether the previous worker may have begun a call.
+    pub fn is_replayed(&self, id: CallId) -> bool {
+        self.pending.get(&id).is_some_and(|pending| (1..=self.replayed_to).contains(&pending.request))
     }
 
     /// Records that the requests so far belong to an ended session.

@@ -113,3 +113,20 @@ fn a_worker_killed_at_any_moment_of_a_resume_keeps_the_locks_and_the_errors() {
         assert!(world.notices.iter().any(|notice| matches!(notice, Notice::Dropped { .. })), "killed at {moment}");
     }
 }
+
+#[test]
+fn an_unmount_that_waits_for_a_refused_resume_fails() {
+    // The worker is killed at each of the effects that end the session, or not at all.
+    for killed_after in [None, Some(1), Some(2)] {
+        let mut world = early(5, true);
+        overwritten(&mut world);
+        world.end_session("silent while another session wanted the volume");
+        let unmount = world.start(Call::Unmount);
+        assert!(!world.completed.contains_key(&unmount));
+        world.end_session("cannot resume: another host has changed the volume");
+        world.killed_at = killed_after.map(|effects| world.effects + effects);
+        world.step(Input::Tick);
+        let result = world.wait(unmount);
+        assert!(matches!(result, Err(ClientError::SessionOver { .. })), "{killed_after:?}: {result:?}");
+    }
+}
