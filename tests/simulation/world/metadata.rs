@@ -20,11 +20,11 @@ use holdfast_sim::{Actor, Latency};
 use holdfast_store::{MemoryTable, Table};
 use holdfast_types::limits::NODE_TTL;
 use holdfast_types::prng::mix;
-use holdfast_types::{ClusterId, InjectedBug, InjectedBugs, Instant, LogIndex, NodeId, ServerId, ShardId};
+use holdfast_types::{ClusterId, Incarnation, InjectedBug, InjectedBugs, Instant, LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::history::Trust;
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{Heartbeat, Request, Response};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,9 +69,21 @@ pub(super) struct Process {
     /// The tick of each storage node's last heartbeat, and of its peers' last report of a refused connection.
     heard: BTreeMap<NodeId, u64>,
     reported: BTreeMap<NodeId, u64>,
+    /// The process that sent each of those heartbeats.
+    senders: BTreeMap<NodeId, Incarnation>,
 }
 
 impl Process {
+    /// Notes a heartbeat and returns the tick of the one before. A late one of a replaced process is no sign of life.
+    fn hear(&mut self, beat: &Heartbeat, running: Option<Incarnation>) -> Option<u64> {
+        let sender = beat.disks.first()?.incarnation;
+        if running.or(self.senders.get(&beat.node).copied()).is_some_and(|newest| newest != sender) {
+            return None;
+        }
+        self.senders.insert(beat.node, sender);
+        self.heard.insert(beat.node, self.ticks)
+    }
+
     /// A node that this leader declares silent although its heartbeat arrived in time. The leader's own pauses must not
     /// count as a node's silence.
     fn declared_wrongly(&self, records: &[LogRecord]) -> Option<NodeId> {
@@ -185,6 +197,7 @@ impl Sim {
             ticks: 0,
             heard: BTreeMap::new(),
             reported: BTreeMap::new(),
+            senders: BTreeMap::new(),
         });
         let actor = server.actor;
         self.world.at_local(actor, now + TICK, Local::ServerTick { due: now + TICK });
@@ -375,7 +388,8 @@ impl Sim {
                 process.request_next += 1;
                 match &envelope.request {
                     Request::Heartbeat(beat) | Request::HeartbeatV2 { heartbeat: beat, .. } => {
-                        process.heard.insert(beat.node, process.ticks)
+                        let running = self.nodes[beat.node.0 as usize - 1].process.as_ref();
+                        process.hear(beat, running.map(|running| running.incarnation))
                     }
                     Request::ReportGone { node, .. } => process.reported.insert(*node, process.ticks),
                     _ => None,

@@ -2,7 +2,8 @@
 //!
 //! * *One process per node.* While a node's process sends heartbeats, a process running on a copy of its directory is
 //!   refused. A process at the same address counts as a restart, but if its predecessor keeps sending heartbeats, the
-//!   predecessor gets the node back. A single one may have been delayed past its sender's death.
+//!   predecessor gets the node back. A single one may have been delayed past its sender's death. The processes'
+//!   evidence tells a leader which is the predecessor if it has not seen the restart.
 //! * *No node ahead of the metadata.* A node that has seen a newer map than this leader's proves that the metadata
 //!   service was rolled back. The refusal lasts for as long as this server leads, because the leader's map version
 //!   would soon pass the node's and hide the rollback.
@@ -26,6 +27,7 @@ type Incarnations = Vec<(DiskId, Incarnation)>;
 pub(super) struct Incumbent<'a> {
     address: &'a str,
     incarnations: Incarnations,
+    evidence: Option<&'a NodeEvidence>,
     /// It was heard within [`INCUMBENT_TICKS`].
     is_active: bool,
 }
@@ -33,12 +35,17 @@ pub(super) struct Incumbent<'a> {
 impl<'a> Incumbent<'a> {
     /// From the node's last heartbeat, or else from its record.
     pub(super) fn of(heard: Option<&'a Heard>, record: Option<&'a NodeRecord>, is_active: bool) -> Option<Self> {
-        let heard =
-            heard.map(|heard| Self { address: &heard.address, incarnations: incarnations(&heard.disks), is_active });
+        let heard = heard.map(|heard| Self {
+            address: &heard.address,
+            incarnations: incarnations(&heard.disks),
+            evidence: heard.evidence.as_ref(),
+            is_active,
+        });
         heard.or_else(|| {
             record.map(|record| Self {
                 address: &record.address,
                 incarnations: record.incarnations().collect(),
+                evidence: None,
                 is_active,
             })
         })
@@ -90,8 +97,15 @@ impl Admission {
             evidence.and_then(|evidence| evidence.disk(*disk)?.record(*incarnation)).is_some_and(|record| record.closed)
         };
         let has_ended = !incumbent.is_active || incumbent.incarnations.iter().any(saw_it_stop);
+        let was_displaced =
+            matches!(self.successions.get(&node), Some(Succession::Displaced(of, _)) if *of == incarnations);
+        if !was_displaced && descends(incumbent.evidence, &incarnations) {
+            self.successions.insert(node, Succession::Displaced(incarnations.clone(), None));
+        }
+        // If so, the incumbent may be no more than a late heartbeat.
+        let is_successor = descends(evidence, &incumbent.incarnations);
         let next = match self.successions.get_mut(&node) {
-            Some(Succession::Displaced(displaced, heard)) if *displaced == incarnations => {
+            Some(Succession::Displaced(displaced, heard)) if *displaced == incarnations && !is_successor => {
                 if incumbent.is_active && tick < *heard.get_or_insert(tick) + ticks(NODE_HEARTBEAT) {
                     let reason = format!("a newer process runs as storage node {}; try again", node.0);
                     return Err(MetadataError::Unavailable { reason });
@@ -150,6 +164,12 @@ impl Refusal {
     }
 }
 
+/// Whether a process's evidence shows that it was started after the one with these incarnations.
+fn descends(evidence: Option<&NodeEvidence>, from: &Incarnations) -> bool {
+    from.iter()
+        .any(|(disk, incarnation)| evidence.and_then(|evidence| evidence.disk(*disk)?.record(*incarnation)).is_some())
+}
+
 fn incarnations(disks: &[DiskState]) -> Incarnations {
     disks.iter().map(|disk| (disk.id, disk.incarnation)).collect()
 }
@@ -188,7 +208,12 @@ mod tests {
     }
 
     fn incumbent(incarnation: u64, is_active: bool) -> Option<Incumbent<'static>> {
-        Some(Incumbent { address: "a:1", incarnations: vec![(DISK, Incarnation(incarnation))], is_active })
+        Some(Incumbent {
+            address: "a:1",
+            incarnations: vec![(DISK, Incarnation(incarnation))],
+            evidence: None,
+            is_active,
+        })
     }
 
     #[test]
@@ -219,6 +244,23 @@ mod tests {
         admission.admit(&beat("a:1", 1), None, incumbent(2, true), later).unwrap();
         assert!(admission.admit(&beat("a:1", 2), None, incumbent(1, true), later + 1).is_err());
         admission.admit(&beat("a:1", 1), None, incumbent(1, true), later + 2).unwrap();
+    }
+
+    #[test]
+    fn a_late_heartbeat_does_not_lock_out_a_process_that_restarted_under_another_leader() {
+        let earlier = vec![IncarnationRecord { incarnation: Incarnation(1), closed: false }];
+        let disks = vec![DiskEvidence { disk: DISK, earlier, groups: Vec::new() }];
+        let evidence = NodeEvidence { map_seen: MapVersion(0), disks };
+        let heard = || incumbent(2, true).map(|incumbent| Incumbent { evidence: Some(&evidence), ..incumbent });
+        let mut admission = Admission::default();
+        let answer = admission.admit(&beat("a:1", 1), None, heard(), 0);
+        assert!(matches!(answer, Err(MetadataError::Unavailable { .. })), "{answer:?}");
+        admission.admit(&beat("a:1", 1), None, heard(), ticks(NODE_HEARTBEAT)).expect("it still runs");
+
+        // The late heartbeat is the first that this leader gets.
+        let mut admission = Admission::default();
+        admission.admit(&beat("a:1", 1), None, incumbent(2, true), 0).unwrap();
+        admission.admit(&beat("a:1", 2), Some(&evidence), incumbent(1, true), 1).expect("it is the newer one");
     }
 
     #[test]

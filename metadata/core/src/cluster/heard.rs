@@ -26,7 +26,7 @@ pub(crate) struct Heard {
     pub(super) disks: Vec<DiskState>,
     /// The recent round-trip time of its heartbeats.
     pub(super) round_trip_us: Option<u32>,
-    evidence: Option<NodeEvidence>,
+    pub(super) evidence: Option<NodeEvidence>,
 }
 
 /// The health of a member's disk.
