@@ -296,6 +296,10 @@ impl holdfast_sim::check::Model for Slots {
         self.0.effect(&named.input)
     }
 
+    fn observed(&self, output: &Self::Output) -> Option<Self::State> {
+        self.0.observed(output)
+    }
+
     fn initial(&self) -> Self::State {
         self.0.initial()
     }

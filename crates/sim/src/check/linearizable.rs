@@ -8,6 +8,12 @@
 //! An unanswered call overlaps with everything after it, and a run with faults has many. The search therefore assumes
 //! first that none of them took effect, then one, then two. It prunes a node if an earlier one reached the same state
 //! with the same answered calls and a subset of its unanswered calls: the earlier node allows every continuation too.
+//!
+//! If all calls are reads and overwrites, and each read names the state that it saw, three more rules keep dozens of
+//! overlapping writes cheap. None changes a verdict:
+//! * If no read fits, a write comes next. One whose remaining reads may all follow at once can then go first.
+//! * Of two writes of the same state, the one that returns first can go first.
+//! * No order is valid that overwrites a state which a remaining read needs and no remaining write restores.
 
 use crate::history::{Call, History};
 use std::collections::BTreeMap;
@@ -37,6 +43,11 @@ pub trait Model {
     /// What a call does to the state. Anything but [`Effect::Any`] shortens the search.
     fn effect(&self, _input: &Self::Input) -> Effect {
         Effect::Any
+    }
+
+    /// The only state in which a read has this result, if there is just one. That shortens the search too.
+    fn observed(&self, _output: &Self::Output) -> Option<Self::State> {
+        None
     }
 }
 
@@ -115,6 +126,74 @@ struct Node<S> {
     parent: Option<(usize, CallRef)>,
 }
 
+impl<S> Node<S> {
+    /// Those of some answered calls, in ascending order, that are not placed.
+    fn remaining<'n>(&'n self, calls: &'n [usize]) -> impl Iterator<Item = &'n usize> {
+        calls[calls.partition_point(|call| *call < self.prefix)..].iter().filter(|call| !self.beyond.contains(call))
+    }
+}
+
+/// The calls that read or write one state.
+#[derive(Default)]
+struct Uses {
+    reads: Vec<usize>,
+    writes: Vec<usize>,
+    unanswered_writes: Vec<usize>,
+}
+
+/// An index of a history of reads and overwrites.
+struct States<S> {
+    uses: BTreeMap<S, Uses>,
+    /// The state that each answered call writes.
+    written: Vec<Option<S>>,
+}
+
+impl<S: Clone + Ord> States<S> {
+    /// `None` if the history has other calls.
+    fn of<M: Model<State = S>>(
+        model: &M,
+        answered: &[&Call<M::Input, M::Output>],
+        unanswered: &[&Call<M::Input, M::Output>],
+    ) -> Option<Self> {
+        let (mut uses, mut written) = (BTreeMap::<S, Uses>::new(), vec![None; answered.len()]);
+        for (at, call) in answered.iter().enumerate().chain(unanswered.iter().enumerate()) {
+            let state = || model.step(&model.initial(), &call.input, None);
+            match (model.effect(&call.input), &call.returned) {
+                (Effect::Any, _) => return None,
+                (Effect::Reads, None) => {}
+                (Effect::Reads, Some(answer)) => {
+                    uses.entry(model.observed(&answer.output)?).or_default().reads.push(at)
+                }
+                (Effect::Overwrites, None) => uses.entry(state()?).or_default().unanswered_writes.push(at),
+                (Effect::Overwrites, Some(_)) => {
+                    written[at] = state();
+                    uses.entry(state()?).or_default().writes.push(at);
+                }
+            }
+        }
+        Some(Self { uses, written })
+    }
+
+    /// Whether a remaining read needs the node's state, which no remaining write restores.
+    fn is_irreplaceable(&self, node: &Node<S>) -> bool {
+        self.uses.get(&node.state).is_some_and(|uses| {
+            node.remaining(&uses.reads).next().is_some()
+                && node.remaining(&uses.writes).next().is_none()
+                && uses.unanswered_writes.iter().all(|call| node.taken.contains(call))
+        })
+    }
+
+    /// Whether a call is a write whose remaining reads are all among the candidates.
+    fn is_self_contained(&self, call: usize, node: &Node<S>, candidates: &[usize]) -> bool {
+        let uses = self.written[call].as_ref().map(|state| &self.uses[state]);
+        uses.is_some_and(|uses| node.remaining(&uses.reads).all(|read| candidates.contains(read)))
+    }
+
+    fn write_the_same(&self, one: usize, other: usize) -> bool {
+        self.written[one].is_some() && self.written[one] == self.written[other]
+    }
+}
+
 #[derive(Clone, Copy)]
 enum CallRef {
     Answered(usize),
@@ -128,6 +207,7 @@ struct Search<'a, M: Model> {
     model: &'a M,
     answered: Vec<&'a Call<M::Input, M::Output>>,
     unanswered: Vec<&'a Call<M::Input, M::Output>>,
+    states: Option<States<M::State>>,
     nodes: Vec<Node<M::State>>,
     seen: Seen<M::State>,
     /// The node with the most answered calls.
@@ -140,10 +220,26 @@ where
     M::Input: Debug,
     M::Output: Debug,
 {
-    let (answered, unanswered) = calls.iter().copied().partition(|call| call.returned.is_some());
+    match search_with(model, calls, steps_max, true) {
+        // The rules give up an order before it reaches the offending call, so a search without them explains it better.
+        short @ Verdict::Violation(_) => match search_with(model, calls, steps_max, false) {
+            Verdict::Undecided { .. } => short,
+            verdict => verdict,
+        },
+        verdict => verdict,
+    }
+}
+
+fn search_with<M: Model>(model: &M, calls: &[&Call<M::Input, M::Output>], steps_max: u64, uses_rules: bool) -> Verdict
+where
+    M::Input: Debug,
+    M::Output: Debug,
+{
+    let (answered, unanswered): (Vec<_>, Vec<_>) = calls.iter().copied().partition(|call| call.returned.is_some());
     let root = Node { prefix: 0, beyond: vec![], taken: vec![], state: model.initial(), parent: None };
     let (nodes, seen) = (vec![root], BTreeMap::new());
-    let mut search = Search { model, answered, unanswered, nodes, seen, best: 0, steps: 0 };
+    let states = if uses_rules { States::of(model, &answered, &unanswered) } else { None };
+    let mut search = Search { model, answered, unanswered, states, nodes, seen, best: 0, steps: 0 };
     // The unexpanded nodes of this round. Each round takes one more unanswered call.
     let mut open = vec![0];
     while !open.is_empty() {
@@ -178,8 +274,8 @@ where
     }
 
     /// Returns the answered calls that may come next, and the earliest return of an unplaced call. An unanswered call
-    /// may come next only if it was invoked before that return. If a read fits, nothing else comes next.
-    fn candidates(&self, node: &Node<M::State>) -> (Vec<usize>, Option<u64>) {
+    /// may come next only if it was invoked before that return.
+    fn enabled(&self, node: &Node<M::State>) -> (Vec<usize>, u64) {
         let mut first_return = u64::MAX;
         let mut candidates = Vec::new();
         for call in node.prefix..self.answered.len() {
@@ -191,11 +287,28 @@ where
                 candidates.push(call);
             }
         }
+        (candidates, first_return)
+    }
+
+    /// What is worth trying of [`Self::enabled`]. If a read fits, nothing else comes next.
+    fn candidates(&self, node: &Node<M::State>) -> (Vec<usize>, Option<u64>) {
+        let (candidates, first_return) = self.enabled(node);
         let is_fitting_read = |call: &&usize| self.effect(**call) == Effect::Reads && self.fits(**call, &node.state);
         if let Some(read) = candidates.iter().find(is_fitting_read) {
             return (vec![*read], None);
         }
-        (candidates, Some(first_return))
+        let Some(states) = &self.states else { return (candidates, Some(first_return)) };
+        if states.is_irreplaceable(node) {
+            return (Vec::new(), None);
+        }
+        if let Some(write) = candidates.iter().find(|call| states.is_self_contained(**call, node, &candidates)) {
+            return (vec![*write], None);
+        }
+        let precedes = |other: usize, call: usize| {
+            states.write_the_same(other, call) && self.returned(other) < self.returned(call)
+        };
+        let is_first = |call: &usize| !candidates.iter().any(|other| precedes(*other, *call));
+        (candidates.iter().copied().filter(is_first).collect(), Some(first_return))
     }
 
     fn effect(&self, answered: usize) -> Effect {
@@ -301,7 +414,7 @@ where
             text += &format!("\n  {call}");
         }
         text += "\nand none of these can follow";
-        for call in self.candidates(best).0.into_iter().take(SHOWN) {
+        for call in self.enabled(best).0.into_iter().take(SHOWN) {
             text += &format!("\n  {}", self.answered[call]);
         }
         Verdict::Violation(text)

@@ -75,4 +75,8 @@ impl<V: Clone + Ord> Model for Register<V> {
             RegisterInput::CompareAndSet { .. } => Effect::Any,
         }
     }
+
+    fn observed(&self, output: &RegisterOutput<V>) -> Option<Option<V>> {
+        if let RegisterOutput::Value(value) = output { Some(value.clone()) } else { None }
+    }
 }

@@ -213,7 +213,7 @@ fn step_limit_gives_undecided() {
     let read = history.invoke(WorldTime(2), 0, RegisterInput::Read);
     history.returned(WorldTime(3), read, RegisterOutput::Value(Some(99)));
     let calls: Vec<_> = history.calls().iter().collect();
-    assert!(matches!(search(&Register::default(), &calls, 1000), Verdict::Undecided { .. }));
+    assert!(matches!(search(&Register::default(), &calls, 5), Verdict::Undecided { .. }));
 }
 
 #[test]
@@ -229,4 +229,56 @@ fn many_overlapping_reads_and_unanswered_writes_are_decided_quickly() {
     };
     assert_eq!(run(0), Verdict::Linearizable);
     assert!(matches!(run(1), Verdict::Violation(_)));
+}
+
+#[test]
+fn the_rules_for_reads_and_writes_change_no_verdict() {
+    let (mut prng, model, mut fine) = (Prng::new(12), Register::default(), 0);
+    for round in 0..5000 {
+        let (mut history, mut open, mut written) = (Registers::new(), vec![None; 5], vec![None]);
+        for moment in (0..prng.between(8, 30)).map(WorldTime) {
+            let client = prng.below(5) as usize;
+            match open[client].take() {
+                // Some calls are never answered.
+                Some(_) if prng.chance(1, 10) => {}
+                Some((call, true)) => history.returned(moment, call, RegisterOutput::Done),
+                Some((call, false)) => {
+                    let value = *prng.pick(&written[written.len().saturating_sub(3)..]);
+                    history.returned(moment, call, RegisterOutput::Value(value));
+                }
+                None if prng.chance(1, 2) => {
+                    open[client] = Some((history.invoke(moment, client as u32, RegisterInput::Read), false));
+                }
+                None => {
+                    let value = if prng.chance(1, 3) { 0 } else { written.len() as u32 };
+                    written.push(Some(value));
+                    open[client] = Some((history.invoke(moment, client as u32, RegisterInput::Write(value)), true));
+                }
+            }
+        }
+        let calls: Vec<_> = history.calls().iter().collect();
+        let [with, without] =
+            [true, false].map(|rules| search_with(&model, &calls, STEPS_MAX, rules) == Verdict::Linearizable);
+        assert_eq!(with, without, "round {round}: {calls:#?}");
+        fine += u32::from(with);
+    }
+    assert!((500..4500).contains(&fine), "{fine} of 5000 were linearizable: the test proves little");
+}
+
+#[test]
+fn many_overlapping_answered_writes_are_decided_quickly() {
+    let run = |last| {
+        let mut history = Registers::new();
+        // A third of them write zero, and a third are never read.
+        let value = |n: u32| if n.is_multiple_of(3) { 0 } else { n };
+        let writes: Vec<_> = (0..60).map(|n| history.invoke(WorldTime(0), n, RegisterInput::Write(value(n)))).collect();
+        for value in (0..20).rev().flat_map(|n| [0, 3 * n + 1]).chain([last]) {
+            let read = history.invoke(WorldTime(1), 100, RegisterInput::Read);
+            history.returned(WorldTime(1), read, RegisterOutput::Value(Some(value)));
+        }
+        writes.into_iter().for_each(|write| history.returned(WorldTime(2), write, RegisterOutput::Done));
+        search(&Register::default(), &history.calls().iter().collect::<Vec<_>>(), 100_000)
+    };
+    assert_eq!(run(1), Verdict::Linearizable);
+    assert!(matches!(run(4), Verdict::Violation(_)));
 }
