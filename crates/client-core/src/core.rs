@@ -203,6 +203,11 @@ impl ClientCore {
         (self.mount.log.newest(), self.mount.log.len())
     }
 
+    /// Whether an uncommitted asynchronous directory operation changes an inode.
+    pub fn has_early_change(&self, inode: InodeId) -> bool {
+        self.mount.log.changes(inode)
+    }
+
     /// The number of files that are longer than the service knows.
     pub fn longer_files(&self) -> usize {
         self.mount.files.iter().filter(|file| file.has_grown()).count()

@@ -316,6 +316,7 @@ impl Sim {
                     let call = &self.record.calls[record].call;
                     mount.ended(id, call, &result);
                     mount.kernel.used(&mount.open, call);
+                    mount.kernel.changed(&mount.core, call);
                     mount.kernel.told(now, &mount.core, &result);
                     let (early, unmade) = mount.core.early_changes();
                     let synced = result.is_ok() && matches!(call, Call::Fsync { .. }) && mount.core.longer_files() > 0;

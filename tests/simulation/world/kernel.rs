@@ -36,6 +36,15 @@ impl Kernel {
         }
     }
 
+    /// Drops the attributes that a call has changed, as Linux does on the reply. The mount expires nothing for an
+    /// asynchronous operation, because no other host can see it first.
+    pub(super) fn changed(&mut self, core: &ClientCore, call: &Call) {
+        let removes = matches!(call, Call::Unlink { .. } | Call::RemoveDirectory { .. } | Call::Rename { .. });
+        if removes || matches!(call, Call::Create { .. } | Call::SetAttributes { .. }) {
+            self.0.retain(|inode, _| !core.has_early_change(*inode));
+        }
+    }
+
     pub(super) fn expire(&mut self, expired: &Expired) {
         match expired {
             Expired::Inodes(inodes) => self.0.retain(|inode, _| !inodes.contains(inode)),
