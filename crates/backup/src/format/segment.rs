@@ -11,6 +11,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
+/// A blob to store, with its id.
+pub(crate) type NewBlob = (Id, Bytes);
+
 const BLOCK_BYTES: u64 = 4096;
 const SEGMENT_BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
 const BLOCKS: usize = 256;
@@ -136,7 +139,7 @@ impl Segment {
         data: &Bytes,
         base: Option<(&Self, &[u8])>,
         is_stored: impl Fn(&Id) -> bool,
-    ) -> (Option<(Id, Bytes)>, Option<(Id, Bytes)>) {
+    ) -> (Option<NewBlob>, Option<NewBlob>) {
         let whole = Some((self.content, data.clone()));
         if self.blocks.count() < SUMMED_BLOCKS_MIN {
             return (None, whole);

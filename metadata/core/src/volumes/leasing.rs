@@ -71,9 +71,11 @@ impl Leasing {
     /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of each change.
     pub(super) fn set_requests(&mut self, cx: &mut VolumesContext<'_>, events: BTreeMap<SessionId, (u64, Event)>) {
         let mut changed: Vec<SessionId> = Vec::new();
-        changed.extend(
-            self.requests.extract_if(.., |session, (old, _)| events.get(session) != Some(old)).map(|old| old.0),
-        );
+        self.requests.retain(|session, (old, _)| {
+            let stays = events.get(session) == Some(old);
+            changed.extend((!stays).then_some(*session));
+            stays
+        });
         for (session, event) in events {
             self.requests.entry(session).or_insert_with(|| {
                 changed.push(session);

@@ -80,7 +80,7 @@ enum Stage {
     /// Looking up the local checksums.
     Summing,
     /// Reading the differing runs, keyed by offset.
-    Reading { source: Source, runs: BTreeMap<u32, Read> },
+    Reading { source: Box<Source>, runs: BTreeMap<u32, Read> },
 }
 
 impl Repair {
@@ -352,7 +352,7 @@ impl Repairs {
         }
         let bytes: usize = runs.values().map(|(run, _): &Read| *run as usize).sum();
         ctx.node_state.pace.measured(&mut copying.permit, bytes, &ctx.config.limits);
-        copying.stage = Stage::Reading { source, runs };
+        copying.stage = Stage::Reading { source: Box::new(source), runs };
         self.copy_ready(pipeline, base, ctx, member, chunk)
     }
 

@@ -129,7 +129,9 @@ impl Versions {
             }
         };
         for keys in leading.iter().chain(&last).filter_map(Change::keys).map(KeyRange::with_all_versions) {
-            self.writable.extract_if(keys.first..=keys.last, |_, _| true).for_each(drop);
+            while let Some(key) = self.writable.range(keys.first..=keys.last).next().map(|(key, _)| *key) {
+                self.writable.remove(&key);
+            }
         }
         if let (Intent::Change(head), Some(Change::Write { chunk, .. })) = (intent, &last) {
             if self.writable.len() >= WRITABLE_MAX {

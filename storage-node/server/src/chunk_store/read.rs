@@ -23,6 +23,9 @@ use holdfast_wire::chunk::{ALLOCATED_RANGES_MAX, ByteRange};
 use holdfast_wire::family::Ancestry;
 use std::sync::{Arc, PoisonError};
 
+/// A version that was found: the snapshot of the index to read it in, if it needs one, and its key and row.
+type Located = (Option<Arc<dyn View>>, ChunkKey, ChunkRow);
+
 /// Most chunks scanned for one `Allocated` reply: a few milliseconds. The limit on ranges is not enough, because
 /// adjacent ranges merge and punched chunks have none.
 const ALLOCATED_CHUNKS_MAX: usize = 512;
@@ -353,11 +356,7 @@ impl<D: Disk> Reader<D> {
 
     /// The key and row of the version that is read. Another member may change an older version once this one has forked
     /// it, so that comes with the snapshot of the index in which it was found.
-    fn find(
-        &self,
-        group: GroupId,
-        (chunk, path): Target<'_>,
-    ) -> Result<(Option<Arc<dyn View>>, ChunkKey, ChunkRow), Miss> {
+    fn find(&self, group: GroupId, (chunk, path): Target<'_>) -> Result<Located, Miss> {
         let own = path.map_or(chunk, |path| chunk.at(path.tip()));
         match (chunk_row(self.shared.table.as_ref(), group, &own)?, path) {
             (None, Some(path)) => {

@@ -18,8 +18,10 @@ fn restart(seed: u64, starts: u64, bugs: InjectedBugs) -> Result<u64, String> {
         if start < starts {
             disk.crash_at_operation(prng.between(1, 120));
         }
-        let options =
-            StoreOptions { bugs, ..if seed % 2 == 0 { small_steps() } else { StoreOptions::for_simulation() } };
+        let options = StoreOptions {
+            bugs,
+            ..if seed.is_multiple_of(2) { small_steps() } else { StoreOptions::for_simulation() }
+        };
         match ChunkStore::open(disk.clone(), Arc::new(table.clone()), OWNER, options) {
             Ok(mut store) => {
                 assert!(store.incarnation().0 > incarnation, "seed {seed}: an incarnation was used twice");
