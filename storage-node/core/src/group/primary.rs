@@ -174,8 +174,7 @@ impl Primary {
             Err(error) => {
                 let uncertain = || Refusal::NotServing { reason: format!("outcome unknown: {error}") };
                 op.failed = Some(if op.again { uncertain() } else { refusal(error) });
-                // Other members may have applied it. Reconcile them with this disk, in the same epoch. That also
-                // repairs a damaged block.
+                // Other members may have applied it. Reconcile them with this disk, in the same epoch.
                 self.reconcile(base, checks, ctx);
                 return;
             }
@@ -407,6 +406,7 @@ impl Primary {
     /// this primary steps down.
     pub(crate) fn verified(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, verified: &Verified) {
         let (pipeline, chunk) = (&mut self.pipeline, verified.chunk);
+        let was_held = self.repairs.release_damaged(chunk);
         self.reads.verified(pipeline, base, checks, ctx, verified);
         let copied = self.repairs.of.values().any(|repair| repair.wanted(chunk).is_some());
         let is_needed = !verified.left.is_empty() && copied;
@@ -414,6 +414,9 @@ impl Primary {
             pipeline.steps_down = true;
         }
         self.tick_repairs(base, ctx);
+        if was_held {
+            self.pump(base, ctx);
+        }
     }
 
     /// Handles a member's results of a scrub check, and starts the repairs that the complete check calls for.

@@ -140,6 +140,9 @@ impl Primary {
         base.settled = base.settled.max(base.number(self.pipeline.committed));
         let too_few = self.pipeline.too_few(base, ctx);
         for (_, mut op) in std::mem::take(&mut self.pipeline.ops) {
+            if matches!(op.failed, Some(Refusal::BadBlock)) {
+                self.repairs.hold_damaged(&op.change);
+            }
             let failed = op.failed.take().or_else(|| too_few.clone());
             self.finish_op(ctx, op, failed);
         }

@@ -26,7 +26,7 @@ use crate::pace::{Permit, Turn};
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -163,6 +163,9 @@ pub(crate) struct Repairs {
     pub(crate) of: BTreeMap<MemberId, Repair>,
     /// Chunks that are blocked for changes while they are copied, with the number of copies of each.
     held: BTreeMap<ChunkKey, u32>,
+    /// Chunks in which this disk refused a change because of a damaged block. They are blocked for changes until they
+    /// are verified, because a retry would overwrite the members' good copies of that block.
+    damaged: BTreeSet<ChunkKey>,
 }
 
 impl Repairs {
@@ -458,9 +461,32 @@ impl Repairs {
         }
     }
 
-    /// Whether a chunk in the range is being copied, and so must not be changed.
+    /// Holds the chunk of a change that met a damaged block. Reconciliation has undone the change on the members, but
+    /// may not have read the block: a copy skips those that a version shares with an older one.
+    pub(crate) fn hold_damaged(&mut self, change: &Change) {
+        self.damaged.extend(change.keys().map(|keys| keys.first));
+    }
+
+    /// Starts the verifications of the damaged chunks, unless they are in progress.
+    pub(crate) fn verify_damaged(&self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>) {
+        for chunk in &self.damaged {
+            checks.verifications.check(base, ctx, *chunk);
+        }
+    }
+
+    /// Releases a chunk whose verification has ended. Returns whether it was held as damaged.
+    pub(crate) fn release_damaged(&mut self, chunk: ChunkKey) -> bool {
+        self.damaged.remove(&chunk)
+    }
+
+    pub(crate) fn holds_damaged(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    /// Whether a chunk in the range is being copied or is damaged, and so must not be changed.
     pub(crate) fn holds_any(&self, keys: KeyRange) -> bool {
         self.held.range(keys.first..=keys.last).next().is_some()
+            || self.damaged.range(keys.first..=keys.last).next().is_some()
     }
 
     /// Invariant: there is one hold for each copy in progress.

@@ -27,6 +27,7 @@ impl Primary {
             stream.tick(base, ctx);
         }
         self.tick_repairs(base, ctx);
+        self.repairs.verify_damaged(base, checks, ctx);
         if !self.repairs.of.is_empty() {
             // The wait for a syncing member may have expired.
             self.advance(base, ctx);
@@ -51,6 +52,7 @@ impl Primary {
             && self.admission.is_empty()
             && self.reads.in_flight() == 0
             && self.repairs.of.is_empty()
+            && !self.repairs.holds_damaged()
             && self.scrub.result().is_none()
             && self.pipeline.promoting.is_empty()
             && base.view.syncing.is_empty()

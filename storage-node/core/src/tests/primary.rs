@@ -293,6 +293,26 @@ fn a_damaged_chunk_is_adopted_only_with_the_checksums_that_its_source_reported()
     }
 }
 
+/// As with a block that a version shares with an older one, reconciliation ends without having read it.
+#[test]
+fn the_retry_of_a_write_to_a_damaged_block_waits_for_its_repair() {
+    let mut rig = Rig::serving(&[1, 2], &[]);
+    rig.fill();
+    rig.store.damaged.insert((G, CHUNK, 0));
+    let write = rig.ask(rig.writing(1));
+    rig.sync();
+    rig.report(2);
+    assert_eq!(refusal(&rig, write), &Refusal::BadBlock);
+    let retry = rig.ask(rig.writing(1));
+    rig.tick(50);
+    rig.sync();
+    assert_eq!(rig.changes(), 1, "the retry would overwrite the member's good block");
+    rig.answer_fetches(&[7; 4096]);
+    rig.sync();
+    rig.acknowledge(2);
+    assert!(is_done(&rig, retry) && rig.store.damaged.is_empty());
+}
+
 #[test]
 fn a_promotion_is_requested_only_once_every_member_holds_the_mark_that_ends_the_resync() {
     for last in ALL {
