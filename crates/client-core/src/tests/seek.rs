@@ -1,10 +1,12 @@
 //! Where files have data and where they have holes.
 
-use super::world::World;
+use super::world::{World, name};
 use crate::{Call, ClientError, HandleId, Reply, Seek, ZeroMode};
+use holdfast_types::InodeId;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_wire::namespace::SetAttributes;
+use std::time::Duration;
 
 const BLOCK: u64 = 4096;
 
@@ -35,6 +37,28 @@ fn buffered_and_stored_bytes_are_data_and_the_end_is_a_hole() {
     let zero = Call::Zero { handle, offset: 2 * BLOCK, length: BLOCK, mode: ZeroMode::KeepSize };
     world.ask(zero).unwrap();
     assert_eq!(seek(&mut world, handle, 0, Seek::Data), Some(3 * BLOCK));
+}
+
+#[test]
+fn a_search_that_outlives_its_handle_and_its_file_finds_no_hole() {
+    let mut world = World::new(1);
+    world.mount();
+    let (inode, handle) = world.create("f");
+    world.write(handle, 0, vec![1; 5000]).unwrap();
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
+    world.hold_chunks = true;
+    let search = world.start(Call::Seek { handle, offset: 0, seek: Seek::Data });
+    world.run_until("the question is on its way", World::are_reads_held);
+    world.ask(Call::Release { handle }).unwrap();
+    world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("f") }).unwrap();
+    world.run_for(Duration::from_secs(2));
+    // The service keeps the file only if it has the open on record.
+    if !world.service.inodes.contains_key(&inode) {
+        world.service.chunks.clear();
+    }
+    world.release_reads();
+    let found = world.wait(search);
+    assert!(matches!(found, Ok(Reply::Position(Some(0))) | Err(ClientError::Stale)), "{found:?}");
 }
 
 #[test]
