@@ -41,7 +41,7 @@ pub fn check(fixtures: &mut Fixtures) {
     let held = Held::from([(snapshot, 17)]);
     let answers = [
         Ok(Response::Snapshots(vec![taken])),
-        Ok(Response::Held(held.clone())),
+        Ok(Response::Held(Some(held.clone()))),
         Ok(Response::Outcome(Outcome::Unpaused { map_min: MapVersion(18) })),
         Err(MetadataError::NoSnapshot { name: name() }),
         Err(MetadataError::SnapshotExists { name: name() }),
