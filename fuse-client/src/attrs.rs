@@ -3,7 +3,7 @@
 //! The kernel checks permissions against these values (`default_permissions`), so the kind, mode, owner and group must
 //! be correct.
 
-use holdfast_wire::blocks::Allocation;
+use holdfast_wire::allocation::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind};
 
 /// `st_blksize`, the preferred I/O size. Buffered files in C and Python use exactly this size, and without the kernel's

@@ -271,7 +271,8 @@ fn level_2_messages_keep_their_encoding() {
 }
 
 fn check_blocks(fixtures: &mut Fixtures) {
-    use holdfast_wire::blocks::{Allocation, Count};
+    use holdfast_wire::allocation::Allocation;
+    use holdfast_wire::blocks::Count;
     use holdfast_wire::chunk::ByteRange;
     let (inode, used, freed) = (InodeId(7), vec![ByteRange::new(4096, 8192)], vec![ByteRange::new(0, 4096)]);
     let generation = holdfast_types::Generation(2);

@@ -5,10 +5,11 @@ use holdfast_types::{MapVersion, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
 use holdfast_wire::credential::MapAccess;
 use holdfast_wire::family::Family;
+use holdfast_wire::family::Held;
 use holdfast_wire::group::{GroupChange, KeyRange, SharedBlocks};
 use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, Outcome, Query};
-use holdfast_wire::snapshot::{Held, NewSnapshot, Seal, Snapshot, SnapshotRequest};
+use holdfast_wire::snapshot::{NewSnapshot, Seal, Snapshot, SnapshotRequest};
 
 pub fn check(fixtures: &mut Fixtures) {
     let (volume, snapshot, nonce, name) = (VolumeId(4), VolumeId(5), 6, || "name".to_owned());

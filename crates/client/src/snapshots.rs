@@ -2,10 +2,11 @@
 
 use crate::cluster::{Cluster, RequestError};
 use holdfast_types::{ShardId, VolumeId};
+use holdfast_wire::family::Held;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
-use holdfast_wire::snapshot::{FLUSH_PATIENCE, Held, NewSnapshot, PAUSE_PATIENCE, Snapshot, SnapshotRequest};
+use holdfast_wire::snapshot::{FLUSH_PATIENCE, NewSnapshot, PAUSE_PATIENCE, Snapshot, SnapshotRequest};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 

@@ -283,7 +283,7 @@ pub enum ChunkAnswer {
         /// The answer covers the range up to this key.
         through: ChunkKey,
         /// What each member alone holds there. Too little while there is garbage.
-        held: crate::snapshot::Held,
+        held: crate::family::Held,
         /// Whether a `Collect` would delete something there.
         has_garbage: bool,
     },

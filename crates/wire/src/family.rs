@@ -284,6 +284,9 @@ impl Readers {
     }
 }
 
+/// The bytes that removing a member would free, before replication. A member that is not listed holds none.
+pub type Held = BTreeMap<VolumeId, u64>;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -9,6 +9,7 @@
 
 pub mod acl;
 pub mod admin;
+pub mod allocation;
 pub mod authority;
 pub mod blocks;
 pub mod build;

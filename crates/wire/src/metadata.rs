@@ -588,7 +588,7 @@ pub enum Response {
     /// Snapshots.
     Snapshots(Vec<crate::snapshot::Snapshot>),
     /// The result of a survey. `None` while it runs.
-    Held(Option<crate::snapshot::Held>),
+    Held(Option<crate::family::Held>),
     /// The versions of inodes.
     InodeVersions(crate::admin::InodeVersions),
 

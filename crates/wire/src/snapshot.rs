@@ -14,7 +14,6 @@ use crate::namespace::{Labels, Limits, labels_bytes};
 use crate::open::OpenPolicy;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The longest name of a snapshot, in bytes.
@@ -182,6 +181,3 @@ impl SnapshotRequest {
         }
     }
 }
-
-/// The bytes that removing a member would free, before replication. A member that is not listed holds none.
-pub type Held = BTreeMap<VolumeId, u64>;

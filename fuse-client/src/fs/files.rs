@@ -12,7 +12,7 @@ use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, OpenMode, Reply as Answered, Seek, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
-use holdfast_wire::blocks::Allocation;
+use holdfast_wire::allocation::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode, SetAttributes, SetTime, VolumeUsage};
 use rustix::io::Errno;
 use std::sync::Arc;

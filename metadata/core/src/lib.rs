@@ -18,6 +18,7 @@ mod access;
 mod admission;
 pub mod api;
 pub mod authority;
+mod block_pages;
 mod builds;
 mod clock;
 mod cluster;

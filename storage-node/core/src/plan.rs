@@ -5,8 +5,8 @@
 use crate::local::{Change, Contenders, Cover, Version};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, SnapshotNumber as Layer, VolumeId};
+use holdfast_wire::family::Held;
 use holdfast_wire::family::{Ancestry, Readers, branch};
-use holdfast_wire::snapshot::Held;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Splits a listing into the versions of each chunk.

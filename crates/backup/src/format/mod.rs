@@ -12,8 +12,8 @@ mod tree;
 
 pub use keys::{Config, Id, Keys, random};
 pub use manifest::{Backup, Manifest, Origin};
-pub use names::{BackupId, CONFIGS, Folder, PackName, RunId, RunName};
-pub use pack::{PACK_BYTES_MAX, PackBuilder, Slot, read_table};
+pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};
+pub use pack::{PackBuilder, Slot, read_table};
 pub use record::{Entry, Outline, Record, Trail, Version};
 pub use segment::{Blocks, Segment};
 pub use tree::{LEAF_HEADER_BYTES, Root, TreeBuilder, children};

@@ -1,9 +1,11 @@
 //! The names of a repository's objects. An object with any other name is never read or deleted.
 
-use super::pack::PACK_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+
+/// The largest size at which a pack is closed. Its last blob may go beyond it.
+pub const PACK_BYTES_MAX: u64 = 64 << 20;
 
 /// The configuration and its copy. Without it, no other object can be read.
 pub const CONFIGS: [&str; 2] = ["holdfast-backup.json", "holdfast-backup.copy.json"];

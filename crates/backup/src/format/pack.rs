@@ -1,11 +1,9 @@
 //! Packs: sealed blobs, followed by a sealed table of their ids and lengths. A pack never changes.
 
 use super::keys::{BLOB_BYTES_MAX, Id, Keys, random};
-use super::names::{PackName, RunId};
+use super::names::{PACK_BYTES_MAX, PackName, RunId};
 use bytes::Bytes;
 
-/// The largest size at which a pack is closed. Its last blob may go beyond it.
-pub const PACK_BYTES_MAX: u64 = 64 << 20;
 /// The most that a blob adds to the table.
 const ROW_BYTES: usize = 32 + 3;
 /// A blob that does not compress, with its header and its encryption.

@@ -6,7 +6,8 @@
 //! * What is known holds only under a lease. Forgetting it is always safe, and costs one more claim.
 
 use super::extents::Extents;
-use holdfast_wire::blocks::{Allocation, COUNT_RANGES_MAX, RangeSet, whole_blocks};
+use holdfast_wire::allocation::Allocation;
+use holdfast_wire::blocks::{COUNT_RANGES_MAX, RangeSet, whole_blocks};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::Attributes;
 

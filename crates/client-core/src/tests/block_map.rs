@@ -1,6 +1,7 @@
 //! The fake service's count of one file's blocks.
 
-use holdfast_wire::blocks::{Allocation, Count, RangeSet, whole_blocks};
+use holdfast_wire::allocation::Allocation;
+use holdfast_wire::blocks::{Count, RangeSet, whole_blocks};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::Attributes;
 

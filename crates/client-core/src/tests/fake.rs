@@ -871,6 +871,7 @@ impl Service {
 
     // ---- storage ----
 
+    // tidy: long because it has one arm for each request.
     pub fn chunk(&mut self, node: NodeId, request: &ChunkRequest, payload: &[u8]) -> (ChunkAnswer, Bytes) {
         self.map_min.1 = request.map_min;
         let view = &self.map.views[request.group.0 as usize];

@@ -8,6 +8,7 @@
 //! * Every view is valid (`views::is_valid`), and follows from its predecessor by steps that `views` allows.
 
 mod admission;
+mod apply;
 pub(crate) mod context;
 mod credentials;
 mod deleted;
@@ -48,30 +49,30 @@ pub(crate) mod views;
 mod volumes;
 mod watch;
 
-use crate::command::{ClusterCommand, Command, NodeChange, ViewChange, ViewStep, home};
+use crate::command::{NodeChange, ViewChange, ViewStep, home};
 use crate::error::{Applied, Fail, ensure};
-use crate::machine::{Context, Machine, Output};
+use crate::machine::Context;
 use crate::tables::cluster::{
     self as rows, GroupRow, LastWritableRow, LiveRow, NodeRow, ServerRow, SettingsRow, VolumeEntryRow,
 };
 use crate::tables::level::ensure_known;
-use crate::tables::number_at;
 use crate::tables::session::superseding;
-use crate::txn::{Txn, decode};
+use crate::txn::Txn;
 use credentials::Credentials;
 use deleted::DeletedVolumes;
 use deltas::{Change, Deltas};
 use events::EventList;
 use families::Families;
 use groups::Groups;
-use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::namespace::{Labels, VolumeRecord};
+use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::snapshot::Snapshot;
 use schedules::Schedules;
 use std::collections::BTreeMap;
 
@@ -93,139 +94,23 @@ pub(crate) struct Cluster {
     deltas: Deltas,
 }
 
-impl Machine for Cluster {
-    fn load(view: &dyn TableView) -> Applied<Self> {
-        let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
-        machine.deleted = DeletedVolumes::load(view)?;
-        machine.families = Families::load(view)?;
-        machine.credentials = Credentials::load(view)?;
-        machine.schedules = Schedules::load(view)?;
-        let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
-        if let Some(bytes) = view.get(&rows::settings())? {
-            machine.settings = decode(&rows::settings(), &bytes)?;
-            ensure_known(machine.level())?;
-        }
-        for pair in pairs(rows::NODE) {
-            let (key, value) = pair?;
-            machine.nodes.insert(NodeId(number_at(&key, 0)), decode(&key, &value)?);
-        }
-        for pair in pairs(rows::GROUP) {
-            let (key, value) = pair?;
-            machine.groups.push(decode(&key, &value)?);
-        }
-        for pair in pairs(rows::LAST_WRITABLE) {
-            let (key, value) = pair?;
-            machine.last_writable.insert(GroupId(number_at(&key, 0) as u32), decode(&key, &value)?);
-        }
-        for pair in pairs(rows::LIVE) {
-            let (key, value) = pair?;
-            machine.live.insert(SessionId(number_at(&key, 0)), decode(&key, &value)?);
-        }
-        for pair in pairs(rows::VOLUME) {
-            let (key, value) = pair?;
-            machine.volumes.insert(VolumeId(number_at(&key, 0)), decode(&key, &value)?);
-        }
-        for pair in pairs(rows::SERVER) {
-            let (key, value) = pair?;
-            machine.servers.insert(ServerId(number_at(&key, 0)), decode(&key, &value)?);
-        }
-        ensure!(machine.groups.len() == machine.settings.groups as usize, "groups are missing");
-        Ok(machine)
-    }
-
-    // tidy: long because it has one arm for each command.
-    fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
-        let Command::Cluster(command) = command else {
-            return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));
-        };
-        let response = match command {
-            ClusterCommand::OpenSession { volume, client, read_only, nonce } => {
-                self.open_session(txn, context, volume, client, (*read_only, *nonce))?
-            }
-            ClusterCommand::Fence { sessions } => self.fence(txn, context, sessions),
-            ClusterCommand::Update { nodes, views } => self.update(txn, context, nodes, views)?,
-            ClusterCommand::Rehome { moves } => self.rehome(txn, context, moves),
-            ClusterCommand::PlaceStorage { node, place } => self.place_storage(txn, *node, *place)?,
-            ClusterCommand::Form { replicas, feature_level, views, volume } => {
-                self.form(txn, context, (*replicas, *feature_level), views, volume)?
-            }
-            ClusterCommand::RaiseLevel { to, checked } => self.raise_level(txn, context, *to, *checked as usize)?,
-            ClusterCommand::Record { events } => {
-                self.events.record(txn, events);
-                Response::Done
-            }
-            ClusterCommand::Snapshot(command) => snapshots::apply(self, txn, context, command)?,
-            ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
-            ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
-            ClusterCommand::Found { servers } => {
-                self.found(txn, context, servers);
-                Response::Done
-            }
-            ClusterCommand::Incarnations { incarnations } => {
-                self.learn_incarnations(txn, incarnations);
-                Response::Done
-            }
-            ClusterCommand::AddServer { server, address, replaces } => {
-                self.add_server(txn, context, (*server, address), *replaces)?
-            }
-            ClusterCommand::RemoveServer { server } => self.remove_server(txn, context, *server)?,
-            ClusterCommand::ServerSettled { server } => {
-                self.server_settled(txn, context, *server);
-                Response::Done
-            }
-            ClusterCommand::ServiceLeads { term } => {
-                if *term > self.settings.service_term {
-                    self.settings.service_term = *term;
-                    self.publish(txn, context, Change { service_term: *term, ..Change::default() });
-                }
-                Response::Done
-            }
-            ClusterCommand::CreateVolume { name, limits, open, labels } => {
-                self.create_volume(txn, name, (*limits, *open), labels)?
-            }
-            ClusterCommand::SetOpenPolicy { name, open } => self.set_open_policy(txn, name, *open)?,
-            ClusterCommand::LabelVolume { volume, version, labels } => {
-                self.label_volume(txn, *volume, *version, labels)?
-            }
-            ClusterCommand::LimitVolume { name, limits } => self.limit_volume(txn, name, *limits)?,
-            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, (name, *seen), None)?,
-            ClusterCommand::RetainVolume { name, seen, clock_ms } => {
-                self.delete_volume(txn, context, (name, *seen), Some(*clock_ms))?
-            }
-            ClusterCommand::UndeleteVolume { volume, name } => self.undelete_volume(txn, *volume, name)?,
-            ClusterCommand::PurgeVolume { volume } => self.purge_volume(txn, *volume)?,
-            ClusterCommand::PurgeVolumes { volumes } => self.purge_volumes(txn, volumes)?,
-            ClusterCommand::SetRetention { seconds } => {
-                self.deleted.set_retention(txn, *seconds)?;
-                Response::Done
-            }
-            ClusterCommand::AdvanceRetention { clock_ms } => {
-                self.deleted.advance(txn, *clock_ms);
-                Response::Done
-            }
-            ClusterCommand::VolumeGone { volume } => {
-                self.volumes.remove(volume);
-                txn.remove(rows::volume(*volume));
-                self.credentials.forget_volume(txn, *volume);
-                Response::Done
-            }
-        };
-        if command.may_purge() {
-            snapshots::follow_purges(self, txn, context);
-        }
-        Ok(Output::done(context.index, response))
-    }
-
-    fn follow(&mut self, _batch: &Batch) -> Applied<()> {
-        // `apply` updates the in-memory state together with the rows, after all its checks.
-        Ok(())
-    }
-}
-
 impl Cluster {
     /// Version of the map.
     pub(crate) fn version(&self) -> MapVersion {
         self.settings.version
+    }
+
+    /// The volume with this name, or else the snapshot as a volume.
+    pub(crate) fn mountable(&self, name: &str) -> Option<VolumeRecord> {
+        let snapshot = || self.families.with_full_name(name).map(|snapshot| self.record_of(snapshot));
+        self.volume_named(name).cloned().or_else(snapshot)
+    }
+
+    /// A snapshot as a volume.
+    fn record_of(&self, snapshot: &Snapshot) -> VolumeRecord {
+        let layer = self.families.get(snapshot.family).and_then(|family| family.layer(snapshot.id)).unwrap_or_default();
+        let record = self.new_record(snapshot.id, &snapshot.full_name(), (snapshot.limits, OpenPolicy::default()));
+        VolumeRecord { origin: Some((snapshot.family, layer)), ..record }
     }
 
     /// The pool's capacity after replication, in bytes.
@@ -250,7 +135,7 @@ impl Cluster {
         client: &ClientRecord,
         (read_only, nonce): (bool, u128),
     ) -> Applied<Response> {
-        let Some(record) = snapshots::mountable(self, volume) else {
+        let Some(record) = self.mountable(volume) else {
             // Components start in any order. Before the pool is formed no volume exists, so the caller must retry.
             return Err(Fail::Refused(if self.groups.is_empty() {
                 MetadataError::Unavailable {

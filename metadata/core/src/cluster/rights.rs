@@ -191,7 +191,7 @@ impl Cluster {
         (volume, client): (&str, &ClientRecord),
         (read_only, nonce): (bool, u128),
     ) -> Applied<Response> {
-        let id = super::snapshots::mountable(self, volume).map(|record| record.id);
+        let id = self.mountable(volume).map(|record| record.id);
         self.may_mount(by, id, client, read_only).map_err(Fail::Refused)?;
         let earlier = self.live.iter().find(|(_, row)| row.nonce == nonce && Some(row.grant.volume) == id);
         let own = || self.owned().filter(|(_, owner)| owner.credential == by).count();

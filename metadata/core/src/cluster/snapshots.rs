@@ -56,28 +56,16 @@ pub(super) fn follow_purges(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &
     }
 }
 
-/// The volume with this name, or else the snapshot as a volume.
-pub(crate) fn mountable(cluster: &Cluster, name: &str) -> Option<VolumeRecord> {
-    let snapshot = || cluster.families.with_full_name(name).map(|snapshot| record_of(cluster, snapshot));
-    cluster.volume_named(name).cloned().or_else(snapshot)
-}
-
 /// The record of a volume, deleted or not, or of a snapshot, pending or not.
 pub(crate) fn record(cluster: &Cluster, id: VolumeId) -> Option<VolumeRecord> {
     let entry = cluster.volumes.get(&id).or_else(|| cluster.deleted.rows().get(&id).map(|row| &row.entry));
-    let snapshot = || cluster.families.snapshots().get(&id).map(|row| record_of(cluster, &row.snapshot));
+    let snapshot = || cluster.families.snapshots().get(&id).map(|row| cluster.record_of(&row.snapshot));
     entry.map(|entry| entry.record.clone()).or_else(snapshot)
 }
 
 /// A volume's sessions that can write, ascending.
 pub(crate) fn writers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item = SessionId> + '_ {
     cluster.live.iter().filter(move |(_, row)| row.grant.volume == volume && !row.grant.read_only).map(|(id, _)| *id)
-}
-
-fn record_of(cluster: &Cluster, snapshot: &Snapshot) -> VolumeRecord {
-    let layer = cluster.families.get(snapshot.family).and_then(|family| family.layer(snapshot.id)).unwrap_or_default();
-    let record = cluster.new_record(snapshot.id, &snapshot.full_name(), (snapshot.limits, OpenPolicy::default()));
-    VolumeRecord { origin: Some((snapshot.family, layer)), ..record }
 }
 
 fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request: &Seal) -> Applied<()> {

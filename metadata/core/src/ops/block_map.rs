@@ -5,13 +5,15 @@
 //! * The caller charges the volume and writes the inode, except where a function is a whole operation.
 
 use super::{InodeRow, Op, settle_bounds};
+use crate::block_pages::{BlockMap, Edited};
 use crate::command::Recounted;
 use crate::error::Applied;
-use crate::tables::blocks::{self as table, BlockMap, Edited, RecountRow};
+use crate::tables::blocks::{self as table, RecountRow};
 use crate::tables::inode::{self, blocks};
 use crate::tables::mark;
 use holdfast_types::InodeId;
-use holdfast_wire::blocks::{Allocation, Count};
+use holdfast_wire::allocation::Allocation;
+use holdfast_wire::blocks::Count;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
@@ -90,14 +92,6 @@ pub(super) fn set_sparse(op: &Op<'_, '_>, row: &mut InodeRow) -> Applied<()> {
 pub(super) fn on_published(op: &mut Op<'_, '_>, inode: InodeId, row: &InodeRow, is_counted: bool) -> Applied<()> {
     if (row.allocation().is_mapped() && !is_counted) || (row.awaits_recount() && op.txn.level()? >= Level::V2) {
         request_recount(op, inode)?;
-    }
-    Ok(())
-}
-
-/// Drops all that is recorded of a file's blocks, because it is deleted or emptied.
-pub(super) fn forget(op: &mut Op<'_, '_>, inode: InodeId, row: &InodeRow) -> Applied<()> {
-    if row.allocation().is_mapped() {
-        BlockMap(op.volume, inode).clear(op.txn)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! * Bytes that an ended session may have written above `size` are removed before another session may write there or
 //!   raise the size.
 
-use super::{InodeRow, Op, block_map};
+use super::{InodeRow, Op, block_map, settle_bounds};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
@@ -121,16 +121,4 @@ pub(crate) fn reserve_waits(row: &InodeRow, session: SessionId, caching: bool) -
 /// The other sessions with a reservation above the size.
 pub(crate) fn in_the_way(row: &InodeRow, session: SessionId) -> impl Iterator<Item = SessionId> + '_ {
     row.bounds.iter().filter(move |(holder, bound)| *holder != session && *bound > row.size).map(|(holder, _)| *holder)
-}
-
-/// Once no reservation is above `size`, trims what ended sessions may have written there.
-pub(crate) fn settle_bounds(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow) {
-    if row.stale_bound == 0 || row.bounds.iter().any(|(_, bound)| *bound > row.size) {
-        return;
-    }
-    let stale = std::mem::take(&mut row.stale_bound);
-    if stale > row.size {
-        let to = stale.max(row.end());
-        op.start_trim(inode, row, row.size, to);
-    }
 }

@@ -28,10 +28,11 @@ mod squash;
 mod unlink;
 mod xattr;
 
-pub(crate) use length::{in_the_way, reserve_waits, settle_bounds};
+pub(crate) use length::{in_the_way, reserve_waits};
 pub(crate) use open::{in_the_way_of_opening, policy};
 pub(crate) use query::answer as query;
 
+use crate::block_pages::BlockMap;
 use crate::error::{Applied, Fail, ensure};
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, Charges, InodeRow, blocks};
@@ -262,7 +263,22 @@ impl Op<'_, '_> {
             let (family, layer) = self.txn.place_of(self.volume)?;
             self.txn.put(purge::purge_in((family, inode, row.generation), layer), &purge::PurgeRow { end });
         }
-        block_map::forget(self, inode, row)
+        if row.allocation().is_mapped() {
+            BlockMap(self.volume, inode).clear(self.txn)?;
+        }
+        Ok(())
+    }
+}
+
+/// Once no reservation is above `size`, trims what ended sessions may have written there.
+pub(crate) fn settle_bounds(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow) {
+    if row.stale_bound == 0 || row.bounds.iter().any(|(_, bound)| *bound > row.size) {
+        return;
+    }
+    let stale = std::mem::take(&mut row.stale_bound);
+    if stale > row.size {
+        let to = stale.max(row.end());
+        op.start_trim(inode, row, row.size, to);
     }
 }
 

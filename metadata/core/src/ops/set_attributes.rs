@@ -6,7 +6,7 @@ use crate::tables::inode::{self, blocks};
 use crate::tables::{mark, purge};
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{InodeId, Timestamp};
-use holdfast_wire::blocks::Allocation;
+use holdfast_wire::allocation::Allocation;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{
     ACCESS_TIMES_MAX, AccessTime, FileKind, NamespaceError, Outcome, SetAttributes, SetTime, without_set_ids,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Key, Row};
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
-use holdfast_wire::blocks::Allocation;
+use holdfast_wire::allocation::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind};
 use holdfast_wire::open::OpenPolicy;
 use serde::{Deserialize, Serialize};

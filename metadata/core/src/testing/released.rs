@@ -476,7 +476,8 @@ fn resumes(lines: &mut Lines) {
 }
 
 fn block_maps(lines: &mut Lines) {
-    use crate::tables::blocks::{self, BlockMap, PageRow, RecountRow, SearchRow};
+    use crate::block_pages::BlockMap;
+    use crate::tables::blocks::{self, PageRow, RecountRow, SearchRow};
     let (used, queued) = (vec![holdfast_wire::chunk::ByteRange::new(4096, 8192)], RecountRow { requests: 1, frees: 2 });
     lines.row("blocks", BlockMap(VOLUME, INODE).key(8192), PageRow(used.clone()));
     lines.row("recount", blocks::recount(VOLUME, INODE), queued);

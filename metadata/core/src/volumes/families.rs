@@ -4,7 +4,7 @@
 //! * Every member that can be mounted has a `MemberRow`, and a snapshot has a `VolumeRow` if and only if it is committed.
 //! * A snapshot has no orphan, size reservation or trim, so a volume can start from it as it is.
 
-use super::recount;
+use super::recount_queue;
 use super::rows::others;
 use super::sessions::make_root;
 use crate::command::{FamilyChange, TakeSnapshot};
@@ -84,7 +84,7 @@ fn start(txn: &mut Txn<'_>, volume: VolumeId, origin: Option<VolumeId>, records:
             (row.inode_next.max(own.inode_next), row.generation_floor.max(own.generation_floor));
     }
     txn.put(volume::key(volume), &row);
-    origin.map_or(Ok(()), |origin| recount::inherit(txn, origin, volume))
+    origin.map_or(Ok(()), |origin| recount_queue::inherit(txn, origin, volume))
 }
 
 /// Ends the work on a member's present contents.
@@ -163,7 +163,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         leave_out(txn, (volume, id), InodeId(number_at(&key, 1)), &mut totals)?;
     }
     txn.put(volume::key(id), &totals);
-    recount::inherit(txn, volume, id)?;
+    recount_queue::inherit(txn, volume, id)?;
     Ok(Response::Done)
 }
 

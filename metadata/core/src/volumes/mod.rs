@@ -26,6 +26,7 @@ mod opens;
 pub(crate) mod pending;
 mod purge;
 mod recount;
+mod recount_queue;
 mod reply_cache;
 mod rows;
 mod sessions;
@@ -333,9 +334,9 @@ impl Machine for Volumes {
             VolumesCommand::Limit { volume, version, limits, open } => limit(txn, *volume, *version, (*limits, *open))?,
             VolumesCommand::RaiseLevel { to } => raise_level(txn, *to)?,
             VolumesCommand::SearchHoles { volume, rows } => {
-                recount::search(txn, context.stamp, *volume, *rows as usize)?
+                recount_queue::search(txn, context.stamp, *volume, *rows as usize)?
             }
-            VolumesCommand::Recounted { files } => recount::recounted(txn, context.stamp, files)?,
+            VolumesCommand::Recounted { files } => recount_queue::recounted(txn, context.stamp, files)?,
             VolumesCommand::Room { short: true } => {
                 txn.put_raw(mark::short_of_room(), bytes::Bytes::new());
                 Response::Done
@@ -363,7 +364,7 @@ impl Machine for Volumes {
 fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
     let from = txn.level()?;
     if from < Level::V2 && to >= Level::V2 {
-        recount::search_all(txn)?;
+        recount_queue::search_all(txn)?;
     }
     txn.put(level::key(), &LevelRow(from.max(to)));
     Ok(Response::Done)

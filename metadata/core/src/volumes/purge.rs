@@ -34,10 +34,10 @@ use holdfast_types::{
     VolumeId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
-use holdfast_wire::snapshot::Held as HeldSpace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 

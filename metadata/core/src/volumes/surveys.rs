@@ -7,8 +7,8 @@
 use crate::tables::versions::FamilyRow;
 use holdfast_types::{GroupId, Instant, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
+use holdfast_wire::family::Held;
 use holdfast_wire::group::KeyRange;
-use holdfast_wire::snapshot::Held;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -6,7 +6,8 @@
 
 use super::extents;
 use super::layout::BLOCK;
-use super::read::{Miss, Reader, chunk_row, stored_sums};
+use super::lookup::{Miss, chunk_row, stored_sums};
+use super::read::Reader;
 use super::rows::ChunkRow;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile};

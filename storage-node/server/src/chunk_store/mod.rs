@@ -40,6 +40,7 @@ mod holes;
 mod identity;
 mod keys;
 mod layout;
+mod lookup;
 mod options;
 mod probe;
 mod read;

@@ -9,13 +9,14 @@
 //!                          └── no: Later ── many of them at once ──┘
 //! ```
 
-use super::rows::{BadRow, CHUNK_ROWS, ChunkRow, ROW_BLOCKS, SumsRow, ZERO_SUM};
-use super::{Shared, cause, keys, rows, versions};
+use super::lookup::{Miss, chunk_row, stored_sums};
+use super::rows::{ChunkRow, ZERO_SUM};
+use super::{Shared, keys, rows, versions};
 use crate::chunk_store::layout::BLOCK;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile, Read};
 use holdfast_storage_core::local::{ChunkSummary, ChunkSums, KeyRange, LocalCommand, LocalError, LocalOutcome};
-use holdfast_store::{StoreError, View};
+use holdfast_store::View;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, OpNumber, Sequence, SessionId};
@@ -121,26 +122,6 @@ struct UnderWay<D: Disk> {
     left: usize,
     /// No piece has failed so far.
     whole: bool,
-}
-
-/// Why one attempt did not give an answer.
-pub(super) enum Miss {
-    /// A block fails its checksum or cannot be read.
-    Block(u32),
-    /// The index failed or is corrupt, or the disk is dead.
-    Index(String),
-}
-
-impl From<StoreError> for Miss {
-    fn from(error: StoreError) -> Self {
-        Self::Index(format!("index: {error}{}", cause(&error)))
-    }
-}
-
-impl From<BadRow> for Miss {
-    fn from(error: BadRow) -> Self {
-        Self::Index(error.to_string())
-    }
 }
 
 impl<D: Disk> Reader<D> {
@@ -523,31 +504,4 @@ fn unwrapped(command: &LocalCommand) -> (&LocalCommand, Option<&Ancestry>) {
         LocalCommand::Through { path, command } => (command, Some(path)),
         other => (other, None),
     }
-}
-
-pub(super) fn chunk_row(view: &dyn View, group: GroupId, chunk: &ChunkKey) -> Result<Option<ChunkRow>, Miss> {
-    let key = keys::chunk(group, chunk);
-    let row = view.get(&key)?.map(|value| ChunkRow::decode(&key, &value)).transpose()?;
-    match row {
-        Some(row) if u64::from(row.length) > CHUNK_BYTES => Err(Miss::Index(format!("{chunk} is too long"))),
-        row => Ok(row),
-    }
-}
-
-/// Sums of blocks as stored; none for those never written.
-pub(super) fn stored_sums(
-    view: &dyn View,
-    group: GroupId,
-    chunk: &ChunkKey,
-    blocks: std::ops::Range<u32>,
-) -> Result<Vec<Option<u32>>, Miss> {
-    let mut sums = Vec::with_capacity(blocks.len());
-    let last = blocks.end.div_ceil(ROW_BLOCKS).min(CHUNK_ROWS);
-    for row in blocks.start / ROW_BLOCKS..last {
-        let key = keys::sums(group, chunk, row);
-        let content = view.get(&key)?.map_or(Ok(SumsRow::default()), |value| SumsRow::decode(&key, &value))?;
-        let within = (row * ROW_BLOCKS).max(blocks.start)..((row + 1) * ROW_BLOCKS).min(blocks.end);
-        sums.extend(within.map(|block| content.get(block % ROW_BLOCKS)));
-    }
-    Ok(sums)
 }

@@ -1,7 +1,7 @@
 //! Reads the index for the versions of chunks: which one a member reads, and which blocks they share.
 
 use super::keys;
-use super::read::{Miss, chunk_row, stored_sums};
+use super::lookup::{Miss, chunk_row, stored_sums};
 use super::rows::{ChunkRow, ZERO_SUM};
 use super::shares::Counts;
 use super::space::Run;

@@ -1,0 +1,148 @@
+//! Loads shard 0's state, and routes each command to the module that applies it.
+
+use super::credentials::Credentials;
+use super::deleted::DeletedVolumes;
+use super::deltas::Change;
+use super::events::EventList;
+use super::families::Families;
+use super::schedules::Schedules;
+use super::{Cluster, snapshots};
+use crate::command::{ClusterCommand, Command};
+use crate::error::{Applied, Fail, ensure};
+use crate::machine::{Context, Machine, Output};
+use crate::tables::cluster as rows;
+use crate::tables::level::ensure_known;
+use crate::tables::number_at;
+use crate::txn::{Txn, decode};
+use holdfast_store::{Batch, KeyRange, View as TableView};
+use holdfast_types::{GroupId, NodeId, ServerId, SessionId, VolumeId};
+use holdfast_wire::metadata::Response;
+
+impl Machine for Cluster {
+    fn load(view: &dyn TableView) -> Applied<Self> {
+        let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
+        machine.deleted = DeletedVolumes::load(view)?;
+        machine.families = Families::load(view)?;
+        machine.credentials = Credentials::load(view)?;
+        machine.schedules = Schedules::load(view)?;
+        let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
+        if let Some(bytes) = view.get(&rows::settings())? {
+            machine.settings = decode(&rows::settings(), &bytes)?;
+            ensure_known(machine.level())?;
+        }
+        for pair in pairs(rows::NODE) {
+            let (key, value) = pair?;
+            machine.nodes.insert(NodeId(number_at(&key, 0)), decode(&key, &value)?);
+        }
+        for pair in pairs(rows::GROUP) {
+            let (key, value) = pair?;
+            machine.groups.push(decode(&key, &value)?);
+        }
+        for pair in pairs(rows::LAST_WRITABLE) {
+            let (key, value) = pair?;
+            machine.last_writable.insert(GroupId(number_at(&key, 0) as u32), decode(&key, &value)?);
+        }
+        for pair in pairs(rows::LIVE) {
+            let (key, value) = pair?;
+            machine.live.insert(SessionId(number_at(&key, 0)), decode(&key, &value)?);
+        }
+        for pair in pairs(rows::VOLUME) {
+            let (key, value) = pair?;
+            machine.volumes.insert(VolumeId(number_at(&key, 0)), decode(&key, &value)?);
+        }
+        for pair in pairs(rows::SERVER) {
+            let (key, value) = pair?;
+            machine.servers.insert(ServerId(number_at(&key, 0)), decode(&key, &value)?);
+        }
+        ensure!(machine.groups.len() == machine.settings.groups as usize, "groups are missing");
+        Ok(machine)
+    }
+
+    // tidy: long because it has one arm for each command.
+    fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
+        let Command::Cluster(command) = command else {
+            return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));
+        };
+        let response = match command {
+            ClusterCommand::OpenSession { volume, client, read_only, nonce } => {
+                self.open_session(txn, context, volume, client, (*read_only, *nonce))?
+            }
+            ClusterCommand::Fence { sessions } => self.fence(txn, context, sessions),
+            ClusterCommand::Update { nodes, views } => self.update(txn, context, nodes, views)?,
+            ClusterCommand::Rehome { moves } => self.rehome(txn, context, moves),
+            ClusterCommand::PlaceStorage { node, place } => self.place_storage(txn, *node, *place)?,
+            ClusterCommand::Form { replicas, feature_level, views, volume } => {
+                self.form(txn, context, (*replicas, *feature_level), views, volume)?
+            }
+            ClusterCommand::RaiseLevel { to, checked } => self.raise_level(txn, context, *to, *checked as usize)?,
+            ClusterCommand::Record { events } => {
+                self.events.record(txn, events);
+                Response::Done
+            }
+            ClusterCommand::Snapshot(command) => snapshots::apply(self, txn, context, command)?,
+            ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
+            ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
+            ClusterCommand::Found { servers } => {
+                self.found(txn, context, servers);
+                Response::Done
+            }
+            ClusterCommand::Incarnations { incarnations } => {
+                self.learn_incarnations(txn, incarnations);
+                Response::Done
+            }
+            ClusterCommand::AddServer { server, address, replaces } => {
+                self.add_server(txn, context, (*server, address), *replaces)?
+            }
+            ClusterCommand::RemoveServer { server } => self.remove_server(txn, context, *server)?,
+            ClusterCommand::ServerSettled { server } => {
+                self.server_settled(txn, context, *server);
+                Response::Done
+            }
+            ClusterCommand::ServiceLeads { term } => {
+                if *term > self.settings.service_term {
+                    self.settings.service_term = *term;
+                    self.publish(txn, context, Change { service_term: *term, ..Change::default() });
+                }
+                Response::Done
+            }
+            ClusterCommand::CreateVolume { name, limits, open, labels } => {
+                self.create_volume(txn, name, (*limits, *open), labels)?
+            }
+            ClusterCommand::SetOpenPolicy { name, open } => self.set_open_policy(txn, name, *open)?,
+            ClusterCommand::LabelVolume { volume, version, labels } => {
+                self.label_volume(txn, *volume, *version, labels)?
+            }
+            ClusterCommand::LimitVolume { name, limits } => self.limit_volume(txn, name, *limits)?,
+            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, (name, *seen), None)?,
+            ClusterCommand::RetainVolume { name, seen, clock_ms } => {
+                self.delete_volume(txn, context, (name, *seen), Some(*clock_ms))?
+            }
+            ClusterCommand::UndeleteVolume { volume, name } => self.undelete_volume(txn, *volume, name)?,
+            ClusterCommand::PurgeVolume { volume } => self.purge_volume(txn, *volume)?,
+            ClusterCommand::PurgeVolumes { volumes } => self.purge_volumes(txn, volumes)?,
+            ClusterCommand::SetRetention { seconds } => {
+                self.deleted.set_retention(txn, *seconds)?;
+                Response::Done
+            }
+            ClusterCommand::AdvanceRetention { clock_ms } => {
+                self.deleted.advance(txn, *clock_ms);
+                Response::Done
+            }
+            ClusterCommand::VolumeGone { volume } => {
+                self.volumes.remove(volume);
+                txn.remove(rows::volume(*volume));
+                self.credentials.forget_volume(txn, *volume);
+                Response::Done
+            }
+        };
+        if command.may_purge() {
+            snapshots::follow_purges(self, txn, context);
+        }
+        Ok(Output::done(context.index, response))
+    }
+
+    fn follow(&mut self, _batch: &Batch) -> Applied<()> {
+        // `apply` updates the in-memory state together with the rows, after all its checks.
+        Ok(())
+    }
+}
