@@ -62,7 +62,7 @@ enum Step {
     /// This disk lists.
     Listing,
     /// The member compares.
-    Asked { question: GroupBody, asked_at: Instant, since: Instant },
+    Asked { question: Box<GroupBody>, asked_at: Instant, since: Instant },
 }
 
 #[derive(Debug)]
@@ -193,7 +193,7 @@ impl Repairs {
                 && ctx.now.since(*asked_at) >= ctx.config.limits.resend
             {
                 *asked_at = ctx.now;
-                base.send(ctx, *member, question.clone(), Bytes::new());
+                base.send(ctx, *member, GroupBody::clone(question), Bytes::new());
             }
         }
     }
@@ -228,7 +228,7 @@ impl Repairs {
             chunks: chunks.iter().map(digest).collect(),
         };
         base.send(ctx, member, question.clone(), Bytes::new());
-        repair.step = Step::Asked { question, asked_at: ctx.now, since: ctx.now };
+        repair.step = Step::Asked { question: Box::new(question), asked_at: ctx.now, since: ctx.now };
     }
 
     /// Handles the result of a member's comparison. Returns whether it was the awaited one.
@@ -242,11 +242,12 @@ impl Repairs {
     ) -> bool {
         let known = pipeline.streams.get(&from).is_some_and(|out| out.id == stream);
         let Some(repair) = self.of.get_mut(&from).filter(|_| known) else { return false };
-        let asked = match &repair.step {
-            Step::Asked { question: GroupBody::Compare { id: asked, range, .. }, .. } if *asked == id => *range,
-            Step::Asked { .. } | Step::Idle | Step::Listing => return false,
-        };
-        if !asked.contains(through) || !chunks.iter().all(|c| asked.contains(c.chunk) && c.chunk <= through) {
+        let Step::Asked { question, .. } = &repair.step else { return false };
+        let GroupBody::Compare { id: awaited, range: asked, .. } = **question else { return false };
+        if awaited != id
+            || !asked.contains(through)
+            || !chunks.iter().all(|c| asked.contains(c.chunk) && c.chunk <= through)
+        {
             return false; // The reply does not match the request, which is resent later.
         }
         repair.step = Step::Idle;
