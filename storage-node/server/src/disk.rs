@@ -465,7 +465,11 @@ impl Writer {
                 if space.low != self.low {
                     self.low = space.low;
                     tracing::warn!(disk = %self.id, free = space.free, low = space.low, "free disk space crossed the low-space threshold");
-                    (self.report)(vec![Input::Space { disk: self.id, low: space.low }]);
+                    // A volume may have been deleted since the last heartbeat, so writers wait for the next one.
+                    let presumed = space.low.then_some(Input::Reclaimable(true));
+                    (self.report)(
+                        presumed.into_iter().chain([Input::Space { disk: self.id, low: space.low }]).collect(),
+                    );
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.store.give_up(error.to_string()),

@@ -537,7 +537,7 @@ impl ClusterLead {
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: cx.clock.stamp() },
             ReadFor::HeardV2(_) => {
                 let mut extensions = Extensions::default();
-                if self.retention.is_reclaimable() {
+                if self.retention.is_reclaimable(machine) {
                     extensions.set(&Reclaimable);
                 }
                 Response::HeardV2 {

@@ -62,6 +62,8 @@ pub(super) struct Retention {
     was_short: bool,
     /// Whether a deleted volume held data at the last decision.
     holds_data: bool,
+    /// The deleted volumes at the last decision. Further ones may hold data.
+    examined: usize,
     /// The events of the command in flight.
     unlogged: Vec<ClusterEvent>,
 }
@@ -83,8 +85,8 @@ impl Retention {
     }
 
     /// Whether a writer to a full disk should wait for space.
-    pub(super) fn is_reclaimable(&self) -> bool {
-        self.holds_data || self.freeing.is_some()
+    pub(super) fn is_reclaimable(&self, machine: &Cluster) -> bool {
+        self.holds_data || self.freeing.is_some() || machine.deleted.rows().len() > self.examined
     }
 
     /// The deleted volumes with ids above `after`.
@@ -122,6 +124,7 @@ impl Retention {
         let rows = machine.deleted.rows();
         self.follow_purges(machine, cx.clock.ticks());
         self.holds_data = rows.keys().any(|id| (cx.used)(*id).0 > 0);
+        self.examined = rows.len();
         let expired = rows.values().filter(|row| row.left_ms(clock_ms) == 0);
         let purge = |rows: Vec<&DeletedRow>, cause| {
             let volumes: Vec<Purge> = rows.into_iter().take(PURGED_AT_ONCE).map(|row| purge(cx, row, cause)).collect();
