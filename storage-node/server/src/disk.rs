@@ -409,6 +409,9 @@ impl Writer {
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
         let results = self.store.apply(ops);
+        if results.contains(&Err(LocalError::NoSpace)) {
+            self.look_at_space();
+        }
         let took = begun.elapsed();
         self.metrics.stage("batch", took);
         for (_, trace) in tickets {

@@ -173,7 +173,9 @@ impl Primary {
             Ok(()) => op.local_done = true,
             Err(error) => {
                 let uncertain = || Refusal::NotServing { reason: format!("outcome unknown: {error}") };
-                op.failed = Some(if op.again { uncertain() } else { refusal(error) });
+                // Reservations in flight can overshoot the low mark of a small disk. A purge will make room.
+                let may_pass = error == LocalError::NoSpace && ctx.node_state.reclaimable;
+                op.failed = Some(if op.again || may_pass { uncertain() } else { refusal(error) });
                 // Other members may have applied it. Reconcile them with this disk, in the same epoch.
                 self.reconcile(base, checks, ctx);
                 return;
