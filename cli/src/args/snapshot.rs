@@ -26,7 +26,7 @@ impl SnapshotName {
 pub enum SnapshotCommand {
     /// Take a snapshot: one instant across all hosts, with every write that has returned. It copies no data.
     ///
-    /// Fails, and fences nobody, if a mount that can write does not flush in time.
+    /// Fails, and fences no session, if a mount that can write does not flush in time.
     Create(SnapshotName),
     /// List the snapshots, oldest first, with the space that each alone holds.
     List {

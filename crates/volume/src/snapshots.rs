@@ -178,7 +178,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         }
     }
 
-    /// All snapshots with these names, whoever took them, oldest first.
+    /// All snapshots with these names, including those of other tools, oldest first.
     pub(crate) async fn all(&self, volume: Option<&str>, name: Option<&str>) -> Result<Vec<Snapshot>, VolumeError> {
         let mut all: Vec<Snapshot> = Vec::new();
         loop {

@@ -3,7 +3,7 @@
 //! * Every version must be intact and the same on all members.
 //! * Every volume and snapshot whose file has no holes must find its end.
 //! * Only a version that one volume wrote and alone reads can be left over. A snapshot keeps whatever its layer held, and
-//!   the sweep removes what nobody reads.
+//!   the sweep removes what no member reads.
 
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, SnapshotNumber as Layer, VolumeId};

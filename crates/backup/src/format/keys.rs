@@ -86,7 +86,7 @@ impl Config {
     pub fn unlock(&self, secret: Option<&[u8]>) -> Result<Keys> {
         match (self.iterations > 0, secret) {
             (true, None) => Err(Error::Key("the backups are encrypted; pass --key-file or set HOLDFAST_BACKUP_KEY")),
-            // Going on would let whoever can write to the bucket turn encryption off.
+            // Going on would let any writer of the bucket turn encryption off.
             (false, Some(_)) => Err(Error::Key(
                 "a key is given, but this repository is not encrypted; omit the key, or use a new URL for encrypted \
                  backups",
