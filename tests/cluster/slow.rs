@@ -327,7 +327,10 @@ fn a_vanished_disk_fails_and_returns_empty() {
     write_files(&at);
     let load = Load::start(&at, "load").expect("starts");
     wait_whole(&cluster, 3);
-    std::fs::remove_dir_all(cluster.folder().join("cluster/storage-2/data")).expect("removed");
+    // The node keeps creating files, so its directory can only be removed under another name.
+    let gone = cluster.folder().join("cluster/storage-2/gone");
+    std::fs::rename(cluster.folder().join("cluster/storage-2/data"), &gone).expect("moved");
+    std::fs::remove_dir_all(gone).expect("removed");
     until("the disk is out", LIMIT, || {
         let status = cluster.status()?;
         ensure!(disk(&status, 2, 1)?["state"] == "failed", "not failed: {status}");
