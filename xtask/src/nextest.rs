@@ -29,7 +29,10 @@ impl Outcome {
     /// The outcome as counts.
     pub fn counts(&self) -> Counts {
         if self.failed {
-            return Counts::failure(&format!("{} {}", self.program, self.name));
+            // The closing lines may be all that is left of a run in CI, so they repeat the place and the message.
+            let panic = self.output.lines().skip_while(|line| !line.contains("panicked at ")).take(2);
+            let cause: String = panic.flat_map(|line| "\n    ".chars().chain(line.chars().take(400))).collect();
+            return Counts::failure(&format!("{} {}{cause}", self.program, self.name));
         }
         let skips = marked(&self.output, "SKIP ").filter_map(|line| line.split_once(": "));
         let skipped: Vec<Skip> =
@@ -150,6 +153,12 @@ mod tests {
         let skipped = vec![Skip { name: "posix::a".into(), reason: "no FUSE: none".into() }];
         assert_eq!(counts, Counts { skipped, ..Counts::default() });
         assert_eq!(read("<system-out>I SKIP this: yes</system-out>").counts().passed, 1);
+    }
+
+    #[test]
+    fn a_failure_repeats_its_panic() {
+        let counts = read("<failure/><system-err>a\nthread 'a' panicked at a.rs:1:\nwhy\nnote</system-err>").counts();
+        assert_eq!(counts, Counts::failure("p::t m::a\n    thread 'a' panicked at a.rs:1:\n    why"));
     }
 
     #[test]
