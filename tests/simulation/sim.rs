@@ -5,7 +5,9 @@
 //! `--upgrade` starts each cluster with the previous release and upgrades it during the faults. `--snapshots` takes
 //! snapshots in every seed. `--notes` marks the result lines for the test runner, which prints only those.
 
-use holdfast_simulation::{BUGS, Failure, Outcome, Totals, run, run_upgrade, run_with_snapshots, scenario_for};
+use holdfast_simulation::{
+    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_upgrade, run_with_snapshots, scenario_for,
+};
 use holdfast_types::InjectedBug;
 use std::collections::VecDeque;
 use std::io::Write;
@@ -190,6 +192,8 @@ fn seeds(options: &Options) -> bool {
     let mut missing = totals.missing();
     let never = totals.snapshot_coverage().into_iter().filter(|(_, count)| *count == 0 && !options.upgrade);
     missing.extend(never.map(|(name, _)| name));
+    // Upgrades restore no disk. About one seed in 200 resumes a mount, which directed scenarios cover in short runs.
+    missing.retain(|event| !(options.upgrade && *event == DISKS_RESTORED || options.seeds < 2000 && *event == RESUMES));
     if options.seeds >= 50 && !missing.is_empty() {
         println!("never happened: {}", missing.join(", "));
         return false;

@@ -56,7 +56,7 @@ pub use run::slow::{SlowIn, run_with_one_slow};
 pub use run::snapshots::run_with_snapshots;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};
-pub use stats::{Stats, Totals};
+pub use stats::{DISKS_RESTORED, RESUMES, Stats, Totals};
 
 use client::Client;
 use faults::{Ambush, DRIFT_PPM_MAX, Waylaid};

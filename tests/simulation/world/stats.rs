@@ -3,6 +3,11 @@
 use holdfast_metadata_core::Counters;
 use std::fmt;
 
+/// An event of [`Totals::coverage`] that is rare.
+pub const RESUMES: &str = "mounts resumed";
+/// An event of [`Totals::coverage`] that some kinds of run exclude.
+pub const DISKS_RESTORED: &str = "storage disks restored from a copy or emptied";
+
 /// Counters of the simulator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stats {
@@ -273,7 +278,7 @@ impl Totals {
             ("reads by ReadIndex", self.reads),
             ("log prefixes compacted", self.logs_cut),
             ("sessions fenced", self.fences),
-            ("mounts resumed", self.stats.resumes),
+            (RESUMES, self.stats.resumes),
             ("volume leases recalled", self.stats.recalls),
             ("read leases granted", self.leased),
             ("read leases that covered file data", self.leased_bytes),
@@ -312,7 +317,7 @@ impl Totals {
             ("slow disks removed from their views", self.slow_out),
             ("chunks deleted from former members", self.stats.discarded),
             ("node removals requested", self.stats.removals_asked),
-            ("storage disks restored from a copy or emptied", self.stats.disks_restored),
+            (DISKS_RESTORED, self.stats.disks_restored),
             ("blocks damaged", self.stats.damaged),
             ("repairs of damaged blocks", self.stats.repairs),
             ("scrubs of groups", self.stats.scrubs),
