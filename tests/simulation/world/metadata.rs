@@ -22,6 +22,7 @@ use holdfast_types::limits::NODE_TTL;
 use holdfast_types::prng::mix;
 use holdfast_types::{ClusterId, Incarnation, InjectedBug, InjectedBugs, Instant, LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkAnswer;
+use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::history::Trust;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Heartbeat, Request, Response};
@@ -387,6 +388,13 @@ impl Sim {
                 let request = process.request_next;
                 process.request_next += 1;
                 match &envelope.request {
+                    // A deposed leader cannot judge a node that has seen a newer map, so it does not count it.
+                    Request::HeartbeatV2 { extensions, .. }
+                        if (extensions.get::<NodeEvidence>().ok().flatten())
+                            .is_some_and(|evidence| evidence.map_seen > process.core.map_version()) =>
+                    {
+                        None
+                    }
                     Request::Heartbeat(beat) | Request::HeartbeatV2 { heartbeat: beat, .. } => {
                         let running = self.nodes[beat.node.0 as usize - 1].process.as_ref();
                         process.hear(beat, running.map(|running| running.incarnation))
