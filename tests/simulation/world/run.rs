@@ -23,6 +23,8 @@ use holdfast_metadata_core::invariants;
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{GroupId, InjectedBug, ShardId};
+use holdfast_wire::evidence::Risk;
+use holdfast_wire::metadata::Request;
 use std::any::Any;
 use std::cell::RefCell;
 use std::panic::AssertUnwindSafe;
@@ -177,6 +179,7 @@ impl Sim {
     fn phase_done(&mut self) -> Result<bool, String> {
         self.check_cores()?;
         if self.phase != Phase::Hostile {
+            self.consent_to_restart();
             self.check_progress()?;
         }
         match self.phase {
@@ -222,6 +225,16 @@ impl Sim {
         cores.clone().for_each(holdfast_storage_core::invariants::check);
         holdfast_storage_core::invariants::one_primary(cores)?;
         self.check_beliefs()
+    }
+
+    /// A group waits for an administrator if its restored disk holds newer operations than the trusted ones, because a
+    /// second disk may be restored too. None is, so the checks still demand every acknowledged write.
+    fn consent_to_restart(&mut self) {
+        let is_overdue = self.world.now().since(WorldTime::after_start(self.setup.hostile)) > PROGRESS_WITHIN / 2;
+        if is_overdue && self.stats.disks_restored > 0 && self.stats.consents == 0 && self.degraded().is_some() {
+            self.stats.consents = 1;
+            self.ask_as_admin(ShardId::CLUSTER, Request::RecoverGroups { risk: Risk::Unconfirmed });
+        }
     }
 
     /// Checks that nothing waits for long once the faults have ended.

@@ -92,6 +92,8 @@ pub struct Stats {
     pub scrubs: u64,
     /// Runs that ended because every copy of a block was lost.
     pub lost_to_damage: u64,
+    /// Runs in which an administrator had to restart a group.
+    pub consents: u64,
     /// Snapshots of the volume taken.
     pub snapshots_taken: u64,
     /// Snapshots that the service gave up.
@@ -227,6 +229,7 @@ impl Totals {
             (&mut mine.repairs, theirs.repairs),
             (&mut mine.scrubs, theirs.scrubs),
             (&mut mine.lost_to_damage, theirs.lost_to_damage),
+            (&mut mine.consents, theirs.consents),
             (&mut mine.seconds, theirs.seconds),
             (&mut self.seeds, other.seeds),
             (&mut self.elections, other.elections),
@@ -343,11 +346,16 @@ impl Totals {
         ]
     }
 
-    /// The events that never happened. Also reports if more than one run in a hundred ended with a lost block.
+    /// The events that never happened. Also reports if more than one run in a hundred lost a block, or needed
+    /// an administrator.
     pub fn missing(&self) -> Vec<&'static str> {
-        let rare = self.stats.lost_to_damage * 100 > self.seeds.max(100);
+        let rare = [
+            (self.stats.lost_to_damage, "99% of runs ending without a lost block"),
+            (self.stats.consents, "99% of runs recovering without an administrator"),
+        ];
+        let frequent = rare.into_iter().filter(|(count, _)| count * 100 > self.seeds.max(100)).map(|(_, name)| name);
         let never = self.coverage().into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name);
-        never.chain(rare.then_some("99% of runs ending without a lost block")).collect()
+        never.chain(frequent).collect()
     }
 }
 
@@ -367,6 +375,7 @@ impl fmt::Display for Totals {
             .into_iter()
             .chain(self.snapshot_coverage())
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
+        writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;
         writeln!(f, "{:>12}  runs ended by an unrecoverable block", self.stats.lost_to_damage)
     }
 }
