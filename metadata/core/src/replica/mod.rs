@@ -103,6 +103,7 @@ pub(crate) struct Replica<M> {
     announced: bool,
     reads: reads::Reads,
     sending: BTreeMap<ServerId, transfer::Sending>,
+    catching_up: transfer::CatchingUp,
     receiving: Option<transfer::Receiving>,
     transfer_next: u64,
     ticks: u64,
@@ -146,6 +147,7 @@ impl<M: Machine> Replica<M> {
             announced: false,
             reads: reads::Reads::default(),
             sending: BTreeMap::new(),
+            catching_up: transfer::CatchingUp::default(),
             receiving: None,
             transfer_next: 1,
             ticks: 0,
@@ -340,6 +342,7 @@ impl<M: Machine> Replica<M> {
         );
         self.reads.lose(events);
         self.sending.clear();
+        self.catching_up = transfer::CatchingUp::default();
         if self.leading.take().is_some() {
             counters.leaderships_lost += 1;
             counters.leaderships_lost_in_flight += u64::from(in_flight);

@@ -1,6 +1,7 @@
 //! Handles Raft's `Ready`: the state to persist, the messages to send and the entries to apply.
 
 use super::log::to_record;
+use super::transfer::CatchingUp;
 use super::{Event, InFlight, Replica};
 use crate::api::{Counters, Effect, HardState, LogRecord};
 use crate::machine::Machine;
@@ -194,6 +195,11 @@ impl<M: Machine> Replica<M> {
             // Entries that every server has are no longer needed.
             let slowest = self.node.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(0);
             through = through.max(LogIndex(slowest).min(self.tables_persisted));
+            let needed = self.catching_up.limit(through, |follower| {
+                let matched = LogIndex(self.node.raft.prs().get(follower.0)?.matched);
+                Some((matched, self.ticks - self.heard.get(&follower.0)?))
+            });
+            through = needed.max(store.keep_from(through, through.0 - needed.0, CatchingUp::BYTES_MAX));
         }
         let before = self.node.store().base();
         let base = self.node.mut_store().cut(through);

@@ -8,6 +8,7 @@
 //! * The table's new content is invisible until it is complete and durable. A crash before that leaves the old content.
 //!   A crash after it, but before the log is updated, is detected at the next start (`Replica::new`).
 //! * Parts are accepted in order, and only a few are in flight.
+//! * The leader keeps the entries after a snapshot until the follower has caught up.
 
 use super::transfer::{Receiving, Sending};
 use super::{Event, Replica, describe, members_of};
@@ -32,6 +33,7 @@ impl<M: Machine> Replica<M> {
         self.transfer_next += 1;
         let sending = Sending::new(transfer, self.applied.at(), self.table.snapshot(), self.ticks);
         self.sending.insert(to, sending);
+        self.catching_up.begin(to, self.applied.index);
         self.send_parts(to, effects);
     }
 

@@ -7,7 +7,7 @@ use holdfast_store::{KeyRange, Replacement, StoreError, View};
 use holdfast_types::ShardId;
 use holdfast_types::{LogIndex, ServerId, Term};
 use holdfast_wire::peer::SnapshotPart;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -124,6 +124,34 @@ impl Sending {
     }
 }
 
+/// The followers that were sent a snapshot and have not caught up since. The leader keeps the entries that they need
+/// next. Under load, each snapshot would otherwise be outdated when it arrives.
+#[derive(Default)]
+pub(super) struct CatchingUp {
+    snapshots: BTreeMap<ServerId, LogIndex>,
+}
+
+impl CatchingUp {
+    /// The most bytes of log that are kept for them. The log is in memory, and this is minutes of a busy leader's.
+    pub(super) const BYTES_MAX: u64 = 128 << 20;
+
+    /// Records that a follower is sent the snapshot at `index`.
+    pub(super) fn begin(&mut self, follower: ServerId, index: LogIndex) {
+        self.snapshots.insert(follower, index);
+    }
+
+    /// Lowers a planned cut to what every such follower has. `state` returns a follower's matched index and for how
+    /// many ticks it has been silent, or nothing if it is no member. Forgets those that have caught up or are gone.
+    pub(super) fn limit(&mut self, cut: LogIndex, state: impl Fn(ServerId) -> Option<(LogIndex, u64)>) -> LogIndex {
+        self.snapshots.retain(|follower, index| {
+            let Some((matched, silence)) = state(*follower) else { return false };
+            *index = matched.max(*index);
+            matched < cut && silence < GIVE_UP_TICKS
+        });
+        self.snapshots.values().copied().fold(cut, LogIndex::min)
+    }
+}
+
 /// A transfer from the leader.
 pub(super) struct Receiving {
     pub(super) from: ServerId,
@@ -131,4 +159,22 @@ pub(super) struct Receiving {
     pub(super) at: LogPosition,
     pub(super) next: u32,
     pub(super) replacement: Box<dyn Replacement>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_is_kept_only_for_a_live_follower_that_is_behind() {
+        let (follower, cut) = (ServerId(2), LogIndex(90));
+        for end in [Some((cut, 0)), Some((LogIndex(60), GIVE_UP_TICKS)), None] {
+            let mut catching_up = CatchingUp::default();
+            catching_up.begin(follower, LogIndex(50));
+            assert_eq!(catching_up.limit(cut, |_| Some((LogIndex(3), 0))), LogIndex(50));
+            assert_eq!(catching_up.limit(cut, |_| Some((LogIndex(60), 0))), LogIndex(60));
+            assert_eq!(catching_up.limit(cut, |_| end), cut);
+            assert_eq!(catching_up.limit(cut, |_| Some((LogIndex(60), 0))), cut);
+        }
+    }
 }

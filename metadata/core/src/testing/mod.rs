@@ -285,6 +285,13 @@ impl World {
 
     /// Advances time by one tick.
     pub(crate) fn tick(&mut self) {
+        self.tick_servers();
+        self.deliver();
+        self.disturb();
+    }
+
+    /// Advances time by one tick, and leaves the servers' messages undelivered.
+    pub(crate) fn tick_servers(&mut self) {
         self.now = self.now + TICK;
         self.ticks += 1;
         if self.ticks.is_multiple_of(10) {
@@ -294,8 +301,6 @@ impl World {
         for id in self.servers.keys().copied().collect::<Vec<_>>() {
             self.step(id, Input::Tick { wall });
         }
-        self.deliver();
-        self.disturb();
     }
 
     /// Delivers some messages in any order, duplicating or dropping a few, and makes some writes durable.

@@ -5,6 +5,7 @@ use crate::api::{Caller, Input, Limits};
 use holdfast_types::{InodeId, ShardId};
 use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::namespace::{NewNode, Outcome, Query};
+use holdfast_wire::peer::PeerMessage;
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -146,6 +147,37 @@ fn a_server_far_behind_gets_a_snapshot() {
         world.check();
     }
     assert!(world.core(leader).counters().logs_cut > 0);
+}
+
+#[test]
+fn entries_during_a_transfer_need_no_second_snapshot() {
+    let mut world = World::new(3, 3, |config| config.limits = small_logs());
+    let (s, _) = world.attach();
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    let behind = (1..=3).find(|id| *id != leader && world.leader(ShardId::CLUSTER) != Some(*id)).unwrap();
+    let mut names = 0..;
+    let mut work_without_it = |world: &mut World| {
+        world.isolated.insert(behind);
+        names.by_ref().take(40).for_each(|n| _ = world.create(s, ROOT, &format!("n{n}"), NewNode::File));
+        world.isolated.clear();
+    };
+    work_without_it(&mut world);
+    let is_part = |message: &PeerMessage| matches!(message, PeerMessage::Snapshot(part) if part.part == 3);
+    let is_under_way = |world: &mut World| world.messages.iter().any(|(_, _, message)| is_part(message));
+    for _ in 0..20 {
+        world.tick_servers();
+        world.deliver_while(|world| !is_under_way(world));
+        if is_under_way(&mut world) {
+            break;
+        }
+    }
+    assert!(is_under_way(&mut world));
+    work_without_it(&mut world);
+    let last = world.core(leader).shards()[1].applied;
+    world.until("it catches up", |world| world.core(behind).shards()[1].applied >= last);
+    assert_eq!(world.core(behind).counters().snapshots_installed, 1);
+    world.run(40);
+    world.check();
 }
 
 #[test]
