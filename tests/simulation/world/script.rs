@@ -424,8 +424,10 @@ impl Sim {
 
     /// Mounts again after the pause.
     pub(super) fn mount_now(&mut self, at: usize) {
+        // The auditor repeats its audit, unless its open files would keep out the operator's last visits.
+        let audits = self.phase != Phase::Settling || self.operator.is_none();
         let script = &mut self.clients[at].script;
-        if script.state == State::Away && (script.auditor || self.calls_left > 0) {
+        if script.state == State::Away && (script.auditor && audits || self.calls_left > 0) {
             script.state = State::Mounting;
             script.handles.clear();
             script.readers.clear();

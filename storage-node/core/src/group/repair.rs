@@ -9,6 +9,8 @@
 //!   a newer one.
 //! * The member's digests and checksums may be older or newer than the primary's. This is safe because the operations
 //!   in between are also on the stream, and changes are positional: replaying them has no further effect.
+//! * A fork is the exception, because its result depends on the member's older version. Unless that version is known
+//!   to be equal, the new one is compared after this disk has created it.
 //! * A version above layer 0 is replaced atomically, because a part of it would hide the older one. It shares blocks with
 //!   the older one, which is therefore copied first.
 //! * A copy starts on this group's turn ([`crate::pace`]), which bounds the bytes in flight to a node across all
@@ -40,7 +42,7 @@ const AWAITED_EVERY: Duration = Duration::from_secs(2);
 /// A repair in progress.
 #[derive(Debug)]
 pub(crate) struct Repair {
-    /// Keys not compared yet, in order.
+    /// Keys not compared yet, in the order of their comparison.
     ranges: VecDeque<KeyRange>,
     step: Step,
     /// Lengths of the local chunks in the last listing.
@@ -101,6 +103,20 @@ impl Repair {
     /// The member's version of a chunk that is queued for copying.
     pub(crate) fn wanted(&self, chunk: ChunkKey) -> Option<&Difference> {
         self.todo.iter().find(|difference| difference.chunk == chunk)
+    }
+
+    /// Starts to list the next range, unless a batch is in progress. The listing may miss the versions that this disk
+    /// is still `forking`, so each of them is compared later.
+    fn begin_listing(&mut self, forking: impl Iterator<Item = ChunkKey>) -> Option<KeyRange> {
+        let at_rest = self.todo.is_empty() && self.copying.is_empty() && matches!(self.step, Step::Idle);
+        let range = *self.ranges.front().filter(|_| at_rest)?;
+        let missed: Vec<KeyRange> = forking.filter(|chunk| range.contains(*chunk)).map(KeyRange::chunk).collect();
+        if missed.contains(&range) {
+            return None;
+        }
+        self.ranges.extend(missed);
+        self.step = Step::Listing;
+        Some(range)
     }
 
     /// Everything was compared, and copies were put on the stream.
@@ -174,10 +190,13 @@ impl Repairs {
         self.want_copy(pipeline, base, ctx, member);
         self.poll_copies(pipeline, base, ctx);
         let Some(repair) = self.of.get_mut(&member) else { return false };
-        let at_rest = repair.todo.is_empty() && repair.copying.is_empty() && matches!(repair.step, Step::Idle);
-        if let Some(range) = repair.ranges.front().filter(|_| at_rest) {
-            repair.step = Step::Listing;
-            let command = LocalCommand::List { group: base.group, range: *range, limit: COMPARE_CHUNKS_MAX as u32 };
+        let in_flight = pipeline.ops.values().filter(|op| !op.local_done && op.failed.is_none());
+        let forking = in_flight.filter_map(|op| match op.change {
+            Change::Fork { chunk, .. } if !ctx.config.bugs.has(InjectedBug::ForkNotCompared) => Some(chunk),
+            _ => None,
+        });
+        if let Some(range) = repair.begin_listing(forking) {
+            let command = LocalCommand::List { group: base.group, range, limit: COMPARE_CHUNKS_MAX as u32 };
             base.local(ctx, command, Tag::RepairList(member));
         }
         repair.is_done()
@@ -497,5 +516,22 @@ impl Repairs {
             *holds.entry(*chunk).or_default() += 1;
         }
         holds == self.held
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_is_compared_after_this_disk_has_forked_it() {
+        let version = KeyRange::ALL.first.at(SnapshotNumber(15));
+        let mut repair = Repair::new(vec![KeyRange::ALL]);
+        assert_eq!(repair.begin_listing([version].into_iter()), Some(KeyRange::ALL));
+        repair.ranges.pop_front();
+        repair.step = Step::Idle;
+        assert_eq!(repair.begin_listing([version].into_iter()), None);
+        assert!(!repair.is_done());
+        assert_eq!(repair.begin_listing(std::iter::empty()), Some(KeyRange::chunk(version)));
     }
 }

@@ -81,6 +81,8 @@ pub(crate) async fn read_all(mut hands: Hands) -> Result<(), String> {
 
 /// Rolls the clients' volume back and changes it. Then deletes the members one by one, and reads some that are left.
 pub(crate) async fn delete_all(mut hands: Hands) -> Result<(), String> {
+    // A crashed client's session stays until something needs what it holds.
+    hands.fence_the_dead().await;
     let main = hands.album().volume;
     if let Some(snapshot) = pick(&mut hands, |member| member.source == main) {
         let volume = hands.roll_back(&snapshot).await?;
