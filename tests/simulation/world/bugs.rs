@@ -2,6 +2,7 @@
 //!
 //! The other bugs need races that are too rare in a whole cluster. The unit tests of their cores catch them.
 
+use crate::run::forks::run_fork_in_resync;
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
 use crate::{Failure, Outcome};
 use holdfast_types::InjectedBug;
@@ -15,6 +16,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::FloorIgnored => Some(run_late_duplicate),
         InjectedBug::ChangedBeforeLeading => Some(run_new_leader),
         InjectedBug::DirectoryReleasedBeforeCommit => Some(run_recall_in_burst),
+        InjectedBug::ForkNotCompared => Some(run_fork_in_resync),
         _ => None,
     }
 }

@@ -190,7 +190,7 @@ impl Sim {
     }
 
     fn may_ambush(&self) -> bool {
-        self.phase == Phase::Hostile && self.world.now() > self.ambush_after
+        self.phase == Phase::Hostile && !self.setup.directed && self.world.now() > self.ambush_after
     }
 
     fn lie_in_wait(&mut self, delay: Duration, ambush: Ambush) {

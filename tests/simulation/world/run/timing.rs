@@ -4,7 +4,7 @@
 use super::crossing::{make, run_told_with};
 use super::{Failure, Outcome, Sim};
 use crate::script::{APART, State};
-use holdfast_client_core::{Call, OpenMode, Reply};
+use holdfast_client_core::{Call, HandleId, OpenMode, Reply};
 use holdfast_types::{FileName, InjectedBug, InodeId};
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const OVER_BY: Duration = Duration::from_secs(20);
 /// Deadline for a call or an election.
 const WITHIN: Duration = Duration::from_secs(5);
 
-fn mount(sim: &mut Sim, host: usize) -> Result<(), String> {
+pub(super) fn mount(sim: &mut Sim, host: usize) -> Result<(), String> {
     sim.come(host);
     sim.until_state(host, State::Live)
 }
@@ -25,19 +25,24 @@ fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>, String> {
     sim.answers(record..record + 1, WITHIN)
 }
 
+/// Creates a file in the root on host 0, and opens it for writing.
+pub(super) fn create_open(sim: &mut Sim, name: &str) -> Result<(HandleId, InodeId), String> {
+    let (parent, name, node) = (InodeId::ROOT, FileName::new(name.as_bytes()).expect("a valid name"), NewNode::File);
+    let open = Some(OpenMode { write: true, ..OpenMode::default() });
+    let create = Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open };
+    match call(sim, 0, create)?.as_slice() {
+        [Reply::Created { attributes, handle: Some(handle), .. }] => Ok((*handle, attributes.inode)),
+        replies => Err(format!("no file: {replies:?}")),
+    }
+}
+
 /// The first attempt of a write arrives after its retry, a later write to the same bytes and a read.
 pub(crate) fn run_late_duplicate(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
     run_told_with(seed, bug, OVER_BY, |sim| {
         mount(sim, 0)?;
-        let (parent, name, node) = (InodeId::ROOT, FileName::new(b"f").expect("a valid name"), NewNode::File);
-        let open = Some(OpenMode { write: true, ..OpenMode::default() });
-        let create = Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open };
-        let replies = call(sim, 0, create)?;
-        let [Reply::Created { attributes, handle: Some(handle), .. }] = replies.as_slice() else {
-            return Err(format!("no file: {replies:?}"));
-        };
+        let file = create_open(sim, "f")?;
         sim.stragglers.hold_next_change();
-        sim.write_at_once(0, (*handle, attributes.inode), 0..1);
+        sim.write_at_once(0, file, 0..1);
         sim.advance(WITHIN)
     })
 }

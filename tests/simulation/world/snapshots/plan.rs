@@ -22,6 +22,11 @@ pub(crate) async fn take_snapshots(mut hands: Hands) -> Result<(), String> {
     Ok(())
 }
 
+/// Takes one snapshot of the clients' volume, which must succeed.
+pub(crate) async fn take_one(mut hands: Hands) -> Result<(), String> {
+    hands.take_main().await?.map(drop).ok_or_else(|| "the snapshot failed".into())
+}
+
 fn pick(hands: &mut Hands, matches: impl Fn(&Member) -> bool) -> Option<Member> {
     let members = hands.album().members_where(matches);
     (!members.is_empty()).then(|| hands.prng.pick(&members).clone())
