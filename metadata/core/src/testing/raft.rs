@@ -125,6 +125,8 @@ fn a_server_far_behind_gets_a_snapshot() {
     let behind = (1..=3).find(|id| *id != leader && world.leader(ShardId::CLUSTER) != Some(*id)).unwrap();
     for round in 0..3 {
         world.isolated.insert(behind);
+        // The leader keeps entries for the receiver of its last snapshot until that has been silent for this long.
+        world.run(100);
         for n in 0..40 {
             world.create(s, ROOT, &format!("r{round}n{n}"), NewNode::File);
         }
