@@ -9,27 +9,30 @@ use anyhow::{Context, Result, bail};
 
 use crate::needs;
 
-/// The systems that `--peers` measures unless `--systems` is given. The table compares each with the first.
+/// The systems that `--peers` measures unless `--systems` is given.
 const SYSTEMS: &str = "one-mount,two-hosts,gluster,moosefs,ceph,disk";
 
-/// Runs `benches/race/race.sh`. Options other than `--systems` are fsbench's.
+/// Runs `benches/race/race.sh`. `--label` names the folder of the results. The script gets all options but that and
+/// `--systems`.
 ///
 /// # Errors
 /// When the script cannot start.
 pub fn race(target: &Path, arguments: &[String]) -> Result<bool> {
     let mut systems = SYSTEMS;
+    let mut label = "race";
     let mut options = Vec::new();
     let mut words = arguments.iter();
     while let Some(word) = words.next() {
         match word.as_str() {
             "--peers" => {}
             "--systems" => systems = words.next().with_context(|| format!("--systems needs some of {SYSTEMS}"))?,
+            "--label" => label = words.next().context("--label needs a name")?,
             _ => options.push(word),
         }
     }
     needs::packages()?;
     let mut race = Command::new("benches/race/race.sh");
-    race.args(["release/holdfast", "bench", "bench-results/race"].map(|path| target.join(path)));
+    race.args(["release/holdfast", "bench", &format!("bench-results/{label}")].map(|path| target.join(path)));
     Ok(crate::build_release()? && race.arg(systems).args(options).status().context("cannot start race.sh")?.success())
 }
 
@@ -92,4 +95,54 @@ fn shell(line: &str) -> Result<()> {
         bail!("failed: {line}");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// fsbench's result of one repeat out of `repeats`, with a rate and a time.
+    fn result(repeats: u32, rate: u32, seconds: u32) -> String {
+        format!(
+            r#"{{"label": "", "config": {{"repeats": {repeats}}}, "cpu": {{}}, "resident_mib": {{}}, "errors": {{}},
+                "facts": {{"cpu": "", "cpus": 1, "ram_gib": 1, "kernel": ""}},
+                "results": {{"rate": {{"value": {rate}, "unit": "ops/s", "better": "higher", "samples": [{rate}]}},
+                    "time": {{"value": {seconds}, "unit": "s", "better": "lower", "samples": [{seconds}]}}}}}}"#
+        )
+    }
+
+    #[test]
+    fn the_report_holds_each_row_against_its_own_best_peer() -> Result<()> {
+        let folder = std::env::temp_dir().join(format!("holdfast-report-{}", std::process::id()));
+        std::fs::create_dir(&folder)?;
+        let mut report = Command::new("python3");
+        report.arg(crate::root()?.join("benches/race/report.py"));
+        for (system, result) in [
+            ("one-mount", result(1, 600, 8)),
+            ("one-mount-before", result(1, 200, 16)),
+            ("gluster", result(1, 400, 5)),
+            ("ceph", result(3, 100, 2)),
+            ("disk", result(1, 1200, 1)),
+        ] {
+            let path = folder.join(format!("{system}.json"));
+            std::fs::write(&path, result)?;
+            report.arg(path);
+        }
+        let said = report.output();
+        std::fs::remove_dir_all(&folder)?;
+        let said = said?;
+        assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+        let page = String::from_utf8(said.stdout)?;
+        for row in [
+            "| `rate` | ops/s | 600 | 200 | 400 | 100† | 1,200 |",
+            "| `rate` | GlusterFS | 1.50 | 0.50 |",
+            "| `time` | CephFS | 0.25 | 0.12 |",
+            "| workload | one-mount against one-mount-before | one-mount against local disk |",
+            "| `rate` | 3.00 | 0.50 |",
+            "| `time` | 2.00 | 0.12 |",
+        ] {
+            assert!(page.lines().any(|line| line == row), "no {row} in\n{page}");
+        }
+        Ok(())
+    }
 }

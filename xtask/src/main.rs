@@ -41,7 +41,8 @@ cargo xtask chaos [--minutes 10] [--seed S]
                                         faults at random while workers check themselves; then fsck, scrub, and everything acknowledged
 cargo xtask bench [--quick] [--label NAME] [--shared] [-o OPTIONS]
                                         fsbench on a mount and on the local disk beside it; results in target/bench-results/
-cargo xtask bench --peers [--systems NAME,...] [--quick] [--repeats N] [--only WORKLOAD,...]
+cargo xtask bench --peers [--systems NAME,...] [--quick] [--repeats N] [--only WORKLOAD,...] [--scale FACTOR] [--label NAME]
+                          [--before BINARY] [--delay-ms MS] [--idle-seconds S]
                                         fsbench on Holdfast over a network, GlusterFS, MooseFS, CephFS and the local disk";
 
 fn main() -> ExitCode {
