@@ -28,8 +28,17 @@ def processes(pattern: str) -> list[int]:
     return found
 
 
-def is_mount(pid: int) -> bool:
-    """Whether the process has the FUSE device open, as a mount's worker and its supervisor do."""
+def mount_processes(pids: list[int]) -> list[int]:
+    """Those that have the FUSE device open, and their parents among `pids`. Holdfast's supervisor is such a parent."""
+    workers = set(filter(has_fuse_open, pids))
+    parents = set()
+    for pid in workers:
+        with suppress(*GONE):
+            parents.add(int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]))
+    return [pid for pid in pids if pid in workers | parents]
+
+
+def has_fuse_open(pid: int) -> bool:
     with suppress(*GONE):
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(*GONE):
@@ -68,7 +77,7 @@ def footprint(pattern: str, seconds: float) -> dict[str, float]:
     everyone = processes(pattern)
     if not everyone:
         raise SystemExit(f"no process runs a program that matches {pattern!r}")
-    mounts = [pid for pid in everyone if is_mount(pid)]
+    mounts = mount_processes(everyone)
     figures = {}
     if seconds:
         before, start = cpu_seconds(everyone), time.monotonic()
