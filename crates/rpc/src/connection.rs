@@ -1,6 +1,7 @@
 //! One connection: the hello exchange, then frames in both directions until either end closes. A single task reads,
-//! writes and runs the timers.
+//! runs the timers, and writes the frames that their senders have not written themselves.
 
+use crate::cork::corked;
 use crate::delay::Delay;
 use crate::dial::quic_refused;
 use crate::error::{ConnectError, Refusal};
@@ -9,8 +10,8 @@ use crate::reader::{ReadError, Reader};
 use crate::role::{Expect, PeerIdentity, Role};
 use crate::shared::Shared;
 use crate::stream::Stream;
-use crate::table::{End, Out, Response, units};
-use crate::writer::Writer;
+use crate::table::{End, Response, units};
+use crate::writer::{Out, Writer};
 use bytes::Bytes;
 use holdfast_wire::build::Build;
 use holdfast_wire::credential::{self, Caller};
@@ -19,7 +20,7 @@ use holdfast_wire::kind::Kind;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::AsyncRead;
 
 /// How long an end that has finished sending waits for the other to close.
 const LINGER: Duration = Duration::from_millis(500);
@@ -40,7 +41,7 @@ pub(crate) struct Connection {
     shared: Arc<Shared>,
     peer: PeerIdentity,
     reader: Reader<Box<dyn AsyncRead + Send + Unpin>>,
-    writer: Writer<Box<dyn AsyncWrite + Send + Unpin>>,
+    writer: Box<Writer>,
     quic: Option<quinn::Connection>,
     remote: String,
 }
@@ -55,12 +56,11 @@ impl Connection {
     /// [`ConnectError`] if the other end belongs to another cluster, is not the expected peer, or has no protocol level
     /// in common with us.
     pub async fn introduce(stream: Stream, shared: Arc<Shared>, side: Side) -> Result<Self, ConnectError> {
-        let Stream { read, write, proven, covered, remote, quic, direct } = stream;
+        let Stream { read, write, proven, covered, remote, quic } = stream;
         #[cfg(feature = "faults")]
         let read: Box<dyn tokio::io::AsyncRead + Send + Unpin> = Box::new(holdfast_faults::late(read));
         let (mut reader, mut writer) = (Reader::new(read), Writer::new(write, covered));
-        let hello = Out { header: shared.hello(), deadline: None, message: Bytes::new(), payload: Bytes::new() };
-        writer.encode(hello).map_err(|source| ConnectError::Io { address: remote.clone(), source })?;
+        writer.batch.push(Out::bare(shared.hello()));
         let (peer, build) = match side {
             Side::Dialled(expected) => {
                 let sent = writer.write(|| ()).await;
@@ -92,13 +92,13 @@ impl Connection {
                 checked?
             }
         };
-        shared.up(peer, build, direct, covered);
+        shared.up(peer, build);
         Ok(Self { shared, peer, reader, writer, quic, remote })
     }
 
     /// Runs until either end closes. Then calls `ended`, which must close `shared`, and finally notifies the handler.
     pub async fn run(self, handler: Option<&dyn Handler>, ended: impl FnOnce(End)) {
-        let Self { shared, peer, mut reader, mut writer, quic, remote } = self;
+        let Self { shared, peer, mut reader, writer, quic, remote } = self;
         let link = Link { shared: shared.clone() };
         tracing::debug!(peer = %peer, %remote, connection = shared.id(), "connected");
         if let Some(handler) = handler {
@@ -106,13 +106,14 @@ impl Connection {
         }
         let _guard = DisconnectGuard { handler, peer, link };
         let reason = {
-            let read = read_frames(&mut reader, &shared, peer, handler);
+            // What the handler sends for the frames of one read leaves together.
+            let read = corked(read_frames(&mut reader, &shared, peer, handler));
             tokio::pin!(read);
             tokio::select! {
                 reason = &mut read => reason,
                 reason = shared.run_timers() => reason,
                 () = shared.until_stopped() => "closed here".into(),
-                result = writer.run(&shared) => match result {
+                result = shared.run_writer(writer) => match result {
                     Err(error) => format!("cannot write: {}", whole(&error)).into(),
                     // Everything is sent. Keep reading until the other end closes, so that its last replies arrive.
                     Ok(()) => tokio::time::timeout(LINGER, read).await.unwrap_or_else(|_| "closed here".into()),

@@ -15,6 +15,7 @@ mod order;
 mod strangers;
 mod traffic;
 mod versions;
+mod writes;
 
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 const CLUSTER: ClusterId = ClusterId(77);

@@ -1,22 +1,20 @@
 //! Outgoing connections over QUIC, TLS, plain TCP and Unix sockets.
 
 use crate::error::ConnectError;
+use crate::handshake::{self, Party};
 use crate::identity::Identity;
+use crate::records;
 use crate::role::{Expect, PeerIdentity};
 use crate::stream::{Address, Stream, Transport};
 use quinn::crypto::rustls::QuicClientConfig;
+use rustls::client::UnbufferedClientConnection;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{BufReader, Interest};
+use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket, UnixStream};
-use tokio_rustls::TlsConnector;
 
-/// Read buffer below rustls, which reads only 4 KiB at a time. It saves system calls.
-pub(crate) const TLS_READ_BYTES: usize = 128 << 10;
-/// How much plaintext rustls buffers before it must write records.
-pub(crate) const TLS_WRITE_BYTES: usize = 256 << 10;
 /// The initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the server is
 /// up would be retransmitted only after a second.
 const ROUND_TRIP_FIRST: Duration = Duration::from_millis(10);
@@ -59,15 +57,7 @@ fn broken(address: &Address, source: io::Error) -> ConnectError {
 pub(crate) fn plain(stream: TcpStream, remote: String) -> io::Result<Stream> {
     stream.set_nodelay(true)?;
     let (read, write) = stream.into_split();
-    Ok(Stream {
-        read: Box::new(read),
-        write: Box::new(write),
-        proven: None,
-        covered: false,
-        remote,
-        quic: None,
-        direct: None,
-    })
+    Ok(Stream { read: Box::new(read), write: Box::new(write), proven: None, covered: false, remote, quic: None })
 }
 
 /// Accepts a Unix socket connection if both ends run as the same user, or either runs as root.
@@ -78,39 +68,37 @@ pub(crate) fn unix(stream: UnixStream, remote: String) -> io::Result<Stream> {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("peer has uid {theirs}, not {ours}")));
     }
     let (read, write) = stream.into_split();
-    Ok(Stream {
-        read: Box::new(read),
-        write: Box::new(write),
-        proven: None,
-        covered: false,
-        remote,
-        quic: None,
-        direct: None,
-    })
+    Ok(Stream { read: Box::new(read), write: Box::new(write), proven: None, covered: false, remote, quic: None })
 }
 
 async fn tls(identity: &Identity, tcp: TcpStream, remote: &str, expected: Expect) -> Result<Stream, ConnectError> {
+    let name = expected.server_name(identity.cluster());
+    secure(UnbufferedClientConnection::new(identity.tls()?.client.clone(), name), identity, tcp, remote).await
+}
+
+/// Runs the TLS handshake on a TCP socket, as its client or its server.
+pub(crate) async fn secure(
+    party: Result<impl Party, rustls::Error>,
+    identity: &Identity,
+    mut tcp: TcpStream,
+    remote: &str,
+) -> Result<Stream, ConnectError> {
     let failed = |error: io::Error| match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(reason) => ConnectError::Tls { address: remote.into(), reason: reason.to_string() },
         None => ConnectError::Io { address: remote.into(), source: error },
     };
     tcp.set_nodelay(true).map_err(failed)?;
-    let connector = TlsConnector::from(identity.tls()?.client.clone());
-    let name = expected.server_name(identity.cluster());
-    let mut stream = connector.connect(name, BufReader::with_capacity(TLS_READ_BYTES, tcp)).await.map_err(failed)?;
-    let session = stream.get_mut().1;
-    session.set_buffer_limit(Some(TLS_WRITE_BYTES));
-    let proven = proven(session.peer_certificates(), identity, remote)?;
-    let (read, write) = tokio::io::split(stream);
-    let remote = remote.into();
+    let party = party.map_err(records::broken).map_err(failed)?;
+    let agreed = handshake::run(party, &mut tcp).await.map_err(failed)?;
+    let proven = Some(proven(agreed.chain.as_deref(), identity, remote)?);
+    let (read, write) = records::protect(tcp.into_split(), agreed.keys).map_err(failed)?;
     Ok(Stream {
         read: Box::new(read),
         write: Box::new(write),
-        proven: Some(proven),
+        proven,
         covered: true,
-        remote,
+        remote: remote.into(),
         quic: None,
-        direct: None,
     })
 }
 
@@ -204,7 +192,6 @@ pub(crate) fn quic_stream(
         covered: true,
         remote,
         quic: Some(connection),
-        direct: None,
     })
 }
 

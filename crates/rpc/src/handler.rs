@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Receives requests and messages from peers. Methods run on the connection's task, one at a time, in order of arrival.
-/// They must never block, because that stalls the whole connection.
+/// They must never block, because that stalls the whole connection. They run under a [`crate::Cork`], so what they
+/// send leaves after the frames that have already arrived are handled, or at [`crate::Cork::flush`].
 pub trait Handler: Send + Sync + 'static {
     /// Called when a peer has connected and identified itself, before any other method for that connection.
     fn connected(&self, from: &PeerIdentity, link: &Link) {

@@ -201,13 +201,7 @@ async fn until_work(shared: &Shared) {
 }
 
 fn fresh(target: &Target, units: &Arc<Semaphore>, dropped_casts: &Arc<AtomicU64>) -> Arc<Shared> {
-    Arc::new(Shared::new(
-        target.identity.clone(),
-        target.name.clone(),
-        target.bounds,
-        units.clone(),
-        dropped_casts.clone(),
-    ))
+    Shared::new(target.identity.clone(), target.name.clone(), target.bounds, units.clone(), dropped_casts.clone())
 }
 
 /// The task that connects a lane and runs its connection.

@@ -6,6 +6,8 @@
 //! server. Either end can call the other over an existing connection ([`Link`]), which is how a server reaches a client
 //! that it cannot dial.
 //!
+//! The thread that sends a small frame also writes it to the socket, unless it holds a [`Cork`].
+//!
 //! Invariants:
 //! * A request completes exactly once: with a response, a refusal, or an error that says whether it may have been
 //!   executed ([`RpcError::may_have_executed`]).
@@ -20,12 +22,14 @@ pub mod ca;
 mod connection;
 #[cfg(test)]
 mod contract;
+mod cork;
 mod delay;
 mod dial;
 mod directory;
 mod error;
 pub mod files;
 mod handler;
+mod handshake;
 mod identity;
 mod keyring;
 mod lane;
@@ -35,9 +39,11 @@ mod options;
 mod peer;
 mod probe;
 mod reader;
+mod records;
 pub mod renewal;
 pub mod retry;
 mod role;
+mod segments;
 mod server;
 mod shared;
 pub mod signing_request;
@@ -49,6 +55,7 @@ mod vault;
 mod writer;
 
 pub use build::{set_commit, this_build};
+pub use cork::Cork;
 pub use delay::{Delay, Stage};
 pub use error::{CastError, IdentityError, Refusal};
 pub use error::{ConnectError, RpcError};

@@ -1,12 +1,13 @@
 //! Listening sockets and incoming handshakes for each transport.
 
-use crate::dial::{TLS_READ_BYTES, TLS_WRITE_BYTES, plain, proven, quic_socket, quic_stream, transport_config, unix};
+use crate::dial::{plain, quic_socket, quic_stream, secure, transport_config, unix};
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::local;
 use crate::stream::{Address, Stream, Transport};
 use crate::tls;
 use quinn::{AsyncUdpSocket, Runtime};
+use rustls::server::UnbufferedServerConnection;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt;
@@ -14,9 +15,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
-use tokio_rustls::TlsAcceptor;
 
 /// How long a closing QUIC endpoint waits for its peers to acknowledge the close.
 const CLOSE_PATIENCE: Duration = Duration::from_millis(300);
@@ -269,19 +268,7 @@ impl Accepted {
             Self::Unix(stream) => unix(stream, remote.clone()).map_err(broken),
             Self::Local(stream) => local::admit(identity, stream).await,
             Self::Tls(tcp, _) => {
-                tcp.set_nodelay(true).map_err(broken)?;
-                let acceptor = TlsAcceptor::from(identity.tls()?.server.clone());
-                let buffered = BufReader::with_capacity(TLS_READ_BYTES, tcp);
-                let mut stream = acceptor
-                    .accept(buffered)
-                    .await
-                    .map_err(|e| ConnectError::Tls { address: remote.clone(), reason: e.to_string() })?;
-                let session = stream.get_mut().1;
-                session.set_buffer_limit(Some(TLS_WRITE_BYTES));
-                let proven = proven(session.peer_certificates(), identity, &remote)?;
-                let (read, write) = tokio::io::split(stream);
-                let (read, write) = (Box::new(read), Box::new(write));
-                Ok(Stream { read, write, proven: Some(proven), covered: true, remote, quic: None, direct: None })
+                secure(UnbufferedServerConnection::new(identity.tls()?.server.clone()), identity, tcp, &remote).await
             }
             Self::Quic(incoming) => {
                 let failed =

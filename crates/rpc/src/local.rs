@@ -21,17 +21,13 @@ use crate::dial::proven;
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::role::{Expect, PeerIdentity};
-use crate::stream::{Direct, Stream};
+use crate::stream::Stream;
 use holdfast_types::ClusterId;
 use socket2::SockRef;
 use std::ffi::OsStr;
-use std::io::{self, IoSlice};
-use std::net::Shutdown;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -90,57 +86,7 @@ fn shown(server: PeerIdentity) -> String {
 fn stream(socket: UnixStream, proven: PeerIdentity, remote: String) -> io::Result<Stream> {
     // Smaller buffers only cost more system calls.
     let _ = SockRef::from(&socket).set_send_buffer_size(BUFFER_BYTES);
-    let socket = Arc::new(socket);
-    let (read, write) = (Box::new(Half(socket.clone())), Box::new(Half(socket.clone())));
+    let (read, write) = socket.into_split();
     // Kernel memory is as reliable as our own, so payloads need no checksum here.
-    Ok(Stream { read, write, proven: Some(proven), covered: true, remote, quic: None, direct: Some(Direct(socket)) })
-}
-
-/// One direction of a socket. (tokio's own halves cannot be shared with [`Direct`].)
-struct Half(Arc<UnixStream>);
-
-impl AsyncRead for Half {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        loop {
-            ready!(self.0.poll_read_ready(context))?;
-            // Read into uninitialized memory: zeroing it first would cost as much as the read.
-            match self.0.try_read_buf(buffer) {
-                Ok(_) => return Poll::Ready(Ok(())),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Poll::Ready(Err(error)),
-            }
-        }
-    }
-}
-
-impl AsyncWrite for Half {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        loop {
-            ready!(self.0.poll_write_ready(context))?;
-            match self.0.try_write_vectored(slices) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return Poll::Ready(done),
-            }
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(SockRef::from(&*self.0).shutdown(Shutdown::Write))
-    }
+    Ok(Stream { read: Box::new(read), write: Box::new(write), proven: Some(proven), covered: true, remote, quic: None })
 }

@@ -169,8 +169,19 @@ impl Peer {
 
     /// Like [`Self::call_then`], with all options.
     pub fn request_then(&self, request: Request, then: impl FnOnce(Result<Response, RpcError>) + Send + 'static) {
+        self.request_pieces_then(request, Vec::new(), then);
+    }
+
+    /// Like [`Self::request_then`], and appends `pieces` to the payload without joining them first.
+    pub fn request_pieces_then(
+        &self,
+        request: Request,
+        pieces: Vec<Bytes>,
+        then: impl FnOnce(Result<Response, RpcError>) + Send + 'static,
+    ) {
         let lane = self.lane(request.lane);
-        let draft = request.draft();
+        let mut draft = request.draft();
+        draft.payload.append(pieces);
         let completion = Completion::Callback(Box::new(then));
         let permit = match lane.shared().try_units(&draft) {
             Ok(permit) => permit,

@@ -1,7 +1,8 @@
 //! Reads frames from a byte stream. A large body is read directly into its own buffer; small ones share a buffer.
 
 use crate::buffers::Buffer;
-use bytes::{BufMut, Bytes, BytesMut};
+use crate::cork::Cork;
+use bytes::{Bytes, BytesMut};
 use holdfast_wire::frame::{FrameError, HEADER_BYTES, Header};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -58,13 +59,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             self.fill(length, progress).await?;
             return Ok(self.buffer.split_to(length).freeze());
         }
-        let mut body = Buffer::new(length);
-        body.rest().extend_from_slice(&self.buffer);
+        // Delayed frames must not wait for a long read.
+        Cork::flush();
+        let (mut body, mut filled) = (Buffer::new(length), self.buffer.len());
+        body[..filled].copy_from_slice(&self.buffer);
         self.buffer.clear();
-        while body.len() < length {
-            let rest = length - body.len();
-            if self.io.read_buf(&mut body.rest().limit(rest)).await? == 0 {
-                return Err(ReadError::End);
+        while filled < length {
+            match self.io.read(&mut body[filled..]).await? {
+                0 => return Err(ReadError::End),
+                read => filled += read,
             }
             progress();
         }

@@ -267,7 +267,7 @@ impl Host {
         };
         let units = Shared::semaphore(&bounds);
         let name: Arc<str> = remote.as_str().into();
-        let shared = Arc::new(Shared::new(self.identity.clone(), name, bounds, units, Arc::new(AtomicU64::new(0))));
+        let shared = Shared::new(self.identity.clone(), name, bounds, units, Arc::new(AtomicU64::new(0)));
         self.enter(&shared);
         let _entry = Entry { host: self.clone(), shared: shared.clone() };
         let admit = async {

@@ -7,24 +7,28 @@
 //!
 //! Invariants:
 //! * A call is completed exactly once, outside the lock.
-//! * Code that queues a frame wakes the writer or sends the frame itself. Code that frees capacity wakes the reader.
-//! * Bytes are sent in queue order. A frame bypasses the writer only while the writer is idle.
+//! * A queued frame always has a thread that will write it: its sender, the thread that has the writer, or the
+//!   connection's task. Code that frees capacity wakes the reader.
+//! * Bytes are sent in queue order, because only the thread that has the writer takes frames from the queue.
+//! * A sender never waits for the socket. It leaves what the socket does not accept to the connection's task.
 
+use crate::buffers;
+use crate::cork::{self, Flush};
 use crate::directory::Informant;
 use crate::error::{CastError, Refusal, RpcError};
 use crate::identity::Identity;
 use crate::role::PeerIdentity;
-use crate::stream::Direct;
-use crate::table::{Completion, DEADLINE_MAX, Draft, End, Out, Phase, Response, Returned, Table, UNIT_BYTES, units};
+use crate::table::{Completion, DEADLINE_MAX, Draft, End, Phase, Response, Returned, Table, UNIT_BYTES, units};
+use crate::writer::{Out, Writer};
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameError, FrameKind, Header, TraceContext};
 use holdfast_wire::kind::Kind;
 use std::fmt;
-use std::io::IoSlice;
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -40,14 +44,16 @@ pub(crate) struct Bounds {
     pub idle_timeout: Duration,
 }
 
-/// Largest frame that is sent on the caller's thread. Copying it takes about as long as waking another thread.
-const DIRECT_BYTES_MAX: u64 = 32 << 10;
+/// The most bytes that a sender writes itself. For more, waking the connection's task costs little in comparison, and
+/// lets another core encrypt while the sender goes on.
+const DIRECT_BYTES_MAX: u64 = 160 << 10;
 
 /// Largest frame, in bytes.
 const FRAME_BYTES_MAX: u64 = limits::FRAME_HEADER_BYTES + limits::MESSAGE_BYTES_MAX + limits::PAYLOAD_BYTES_MAX;
 
 pub(crate) struct Shared {
     id: u64,
+    this: Weak<Self>,
     identity: Identity,
     name: OnceLock<Arc<str>>,
     target: Arc<str>,
@@ -55,9 +61,7 @@ pub(crate) struct Shared {
     bounds: Bounds,
     units: Arc<Semaphore>,
     table: Mutex<Table>,
-    /// The handle that bypasses the writer, if the transport has one, and whether the transport protects payloads.
-    direct: OnceLock<(Direct, bool)>,
-    /// Wakes the writer, or the task that connects.
+    /// Wakes the connection's task, to connect or to write.
     pub work: Notify,
     timers: Notify,
     resume: Notify,
@@ -85,6 +89,12 @@ impl Informant for Shared {
     }
 }
 
+impl Flush for Shared {
+    fn flush(&self) {
+        self.write_now(self.lock());
+    }
+}
+
 impl Shared {
     /// `target` names the other end until its hello arrives.
     pub fn new(
@@ -93,10 +103,11 @@ impl Shared {
         bounds: Bounds,
         units: Arc<Semaphore>,
         dropped_casts: Arc<AtomicU64>,
-    ) -> Self {
+    ) -> Arc<Self> {
         static ID_LAST: AtomicU64 = AtomicU64::new(0);
-        Self {
+        Arc::new_cyclic(|this| Self {
             id: ID_LAST.fetch_add(1, Ordering::Relaxed) + 1,
+            this: this.clone(),
             identity,
             name: OnceLock::new(),
             target,
@@ -104,7 +115,6 @@ impl Shared {
             bounds,
             units,
             table: Mutex::new(Table::new()),
-            direct: OnceLock::new(),
             work: Notify::new(),
             timers: Notify::new(),
             resume: Notify::new(),
@@ -116,7 +126,7 @@ impl Shared {
             born: Instant::now(),
             read_ms: AtomicU64::new(0),
             write_ms: AtomicU64::new(0),
-        }
+        })
     }
 
     /// Creates the semaphore that limits a connection's calls in flight.
@@ -161,13 +171,9 @@ impl Shared {
     }
 
     /// Marks the connection as established, after both hellos.
-    pub fn up(&self, peer: PeerIdentity, build: Build, direct: Option<Direct>, covered: bool) {
+    pub fn up(&self, peer: PeerIdentity, build: Build) {
         self.name.set(peer.to_string().into()).expect("one hello per connection");
         self.peer.set((peer, build)).expect("one hello per connection");
-        if let Some(direct) = direct {
-            let first = self.direct.set((direct, covered));
-            assert!(first.is_ok(), "one hello per connection");
-        }
         self.touch_read();
         self.touch_write();
         let mut table = self.lock();
@@ -178,16 +184,16 @@ impl Shared {
 
     /// Fails all pending calls. Later calls fail immediately.
     pub fn close(&self, end: &End) {
-        let (calls, queue) = {
+        let ((calls, queue), writer) = {
             let mut table = self.lock();
             if matches!(table.phase, Phase::Closed(_)) {
                 return;
             }
-            table.close(end)
+            (table.close(end), table.writer.take())
         };
         let casts = queue.iter().filter(|out| out.header.kind == FrameKind::OneWay).count();
         self.dropped_casts.fetch_add(casts as u64, Ordering::Relaxed);
-        drop(queue);
+        drop((queue, writer));
         self.stop();
         for call in calls {
             let error = self.ended(end, call.sent);
@@ -218,7 +224,7 @@ impl Shared {
 
     /// Reserves capacity for a call, without waiting.
     pub fn try_units(&self, draft: &Draft) -> Result<OwnedSemaphorePermit, RpcError> {
-        check_lengths(&draft.message, &draft.payload).map_err(RpcError::TooLarge)?;
+        check_lengths(&draft.message, draft.payload.len()).map_err(RpcError::TooLarge)?;
         self.units.clone().try_acquire_many_owned(draft.units()).map_err(|_| RpcError::Full { peer: self.name() })
     }
 
@@ -237,7 +243,8 @@ impl Shared {
         let mut header = self.header(FrameKind::Request, kind, request);
         header.trace = trace;
         self.put(table, Out { header, deadline: Some(deadline), message, payload });
-        if sooner {
+        // The timers wake within a heartbeat anyway.
+        if sooner && deadline < Instant::now() + self.bounds.heartbeat {
             self.timers.notify_one();
         }
         Ok(request)
@@ -273,7 +280,7 @@ impl Shared {
 
     /// Queues a one-way message.
     pub fn cast(&self, kind: u16, message: Bytes, payload: Bytes, trace: TraceContext) -> Result<(), CastError> {
-        check_lengths(&message, &payload)?;
+        check_lengths(&message, payload.len())?;
         let table = self.lock();
         if matches!(table.phase, Phase::Closed(_)) {
             return Err(CastError::NotConnected);
@@ -284,37 +291,41 @@ impl Shared {
         }
         let mut header = self.header(FrameKind::OneWay, kind, 0);
         header.trace = trace;
-        self.put(table, Out { header, deadline: None, message, payload });
+        self.put(table, Out { header, deadline: None, message, payload: payload.into() });
         Ok(())
     }
 
-    /// Queues a frame. Sends it immediately if it is small and the writer is idle; otherwise wakes the writer.
-    fn put(&self, mut table: MutexGuard<'_, Table>, out: Out) {
-        let direct = self.direct.get().filter(|_| table.is_quiet() && out.bytes() <= DIRECT_BYTES_MAX);
-        let mut wake = table.push(out);
-        if let Some((direct, covered)) = direct {
-            self.send_directly(&mut table, direct, *covered);
-            wake = !table.rest.is_empty() || table.draining && table.serving.is_empty();
-        }
-        drop(table);
-        if wake {
-            self.work.notify_one();
+    /// Queues a frame, and writes it unless this thread has a cork.
+    fn put<'a>(&'a self, mut table: MutexGuard<'a, Table>, out: Out) {
+        let is_first = table.push(out);
+        if matches!(table.phase, Phase::Waiting) {
+            drop(table);
+            if is_first {
+                self.work.notify_one();
+            }
+        } else if cork::is_inserted() && table.queued_bytes <= DIRECT_BYTES_MAX {
+            drop(table);
+            cork::delay(self.this.clone());
+        } else {
+            self.write_now(table);
         }
     }
 
-    /// Sends the only queued frame. If the socket fails or accepts only a part, the writer sends the rest.
-    fn send_directly(&self, table: &mut Table, direct: &Direct, covered: bool) {
-        let mut one = Vec::with_capacity(1);
-        table.take(Instant::now(), &mut one);
-        let Some(mut out) = one.pop() else { return };
-        // The lengths were checked before the frame was queued.
-        out.header.describe(&out.message, &out.payload, covered).expect("bodies are within their limits");
-        let header = out.header.encode();
-        let parts: [&[u8]; 3] = [&header, &out.message, &out.payload];
-        let sent = direct.send(&parts.map(IoSlice::new)).unwrap_or(0);
-        self.touch_write();
-        if (sent as u64) < out.bytes() {
-            table.rest = Bytes::from(parts.concat()).slice(sent..);
+    /// Writes the queued frames on this thread, as far as that is quick. Wakes the connection's task for the rest.
+    fn write_now<'a>(&'a self, mut table: MutexGuard<'a, Table>) {
+        // If a handler's panic is ending the connection, a last reply would make the peer go on using it.
+        let mut budget = if std::thread::panicking() { 0 } else { DIRECT_BYTES_MAX };
+        while (1..=budget).contains(&table.queued_bytes) {
+            let Some(mut writer) = table.writer.take_if(|writer| writer.is_idle()) else { break };
+            // Halving ends the loop soon, even if other threads keep adding frames.
+            budget = (budget - table.queued_bytes) / 2;
+            self.fill(table, &mut writer);
+            writer.write_now(|| self.touch_write());
+            table = self.put_back(writer);
+        }
+        if table.needs_writing() {
+            drop(table);
+            self.work.notify_one();
         }
     }
 
@@ -354,12 +365,12 @@ impl Shared {
     }
 
     pub fn answer(&self, request: u64, kind: u16, message: Bytes, payload: Bytes, trace: TraceContext) {
-        if let Err(error) = check_lengths(&message, &payload) {
+        if let Err(error) = check_lengths(&message, payload.len()) {
             tracing::error!(peer = %self.name(), kind, %error, "answer is too large to be sent");
             return self.refuse(request, Refusal::Other);
         }
         let header = Header { trace, ..self.header(FrameKind::Response, kind, request) };
-        self.finish(request, Out { header, deadline: None, message, payload });
+        self.finish(request, Out { header, deadline: None, message, payload: payload.into() });
     }
 
     pub fn refuse(&self, request: u64, refusal: Refusal) {
@@ -386,7 +397,7 @@ impl Shared {
 
     fn wake_if_drained(&self) {
         let table = self.lock();
-        if table.draining && table.serving.is_empty() {
+        if table.is_drained() {
             drop(table);
             self.work.notify_one();
         }
@@ -425,28 +436,54 @@ impl Shared {
 
     // ---- the writer
 
-    /// Waits for output and moves it into `rest`, to be sent first, and `batch`. Returns `false` when there will be no
-    /// more. The caller must have passed all earlier output to the transport.
-    pub async fn take(&self, rest: &mut Bytes, batch: &mut Vec<Out>) -> bool {
+    /// Lends `writer` to senders, and writes what they leave. Returns once the connection is drained and its write half
+    /// shut down.
+    pub async fn run_writer(&self, writer: Box<Writer>) -> io::Result<()> {
+        drop(self.put_back(writer));
         loop {
-            {
-                let mut table = self.lock();
-                *rest = std::mem::take(&mut table.rest);
-                table.take(Instant::now(), batch);
-                table.writing = !batch.is_empty() || !rest.is_empty();
-                if table.writing {
-                    break;
-                }
-                if matches!(table.phase, Phase::Closed(_)) || table.draining && table.serving.is_empty() {
-                    return false;
-                }
+            let Some((mut writer, is_drained)) = self.take_writer() else {
+                self.work.notified().await;
+                continue;
+            };
+            if is_drained && writer.is_idle() {
+                return writer.shutdown().await;
             }
-            self.work.notified().await;
+            writer.write(|| self.touch_write()).await?;
+            drop(self.put_back(writer));
         }
+    }
+
+    /// Takes the writer with its next batch, if it has something to do. Also returns whether the connection is drained.
+    fn take_writer(&self) -> Option<(Box<Writer>, bool)> {
+        let mut table = self.lock();
+        let (is_needed, is_drained) = (table.needs_writing(), table.is_drained());
+        let mut writer = table.writer.take_if(|_| is_needed)?;
+        // Frames stay in the queue while the socket is full, where they count against its limit and can be cancelled.
+        if writer.is_idle() {
+            self.fill(table, &mut writer);
+        }
+        Some((writer, is_drained))
+    }
+
+    /// Moves the next batch from the queue to the writer.
+    fn fill(&self, mut table: MutexGuard<'_, Table>, writer: &mut Writer) {
+        table.take(Instant::now(), &mut writer.batch);
+        drop(table);
         if self.paused.load(Ordering::SeqCst) {
             self.resume.notify_one();
         }
-        true
+    }
+
+    /// Makes the writer available again. A closed connection drops it, so that no handle keeps the socket open.
+    fn put_back(&self, writer: Box<Writer>) -> MutexGuard<'_, Table> {
+        let mut table = self.lock();
+        if matches!(table.phase, Phase::Closed(_)) {
+            drop(table);
+            drop(writer);
+            return self.lock();
+        }
+        table.writer = Some(writer);
+        table
     }
 
     pub fn has_work(&self) -> bool {
@@ -479,6 +516,7 @@ impl Shared {
                 let error = RpcError::Deadline { peer: self.name(), sent: call.sent, waited: call.waited };
                 call.completion.run(Err(error));
             }
+            buffers::release_idle(now);
             if let Some(reason) = self.check_silence() {
                 return reason;
             }
@@ -510,12 +548,12 @@ impl Shared {
     }
 }
 
-pub(crate) fn check_lengths(message: &[u8], payload: &[u8]) -> Result<(), FrameError> {
+pub(crate) fn check_lengths(message: &[u8], payload_length: usize) -> Result<(), FrameError> {
     if message.len() as u64 > limits::MESSAGE_BYTES_MAX {
         return Err(FrameError::MessageTooLong(message.len() as u64));
     }
-    if payload.len() as u64 > limits::PAYLOAD_BYTES_MAX {
-        return Err(FrameError::PayloadTooLong(payload.len() as u64));
+    if payload_length as u64 > limits::PAYLOAD_BYTES_MAX {
+        return Err(FrameError::PayloadTooLong(payload_length as u64));
     }
     Ok(())
 }

@@ -3,12 +3,9 @@
 use crate::error::ConnectError;
 use crate::role::PeerIdentity;
 use std::fmt;
-use std::io::{self, IoSlice};
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
 
 /// The protocol that carries a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,22 +110,6 @@ pub(crate) struct Stream {
     pub remote: String,
     /// Keeps a QUIC connection open.
     pub quic: Option<quinn::Connection>,
-    /// Lets small frames bypass `write`.
-    pub direct: Option<Direct>,
-}
-
-/// Sends a small frame on the caller's thread while the writer is idle, which saves waking the connection's task.
-#[derive(Debug)]
-pub(crate) struct Direct(pub Arc<UnixStream>);
-
-impl Direct {
-    /// Sends as much as the socket accepts without blocking, and returns the number of bytes.
-    pub fn send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match self.0.try_write_vectored(slices) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
-            done => done,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@
 
 use crate::delay::Delay;
 use crate::error::{ConnectError, RpcError};
+use crate::writer::{Out, Payload, Writer};
 use bytes::Bytes;
-use holdfast_wire::frame::{HEADER_BYTES, Header, TraceContext};
+use holdfast_wire::frame::{Header, TraceContext};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ pub struct Response {
 pub(crate) struct Draft {
     pub kind: u16,
     pub message: Bytes,
-    pub payload: Bytes,
+    pub payload: Payload,
     pub deadline: Instant,
     pub waited: Duration,
     pub trace: TraceContext,
@@ -45,7 +46,7 @@ pub(crate) struct Draft {
 
 impl Draft {
     pub fn new(kind: u16, message: Bytes, payload: Bytes, deadline: Duration) -> Self {
-        let waited = deadline.min(DEADLINE_MAX);
+        let (payload, waited) = (payload.into(), deadline.min(DEADLINE_MAX));
         Self { kind, message, payload, deadline: Instant::now() + waited, waited, trace: TraceContext::default() }
     }
 
@@ -72,20 +73,6 @@ impl Completion {
             Self::Channel(sender) => drop(sender.send(result)),
             Self::Callback(then) => then(result),
         }
-    }
-}
-
-/// A frame that waits for the writer, which completes its header.
-pub(crate) struct Out {
-    pub header: Header,
-    pub deadline: Option<Instant>,
-    pub message: Bytes,
-    pub payload: Bytes,
-}
-
-impl Out {
-    pub fn bytes(&self) -> u64 {
-        (HEADER_BYTES + self.message.len() + self.payload.len()) as u64
     }
 }
 
@@ -121,10 +108,8 @@ pub(crate) struct Table {
     pub phase: Phase,
     pub queue: VecDeque<Out>,
     pub queued_bytes: u64,
-    /// The writer holds bytes that it has not yet passed to the transport.
-    pub writing: bool,
-    /// The unsent remainder of a frame that bypassed the writer. It is sent before all queued frames.
-    pub rest: Bytes,
+    /// The writer, while no thread uses it. The thread that puts it back must look at the queue.
+    pub writer: Option<Box<Writer>>,
     request_last: u64,
     calls: HashMap<u64, Call>,
     deadlines: BTreeSet<(Instant, u64)>,
@@ -135,20 +120,13 @@ pub(crate) struct Table {
     pub draining: bool,
 }
 
-impl Out {
-    pub fn bare(header: Header) -> Self {
-        Self { header, deadline: None, message: Bytes::new(), payload: Bytes::new() }
-    }
-}
-
 impl Table {
     pub fn new() -> Self {
         Self {
             phase: Phase::Waiting,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            writing: false,
-            rest: Bytes::new(),
+            writer: None,
             request_last: 0,
             calls: HashMap::new(),
             deadlines: BTreeSet::new(),
@@ -185,7 +163,7 @@ impl Table {
         (calls.into_iter().map(|(_, call)| call).collect(), std::mem::take(&mut self.queue))
     }
 
-    /// Queues a frame; true when the writer may be asleep.
+    /// Queues a frame; true if it is the only one.
     pub fn push(&mut self, out: Out) -> bool {
         if matches!(self.phase, Phase::Closed(_)) {
             return false;
@@ -196,9 +174,14 @@ impl Table {
         idle
     }
 
-    /// Whether the writer is idle and the queue is empty, so that the next frame may bypass the writer.
-    pub fn is_quiet(&self) -> bool {
-        matches!(self.phase, Phase::Up) && !self.writing && self.queue.is_empty() && self.rest.is_empty()
+    /// Whether the connection is shutting down and has no request left to answer.
+    pub fn is_drained(&self) -> bool {
+        self.draining && self.serving.is_empty()
+    }
+
+    /// Whether the writer has something to do, and no thread uses it.
+    pub fn needs_writing(&self) -> bool {
+        self.writer.as_ref().is_some_and(|writer| !writer.is_idle() || !self.queue.is_empty() || self.is_drained())
     }
 
     pub fn remove(&mut self, request: u64) -> Option<Call> {

@@ -65,6 +65,8 @@ impl Configs {
         let suite = |_| IdentityError::Tls(rustls::Error::General("no cipher suite for QUIC".into()));
         let quic_client = Arc::new(QuicClientConfig::try_from(client.clone()).map_err(suite)?);
         let quic_server = Arc::new(QuicServerConfig::try_from(server.clone()).map_err(suite)?);
+        // On TCP, `crate::records` takes over the keys after the handshake.
+        (client.enable_secret_extraction, server.enable_secret_extraction) = (true, true);
         let (client, server) = (Arc::new(client), Arc::new(server));
         let (local_client, local_server) = (Arc::new(local_client), Arc::new(local_server));
         Ok(Self { client, server, local_client, local_server, quic_client, quic_server, keyring, secret })

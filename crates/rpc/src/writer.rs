@@ -1,89 +1,149 @@
 //! Writes frames to a byte stream, in as few writes as possible and without copying large bodies.
+//!
+//! Invariant: a write can stop at any byte, and the next one goes on from there, on any thread.
 
-use crate::shared::Shared;
-use crate::table::Out;
-use bytes::{Buf, Bytes, BytesMut};
-use std::collections::VecDeque;
-use std::io::{self, IoSlice};
+use crate::segments::Segments;
+use bytes::{Bytes, BytesMut};
+use holdfast_wire::frame::{HEADER_BYTES, Header};
+use std::io;
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 /// A body up to this size is copied next to its header: cheaper than one more slice in the system call.
 const COPIED_BODY_BYTES: usize = 8 << 10;
-/// Slices in one write.
-const SLICES: usize = 64;
+/// The writer does not keep a copy buffer that a burst has grown beyond this size.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) struct Writer<W> {
-    io: W,
-    covered: bool,
-    scratch: BytesMut,
-    segments: VecDeque<Bytes>,
+/// A frame that waits for the writer, which completes its header.
+pub(crate) struct Out {
+    pub header: Header,
+    pub deadline: Option<Instant>,
+    pub message: Bytes,
+    pub payload: Payload,
 }
 
-impl<W: AsyncWrite + Unpin> Writer<W> {
-    pub fn new(io: W, covered: bool) -> Self {
-        Self { io, covered, scratch: BytesMut::new(), segments: VecDeque::new() }
+impl Out {
+    pub fn bare(header: Header) -> Self {
+        Self { header, deadline: None, message: Bytes::new(), payload: Bytes::new().into() }
     }
 
-    /// Sends the frames of `shared` until it has no more, then shuts down the write half.
-    pub async fn run(&mut self, shared: &Shared) -> io::Result<()> {
-        let (mut rest, mut batch) = (Bytes::new(), Vec::new());
-        while shared.take(&mut rest, &mut batch).await {
-            if !rest.is_empty() {
-                self.segments.push_back(std::mem::take(&mut rest));
-            }
-            for out in batch.drain(..) {
-                self.encode(out)?;
-            }
-            self.write(|| shared.touch_write()).await?;
+    pub fn bytes(&self) -> u64 {
+        (HEADER_BYTES + self.message.len() + self.payload.len()) as u64
+    }
+}
+
+/// A payload in pieces, which arrives as one. Most have a single piece, and allocate no list.
+pub(crate) struct Payload {
+    first: Bytes,
+    rest: Vec<Bytes>,
+    length: usize,
+}
+
+impl From<Bytes> for Payload {
+    fn from(first: Bytes) -> Self {
+        Self { length: first.len(), first, rest: Vec::new() }
+    }
+}
+
+impl Payload {
+    pub fn len(&self) -> usize {
+        self.length
+    }
+
+    pub fn append(&mut self, pieces: Vec<Bytes>) {
+        self.length += pieces.iter().map(Bytes::len).sum::<usize>();
+        self.rest.extend(pieces);
+    }
+
+    fn joined(self) -> Self {
+        Bytes::from([vec![self.first], self.rest].concat().concat()).into()
+    }
+}
+
+pub(crate) struct Writer {
+    io: Box<dyn AsyncWrite + Send + Unpin>,
+    covered: bool,
+    /// The frames that the next write sends.
+    pub batch: Vec<Out>,
+    scratch: BytesMut,
+    segments: Segments,
+    /// A write has begun and not succeeded yet. The transport may hold some of its bytes.
+    unfinished: bool,
+    /// The error of [`Self::write_now`], for the next [`Self::write`] to return.
+    failure: Option<io::Error>,
+}
+
+impl Writer {
+    pub fn new(io: Box<dyn AsyncWrite + Send + Unpin>, covered: bool) -> Box<Self> {
+        let (batch, scratch, segments) = Default::default();
+        Box::new(Self { io, covered, batch, scratch, segments, unfinished: false, failure: None })
+    }
+
+    /// Whether every frame so far has been sent.
+    pub fn is_idle(&self) -> bool {
+        self.batch.is_empty() && !self.unfinished
+    }
+
+    /// Sends what an earlier write has left, then the batch. Calls `progress` whenever the transport accepts bytes.
+    pub async fn write(&mut self, progress: impl Fn()) -> io::Result<()> {
+        if let Some(error) = self.failure.take() {
+            return Err(error);
         }
+        self.unfinished = true;
+        self.encode_batch()?;
+        std::future::poll_fn(|context| self.segments.poll_send(&mut self.io, context, &progress)).await?;
+        self.io.flush().await?;
+        self.unfinished = false;
+        Ok(())
+    }
+
+    /// Sends as much as the transport accepts at once. Unless the writer is idle afterwards, [`Self::write`] must follow.
+    pub fn write_now(&mut self, progress: impl Fn()) {
+        let result = std::pin::pin!(self.write(progress)).poll(&mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(Err(error)) = result {
+            self.failure = Some(error);
+        }
+    }
+
+    /// Tells the other end that nothing follows.
+    pub async fn shutdown(&mut self) -> io::Result<()> {
         self.io.shutdown().await
     }
 
-    /// Adds a frame to what [`Self::write`] sends.
-    pub fn encode(&mut self, mut out: Out) -> io::Result<()> {
+    fn encode_batch(&mut self) -> io::Result<()> {
+        let mut batch = std::mem::take(&mut self.batch);
+        batch.drain(..).try_for_each(|out| self.encode(out))?;
+        self.batch = batch;
+        self.end_segment();
+        Ok(())
+    }
+
+    fn encode(&mut self, Out { mut header, message, mut payload, .. }: Out) -> io::Result<()> {
+        // Only plain transport needs a checksum of the whole payload.
+        if !self.covered && !payload.rest.is_empty() {
+            payload = payload.joined();
+        }
         // Lengths were checked where the frame was queued.
-        out.header.describe(&out.message, &out.payload, self.covered).map_err(io::Error::other)?;
-        self.scratch.extend_from_slice(&out.header.encode());
-        for body in [out.message, out.payload] {
+        header.describe(&message, &payload.first, self.covered).map_err(io::Error::other)?;
+        header.payload_length = payload.length as u32;
+        self.scratch.extend_from_slice(&header.encode());
+        for body in [message, payload.first].into_iter().chain(payload.rest) {
             if body.len() <= COPIED_BODY_BYTES {
                 self.scratch.extend_from_slice(&body);
             } else {
-                self.segments.push_back(self.scratch.split().freeze());
-                self.segments.push_back(body);
+                self.end_segment();
+                self.segments.push(body);
             }
         }
         Ok(())
     }
 
-    /// Sends the encoded frames. Calls `progress` whenever the transport accepts bytes.
-    pub async fn write(&mut self, progress: impl Fn()) -> io::Result<()> {
-        if !self.scratch.is_empty() {
-            self.segments.push_back(self.scratch.split().freeze());
-        }
-        while !self.segments.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES];
-            let count = self.segments.len().min(SLICES);
-            for (slice, segment) in slices.iter_mut().zip(&self.segments) {
-                *slice = IoSlice::new(segment);
-            }
-            let written = self.io.write_vectored(&slices[..count]).await?;
-            if written == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-            progress();
-            self.advance(written);
-        }
-        self.io.flush().await
-    }
-
-    fn advance(&mut self, mut written: usize) {
-        while let Some(first) = self.segments.front_mut() {
-            if written < first.len() {
-                first.advance(written);
-                return;
-            }
-            written -= first.len();
-            self.segments.pop_front();
+    fn end_segment(&mut self) {
+        match self.scratch.len() {
+            0 => {}
+            1..=SCRATCH_BYTES_MAX => self.segments.push(self.scratch.split().freeze()),
+            _ => self.segments.push(std::mem::take(&mut self.scratch).freeze()),
         }
     }
 }
