@@ -8,6 +8,7 @@
 mod expiries;
 mod servers;
 mod setup;
+mod timer;
 
 use crate::clock::now;
 use crate::cluster_file::ClusterFile;
@@ -23,7 +24,8 @@ use holdfast_client_core::{
     Call, CallId, ClientCore, ClientError, Effect, Failure, Input, LostFile, Memory, Notice, PageLease, Reopened,
     Reply, Ticket,
 };
-use holdfast_types::{FileName, InodeId, Instant, SessionId};
+use holdfast_rpc::Cork;
+use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::MapUpdate;
@@ -35,6 +37,7 @@ use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use timer::Timer;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
@@ -56,7 +59,7 @@ struct Shared {
     traces: Arc<RequestTraces>,
     waits: Arc<Waits>,
     runtime: tokio::runtime::Handle,
-    /// Woken when `State::timer` changed.
+    /// Wakes the task that serves `State::timer`.
     timer_changed: Notify,
     journal: Option<Arc<dyn RecoveryJournal>>,
     invalidator: Option<Arc<dyn CacheInvalidator>>,
@@ -69,7 +72,7 @@ struct State {
     waiting: HashMap<CallId, (Done, Begun)>,
     flights: Flights,
     call_next: u64,
-    timer: Option<Instant>,
+    timer: Timer,
     notices: mpsc::UnboundedSender<Notice>,
     effects: Vec<Effect>,
     /// Long-polling requests, which are aborted when the core no longer needs the answer.
@@ -139,7 +142,7 @@ impl Client {
             waiting: HashMap::new(),
             flights,
             call_next: 1,
-            timer: None,
+            timer: Timer::default(),
             notices: sender,
             effects: Vec::new(),
             held: HashMap::new(),
@@ -362,8 +365,9 @@ impl Shared {
                     }
                 }
                 Effect::SetTimer { at } => {
-                    state_ref.timer = Some(at);
-                    self.timer_changed.notify_one();
+                    if state_ref.timer.set(at, now()) {
+                        self.timer_changed.notify_one();
+                    }
                 }
                 Effect::Notify(notice) => {
                     // The receiver is gone only while the mount shuts down.
@@ -402,9 +406,12 @@ impl Shared {
         }
         if !sends.is_empty() {
             self.expiries.wait();
-        }
-        for (flight, effect) in sends {
-            self.send_contained(flight, effect);
+            let _cork = Cork::insert();
+            for (flight, effect) in sends {
+                self.send_contained(flight, effect);
+            }
+            // Even under a connection's cork: this thread may block next, on a kernel that waits for these requests.
+            Cork::flush();
         }
         for (done, begun, blame, result) in completed {
             self.metrics.ended(begun, &blame, result.as_ref().err());
@@ -441,6 +448,7 @@ impl Shared {
             && let Some((ticket, input)) = unsent
         {
             self.waits.ended(ticket, &message, Some(&Trouble::of(Failure::Unreachable)), std::time::Instant::now());
+            Cork::flush();
             self.step(self.lock(), input);
         }
     }
@@ -549,24 +557,22 @@ fn may_be_held(envelope: &Envelope) -> bool {
     matches!(envelope.request, Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. }))
 }
 
-/// The core gets a tick at this interval even if it has set no timer.
-const TICK_MAX: Duration = Duration::from_secs(1);
-
 /// Ticks the core until the client is dropped.
 async fn tick(shared: std::sync::Weak<Shared>) {
     loop {
         let Some(strong) = shared.upgrade() else { return };
-        let wait = strong.lock().timer.map_or(TICK_MAX, |at| at.since(now()));
-        if wait.is_zero() {
+        let wait = {
             let mut state = strong.lock();
-            state.timer = None;
-            strong.step(state, Input::Tick);
-            continue;
-        }
+            let Some(wait) = state.timer.sleep(now()) else {
+                strong.step(state, Input::Tick);
+                continue;
+            };
+            wait
+        };
         let changed = strong.timer_changed.notified();
         tokio::select! {
             () = changed => {}
-            () = tokio::time::sleep(wait.min(TICK_MAX)) => {}
+            () = tokio::time::sleep(wait) => {}
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::cluster_file::ClusterFile;
 use crate::message::Trouble;
 use crate::paths::PathWatch;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -40,9 +40,6 @@ const METADATA_PAUSE: Duration = Duration::from_millis(50);
 const FAILURE_PAUSE: Duration = Duration::from_millis(5);
 /// Deadline of a report on paths. The next one replaces it.
 const REPORT_DEADLINE: Duration = Duration::from_secs(1);
-
-/// Payloads of at least this size are verified in their own task, so that the connection can read the next one.
-const APART_BYTES: usize = 64 << 10;
 
 /// A boxed future.
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -150,21 +147,6 @@ pub(crate) trait Transport: Send + Sync + 'static {
         trace: TraceContext,
         then: Then<ChunkReply>,
     );
-}
-
-/// Concatenates the pieces. Copies only if there are several.
-fn join(mut pieces: Vec<Bytes>) -> Bytes {
-    match pieces.len() {
-        0 => Bytes::new(),
-        1 => pieces.remove(0),
-        _ => {
-            let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-            for piece in &pieces {
-                whole.extend_from_slice(piece);
-            }
-            whole.freeze()
-        }
-    }
 }
 
 /// Prepares connections to a cluster, and follows its certificate authority until the transport is dropped. Must be called within a tokio runtime.
@@ -413,16 +395,14 @@ impl Transport for Sockets {
         drop(entered);
         let (request, pieces) = call.seal();
         let (message, paths) = (codec::encode(&request), Arc::clone(&self.paths));
-        let (kind, payload) = (Kind::Chunk as u16, join(pieces));
-        peer.request_then(Request { kind, message, payload, deadline: timeout, trace, lane: None }, move |answer| {
-            match answer {
-                Ok(answer) if answer.payload.len() < APART_BYTES => then(check(node, &request, answer)),
-                Ok(answer) => drop(runtime.spawn(async move { then(check(node, &request, answer)) })),
-                Err(error) => drop(runtime.spawn(async move {
-                    paths.suspect(node);
-                    then(Outcome::failed(&error).await);
-                })),
-            }
+        let kind = Kind::Chunk as u16;
+        let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
+        peer.request_pieces_then(frame, pieces, move |answer| match answer {
+            Ok(answer) => then(check(node, &request, answer)),
+            Err(error) => drop(runtime.spawn(async move {
+                paths.suspect(node);
+                then(Outcome::failed(&error).await);
+            })),
         });
     }
 }

@@ -431,6 +431,7 @@ impl Machine {
         let effects =
             self.effects.drain(..).zip(self.headers.drain(..).chain(std::iter::repeat(TraceContext::default())));
         let Some(workers) = &mut self.workers else { return };
+        let _cork = holdfast_rpc::Cork::insert();
         for (effect, header) in effects {
             match effect {
                 Effect::Persist { shard, ticket, records, must_sync } => {
