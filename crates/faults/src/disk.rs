@@ -3,9 +3,11 @@
 use crate::current;
 use crate::plan::{DiskFaults, Plan};
 use holdfast_config::Span;
+use holdfast_journal::ReadRing;
 use holdfast_journal::disk::{Disk, DiskFile, Read, Space, Write};
 use holdfast_types::prng::mix;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -156,6 +158,10 @@ impl<D: Disk> Disk for FaultyDisk<D> {
         });
     }
 
+    fn read_ring(&self) -> Option<ReadRing> {
+        self.inner.read_ring()
+    }
+
     fn write_many_past_cache(&self, writes: &[Write<'_, Self::File>]) -> io::Result<()> {
         self.injector.inject(&[Kind::Write])?;
         let mut inner = Vec::with_capacity(writes.len());
@@ -180,6 +186,15 @@ impl<F: DiskFile> DiskFile for FaultyFile<F> {
 
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
         if self.injector.bypasses_cache() { Ok(false) } else { self.inner.read_cached_at(buffer, offset) }
+    }
+
+    fn descriptor(&self, is_direct: bool) -> Option<BorrowedFd<'_>> {
+        if self.injector.bypasses_cache() { None } else { self.inner.descriptor(is_direct) }
+    }
+
+    fn write_vectored_at(&self, parts: &[&[u8]], offset: u64) -> io::Result<()> {
+        self.injector.inject(&[Kind::Cached])?;
+        self.inner.write_vectored_at(parts, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -128,6 +128,14 @@ fn the_last_write_wins_across_write_methods<D: Disk>(disk: &D) {
     }
 }
 
+fn vectored_write_takes_more_parts_than_one_system_call<D: Disk>(disk: &D) {
+    let file = disk.create("file").expect("created");
+    let bytes = pattern(21_000, 4);
+    let parts: Vec<&[u8]> = bytes.chunks(7).chain([&bytes[..0]]).collect();
+    file.write_vectored_at(&parts, 5).expect("written");
+    assert!(content(&file)[5..] == bytes);
+}
+
 fn cached_read_is_correct_or_declines<D: Disk>(disk: &D) {
     let file = disk.create("file").expect("created");
     let bytes = pattern(MIB, 9);
@@ -298,6 +306,7 @@ contract! {
     large_and_unaligned_transfers_complete,
     reads_beyond_the_queue_depth_complete,
     the_last_write_wins_across_write_methods,
+    vectored_write_takes_more_parts_than_one_system_call,
     cached_read_is_correct_or_declines,
     holes_lengths_and_reservations_read_as_zeros,
     create_rename_and_remove,

@@ -8,11 +8,13 @@
 
 use crate::disk::{Disk, DiskFile, Read, Space, Write, check_name};
 use crate::io_backend::IoBackend;
+use crate::uring::reads::ReadRing;
 use crate::uring::{Operation, Ring, Transfer};
+use rustix::fs::OFlags;
 use rustix::io::ReadWriteFlags;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, IoSliceMut};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -146,8 +148,15 @@ impl DirectoryDisk {
     }
 
     fn handle(&self, file: File) -> DirectoryFile {
+        keep_access_time(&file, OFlags::empty());
         DirectoryFile { file, direct: OnceLock::new(), disk: Arc::clone(&self.inner) }
     }
+}
+
+/// Keeps reads from updating the access time, which may wait for the file system's journal. `flags` are the file's other
+/// status flags. Only the file's owner may do this; for others, reads are merely slower.
+fn keep_access_time(file: &File, flags: OFlags) {
+    let _ = rustix::fs::fcntl_setfl(file, flags | OFlags::NOATIME);
 }
 
 impl Disk for DirectoryDisk {
@@ -240,6 +249,10 @@ impl Disk for DirectoryDisk {
         });
     }
 
+    fn read_ring(&self) -> Option<ReadRing> {
+        (self.inner.backend == IoBackend::IoUring).then(|| ReadRing::new().ok()).flatten()
+    }
+
     fn write_many_past_cache(&self, writes: &[Write<'_, DirectoryFile>]) -> io::Result<()> {
         let direct: Option<Vec<&File>> =
             writes.iter().map(|write| write.file.direct_for(write.bytes, write.offset)).collect();
@@ -288,8 +301,9 @@ impl DirectoryFile {
     fn direct(&self) -> Option<&File> {
         let open = || {
             let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-            let flags = rustix::fs::OFlags::DIRECT.bits().cast_signed();
-            OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).ok()
+            let flags = OFlags::DIRECT.bits().cast_signed();
+            let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).ok();
+            file.inspect(|file| keep_access_time(file, OFlags::DIRECT))
         };
         self.direct.get_or_init(open).as_ref()
     }
@@ -349,8 +363,31 @@ impl DiskFile for DirectoryFile {
         }
     }
 
+    fn descriptor(&self, is_direct: bool) -> Option<BorrowedFd<'_>> {
+        // With syncs skipped, a direct read would write dirty pages back.
+        let direct = if is_direct && self.disk.syncing == Syncing::Real { self.direct() } else { None };
+        Some(direct.unwrap_or(&self.file).as_fd())
+    }
+
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(bytes, offset)
+    }
+
+    fn write_vectored_at(&self, parts: &[&[u8]], mut offset: u64) -> io::Result<()> {
+        let mut slices: Vec<_> = parts.iter().filter(|part| !part.is_empty()).map(|part| IoSlice::new(part)).collect();
+        let mut left = slices.as_mut_slice();
+        while !left.is_empty() {
+            match rustix::io::pwritev(&self.file, left, offset) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => {
+                    IoSlice::advance_slices(&mut left, written);
+                    offset += written as u64;
+                }
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     fn write_past_cache_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

@@ -10,7 +10,9 @@
 //! * Names are flat: not empty, without `/`, and without a leading dot.
 //! * Several threads may use a file's handles, but must not issue overlapping writes concurrently.
 
+use crate::uring::reads::ReadRing;
 use std::io;
+use std::os::fd::BorrowedFd;
 
 /// A directory of files that belongs to one process.
 pub trait Disk: Send + Sync + 'static {
@@ -79,6 +81,11 @@ pub trait Disk: Send + Sync + 'static {
             let result = file.read_at(&mut buffer, offset);
             done(index, result.map(|()| buffer));
         }
+    }
+
+    /// Creates a ring for reads that do not block, if this disk uses io_uring. Must be called within a tokio runtime.
+    fn read_ring(&self) -> Option<ReadRing> {
+        None
     }
 
     /// Like [`DiskFile::write_past_cache_at`] for several writes, which must not overlap and may run in any order.
@@ -156,11 +163,30 @@ pub trait DiskFile: Send + Sync + 'static {
         self.read_at(buffer, offset)
     }
 
+    /// The descriptor for a read on a [`ReadRing`], with direct I/O if that is wanted and possible. `None` if the read
+    /// must use the blocking calls.
+    fn descriptor(&self, is_direct: bool) -> Option<BorrowedFd<'_>> {
+        let _ = is_direct;
+        None
+    }
+
     /// Writes all bytes at `offset`, extending the file if needed. Later reads see them, but they are not durable.
     ///
     /// # Errors
     /// `StorageFull`, possibly after a partial write, or any I/O error.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+
+    /// Like [`DiskFile::write_at`] for the concatenation of `parts`.
+    ///
+    /// # Errors
+    /// As [`DiskFile::write_at`].
+    fn write_vectored_at(&self, parts: &[&[u8]], mut offset: u64) -> io::Result<()> {
+        for part in parts {
+            self.write_at(part, offset)?;
+            offset += part.len() as u64;
+        }
+        Ok(())
+    }
 
     /// Like [`DiskFile::write_at`], but with direct I/O where possible. It saves a copy and cache memory for large
     /// writes that will not be read soon. Direct I/O needs a block-aligned offset, length and memory address.

@@ -179,6 +179,11 @@ impl<D: Disk> Journal<D> {
         self.segments.write_super(|facts| (facts.head, facts.durable, facts.incarnation) = (head, durable, incarnation))
     }
 
+    /// Frees the memory that large batches needed.
+    pub fn shrink(&mut self) {
+        self.tail.shrink();
+    }
+
     /// Reads one record back, from memory or disk.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Runs a batch of reads, writes and syncs concurrently on an io_uring. This is the crate's only unsafe module.
+//! Runs a batch of reads, writes and syncs concurrently on an io_uring. Only this module and [`reads`] are unsafe.
 //!
 //! ```text
 //! run(operations) ──push──▶ in flight ──completion──▶ settled ──▶ handed back, one by one ── none left ──▶ returns
@@ -26,6 +26,8 @@
 //! operation, submitted after the write has completed in full.
 
 #![allow(unsafe_code)]
+
+pub(crate) mod reads;
 
 use crate::refusal::Refusal;
 use io_uring::{IoUring, Probe, opcode, squeue, types};

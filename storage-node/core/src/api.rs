@@ -147,7 +147,7 @@ impl Default for Limits {
 /// An event for the core to handle.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time passed. Expected about every 50 ms.
+    /// Time passed. Expected about every 50 ms while [`crate::StorageCore::wants_ticks`].
     Tick,
     /// A full map or a delta from a *confirmed* leader. Older versions are ignored.
     Map(MapUpdate),

@@ -133,6 +133,11 @@ impl StorageCore {
         (self.node_state.copied_bytes, self.node_state.resyncs.len())
     }
 
+    /// Whether a group or a scrub waits for [`Input::Tick`]. Otherwise two ticks a second are enough.
+    pub fn wants_ticks(&self) -> bool {
+        !self.node_state.active.is_empty() || self.node_state.scrubs.running().is_some()
+    }
+
     /// Resync progress reports that are due for the log. Call this on every tick.
     pub fn catching_up(&mut self, now: Instant) -> Vec<CatchUp> {
         let (me, views) = (self.config.node, &self.map.views);

@@ -31,7 +31,7 @@ pub struct Config {
     pub certificate: PathBuf,
     /// The private key of `certificate` (PEM).
     pub key: PathBuf,
-    /// The block cache of each disk's index. Default "32 MiB", at least "1 MiB".
+    /// The caches of each disk's index. Default "32 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
     /// The `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (plain HTTP), or "off". Default "127.0.0.1:0", a free

@@ -1,12 +1,19 @@
-//! The disk threads: one writer per disk, which commits changes in batches, and a few readers shared by all disks.
+//! The workers of each disk. No disk shares any with another, and none runs under the core's lock.
 //!
-//! * Changes are applied in order. Those that arrive during a sync form the next batch.
-//! * Reads never wait for a sync, and see every change that was reported done. A small cached read is answered on the
-//!   caller's thread. A reader thread keeps many uncached reads in flight if the disk can ([`ReadRound`]).
+//! * One writer thread applies changes in order. Those that arrive during a sync form the next batch. It reports to the
+//!   core itself, so the reply needs no further hand-over.
+//! * Reads never wait for a sync, and see every change that was reported done. They run on the event loop ([`lane`]) if
+//!   they can, and otherwise on reader threads ([`pool`]).
 //! * A checkpoint's slow part runs on its own thread, and so does the punching of holes. The writer thread begins and
 //!   ends them.
 
-use crate::chunk_store::{Attempt, CheckpointJob, ChunkStore, DamageTotals, Later, PunchJob, Reader};
+mod lane;
+mod pool;
+mod reads;
+
+pub(crate) use reads::Report;
+
+use crate::chunk_store::{CheckpointJob, ChunkStore, DamageTotals, PunchJob, Reader};
 use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
@@ -16,16 +23,18 @@ use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutco
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
+use lane::{Lane, Watchdog};
+use pool::ReadPool;
+use reads::{ReadContext, ReadJob};
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::sync::mpsc::UnboundedSender;
 
 pub(crate) type Store = ChunkStore<Medium>;
-/// Where outcomes go: the owner's queue.
-pub(crate) type Report = Arc<dyn Fn(Vec<Input>) + Send + Sync>;
 
 /// Most changes and bytes in one batch. A batch of this size takes a few milliseconds.
 const BATCH_OPS_MAX: usize = 1024;
@@ -37,8 +46,6 @@ const CHECKPOINT_AFTER: Duration = Duration::from_secs(30);
 /// The interval after much space was freed. It is at least `CHECKPOINT_SHARE` times as long as the last checkpoint took.
 const CHECKPOINT_AFTER_FREE: Duration = Duration::from_millis(1500);
 const CHECKPOINT_SHARE: u32 = 4;
-/// Reader threads: enough to keep a disk and two cores busy.
-const READERS: usize = 3;
 
 type Punch = PunchJob<<Medium as holdfast_journal::Disk>::File>;
 
@@ -49,16 +56,6 @@ enum Job {
     Stop,
 }
 
-struct ReadJob {
-    reader: Reader<Medium>,
-    vitals: Arc<Vitals>,
-    ticket: Ticket,
-    command: LocalCommand,
-    given: std::time::Instant,
-    /// Set if the read was tried on the caller's thread, and its bytes were not in memory.
-    later: Option<Later<Medium>>,
-}
-
 /// One disk, running.
 pub(crate) struct Disk {
     pub id: DiskId,
@@ -66,40 +63,9 @@ pub(crate) struct Disk {
     pub vitals: Arc<Vitals>,
     changes: Sender<Job>,
     reader: Reader<Medium>,
-    reads: Sender<ReadJob>,
+    lane: Option<UnboundedSender<ReadJob>>,
+    pool: Arc<ReadPool>,
     checks: Sender<ReadJob>,
-    in_place: InPlace,
-    report: Report,
-    metrics: Arc<Metrics>,
-}
-
-/// Decides whether small reads are tried on the caller's thread. A try never waits for data, but may unpredictably wait
-/// for index rows. A slow try therefore suspends tries for `PAUSE`, so an index that exceeds memory costs the caller
-/// one wait per pause, not one per read.
-#[derive(Debug, Default)]
-struct InPlace {
-    /// No tries before this time, in nanoseconds of the node's clock.
-    not_before: AtomicU64,
-}
-
-impl InPlace {
-    /// Larger reads cost more to verify than to hand over to a thread.
-    const BYTES_MAX: u32 = 64 << 10;
-    /// A longer try has waited for the disk. About five times the cost of a cached read.
-    const TRY_MAX: Duration = Duration::from_micros(250);
-    const PAUSE: Duration = Duration::from_millis(100);
-
-    fn wants(&self, command: &LocalCommand) -> bool {
-        let command = if let LocalCommand::Through { command, .. } = command { command.as_ref() } else { command };
-        matches!(command, LocalCommand::Read { length, .. } if *length <= Self::BYTES_MAX)
-            && now().0 >= self.not_before.load(Ordering::Relaxed)
-    }
-
-    fn took(&self, took: Duration) {
-        if took > Self::TRY_MAX {
-            self.not_before.store((now() + Self::PAUSE).0, Ordering::Relaxed);
-        }
-    }
 }
 
 /// The threads of all disks; joined at the end.
@@ -114,56 +80,32 @@ impl Disk {
         self.reader.clone()
     }
 
-    /// Starts a command; its outcome is reported, perhaps before this returns.
+    /// Queues a command, whose outcome is reported later.
     pub fn start(&self, ticket: Ticket, command: LocalCommand, trace: TraceContext) {
-        // Sending fails only after the threads have ended, when the outcome is no longer needed.
-        let command = match command {
+        // Sending fails only after the workers have ended, when the outcome is no longer needed.
+        let job = match command {
             LocalCommand::Apply(op) => return drop(self.changes.send(Job::Apply(ticket, op, trace))),
-            command => command,
+            command => ReadJob { ticket, command, given: std::time::Instant::now() },
         };
-        let given = std::time::Instant::now();
-        let mut later = None;
-        if matches!(command, LocalCommand::Check { .. }) {
-            let (reader, vitals) = (self.reader.clone(), Arc::clone(&self.vitals));
-            let _ = self.checks.send(ReadJob { reader, vitals, ticket, command, given, later });
-            return;
-        }
-        if self.in_place.wants(&command) {
-            let attempt = self.reader.attempt(&command);
-            self.in_place.took(given.elapsed());
-            match attempt {
-                Attempt::Done(result) => {
-                    add(&self.metrics.counters.reads_in_place, 1);
-                    return ended(&self.report, &self.metrics, given, (ticket, &command), result);
-                }
-                Attempt::Later(read) => later = Some(read),
+        match &self.lane {
+            _ if matches!(job.command, LocalCommand::Check { .. }) => drop(self.checks.send(job)),
+            Some(lane) if job.length().is_some() => {
+                lane.send(job).unwrap_or_else(|unsent| self.pool.give(unsent.0, None))
             }
+            _ => self.pool.give(job, None),
         }
-        let (reader, vitals) = (self.reader.clone(), Arc::clone(&self.vitals));
-        let _ = self.reads.send(ReadJob { reader, vitals, ticket, command, given, later });
     }
 }
 
+/// Starts the workers of all disks. Must be called within a tokio runtime.
 pub(crate) fn start(
     stores: Vec<(DiskId, Store)>,
     report: &Report,
     metrics: &Arc<Metrics>,
 ) -> io::Result<(Vec<Disk>, Threads)> {
-    let (reads, queue) = channel();
-    let queue = Arc::new(Mutex::new(queue));
+    let watchdog = Watchdog::start(tokio::runtime::Handle::current())?;
     let (mut disks, mut threads) = (Vec::new(), Threads { disks: Vec::new(), readers: Vec::new() });
-    for n in 0..READERS {
-        let (queue, report, metrics) = (Arc::clone(&queue), Arc::clone(report), Arc::clone(metrics));
-        let thread = std::thread::Builder::new().name(format!("read-{n}"));
-        threads.readers.push(thread.spawn(move || serve_reads(&queue, &report, &metrics))?);
-    }
     for (id, store) in stores {
-        let (checks, queue) = channel();
-        {
-            let (report, metrics) = (Arc::clone(report), Arc::clone(metrics));
-            let thread = std::thread::Builder::new().name(format!("scrub-{}", id.0));
-            threads.readers.push(thread.spawn(move || serve_checks(&queue, &report, &metrics))?);
-        }
         let (changes, queue) = channel();
         let vitals = Arc::new(Vitals::default());
         if let Ok(space) = store.space() {
@@ -172,19 +114,28 @@ pub(crate) fn start(
             vitals.free.store(space.free, Ordering::Relaxed);
             vitals.stored.store(space.stored, Ordering::Relaxed);
         }
+        let (report, metrics) = (Arc::clone(report), Arc::clone(metrics));
+        let context = ReadContext {
+            reader: store.reader(),
+            vitals: Arc::clone(&vitals),
+            report: Arc::clone(&report),
+            metrics: Arc::clone(&metrics),
+        };
+        let pool = Arc::new(ReadPool::start(id, &context, &mut threads.readers)?);
+        let lane = Lane::start(context.clone(), Arc::clone(&pool), watchdog.clone());
+        let (checks, check_queue) = channel();
+        let scrubber = std::thread::Builder::new().name(format!("scrub-{}", id.0));
+        threads.readers.push(scrubber.spawn(move || serve_checks(check_queue, &context))?);
         disks.push(Disk {
             id,
             incarnation: store.incarnation(),
             vitals: Arc::clone(&vitals),
             changes: changes.clone(),
             reader: store.reader(),
-            reads: reads.clone(),
+            lane,
+            pool,
             checks,
-            in_place: InPlace::default(),
-            report: Arc::clone(report),
-            metrics: Arc::clone(metrics),
         });
-        let (report, metrics, jobs) = (Arc::clone(report), Arc::clone(metrics), changes.clone());
         let (punches, punch_queue) = channel();
         let puncher = std::thread::Builder::new().name(format!("punch-{}", id.0));
         let results = changes.clone();
@@ -195,7 +146,7 @@ pub(crate) fn start(
             vitals,
             report,
             metrics,
-            jobs,
+            jobs: changes.clone(),
             checkpoint: None,
             last_checkpoint: now(),
             checkpoint_took: Duration::ZERO,
@@ -222,30 +173,14 @@ impl Threads {
     }
 }
 
-fn ended(
-    report: &Report,
-    metrics: &Metrics,
-    given: std::time::Instant,
-    (ticket, command): (Ticket, &LocalCommand),
-    result: Result<LocalOutcome, LocalError>,
-) {
-    metrics.stage("local_read", given.elapsed());
-    add(&metrics.counters.local_reads, 1);
-    if let Err(error) = &result {
-        add(&metrics.counters.local_failures, 1);
-        tracing::warn!(%error, ?command, "local read failed");
-    }
-    report(vec![Input::LocalDone { ticket, result }]);
-}
-
 /// Runs one disk's checks serially on their own thread: no reader waits behind one, and at most 256 KiB is in flight.
-fn serve_checks(queue: &Receiver<ReadJob>, report: &Report, metrics: &Metrics) {
-    for ReadJob { reader, ticket, command, given, .. } in queue {
-        let result = reader.serve(&command);
+fn serve_checks(queue: Receiver<ReadJob>, context: &ReadContext) {
+    for job in queue {
+        let result = context.reader.serve(&job.command);
         if let Ok(LocalOutcome::Checked { found: Some(found) }) = &result {
-            add(&metrics.counters.scrub_bytes, found.bytes);
+            add(&context.metrics.counters.scrub_bytes, found.bytes);
         }
-        ended(report, metrics, given, (ticket, &command), result);
+        context.end(&job, result);
     }
 }
 
@@ -254,84 +189,6 @@ fn serve_punches(queue: Receiver<Punch>, results: &Sender<Job>) {
     for job in queue {
         let result = job.run();
         let _ = results.send(Job::Punched(job, result));
-    }
-}
-
-fn serve_reads(queue: &Mutex<Receiver<ReadJob>>, report: &Report, metrics: &Metrics) {
-    loop {
-        let first = queue.lock().unwrap_or_else(PoisonError::into_inner).recv();
-        let Ok(first) = first else { return };
-        let mut round = ReadRound::default();
-        let mut next = Some(first);
-        while let Some(job) = next {
-            round.take(job, report, metrics);
-            next = if round.wants_more() { try_next(queue) } else { None };
-        }
-        round.carry_out(report, metrics);
-    }
-}
-
-/// Takes a queued read without blocking. If another thread holds the lock, it is waiting on an empty queue.
-fn try_next(queue: &Mutex<Receiver<ReadJob>>) -> Option<ReadJob> {
-    match queue.try_lock() {
-        Ok(queue) => queue.try_recv().ok(),
-        Err(TryLockError::Poisoned(queue)) => queue.into_inner().try_recv().ok(),
-        Err(TryLockError::WouldBlock) => None,
-    }
-}
-
-/// A read that waits for a disk.
-struct Asked {
-    ticket: Ticket,
-    command: LocalCommand,
-    given: std::time::Instant,
-    vitals: Arc<Vitals>,
-}
-
-/// Reads that one thread took together. Cached ones are answered at once, and the rest are in flight together.
-#[derive(Default)]
-struct ReadRound {
-    taken: usize,
-    at_once: usize,
-    asked: Vec<Asked>,
-    later: Vec<Later<Medium>>,
-}
-
-impl ReadRound {
-    fn take(&mut self, job: ReadJob, report: &Report, metrics: &Metrics) {
-        let ReadJob { reader, vitals, ticket, command, given, later } = job;
-        self.taken += 1;
-        let attempt = later.map_or_else(|| reader.attempt(&command), Attempt::Later);
-        match attempt {
-            Attempt::Done(result) => ended(report, metrics, given, (ticket, &command), result),
-            Attempt::Later(later) => {
-                let at_once = reader.reads_at_once();
-                self.at_once = if self.later.is_empty() { at_once } else { self.at_once.min(at_once) };
-                self.asked.push(Asked { ticket, command, given, vitals });
-                self.later.push(later);
-            }
-        }
-    }
-
-    fn wants_more(&self) -> bool {
-        !self.later.is_empty() && self.taken < self.at_once
-    }
-
-    fn carry_out(self, report: &Report, metrics: &Metrics) {
-        let (since, begun) = (now(), std::time::Instant::now());
-        self.asked.iter().for_each(|asked| lock(&asked.vitals.reads).begin(since));
-        let mut bytes = 0;
-        Reader::serve_later(self.later, &mut |index, result| {
-            let Asked { ticket, command, given, vitals } = &self.asked[index];
-            let mut reads = lock(&vitals.reads);
-            reads.end(since);
-            if let Ok(LocalOutcome::Data { bytes: read, .. }) = &result {
-                bytes += read.len();
-                reads.gauge.add_sized(now(), begun.elapsed(), bytes);
-            }
-            drop(reads);
-            ended(report, metrics, *given, (*ticket, command), result);
-        });
     }
 }
 
@@ -408,35 +265,41 @@ impl Writer {
     fn apply(&mut self, tickets: &[(Ticket, TraceContext)], ops: &[LocalOp], bytes: usize) {
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
-        let results = self.store.apply(ops);
+        let (id, vitals, metrics, report) = (self.id, self.vitals.clone(), self.metrics.clone(), self.report.clone());
+        let end = |results: Vec<Result<(), LocalError>>| {
+            let took = begun.elapsed();
+            metrics.stage("batch", took);
+            for (_, trace) in tickets {
+                let mut span = Span::child(*trace, Kind::Internal, "disk_sync");
+                span.during(begun..begun + took).number("holdfast.disk", id.0.into());
+                span.number("holdfast.batch.changes", ops.len() as u64).number("holdfast.batch.bytes", bytes as u64);
+            }
+            lock(&vitals.writes).add_sized(now(), took, bytes);
+            let failures = results.iter().filter(|result| result.is_err()).count();
+            add(&metrics.counters.batches, 1);
+            add(&metrics.counters.changes, (ops.len() - failures) as u64);
+            add(&metrics.counters.write_bytes, bytes as u64);
+            add(&metrics.counters.local_failures, failures as u64);
+            let results = results.into_iter().map(|result| result.map(|()| LocalOutcome::Applied));
+            report(
+                tickets.iter().zip(results).map(|(&(ticket, _), result)| Input::LocalDone { ticket, result }).collect(),
+            );
+        };
+        let mut is_reported = false;
+        let results = self.store.apply_reporting(ops, &mut || {
+            is_reported = true;
+            end(vec![Ok(()); ops.len()]);
+        });
         if results.contains(&Err(LocalError::NoSpace)) {
             self.look_at_space();
         }
-        let took = begun.elapsed();
-        self.metrics.stage("batch", took);
-        for (_, trace) in tickets {
-            let mut span = Span::child(*trace, Kind::Internal, "disk_sync");
-            span.during(begun..begun + took).number("holdfast.disk", self.id.0.into());
-            span.number("holdfast.batch.changes", ops.len() as u64).number("holdfast.batch.bytes", bytes as u64);
-        }
-        lock(&self.vitals.writes).add_sized(now(), took, bytes);
         self.vitals.busy_since.store(0, Ordering::Relaxed);
-        let failures = results.iter().filter(|result| result.is_err()).count();
-        add(&self.metrics.counters.batches, 1);
-        add(&self.metrics.counters.changes, (ops.len() - failures) as u64);
-        add(&self.metrics.counters.write_bytes, bytes as u64);
-        add(&self.metrics.counters.local_failures, failures as u64);
         if results.contains(&Err(LocalError::Failed)) {
             self.tell_fault();
         }
-        let done = tickets.iter().zip(results);
-        (self.report)(
-            done.map(|(&(ticket, _), result)| Input::LocalDone {
-                ticket,
-                result: result.map(|()| LocalOutcome::Applied),
-            })
-            .collect(),
-        );
+        if !is_reported {
+            end(results);
+        }
     }
 
     fn tell_fault(&self) {

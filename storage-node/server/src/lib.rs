@@ -1,7 +1,7 @@
 //! The storage node's shell: performs the disk and network I/O that `storage-node/core` asks for.
 //!
 //! * [`chunk_store`]: one disk's journal, extents and index. It is synchronous, so the simulator runs it unchanged.
-//! * `disk`: a thread per disk for changes, a few for reads.
+//! * `disk`: each disk's writer thread, and its reads on the event loop or on threads.
 //! * `owner`: the one place where the core is stepped and its effects are started.
 //! * `service`, `peers`: traffic with clients and other nodes. `control`, `heartbeat`: the metadata service.
 

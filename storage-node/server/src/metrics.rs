@@ -41,6 +41,7 @@ counters! {
     write_bytes, "Bytes of writes made durable";
     local_reads, "Reads of any kind served by the chunk stores";
     reads_in_place, "Reads served from memory without a hand-off to another thread";
+    ring_reads, "Reads served from a disk through io_uring, without a hand-off to another thread";
     local_failures, "Changes and reads that a disk failed or refused";
     checkpoints, "Checkpoints completed";
     blocks_damaged, "4 KiB blocks that failed their checksum or were unreadable";

@@ -18,6 +18,8 @@ use std::time::SystemTime;
 
 /// Directory of a disk's index, below the disk's own.
 const INDEX: &str = "index";
+/// The row cache gets one part in this many of the configured cache, and the index's block cache the rest.
+const ROW_CACHE_PART: u64 = 4;
 
 /// Opens all disks except the `refused` ones, whose reasons it logs. A `needed` disk must open.
 pub(crate) fn open_disks(
@@ -72,10 +74,12 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
         tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
     }
     let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
-    let options = StoreOptions::for_disk(directory.space()?);
+    let row_cache_bytes = config.cache.0 / ROW_CACHE_PART;
+    let options =
+        StoreOptions { row_cache_bytes: row_cache_bytes as usize, ..StoreOptions::for_disk(directory.space()?) };
     // Even opening the index needs space.
     drop(Ballast::open(directory.clone(), options.ballast_bytes));
-    let tables = FjallConfig { cache_bytes: config.cache.0, ..FjallConfig::default() };
+    let tables = FjallConfig { cache_bytes: config.cache.0 - row_cache_bytes, ..FjallConfig::default() };
     let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
     if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
         tracing::warn!(%error, "other local users may be able to read this disk; give it to the node's user");

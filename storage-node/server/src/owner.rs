@@ -46,6 +46,8 @@ struct Machine {
     core: StorageCore,
     shell: Shell,
     effects: Vec<Effect>,
+    /// Follows [`StorageCore::wants_ticks`].
+    wants_ticks: watch::Sender<bool>,
 }
 
 /// Marks the owner dead if the worker panics.
@@ -66,7 +68,7 @@ impl Drop for Work<'_> {
 impl Owner {
     /// `me` is the owner that is being made. Must be called within a tokio runtime.
     pub fn new(core: StorageCore, shell: Shell, me: &Weak<Self>) -> Self {
-        let machine = Machine { core, shell, effects: Vec::new() };
+        let machine = Machine { core, shell, effects: Vec::new(), wants_ticks: watch::channel(false).0 };
         Self {
             inbox: Mutex::default(),
             machine: Mutex::new(machine),
@@ -143,6 +145,11 @@ impl Owner {
         self.look(StorageCore::held)
     }
 
+    /// Whether the core needs frequent ticks.
+    pub fn wants_ticks(&self) -> watch::Receiver<bool> {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner).wants_ticks.subscribe()
+    }
+
     /// Becomes true when the core has panicked.
     pub fn dead(&self) -> watch::Receiver<bool> {
         self.dead.subscribe()
@@ -177,6 +184,8 @@ impl Machine {
                 self.core.catching_up(now()).iter().for_each(say_catching_up);
             }
         }
+        let wants_ticks = self.core.wants_ticks();
+        self.wants_ticks.send_if_modified(|wanted| std::mem::replace(wanted, wants_ticks) != wants_ticks);
         self.shell.totals.waiting(self.shell.timings.waiting());
         self.shell.totals.copied(self.core.copied());
         self.shell.totals.counted(&self.core.counters());

@@ -49,10 +49,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-/// How often the core is told that time passes.
+/// How often a core with pending work is told that time passes.
 const TICK: Duration = Duration::from_millis(50);
-/// Ticks between scans for cancelled requests.
-const CANCELLED_TICKS: u64 = 10;
+/// The same for an idle core, and the interval between scans for cancelled requests. It shares the heartbeat's wake-up.
+const IDLE_TICK: Duration = holdfast_types::limits::NODE_HEARTBEAT;
 /// How often new scrub records are written to disk.
 const SCRUBS_KEPT: Duration = Duration::from_secs(2);
 /// How long an in-process restart keeps trying to open its disks, and the pause between attempts.
@@ -464,6 +464,9 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
+        if !scrubs.has_changed() {
+            continue;
+        }
         let scrubs = Arc::clone(&scrubs);
         // A hung disk must not block the runtime. A panic is already logged.
         let _ = tokio::task::spawn_blocking(move || scrubs.flush()).await;
@@ -471,14 +474,20 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
 }
 
 async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
-    let mut ticks = tokio::time::interval(TICK);
+    let [mut ticks, mut idle_ticks] = [TICK, IDLE_TICK].map(tokio::time::interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for count in 0u64.. {
-        ticks.tick().await;
-        owner.submit([Input::Tick]);
-        if count % CANCELLED_TICKS == 0 {
-            owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
-            audit.tick();
+    idle_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut wants_ticks = owner.wants_ticks();
+    loop {
+        let is_busy = *wants_ticks.borrow_and_update();
+        tokio::select! {
+            _ = ticks.tick(), if is_busy => owner.submit([Input::Tick]),
+            Ok(()) = wants_ticks.changed(), if !is_busy => ticks.reset(),
+            _ = idle_ticks.tick() => {
+                owner.submit((!is_busy).then_some(Input::Tick));
+                owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
+                audit.tick();
+            }
         }
     }
 }

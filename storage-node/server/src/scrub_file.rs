@@ -85,6 +85,11 @@ impl ScrubFile {
         state.changed.insert(disk);
     }
 
+    /// Whether a flush would write anything.
+    pub fn has_changed(&self) -> bool {
+        !self.state().changed.is_empty()
+    }
+
     /// Atomically rewrites the files that have changed.
     pub fn flush(&self) {
         let changed = std::mem::take(&mut self.state().changed);

@@ -79,8 +79,13 @@ impl Reads {
         }
     }
 
+    /// Age of the oldest read in flight.
+    pub fn oldest(&self, now: Instant) -> Duration {
+        self.under_way.keys().next().map_or(Duration::ZERO, |since| now.since(*since))
+    }
+
     fn reading(&mut self, now: Instant) -> Option<Duration> {
-        let oldest = self.under_way.keys().next().map_or(Duration::ZERO, |since| now.since(*since));
+        let oldest = self.oldest(now);
         self.gauge.reading(now, oldest)
     }
 }

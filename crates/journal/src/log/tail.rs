@@ -10,6 +10,9 @@
 
 use super::format::BLOCK_BYTES;
 
+/// The unused memory that [`Tail::shrink`] leaves alone.
+const SPARE_BYTES_MAX: usize = 256 << 10;
+
 /// A block-aligned buffer that holds the end of the log.
 pub(super) struct Tail {
     /// Must never reallocate by itself, which would lose the alignment.
@@ -21,7 +24,7 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Creates a tail at position `first` that holds `begun`, which lies within one block.
+    /// Creates a tail at position `first` that holds `begun`.
     pub(super) fn new(first: u64, begun: &[u8]) -> Self {
         let mut tail = Self { memory: Vec::new(), start: 0, first };
         tail.append(begun.len() as u64, |into| into.extend_from_slice(begun));
@@ -66,6 +69,13 @@ impl Tail {
         result
     }
 
+    /// Moves the bytes to smaller memory, if that saves much.
+    pub(super) fn shrink(&mut self) {
+        if self.memory.capacity() - self.memory.len() > SPARE_BYTES_MAX {
+            *self = Self::new(self.first, self.from(self.first));
+        }
+    }
+
     /// Discards the complete blocks after they have been written.
     pub(super) fn written(&mut self) {
         let begun = (self.end() % BLOCK_BYTES) as usize;
@@ -79,6 +89,16 @@ impl Tail {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shrinking_frees_memory_and_keeps_the_bytes() {
+        let mut tail = Tail::new(0, &vec![1; (1 << 20) + 3]);
+        tail.written();
+        tail.append(2, |into| into.extend_from_slice(&[2, 2]));
+        tail.shrink();
+        assert!(tail.memory.capacity() < SPARE_BYTES_MAX);
+        assert_eq!(tail.from(1 << 20), [1, 1, 1, 2, 2]);
+    }
 
     /// Uses many lengths, so that reallocation happens at every possible point.
     #[test]

@@ -38,6 +38,19 @@ fn number(epoch: u64, count: u64) -> OpNumber {
 }
 
 #[test]
+fn ticks_are_wanted_only_while_work_is_pending() {
+    let mut rig = Rig::serving(&[1], &[]);
+    rig.tick(50);
+    assert!(!rig.core.wants_ticks());
+    rig.ask(rig.writing(1));
+    rig.tick(50);
+    assert!(rig.core.wants_ticks());
+    rig.sync();
+    rig.tick(50);
+    assert!(!rig.core.wants_ticks());
+}
+
+#[test]
 fn a_change_is_acknowledged_only_once_every_member_holds_it() {
     for last in ALL {
         let mut rig = Rig::serving(&ALL, &[]);

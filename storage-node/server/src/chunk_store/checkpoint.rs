@@ -7,7 +7,7 @@ use super::rows::{CHECKPOINT_KEY, encode_position};
 use super::{ChunkStore, Shared, cause};
 use holdfast_journal::{Disk, Position};
 use holdfast_storage_core::local::LocalError;
-use holdfast_store::Batch;
+use holdfast_store::{Batch, Table};
 use std::sync::{Arc, PoisonError};
 
 /// 1 MiB, by eye. Less waits for the next regular checkpoint.

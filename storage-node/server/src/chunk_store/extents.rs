@@ -10,6 +10,7 @@ use super::error::OpenError;
 use super::holes::{Holes, PunchJob};
 use super::record::Placed;
 use super::space::{FreeSpace, Run};
+use super::warmth::Warmth;
 use holdfast_journal::disk::{Disk, DiskFile, Write};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +20,15 @@ use std::sync::{Arc, PoisonError, RwLock};
 /// Open extent files, shared by the writer and all readers.
 pub(crate) struct Files<F> {
     by_id: RwLock<BTreeMap<u32, Arc<F>>>,
+    warmth: Warmth,
 }
 
 impl<F: DiskFile> Files<F> {
+    /// What the page cache may hold of them.
+    pub(super) fn warmth(&self) -> &Warmth {
+        &self.warmth
+    }
+
     /// The file, if it exists.
     pub fn get(&self, id: u32) -> Option<Arc<F>> {
         self.by_id.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
@@ -98,7 +105,7 @@ impl<D: Disk> Extents<D> {
             sizes.insert(id, blocks);
             by_id.insert(id, Arc::new(file));
         }
-        let files = Arc::new(Files { by_id: RwLock::new(by_id) });
+        let files = Arc::new(Files { by_id: RwLock::new(by_id), warmth: Warmth::default() });
         let holes = Holes::new((limits.step_bytes / BLOCK_BYTES) as u32);
         let mut ballast = Ballast::open(disk.clone(), limits.ballast_bytes);
         ballast.tick();
@@ -145,15 +152,24 @@ impl<D: Disk> Extents<D> {
         &self.sizes
     }
 
-    /// Writes blocks through the page cache; a checkpoint makes them durable.
-    pub fn write(&mut self, id: u32, start: u32, bytes: &[u8]) -> io::Result<()> {
-        let file = self.files.open(id)?;
-        self.dirty.insert(id);
-        file.write_at(bytes, u64::from(start) * BLOCK_BYTES)?;
-        let end = start + (bytes.len() as u64).div_ceil(BLOCK_BYTES) as u32;
-        let size = self.sizes.get_mut(&id).expect("an open file has a size");
-        // Only a replay writes beyond the end: the file's growth was lost with the power.
-        *size = (*size).max(end);
+    /// Writes blocks through the page cache, in order; a checkpoint makes them durable. Successive places that are
+    /// adjacent in a file take one call.
+    pub fn write<'a>(&mut self, places: impl IntoIterator<Item = &'a Placed>) -> io::Result<()> {
+        let mut places = places.into_iter().peekable();
+        while let Some(first) = places.next() {
+            let (id, mut end, mut parts) = (first.file, first.start + first.blocks(), vec![&first.bytes[..]]);
+            while let Some(next) = places.next_if(|next| (next.file, next.start) == (id, end)) {
+                end += next.blocks();
+                parts.push(&next.bytes[..]);
+            }
+            let file = self.files.open(id)?;
+            self.dirty.insert(id);
+            self.files.warmth.written_cached(id, first.start..end);
+            file.write_vectored_at(&parts, u64::from(first.start) * BLOCK_BYTES)?;
+            let size = self.sizes.get_mut(&id).expect("an open file has a size");
+            // Only a replay writes beyond the end: the file's growth was lost with the power.
+            *size = (*size).max(end);
+        }
         Ok(())
     }
 
@@ -170,6 +186,9 @@ impl<D: Disk> Extents<D> {
             })
             .collect();
         self.disk.write_many_past_cache(&writes)?;
+        for place in places {
+            self.files.warmth.written_direct(place.file, place.start..place.start + place.blocks());
+        }
         let files: Vec<&D::File> = files.values().map(Arc::as_ref).collect();
         self.disk.sync_many(&files)
     }

@@ -21,6 +21,8 @@
 //!   reused before the next one, so a location belongs to one chunk in between.
 //! * *The index never runs ahead of the journal*: rows are committed after their records are synced. The index stores
 //!   its position (`applied`). A journal that ends earlier has lost acknowledged records, and the disk is refused.
+//! * *A reported change is never missed*: a small batch is reported as soon as its records are durable. Reads of its
+//!   groups wait until its blocks and rows are in place.
 //! * *A checkpoint is a row of the index*: the journal may deliver released records again, so the replay position is
 //!   committed to the index after the extents are synced, and persisted with it. Only then is space reused. Opening
 //!   ends with a checkpoint, before anything else is written.
@@ -42,10 +44,12 @@ mod keys;
 mod layout;
 mod lookup;
 mod options;
+mod plan;
 mod probe;
 mod read;
 mod record;
 mod recovery;
+mod row_cache;
 mod rows;
 mod shared;
 mod shares;
@@ -56,6 +60,7 @@ mod sums;
 #[cfg(test)]
 pub(crate) mod tests;
 mod versions;
+mod warmth;
 
 pub(crate) use ballast::Ballast;
 pub use checkpoint::CheckpointJob;
@@ -74,10 +79,19 @@ use holdfast_storage_core::local::{GroupState, LocalError, LocalOp};
 use holdfast_types::{ChunkKey, GroupId, Incarnation, InjectedBug};
 use holdfast_wire::evidence::IncarnationRecord;
 use probe::is_of_device;
-use shared::Shared;
+use shared::{Shared, group_bit};
 use stage::Writer;
 use staged::{StageError, Staged};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
+
+/// A batch is reported before it is placed if it has at most these bytes of records and these rows. Reads then wait for
+/// it, which takes a fraction of a millisecond.
+const EARLY_BYTES_MAX: usize = 128 << 10;
+const EARLY_ROWS_MAX: usize = 256;
+
+/// The bits of a batch's groups, and whom to tell that it is durable.
+type Early<'a> = (u64, &'a mut dyn FnMut());
 
 /// The store of one disk, for one writer. [`ChunkStore::reader`] gives handles that read from any thread.
 pub struct ChunkStore<D: Disk> {
@@ -197,8 +211,11 @@ impl<D: Disk> ChunkStore<D> {
         Ok(StoreSpace { total, free, low: free < low_bytes, low_bytes, reserve_percent, stored })
     }
 
-    /// Tells the store that about half a second has passed. It keeps as much free space as the last ticks needed.
+    /// Tells the store that about half a second has passed. It keeps as much free space as the last ticks needed,
+    /// and frees unused memory.
     pub fn tick(&mut self) {
+        self.journal.shrink();
+        self.shared.buffers.release_idle();
         self.writer.extents.tick();
     }
 
@@ -225,16 +242,28 @@ impl<D: Disk> ChunkStore<D> {
     /// # Panics
     /// When a write reaches beyond its chunk or does not have one sum for each block: the core checks both.
     pub fn apply(&mut self, ops: &[LocalOp]) -> Vec<Result<(), LocalError>> {
+        self.apply_reporting(ops, &mut || {})
+    }
+
+    /// Like [`ChunkStore::apply`], but may call `report` as soon as all operations have succeeded and are durable. The
+    /// results can still be `Failed` then, and the next opening recovers the operations. `report` must not wait for a
+    /// read of this store.
+    ///
+    /// # Panics
+    /// As [`ChunkStore::apply`].
+    pub fn apply_reporting(&mut self, ops: &[LocalOp], report: &mut dyn FnMut()) -> Vec<Result<(), LocalError>> {
         let mut results = Vec::with_capacity(ops.len());
         let mut durable = 0;
         for op in ops {
             let result = self.stage(op, ops, &mut results, &mut durable);
             results.push(result);
             if self.writer.staged.bytes >= self.options.batch_bytes_max {
-                self.flush(ops, &mut results, &mut durable);
+                self.flush(ops, &mut results, &mut durable, None);
             }
         }
-        self.flush(ops, &mut results, &mut durable);
+        let group_bits = ops.iter().fold(0, |bits, op| bits | group_bit(op.group));
+        let early = results.iter().all(Result::is_ok).then_some((group_bits, report));
+        self.flush(ops, &mut results, &mut durable, early);
         results
     }
 
@@ -249,7 +278,7 @@ impl<D: Disk> ChunkStore<D> {
         let mut staged = self.writer.stage(op);
         if matches!(staged, Err(StageError::NoSpace)) && self.freed() {
             // A checkpoint would make freed space reusable.
-            self.flush(ops, results, durable);
+            self.flush(ops, results, durable, None);
             self.checkpoint()?;
             staged = self.writer.stage(op);
         }
@@ -273,8 +302,14 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     /// Makes the staged operations durable. On failure, replaces their provisional `Ok` results with the error.
-    fn flush(&mut self, ops: &[LocalOp], results: &mut [Result<(), LocalError>], durable: &mut usize) {
-        let committed = self.commit();
+    fn flush(
+        &mut self,
+        ops: &[LocalOp],
+        results: &mut [Result<(), LocalError>],
+        durable: &mut usize,
+        early: Option<Early<'_>>,
+    ) {
+        let committed = self.commit(early);
         let mut damage = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner);
         for (op, result) in ops.iter().zip(results.iter_mut()).skip(*durable).filter(|(_, result)| result.is_ok()) {
             match committed {
@@ -286,13 +321,17 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     /// Fresh extents, then records, then blocks in place, then the index.
-    fn commit(&mut self) -> Result<(), LocalError> {
+    fn commit(&mut self, early: Option<Early<'_>>) -> Result<(), LocalError> {
         self.shared.check()?;
         if self.writer.staged.records.is_empty() {
             return Ok(());
         }
-        self.writer.extents.make_room_for_index();
-        if self.journal_room() < self.writer.staged.bytes as u64 + 2 * self.options.segment_bytes {
+        let needs_checkpoint = self.journal_room() < self.writer.staged.bytes as u64 + 2 * self.options.segment_bytes;
+        // The journal has its space already.
+        if needs_checkpoint || !self.writer.staged.fresh.is_empty() {
+            self.writer.extents.make_room_for_index();
+        }
+        if needs_checkpoint {
             self.checkpoint()?;
         }
         let staged = std::mem::take(&mut self.writer.staged);
@@ -309,12 +348,21 @@ impl<D: Disk> ChunkStore<D> {
 
         let shared = Arc::clone(&self.shared);
         let _placing = shared.placing.write().unwrap_or_else(PoisonError::into_inner);
+        let is_small = staged.bytes <= EARLY_BYTES_MAX && staged.rows.len() <= EARLY_ROWS_MAX;
+        // Reads also see the list of damaged blocks, which changes only after this call.
+        let is_sound = || shared.damage.lock().unwrap_or_else(PoisonError::into_inner).count() == 0;
+        if let Some((group_bits, report)) = early.filter(|_| is_small && is_sound()) {
+            shared.unplaced.store(group_bits, Ordering::SeqCst);
+            report();
+        }
+        self.writer.extents.make_room_for_index();
         if !self.options.bugs.has(InjectedBug::OverwriteBeforeDurable) {
             self.put_in_place(&staged)?;
         }
         let mut rows = staged.rows;
         rows.put(rows::APPLIED_KEY, rows::encode_position(self.journal.durable().0));
         self.writer.table.commit(rows).map_err(|error| self.fail_with("index", &error))?;
+        shared.unplaced.store(0, Ordering::Release);
         for run in staged.freed {
             self.writer.free.free_later(run);
         }
@@ -322,11 +370,8 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     fn put_in_place(&mut self, staged: &Staged) -> Result<(), LocalError> {
-        for place in staged.records.iter().flat_map(|record| &record.places) {
-            let written = self.writer.extents.write(place.file, place.start, &place.bytes);
-            written.map_err(|error| self.shared.fail(format!("write to extent file {}: {error}", place.file)))?;
-        }
-        Ok(())
+        let written = self.writer.extents.write(staged.records.iter().flat_map(|record| &record.places));
+        written.map_err(|error| self.shared.fail(format!("write to an extent file: {error}")))
     }
 
     fn journal_room(&self) -> u64 {

@@ -1,8 +1,9 @@
-//! Reads, from any thread and without waiting for the writer or its syncs.
+//! Reads, from any thread and without waiting for the writer's syncs.
 //!
 //! A read fetches rows and bytes without a lock and verifies the checksums. A mismatch may mean that the writer is
 //! overwriting the block, or that the space now belongs to another chunk. The read is then repeated with the writer
-//! locked out, and only a second mismatch counts as damage.
+//! locked out, and only a second mismatch counts as damage. A read waits for the writer in one more case: a change of
+//! its group was reported durable and is still being placed.
 //!
 //! ```text
 //! command ── rows ──▶ bytes in memory? ── yes ──────────────────────▶ verified ──▶ outcome
@@ -10,15 +11,16 @@
 //! ```
 
 use super::lookup::{Miss, chunk_row, stored_sums};
+use super::plan::{Piece, Plan, Wanted};
 use super::rows::{ChunkRow, ZERO_SUM};
+use super::shared::group_bit;
 use super::{Shared, keys, rows, versions};
 use crate::chunk_store::layout::BLOCK;
-use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile, Read};
+use holdfast_journal::{Buffer, Part, ReadId, ReadRing};
 use holdfast_storage_core::local::{ChunkSummary, ChunkSums, KeyRange, LocalCommand, LocalError, LocalOutcome};
-use holdfast_store::View;
-use holdfast_types::checksum::crc32;
-use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use holdfast_store::{Table, View};
+use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, OpNumber, Sequence, SessionId};
 use holdfast_wire::chunk::{ALLOCATED_RANGES_MAX, ByteRange};
 use holdfast_wire::family::Ancestry;
@@ -30,6 +32,9 @@ type Located = (Option<Arc<dyn View>>, ChunkKey, ChunkRow);
 /// Most chunks scanned for one `Allocated` reply: a few milliseconds. The limit on ranges is not enough, because
 /// adjacent ranges merge and punched chunks have none.
 const ALLOCATED_CHUNKS_MAX: usize = 512;
+
+/// Larger reads are not batched, because a batch copies its bytes.
+const BATCHED_BYTES_MAX: usize = 64 << 10;
 
 /// A chunk, and the path of the member that reads it if it has versions.
 type Target<'a> = (ChunkKey, Option<&'a Ancestry>);
@@ -49,79 +54,101 @@ impl<D: Disk> Clone for Reader<D> {
 pub enum Attempt<D: Disk> {
     /// It is done.
     Done(Result<LocalOutcome, LocalError>),
-    /// The disk must be waited for. Carry it out with [`Reader::serve_later`], alone or with others.
+    /// The disk must be waited for. Carry it out with [`Later::start_on`] or [`Reader::serve_later`].
     Later(Later<D>),
 }
 
 /// A read whose rows are known and whose bytes are not in memory.
 pub struct Later<D: Disk> {
     reader: Reader<D>,
-    plan: Plan,
-    buffer: Vec<u8>,
-    pieces: Vec<Piece<D>>,
-}
-
-/// Blocks that are contiguous on the disk.
-struct Piece<D: Disk> {
-    file: Arc<D::File>,
-    /// Where in the file, in bytes.
-    offset: u64,
-    /// Where in the read's blocks, in bytes.
-    within: std::ops::Range<usize>,
-}
-
-/// The index data needed to turn raw blocks into a read's result.
-struct Plan {
-    group: GroupId,
-    /// The version that is read.
-    chunk: ChunkKey,
+    plan: Plan<D::File>,
     path: Option<Ancestry>,
-    offset: u32,
-    length: u32,
-    /// The read's end, within the chunk.
-    end: u32,
-    blocks: std::ops::Range<u32>,
-    /// Sums of the blocks as stored.
-    stored: Vec<Option<u32>>,
 }
 
-impl Plan {
-    /// Verifies the blocks and zeroes the unwritten ones. Returns the piece checksums for the client.
-    fn verify(&self, buffer: &mut [u8]) -> Result<Vec<u32>, Miss> {
-        let mut sums = Vec::with_capacity(self.blocks.len());
-        for ((at, &sum), block) in self.blocks.clone().zip(&self.stored).zip(buffer.chunks_mut(BLOCK)) {
-            match sum {
-                Some(sum) if crc32(block) != sum => return Err(Miss::Block(at)),
-                Some(_) => {}
-                // Preallocated space holds stale bytes.
-                None => block.fill(0),
-            }
-            let (from, to) = (self.offset.max(at * BLOCK as u32), self.end.min((at + 1) * BLOCK as u32));
-            let piece = &block[from as usize % BLOCK..][..(to - from) as usize];
-            sums.push(if piece.len() == BLOCK { sum.unwrap_or(ZERO_SUM) } else { crc32(piece) });
-        }
-        Ok(sums)
+impl<D: Disk> Later<D> {
+    /// The bytes to read from the disk, at most.
+    pub fn bytes(&self) -> usize {
+        self.plan.bytes()
     }
 
-    fn data(&self, buffer: Vec<u8>, sums: Vec<u32>) -> LocalOutcome {
-        if buffer.is_empty() {
-            return LocalOutcome::Data { bytes: Bytes::new(), sums };
+    /// Whether [`Reader::serve_later`] runs it concurrently with others.
+    pub fn is_batched(&self) -> bool {
+        self.bytes() <= BATCHED_BYTES_MAX && !self.plan.pieces.is_empty()
+    }
+
+    /// Starts the read on a ring, if it can run there. Give its buffer to [`Later::verified`].
+    pub fn start_on(&self, ring: &mut ReadRing) -> Option<ReadId> {
+        let parts = self.plan.pieces.iter().map(|piece| {
+            let file = piece.file.descriptor(piece.is_direct)?;
+            Some(Part { file, offset: piece.offset, within: piece.within.clone() })
+        });
+        let parts: Vec<Part<'_>> = parts.collect::<Option<_>>()?;
+        ring.start(self.buffer(), &parts)
+    }
+
+    /// The outcome, given the filled buffer. After a checksum mismatch it is `None`, and [`Reader::serve_later`] must
+    /// decide.
+    pub fn verified(&self, buffer: Buffer) -> Option<LocalOutcome> {
+        self.plan.finish(buffer).ok().inspect(|_| self.reader.shared.read_well())
+    }
+
+    fn buffer(&self) -> Buffer {
+        self.plan.buffer(&self.reader.shared.buffers)
+    }
+
+    /// Fills a buffer, if `read` succeeds for every piece.
+    fn fill(&self, read: impl Fn(&Piece<D::File>, &mut [u8]) -> bool) -> Option<Buffer> {
+        let mut buffer = self.buffer();
+        self.plan.pieces.iter().all(|piece| read(piece, &mut buffer[piece.within.clone()])).then_some(buffer)
+    }
+
+    /// Leaves errors and mismatches to the blocking read.
+    fn try_cached(self) -> Attempt<D> {
+        // Even a failed try loads the page cache.
+        if self.plan.pieces.iter().any(|piece| piece.is_direct) {
+            return Attempt::Later(self);
         }
-        let first = self.offset as usize % BLOCK;
-        let bytes = Bytes::from(buffer).slice(first..first + (self.end - self.offset) as usize);
-        LocalOutcome::Data { bytes, sums }
+        let buffer = self.fill(|piece, into| piece.file.read_cached_at(into, piece.offset).unwrap_or(false));
+        match buffer.and_then(|buffer| self.plan.finish(buffer).ok()) {
+            Some(outcome) => Attempt::Done(Ok(outcome)),
+            None => Attempt::Later(self),
+        }
+    }
+
+    fn read_blocking(&self) -> Result<LocalOutcome, LocalError> {
+        self.settle(self.fill(|Piece { file, offset, is_direct, .. }, into| {
+            let read = if *is_direct { file.read_past_cache_at(into, *offset) } else { file.read_at(into, *offset) };
+            read.is_ok()
+        }))
+    }
+
+    /// Verifies a finished read. After a mismatch or an I/O error it reads again with the writer locked out, and
+    /// records a second failure as damage.
+    fn settle(&self, buffer: Option<Buffer>) -> Result<LocalOutcome, LocalError> {
+        if let Some(outcome) = buffer.and_then(|buffer| self.verified(buffer)) {
+            return Ok(outcome);
+        }
+        let (Self { reader, plan, path }, group) = (self, self.plan.wanted.group);
+        let _held_off = reader.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
+        // The writer is locked out, so the version stays the same from here on.
+        let chunk = reader.or_fail(reader.find(group, (plan.wanted.chunk, path.as_ref())))?.1;
+        let again = reader.read_held_off(Wanted { chunk, ..plan.wanted });
+        if let Err(Miss::Block(block)) = again {
+            reader.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(group, chunk, block);
+            if path.is_some() {
+                return Ok(LocalOutcome::Damaged { chunk });
+            }
+        }
+        reader.or_fail(again)
     }
 }
 
 /// A read with pieces in flight.
-struct UnderWay<D: Disk> {
-    reader: Reader<D>,
-    plan: Plan,
-    buffer: Vec<u8>,
+struct UnderWay {
+    /// `None` once a piece has failed.
+    buffer: Option<Buffer>,
     /// Pieces still in flight.
     left: usize,
-    /// No piece has failed so far.
-    whole: bool,
 }
 
 impl<D: Disk> Reader<D> {
@@ -129,7 +156,7 @@ impl<D: Disk> Reader<D> {
         Self { shared }
     }
 
-    /// Executes a command that changes nothing. It sees every operation that [`super::ChunkStore::apply`] has returned.
+    /// Executes a command that changes nothing. It sees every operation that the store has reported done.
     ///
     /// # Errors
     /// [`LocalError::BadBlock`]: a block of the range is damaged here. [`LocalError::Failed`].
@@ -137,7 +164,7 @@ impl<D: Disk> Reader<D> {
     /// # Panics
     /// When given `Apply`.
     pub fn serve(&self, command: &LocalCommand) -> Result<LocalOutcome, LocalError> {
-        self.shared.check()?;
+        self.shared.wait_until_placed(u64::MAX)?;
         let (command, path) = unwrapped(command);
         match *command {
             LocalCommand::Through { .. } => panic!("a command has one path"),
@@ -155,7 +182,9 @@ impl<D: Disk> Reader<D> {
                 blocks.clone(),
             )),
             LocalCommand::Apply(_) => panic!("changes go to the writer"),
-            LocalCommand::Read { group, chunk, offset, length } => self.read(group, (chunk, path), offset, length),
+            LocalCommand::Read { group, chunk, offset, length } => {
+                self.later(group, (chunk, path), offset, length)?.read_blocking()
+            }
             LocalCommand::List { group, range, limit } => self.or_fail(self.list(group, range, limit as usize)),
             LocalCommand::BlockSums { group, chunk } => self.or_fail(self.block_sums(group, chunk)),
             LocalCommand::Contended { group, chunk, session, sequence } => {
@@ -184,6 +213,11 @@ impl<D: Disk> Reader<D> {
         self.shared.disk.reads_at_once()
     }
 
+    /// See [`Disk::read_ring`].
+    pub fn read_ring(&self) -> Option<ReadRing> {
+        self.shared.disk.read_ring()
+    }
+
     /// Damage that was found and repaired since the store was opened.
     pub fn damage_totals(&self) -> super::DamageTotals {
         self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).totals()
@@ -209,21 +243,25 @@ impl<D: Disk> Reader<D> {
         let (&LocalCommand::Read { group, chunk, offset, length }, path) = unwrapped(command) else {
             return Attempt::Done(self.serve(command));
         };
-        if let Err(error) = self.shared.check() {
-            return Attempt::Done(Err(error));
+        let placed = self.shared.wait_until_placed(group_bit(group));
+        match placed.and_then(|()| self.later(group, (chunk, path), offset, length)) {
+            Ok(later) => later.try_cached(),
+            Err(error) => Attempt::Done(Err(error)),
         }
-        let Later { reader, plan, mut buffer, pieces } = match self.later(group, (chunk, path), offset, length) {
-            Ok(later) => later,
-            Err(error) => return Attempt::Done(Err(error)),
-        };
-        // The blocking read reports errors. It also handles a checksum mismatch, whose retry waits for the writer.
-        let cached = |piece: &Piece<D>, into: &mut [u8]| piece.file.read_cached_at(into, piece.offset).unwrap_or(false);
-        if pieces.iter().all(|piece| cached(piece, &mut buffer[piece.within.clone()]))
-            && let Ok(sums) = plan.verify(&mut buffer)
-        {
-            return Attempt::Done(Ok(plan.data(buffer, sums)));
+    }
+
+    /// Like [`Reader::attempt`], but returns `None` instead of waiting for the index or the writer, and for any command
+    /// other than a `Read`.
+    pub fn attempt_without_waiting(&self, command: &LocalCommand) -> Option<Attempt<D>> {
+        let (&LocalCommand::Read { group, chunk, offset, length }, path) = unwrapped(command) else { return None };
+        if !self.shared.is_placed(group_bit(group)) || self.shared.check().is_err() {
+            return None;
         }
-        Attempt::Later(Later { reader, plan, buffer, pieces })
+        let (view, chunk) = (self.shared.table.cached_only(), path.map_or(chunk, |path| chunk.at(path.tip())));
+        // Finding an older version takes a snapshot of the index.
+        let row = chunk_row(&view, group, &chunk).ok()?.or_else(|| path.is_none().then(ChunkRow::default))?;
+        let plan = Plan::new(&view, &self.shared.files, Wanted { group, chunk, offset, length }, &row).ok()?;
+        Some(self.later_of(plan, path).try_cached())
     }
 
     /// Prepares a read without fetching its data.
@@ -234,105 +272,56 @@ impl<D: Disk> Reader<D> {
         offset: u32,
         length: u32,
     ) -> Result<Later<D>, LocalError> {
-        let (plan, pieces) = self.or_fail(self.plan(group, (chunk, path), offset, length))?;
-        let buffer = vec![0; plan.blocks.len() * BLOCK];
-        Ok(Later { reader: self.clone(), plan, buffer, pieces })
+        Ok(self.later_of(self.or_fail(self.plan(Wanted { group, chunk, offset, length }, path))?, path))
     }
 
-    /// Performs the reads, concurrently if the disk can. `done` gets each result with its index, in any order. The
-    /// reads may belong to several stores.
+    fn later_of(&self, mut plan: Plan<D::File>, path: Option<&Ancestry>) -> Later<D> {
+        plan.choose_direct(&self.shared.files);
+        Later { reader: self.clone(), plan, path: path.cloned() }
+    }
+
+    /// Performs reads of one store, the small ones concurrently if the disk can. `done` gets each result with its
+    /// index, in any order.
     pub fn serve_later(reads: Vec<Later<D>>, done: &mut dyn FnMut(usize, Result<LocalOutcome, LocalError>)) {
-        let Some(shared) = reads.first().map(|read| Arc::clone(&read.reader.shared)) else { return };
-        let (mut under_way, mut pieces) = (Vec::with_capacity(reads.len()), Vec::with_capacity(reads.len()));
-        for (index, Later { reader, plan, buffer, pieces: own }) in reads.into_iter().enumerate() {
-            if own.is_empty() {
-                done(index, reader.settle(plan, buffer, true));
-                under_way.push(None);
-                continue;
+        let Some(first) = reads.first() else { return };
+        let (batched, single): (Vec<_>, Vec<_>) = reads.iter().enumerate().partition(|(_, read)| read.is_batched());
+        let (mut under_way, mut owners, mut asked) = (Vec::new(), Vec::new(), Vec::new());
+        for (place, (_, read)) in batched.iter().enumerate() {
+            under_way.push(UnderWay { buffer: Some(read.buffer()), left: read.plan.pieces.len() });
+            for Piece { file, offset, within, .. } in &read.plan.pieces {
+                owners.push((place, within.clone()));
+                asked.push(Read { file: file.as_ref(), offset: *offset, buffer: vec![0; within.len()] });
             }
-            under_way.push(Some(UnderWay { reader, plan, buffer, left: own.len(), whole: true }));
-            pieces.extend(own.into_iter().map(|piece| (index, piece)));
         }
-        let read = |(index, piece): &(usize, Piece<D>)| {
-            let owner = under_way[*index].as_ref().expect("has pieces");
-            (piece.within.len() == owner.buffer.len(), *index)
-        };
-        // A read with a single piece fills its own buffer in place.
-        let alone: Vec<(bool, usize)> = pieces.iter().map(read).collect();
-        let mut asked = Vec::with_capacity(pieces.len());
-        for ((_, piece), &(alone, index)) in pieces.iter().zip(&alone) {
-            let owner = under_way[index].as_mut().expect("has pieces");
-            let buffer = if alone { std::mem::take(&mut owner.buffer) } else { vec![0; piece.within.len()] };
-            asked.push(Read { file: piece.file.as_ref(), offset: piece.offset, buffer });
+        if !asked.is_empty() {
+            first.reader.shared.disk.read_many(asked, &mut |at, result| {
+                let (place, within) = owners[at].clone();
+                let UnderWay { buffer, left } = &mut under_way[place];
+                match (result, buffer.as_deref_mut()) {
+                    (Ok(bytes), Some(buffer)) => buffer[within].copy_from_slice(&bytes),
+                    _ => *buffer = None,
+                }
+                *left -= 1;
+                if *left == 0 {
+                    let (index, read) = batched[place];
+                    done(index, read.settle(buffer.take()));
+                }
+            });
         }
-        shared.disk.read_many(asked, &mut |at, result| {
-            let (alone, index) = alone[at];
-            let owner = under_way[index].as_mut().expect("ends with its last piece");
-            match result {
-                Ok(bytes) if alone => owner.buffer = bytes,
-                Ok(bytes) => owner.buffer[pieces[at].1.within.clone()].copy_from_slice(&bytes),
-                Err(_) => owner.whole = false,
-            }
-            owner.left -= 1;
-            if owner.left == 0 {
-                let UnderWay { reader, plan, buffer, whole, .. } = under_way[index].take().expect("just seen");
-                done(index, reader.settle(plan, buffer, whole));
-            }
-        });
+        single.into_iter().for_each(|(index, read)| done(index, read.read_blocking()));
     }
 
-    pub(super) fn read(
-        &self,
-        group: GroupId,
-        (chunk, path): Target<'_>,
-        offset: u32,
-        length: u32,
-    ) -> Result<LocalOutcome, LocalError> {
-        let Later { plan, mut buffer, pieces, .. } = self.later(group, (chunk, path), offset, length)?;
-        let read = |piece: &Piece<D>| piece.file.read_at(&mut buffer[piece.within.clone()], piece.offset).is_ok();
-        let whole = pieces.iter().all(read);
-        self.settle(plan, buffer, whole)
-    }
-
-    /// Verifies a finished read. After a mismatch or an I/O error it reads again with the writer locked out, and
-    /// records a second failure as damage.
-    fn settle(&self, plan: Plan, mut buffer: Vec<u8>, whole: bool) -> Result<LocalOutcome, LocalError> {
-        if whole && let Ok(sums) = plan.verify(&mut buffer) {
-            self.shared.read_well();
-            return Ok(plan.data(buffer, sums));
-        }
-        let Plan { group, chunk, path, offset, length, .. } = plan;
-        let _held_off = self.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
-        // The writer is locked out, so the version stays the same from here on.
-        let chunk = self.or_fail(self.find(group, (chunk, path.as_ref())))?.1;
-        let again = self.read_held_off(group, (chunk, None), offset, length);
-        if let Err(Miss::Block(block)) = again {
-            self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(group, chunk, block);
-            if path.is_some() {
-                return Ok(LocalOutcome::Damaged { chunk });
-            }
-        }
-        self.or_fail(again)
-    }
-
-    fn read_held_off(
-        &self,
-        group: GroupId,
-        (chunk, path): Target<'_>,
-        offset: u32,
-        length: u32,
-    ) -> Result<LocalOutcome, Miss> {
-        let (plan, pieces) = self.plan(group, (chunk, path), offset, length)?;
-        let mut buffer = vec![0; plan.blocks.len() * BLOCK];
-        for piece in &pieces {
-            let block = plan.blocks.start + (piece.within.start / BLOCK) as u32;
+    fn read_held_off(&self, wanted: Wanted) -> Result<LocalOutcome, Miss> {
+        let plan = self.plan(wanted, None)?;
+        let mut buffer = plan.buffer(&self.shared.buffers);
+        for piece in &plan.pieces {
+            let block = plan.first_block(piece);
             let read = piece.file.read_at(&mut buffer[piece.within.clone()], piece.offset);
-            let failed = |error| self.shared.read_failed((group, chunk, block), &error);
+            let failed = |error| self.shared.read_failed((wanted.group, wanted.chunk, block), &error);
             read.map_err(|error| failed(error).map_or(Miss::Block(block), Miss::Index))?;
         }
         self.shared.read_well();
-        let sums = plan.verify(&mut buffer)?;
-        Ok(plan.data(buffer, sums))
+        plan.finish(buffer)
     }
 
     /// The key and row of the version that is read. Another member may change an older version once this one has forked
@@ -351,31 +340,10 @@ impl<D: Disk> Reader<D> {
     }
 
     /// Looks up what a read needs to know, and where its bytes are.
-    fn plan(
-        &self,
-        group: GroupId,
-        (chunk, path): Target<'_>,
-        offset: u32,
-        length: u32,
-    ) -> Result<(Plan, Vec<Piece<D>>), Miss> {
-        let (snapshot, chunk, row) = self.find(group, (chunk, path))?;
-        let (view, path) = (snapshot.as_deref().unwrap_or(self.shared.table.as_ref()), path.cloned());
-        let end = offset.saturating_add(length).min(row.length);
-        if offset >= end {
-            let plan = Plan { group, chunk, path, offset, length, end: offset, blocks: 0..0, stored: Vec::new() };
-            return Ok((plan, Vec::new()));
-        }
-        let blocks = offset / BLOCK as u32..end.div_ceil(BLOCK as u32);
-        let stored = stored_sums(view, group, &chunk, blocks.clone())?;
-        let mut pieces = Vec::with_capacity(1);
-        for extent in row.extents.iter().filter(|e| e.at < blocks.end && e.end() > blocks.start) {
-            let (from, to) = (extent.at.max(blocks.start), extent.end().min(blocks.end));
-            let within = (from - blocks.start) as usize * BLOCK..(to - blocks.start) as usize * BLOCK;
-            let offset = u64::from(extent.start + (from - extent.at)) * BLOCK_BYTES;
-            let file = self.shared.files.open(extent.file).map_err(|_| Miss::Block(from))?;
-            pieces.push(Piece { file, offset, within });
-        }
-        Ok((Plan { group, chunk, path, offset, length, end, blocks, stored }, pieces))
+    fn plan(&self, wanted: Wanted, path: Option<&Ancestry>) -> Result<Plan<D::File>, Miss> {
+        let (snapshot, chunk, row) = self.find(wanted.group, (wanted.chunk, path))?;
+        let view = snapshot.as_deref().unwrap_or(self.shared.table.as_ref());
+        Plan::new(view, &self.shared.files, Wanted { chunk, ..wanted }, &row)
     }
 
     fn list(&self, group: GroupId, range: KeyRange, limit: usize) -> Result<LocalOutcome, Miss> {

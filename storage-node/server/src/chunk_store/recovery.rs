@@ -14,6 +14,7 @@ use super::keys::{self, Keys};
 use super::options::LIFE_BEFORE_MAX;
 use super::probe::is_of_device;
 use super::record::{Record, decode_checkpoint};
+use super::row_cache::RowCache;
 use super::rows::{self, APPLIED_KEY, CHECKPOINT_KEY, ChunkRow, GroupRow};
 use super::shares::Counts;
 use super::space::{self, FreeSpace, Run};
@@ -21,13 +22,13 @@ use super::stage::Writer;
 use super::staged::Staged;
 use super::{ChunkStore, Shared, StoreOptions};
 use bytes::Bytes;
-use holdfast_journal::{Disk, Journal, JournalConfig, Position};
+use holdfast_journal::{Buffers, Disk, Journal, JournalConfig, Position};
 use holdfast_storage_core::local::KeyRange;
 use holdfast_store::{Batch, Table};
 use holdfast_types::prng::mix;
 use holdfast_types::{GroupId, Incarnation, OpNumber};
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 const JOURNAL_NAME: &str = "journal";
@@ -82,9 +83,12 @@ impl<D: Disk + Clone> ChunkStore<D> {
         let (mut free, shares) = find_free(table.as_ref(), &extents)?;
         extents.adopt(&mut free)?;
         let (groups, touched) = (load_groups(table.as_ref())?, load_touched(table.as_ref())?);
+        let table = Arc::new(RowCache::new(table, options.row_cache_bytes));
         let shared = Shared {
             disk,
             table: Arc::clone(&table),
+            buffers: Buffers::default(),
+            unplaced: AtomicU64::new(0),
             files: Arc::clone(extents.files()),
             placing: RwLock::new(()),
             damage: Mutex::new(Damage::default()),
@@ -198,7 +202,7 @@ fn replay<D: Disk>(
     let record = Record::decode(&bytes)
         .ok_or_else(|| OpenError::Damaged(format!("the record at {position} is not a chunk store record")))?;
     for place in &record.places {
-        extents.write(place.file, place.start, &place.bytes).map_err(|error| match error.kind() {
+        extents.write([place]).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => OpenError::Damaged(format!("extent file {} is missing", place.file)),
             _ => OpenError::Disk(error),
         })?;

@@ -3,12 +3,12 @@
 use super::damage::Damage;
 use super::extents::Files;
 use super::probe::{self, is_of_device};
-use holdfast_journal::Disk;
+use super::row_cache::RowCache;
+use holdfast_journal::{Buffers, Disk};
 use holdfast_storage_core::local::LocalError;
-use holdfast_store::Table;
 use holdfast_types::{ChunkKey, GroupId};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 /// After read errors on this many distinct blocks in a row, the store reads the probe block to tell a bad region from a
@@ -18,10 +18,14 @@ const REFUSED_MAX: usize = 8;
 /// What writer, readers and checkpoints share.
 pub(crate) struct Shared<D: Disk> {
     pub(super) disk: D,
-    pub(super) table: Arc<dyn Table>,
+    pub(super) table: Arc<RowCache>,
+    pub(super) buffers: Buffers,
     pub(super) files: Arc<Files<D::File>>,
     /// Held by the writer while data and checksums may disagree: from the first in-place write to the index commit.
     pub(super) placing: RwLock<()>,
+    /// The [`group_bit`]s of changes that were reported durable and are not visible yet. The writer sets and clears
+    /// them while it holds `placing`, and leaves them set if it fails.
+    pub(super) unplaced: AtomicU64,
     /// Blocks found damaged and not overwritten since.
     pub(super) damage: Mutex<Damage>,
     /// Position of the last checkpoint; held while one runs, so that two never overtake each other.
@@ -35,7 +39,28 @@ pub(crate) struct Shared<D: Disk> {
     pub(super) fault: Mutex<Option<String>>,
 }
 
+/// A bit that stands for a group, and for a few others.
+pub(super) fn group_bit(group: GroupId) -> u64 {
+    1 << (group.0 % u64::BITS)
+}
+
 impl<D: Disk> Shared<D> {
+    /// Whether every reported change of these groups is visible.
+    pub(super) fn is_placed(&self, group_bits: u64) -> bool {
+        self.unplaced.load(Ordering::Acquire) & group_bits == 0
+    }
+
+    /// Like [`Self::check`], but first waits until every reported change of these groups is visible.
+    pub(super) fn wait_until_placed(&self, group_bits: u64) -> Result<(), LocalError> {
+        if !self.is_placed(group_bits) {
+            let _held_off = self.placing.read().unwrap_or_else(PoisonError::into_inner);
+            if !self.is_placed(group_bits) {
+                return Err(self.fail("the writer ended before it had applied a durable change".into()));
+            }
+        }
+        self.check()
+    }
+
     /// Fails the store permanently. The first reason is kept.
     pub(super) fn fail(&self, reason: String) -> LocalError {
         self.fault.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);

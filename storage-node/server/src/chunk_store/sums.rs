@@ -109,7 +109,7 @@ impl<'a, F: DiskFile> Sums<'a, F> {
             self.set(block, *sum)?;
         }
         // Recompute the sums of merged blocks, because those cover more bytes than were sent.
-        for piece in pieces.iter().filter(|piece| piece.bytes.len() == BLOCK) {
+        for piece in pieces.iter().filter(|piece| partial(piece.at)) {
             self.set(piece.at, crc32(&piece.bytes))?;
         }
         Ok(pieces)

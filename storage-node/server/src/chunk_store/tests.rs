@@ -3,9 +3,11 @@
 mod crash;
 mod faults;
 mod golden;
+pub(crate) mod hooked;
 mod model;
 pub(crate) mod real;
 mod space;
+mod visibility;
 
 use super::{ChunkStore, DiskIdentity, OpenError, StoreOptions};
 use bytes::Bytes;

@@ -1,13 +1,14 @@
 //! A real disk's threads.
 
 use super::*;
+use crate::chunk_store::tests::hooked::Hooked;
 use crate::chunk_store::tests::real::{forget, memory_can_be_told};
 use crate::chunk_store::{DiskIdentity, StoreOptions};
 use crate::medium;
 use bytes::Bytes;
 use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, Syncing};
 use holdfast_storage_core::local::{Change, Origin};
-use holdfast_store::MemoryTable;
+use holdfast_store::{MemoryTable, Table};
 use holdfast_telemetry::metrics::Registry;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::{
@@ -16,6 +17,10 @@ use holdfast_types::{
 };
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::RwLock;
+
+/// Only a failing test waits this long.
+const LIMIT: Duration = Duration::from_secs(60);
 
 fn chunk(inode: u64) -> ChunkKey {
     ChunkKey {
@@ -39,37 +44,49 @@ fn read(inode: u64, length: u32) -> LocalCommand {
     LocalCommand::Read { group: GroupId(0), chunk: chunk(inode), offset: 0, length }
 }
 
-/// A disk with its threads, and what it reports.
+fn store(path: &Path, backend: IoBackend, index: impl Table + 'static) -> Store {
+    let directory = DirectoryDisk::open_with(path, Syncing::Real, backend).expect("opened");
+    let owner = DiskIdentity { cluster: ClusterId(7), node: NodeId(1), disk: DiskId(0) };
+    let space = holdfast_journal::Space { total: 512 << 20, ..directory.space().expect("known") };
+    Store::open(medium::of(directory, DiskId(0)), Arc::new(index), owner, StoreOptions::for_disk(space)).expect("opens")
+}
+
+/// Disks with their workers, and what they report.
 struct Running {
-    disk: Disk,
+    disks: Vec<Disk>,
     threads: Threads,
     metrics: Arc<Metrics>,
     reports: Receiver<Input>,
+    /// Reports wait while this is locked for writing.
+    reporting: Arc<RwLock<()>>,
+    runtime: tokio::runtime::Runtime,
 }
 
 impl Running {
-    fn start(path: &Path, backend: IoBackend) -> Self {
-        let directory = DirectoryDisk::open_with(path, Syncing::Real, backend).expect("opened");
-        let owner = DiskIdentity { cluster: ClusterId(7), node: NodeId(1), disk: DiskId(0) };
-        let options = StoreOptions::for_disk(directory.space().expect("known"));
-        let store =
-            Store::open(medium::of(directory, DiskId(0)), Arc::new(MemoryTable::new()), owner, options).expect("opens");
+    fn start(stores: Vec<Store>, workers: usize) -> Self {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
+        let runtime = runtime.expect("a runtime");
         let metrics = Arc::new(Metrics::register(&mut Registry::default(), Duration::from_secs(1)));
-        let (sender, reports) = channel();
-        let report: Report = Arc::new(move |inputs| inputs.into_iter().for_each(|input| drop(sender.send(input))));
-        let (mut disks, threads) = start(vec![(DiskId(0), store)], &report, &metrics).expect("threads");
-        Self { disk: disks.remove(0), threads, metrics, reports }
+        let ((sender, reports), reporting) = (channel(), Arc::new(RwLock::new(())));
+        let held_up = Arc::clone(&reporting);
+        let report: Report = Arc::new(move |inputs| {
+            drop(held_up.read());
+            inputs.into_iter().for_each(|input| drop(sender.send(input)));
+        });
+        let started = runtime.block_on(async { start((0..).map(DiskId).zip(stores).collect(), &report, &metrics) });
+        let (disks, threads) = started.expect("threads");
+        Self { disks, threads, metrics, reports, reporting, runtime }
     }
 
-    /// Starts all commands at once and returns their results in order.
+    /// Starts all commands at once on the first disk, and returns their results in order.
     fn all(&self, commands: Vec<LocalCommand>) -> Vec<Result<LocalOutcome, LocalError>> {
         let count = commands.len();
         for (ticket, command) in commands.into_iter().enumerate() {
-            self.disk.start(Ticket(ticket as u64), command, Default::default());
+            self.disks[0].start(Ticket(ticket as u64), command, Default::default());
         }
         let mut ended = BTreeMap::new();
         while ended.len() < count {
-            match self.reports.recv().expect("the threads live") {
+            match self.reports.recv_timeout(LIMIT).expect("every command ends") {
                 Input::LocalDone { ticket, result } => {
                     assert!(ended.insert(ticket, result).is_none(), "{ticket:?} ended twice");
                 }
@@ -80,7 +97,7 @@ impl Running {
     }
 
     fn end(self) {
-        drop(self.disk);
+        drop(self.disks);
         self.threads.join();
     }
 }
@@ -88,12 +105,14 @@ impl Running {
 #[test]
 fn every_read_completes_once_with_its_own_bytes_cached_or_not() {
     let told = memory_can_be_told("disk::tests::every_read_completes_once_with_its_own_bytes_cached_or_not");
-    for backend in IoBackend::ALL {
+    for (backend, workers) in [(IoBackend::IoUring, 2), (IoBackend::Threads, 2), (IoBackend::IoUring, 1)] {
         let directory = tempfile::tempdir().expect("a directory for the test");
-        let running = Running::start(directory.path(), backend);
+        let running = Running::start(vec![store(directory.path(), backend, MemoryTable::new())], workers);
+        let has_ring = workers > 1 && running.runtime.block_on(async { running.disks[0].reader.read_ring().is_some() });
         let bytes = |n: u64| vec![n as u8; if n.is_multiple_of(10) { 300_000 } else { 9_000 + n as usize }];
         let written = running.all((1..=200).map(|n| write(n, bytes(n))).collect());
         assert!(written.iter().all(Result::is_ok));
+        assert!(running.all(vec![read(10, 1 << 20), read(1, 5000)]).iter().all(Result::is_ok), "on an idle disk");
         for round in 0..3 {
             if round > 0 {
                 forget(directory.path());
@@ -110,9 +129,9 @@ fn every_read_completes_once_with_its_own_bytes_cached_or_not() {
             }
         }
         let counters = &running.metrics.counters;
-        assert_eq!(counters.local_reads.get(), 3 * 400, "each is counted once");
-        assert!(!told || counters.reads_in_place.get() > 0, "small ones in memory are not handed over");
-        assert!(counters.reads_in_place.get() <= 3 * 200, "large ones are");
+        assert_eq!(counters.local_reads.get(), 2 + 3 * 400, "each is counted once");
+        assert!(!told || (counters.reads_in_place.get() > 0) == (workers > 1), "those in memory are not handed over");
+        assert_eq!(counters.ring_reads.get() > 0, has_ring, "nor are the others, given a ring");
         running.end();
     }
 }
@@ -133,15 +152,42 @@ fn a_hung_read_counts_as_read_latency_and_not_as_a_hung_change() {
 }
 
 #[test]
-fn a_blocked_inline_read_suspends_inline_reads() {
-    let in_place = InPlace::default();
-    assert!(in_place.wants(&read(1, 4096)));
-    assert!(!in_place.wants(&read(1, InPlace::BYTES_MAX + 1)), "a large one");
-    assert!(!in_place.wants(&LocalCommand::BlockSums { group: GroupId(0), chunk: chunk(1) }), "not a read of bytes");
-    in_place.took(InPlace::TRY_MAX);
-    assert!(in_place.wants(&read(1, 4096)), "as long as it may");
-    in_place.took(InPlace::TRY_MAX + Duration::from_nanos(1));
-    assert!(!in_place.wants(&read(1, 4096)), "it has waited for a disk");
-    in_place.not_before.store(now().0, Ordering::Relaxed);
-    assert!(in_place.wants(&read(1, 4096)), "the pause is over");
+fn a_hung_index_holds_up_neither_another_disk_nor_cached_reads() {
+    let (directory, hang) = (tempfile::tempdir().expect("a directory for the test"), Arc::new(RwLock::new(())));
+    let hangs = Arc::clone(&hang);
+    let index = Hooked(MemoryTable::new(), move || drop(hangs.read()));
+    let healthy = store(&directory.path().join("0"), IoBackend::IoUring, MemoryTable::new());
+    let running = Running::start(vec![healthy, store(&directory.path().join("1"), IoBackend::IoUring, index)], 2);
+    let next = || running.reports.recv_timeout(LIMIT).expect("it ends");
+    running.disks[1].start(Ticket(0), read(1, 4096), Default::default());
+    next();
+
+    let hung = hang.write().expect("no panic");
+    (2..20).for_each(|n| running.disks[1].start(Ticket(100 + n), read(n, 4096), Default::default()));
+    running.disks[1].start(Ticket(99), read(1, 4096), Default::default());
+    assert!(matches!(next(), Input::LocalDone { ticket: Ticket(99), result: Ok(_) }), "its row is cached");
+    assert!(running.all(vec![write(1, vec![1; 10]), read(2, 4096)]).iter().all(Result::is_ok));
+    drop(hung);
+    running.end();
+}
+
+#[test]
+fn timers_fire_while_a_lane_blocks_its_worker() {
+    let directory = tempfile::tempdir().expect("a directory for the test");
+    let mut running = Running::start(vec![store(directory.path(), IoBackend::Threads, MemoryTable::new())], 2);
+    // This caches the row, so the lane answers the next read itself.
+    running.all(vec![read(1, 4096)]);
+    let (disk, (fired, timer)) = (running.disks.remove(0), channel());
+    let blocked = running.reporting.write().expect("no panic");
+    running.runtime.spawn(async move {
+        // The worker that polls the timers continues here, and then runs the lane.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        disk.start(Ticket(1), read(1, 4096), Default::default());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        fired.send(()).expect("awaited");
+    });
+    let fired = timer.recv_timeout(LIMIT);
+    drop(blocked);
+    fired.expect("another worker has taken over");
+    running.end();
 }

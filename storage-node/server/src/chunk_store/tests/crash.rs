@@ -66,7 +66,7 @@ fn run(store: &mut Store, workload: &mut Workload, states: &mut Vec<Model>, ackn
             ops.push(workload.next(&mut next));
             states.push(next);
         }
-        let results = store.apply(&ops);
+        let results = store.apply_reporting(&ops, &mut || *acknowledged = workload.count);
         if results.iter().any(Result::is_err) {
             return;
         }

@@ -7,6 +7,7 @@ use crate::chunk_store::{extents, keys, layout};
 use holdfast_journal::DiskFile;
 use holdfast_journal::memory::Loss;
 use holdfast_storage_core::local::Cover;
+use holdfast_store::View as _;
 use holdfast_types::size::MIB;
 use std::collections::BTreeMap;
 

@@ -1,0 +1,183 @@
+//! Reads that a task submits to an io_uring without waiting. Their completions wake it through tokio's event loop.
+//!
+//! # Safety
+//!
+//! * *A buffer outlives its read.* The ring owns it until the last part has completed. A ring that is dropped earlier
+//!   leaks it, because waiting for a hung disk would block the event loop.
+//! * *An entry that the kernel did not take is never submitted later.* The ring then refuses all further reads.
+//! * *Completions are never lost.* At most [`ENTRIES`] are in flight, and the completion queue holds twice as many.
+
+use super::{ENTRIES, Ring};
+use crate::buffers::Buffer;
+use io_uring::{IoUring, opcode, squeue, types};
+use std::collections::BTreeMap;
+use std::io;
+use std::mem::ManuallyDrop;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::task::{Context, Poll};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+/// Contiguous bytes of a file, and their place in a read's buffer.
+#[derive(Debug)]
+pub struct Part<'a> {
+    /// From [`crate::DiskFile::descriptor`].
+    pub file: BorrowedFd<'a>,
+    /// Offset in the file.
+    pub offset: u64,
+    /// The bytes of the buffer to fill.
+    pub within: Range<usize>,
+}
+
+/// Identifies a read of one [`ReadRing`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReadId(u64);
+
+struct InFlight {
+    buffer: Buffer,
+    parts_left: usize,
+    bytes_left: usize,
+}
+
+/// A ring for reads. The kernel completes a read on the thread that started it, so that thread must not block for long.
+pub struct ReadRing {
+    ring: AsyncFd<IoUring>,
+    reads: BTreeMap<u64, InFlight>,
+    next_id: u64,
+    /// Entries that the kernel has taken and not returned.
+    entries: usize,
+    refuses: bool,
+}
+
+impl ReadRing {
+    /// Must be called within a tokio runtime.
+    pub(crate) fn new() -> io::Result<Self> {
+        let ring = Ring::new()?.0;
+        // SAFETY: an `IoUring` owns one descriptor until it is dropped, and this one is never replaced.
+        let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) }?;
+        Ok(Self { ring, reads: BTreeMap::new(), next_id: 0, entries: 0, refuses: false })
+    }
+
+    /// Starts to fill parts of a buffer. Returns `None` if there is no part, or the ring is full or has failed.
+    ///
+    /// # Panics
+    /// If a part lies outside the buffer, or has 4 GiB or more.
+    pub fn start(&mut self, mut buffer: Buffer, parts: &[Part<'_>]) -> Option<ReadId> {
+        if self.refuses || parts.is_empty() || self.entries + parts.len() > ENTRIES as usize {
+            return None;
+        }
+        self.next_id += 1;
+        let (id, buffer_bytes, base) = (self.next_id, buffer.len(), buffer.as_mut_ptr());
+        let entry = |Part { file, offset, within }: &Part<'_>| {
+            assert!(within.start <= within.end && within.end <= buffer_bytes, "a part lies outside its buffer");
+            let (into, length) = (base.wrapping_add(within.start), u32::try_from(within.len()).expect("below 4 GiB"));
+            opcode::Read::new(types::Fd(file.as_raw_fd()), into, length).offset(*offset).build().user_data(id)
+        };
+        let entries: Vec<squeue::Entry> = parts.iter().map(entry).collect();
+        let bytes_left = parts.iter().map(|part| part.within.len()).sum();
+        let read = self.reads.entry(id).or_insert(InFlight { buffer, parts_left: 0, bytes_left });
+        let ring = self.ring.get_mut();
+        // SAFETY: the entries point into the buffer, whose bytes do not move. It stays untouched in `reads` until all
+        // that the kernel takes have completed. See the module documentation.
+        unsafe { ring.submission().push_multiple(&entries) }.expect("the queue is empty between calls");
+        // The queue tells what the kernel took, also after an error.
+        let _ = ring.submit();
+        let taken = entries.len() - ring.submission().len();
+        read.parts_left = taken;
+        self.entries += taken;
+        self.refuses = taken < entries.len();
+        if taken == 0 {
+            self.reads.remove(&id);
+            return None;
+        }
+        Some(ReadId(id))
+    }
+
+    /// Returns the reads that have completed, and arranges for the next completion to wake the task. A read that failed
+    /// or was short has no buffer; a blocking read then tells why.
+    pub fn poll_completed(&mut self, context: &mut Context<'_>) -> Vec<(ReadId, Option<Buffer>)> {
+        // Readiness is cleared first, so that no completion goes unnoticed. An error means that the runtime is ending.
+        while let Poll::Ready(Ok(mut ready)) = self.ring.poll_read_ready(context) {
+            ready.clear_ready();
+        }
+        let mut completed = Vec::new();
+        for completion in self.ring.get_mut().completion() {
+            let id = completion.user_data();
+            let read = self.reads.get_mut(&id).expect("kept until its last part completes");
+            self.entries -= 1;
+            read.parts_left -= 1;
+            read.bytes_left -= usize::try_from(completion.result()).unwrap_or(0);
+            if read.parts_left == 0 {
+                let InFlight { buffer, bytes_left, .. } = self.reads.remove(&id).expect("just seen");
+                completed.push((ReadId(id), (bytes_left == 0).then_some(buffer)));
+            }
+        }
+        completed
+    }
+}
+
+impl Drop for ReadRing {
+    fn drop(&mut self) {
+        // The kernel may still write to these buffers.
+        for read in std::mem::take(&mut self.reads).into_values() {
+            let _leaked = ManuallyDrop::new(read.buffer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::buffers::Buffers;
+    use crate::io_backend::tests::under_a_filter;
+    use std::io::Write as _;
+    use std::os::fd::AsFd;
+
+    fn part(file: &impl AsFd, offset: u64, within: Range<usize>) -> Part<'_> {
+        Part { file: file.as_fd(), offset, within }
+    }
+
+    async fn next(ring: &mut ReadRing) -> Vec<(ReadId, Option<Vec<u8>>)> {
+        let completed = std::future::poll_fn(|context| match ring.poll_completed(context) {
+            none if none.is_empty() => Poll::Pending,
+            some => Poll::Ready(some),
+        });
+        completed.await.into_iter().map(|(id, buffer)| (id, buffer.map(|buffer| buffer.to_vec()))).collect()
+    }
+
+    fn digits() -> std::fs::File {
+        let mut file = tempfile::tempfile().expect("a file");
+        file.write_all(b"0123456789").expect("written");
+        file
+    }
+
+    /// A read from an empty pipe stays in flight for as long as the test needs.
+    #[tokio::test]
+    async fn a_hung_read_delays_no_other_and_its_completion_wakes_the_task() {
+        let Ok(mut ring) = ReadRing::new() else { return };
+        let (buffers, file) = (Buffers::default(), digits());
+        let (pipe, mut writer) = io::pipe().expect("a pipe");
+        let hung = ring.start(buffers.take(2), &[part(&file, 9, 0..1), part(&pipe, 0, 1..2)]).expect("started");
+        let whole = ring.start(buffers.take(4), &[part(&file, 5, 0..2), part(&file, 1, 2..4)]).expect("started");
+        assert_eq!(next(&mut ring).await, [(whole, Some(b"5612".to_vec()))]);
+        let short = ring.start(buffers.take(4), &[part(&file, 8, 0..4)]).expect("started");
+        assert_eq!(next(&mut ring).await, [(short, None)]);
+        // This task runs only once the test waits.
+        tokio::spawn(async move { writer.write_all(b"x").expect("written") });
+        assert_eq!(next(&mut ring).await, [(hung, Some(b"9x".to_vec()))]);
+    }
+
+    #[tokio::test]
+    async fn a_full_or_failed_ring_takes_no_read() {
+        let Ok(mut ring) = ReadRing::new() else { return };
+        let (buffers, file) = (Buffers::default(), digits());
+        let start = |ring: &mut ReadRing| ring.start(buffers.take(1), &[part(&file, 0, 0..1)]);
+        assert_eq!((0..100).filter_map(|_| start(&mut ring)).count(), ENTRIES as usize);
+        while !ring.reads.is_empty() {
+            next(&mut ring).await;
+        }
+        assert_eq!(under_a_filter(&[libc::SYS_io_uring_enter], rustix::io::Errno::NOMEM, || start(&mut ring)), None);
+        assert_eq!(start(&mut ring), None, "it would submit the entry of a buffer that is gone");
+    }
+}

@@ -1,0 +1,186 @@
+//! One disk's reads on the event loop. The lane is a task, which runs on the thread of the connection that woke it.
+//!
+//! ```text
+//! read ── rows cached? ── bytes cached? ── no ──▶ io_uring ── completion wakes the task ──▶ verified ──▶ reported
+//!             └── no ───────────────────────────────┴── refused, full, failed or a mismatch ──▶ reader threads
+//! ```
+//!
+//! The lane makes only calls that should not wait, but the kernel may still wait for a file's block map or a full
+//! device queue. So:
+//! * It runs outside the core's lock, and only if the runtime has another worker.
+//! * It leaves a slow disk to the reader threads.
+//! * The [`Watchdog`] makes another worker take over the sockets and timers.
+
+use super::pool::ReadPool;
+use super::reads::{ReadContext, ReadJob};
+use crate::chunk_store::{Attempt, Later};
+use crate::clock::now;
+use crate::medium::Medium;
+use crate::metrics::add;
+use crate::status::lock;
+use holdfast_journal::{Buffer, ReadId, ReadRing};
+use holdfast_storage_core::Input;
+use holdfast_types::Instant;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+/// Most reads and bytes in one round. Copying and verifying them takes about half a millisecond.
+const ROUND_READS_MAX: usize = 64;
+const ROUND_BYTES_MAX: usize = 2 << 20;
+/// A disk is slow while an operation is older than this, and for `PAUSE` after a round has taken as long.
+const SLOW: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_secs(2);
+/// The watchdog's period: a tenth of the time after which a silent node counts as dead.
+const WATCH: Duration = Duration::from_millis(250);
+
+/// Wakes a worker of the runtime soon after each round. A worker that blocks may have been the one that polled the
+/// sockets and timers, and tokio hands that job on only when another one wakes up.
+#[derive(Clone)]
+pub(super) struct Watchdog(SyncSender<()>);
+
+impl Watchdog {
+    /// Starts its thread, which ends after the last clone is dropped.
+    pub fn start(runtime: Handle) -> io::Result<Self> {
+        let (arm, armed) = sync_channel(1);
+        std::thread::Builder::new().name("watchdog".into()).spawn(move || {
+            for () in armed {
+                std::thread::sleep(WATCH);
+                drop(runtime.spawn(async {}));
+            }
+        })?;
+        Ok(Self(arm))
+    }
+
+    fn arm(&self) {
+        // If the channel is full, a wake-up is still to come.
+        let _ = self.0.try_send(());
+    }
+}
+
+/// A read on the ring.
+struct InFlight {
+    job: ReadJob,
+    later: Later<Medium>,
+    since: Instant,
+    /// Its bytes, and those that were in flight before it.
+    queued_bytes: usize,
+}
+
+/// The state of the task.
+pub(super) struct Lane {
+    queue: UnboundedReceiver<ReadJob>,
+    context: ReadContext,
+    ring: Option<ReadRing>,
+    in_flight: BTreeMap<ReadId, InFlight>,
+    bytes_in_flight: usize,
+    paused_until: Instant,
+    watchdog: Watchdog,
+    /// Dropped last, so that whoever joins the reader threads knows that the lane has released the store.
+    pool: Arc<ReadPool>,
+}
+
+impl Lane {
+    /// Starts the task, which ends after the returned queue is dropped. Returns `None` if the runtime has one worker.
+    /// Must be called within a tokio runtime.
+    pub fn start(context: ReadContext, pool: Arc<ReadPool>, watchdog: Watchdog) -> Option<UnboundedSender<ReadJob>> {
+        if Handle::current().metrics().num_workers() < 2 {
+            return None;
+        }
+        let (jobs, queue) = unbounded_channel();
+        let (ring, in_flight, paused_until) = (context.reader.read_ring(), BTreeMap::new(), Instant(0));
+        let mut lane = Self { queue, context, ring, in_flight, bytes_in_flight: 0, paused_until, watchdog, pool };
+        tokio::spawn(std::future::poll_fn(move |task| lane.round(task)));
+        Some(jobs)
+    }
+
+    /// Reporting comes last: a task that it wakes waits for this thread, and must not wait behind a disk.
+    fn round(&mut self, task: &mut Context<'_>) -> Poll<()> {
+        let (jobs, is_closed) = self.take_jobs(task);
+        let mut done = Vec::new();
+        if !jobs.is_empty() {
+            self.start_all(jobs, &mut done);
+        }
+        for (id, buffer) in self.ring.as_mut().map(|ring| ring.poll_completed(task)).unwrap_or_default() {
+            done.extend(self.completed(id, buffer));
+        }
+        if !done.is_empty() {
+            (self.context.report)(done);
+        }
+        if is_closed && self.in_flight.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Returns a round's jobs, and whether they are the last.
+    fn take_jobs(&mut self, task: &mut Context<'_>) -> (Vec<ReadJob>, bool) {
+        let (mut jobs, mut bytes) = (Vec::new(), 0);
+        while jobs.len() < ROUND_READS_MAX && bytes < ROUND_BYTES_MAX {
+            match self.queue.poll_recv(task) {
+                Poll::Ready(Some(job)) => {
+                    bytes += job.length().unwrap_or(0);
+                    jobs.push(job);
+                }
+                Poll::Ready(None) => return (jobs, true),
+                Poll::Pending => return (jobs, false),
+            }
+        }
+        task.waker().wake_by_ref();
+        (jobs, false)
+    }
+
+    fn start_all(&mut self, jobs: Vec<ReadJob>, done: &mut Vec<Input>) {
+        let begun = now();
+        let oldest = lock(&self.context.vitals.reads).oldest(begun).max(self.context.vitals.oldest());
+        if oldest >= SLOW || begun < self.paused_until {
+            return jobs.into_iter().for_each(|job| self.pool.give(job, None));
+        }
+        self.watchdog.arm();
+        // If the round hangs, heartbeats report a hung read.
+        lock(&self.context.vitals.reads).begin(begun);
+        for job in jobs {
+            match self.context.reader.attempt_without_waiting(&job.command) {
+                Some(Attempt::Done(result)) => {
+                    add(&self.context.metrics.counters.reads_in_place, 1);
+                    done.push(self.context.ended(&job, result));
+                }
+                Some(Attempt::Later(later)) => self.submit(job, later),
+                None => self.pool.give(job, None),
+            }
+        }
+        lock(&self.context.vitals.reads).end(begun);
+        if now().since(begun) >= SLOW {
+            self.paused_until = now() + PAUSE;
+        }
+    }
+
+    fn submit(&mut self, job: ReadJob, later: Later<Medium>) {
+        let since = now();
+        let Some(id) = self.ring.as_mut().and_then(|ring| later.start_on(ring)) else {
+            return self.pool.give(job, Some(later));
+        };
+        lock(&self.context.vitals.reads).begin(since);
+        self.bytes_in_flight += later.bytes();
+        self.in_flight.insert(id, InFlight { job, later, since, queued_bytes: self.bytes_in_flight });
+    }
+
+    fn completed(&mut self, id: ReadId, buffer: Option<Buffer>) -> Option<Input> {
+        let InFlight { job, later, since, queued_bytes } = self.in_flight.remove(&id).expect("started here");
+        self.bytes_in_flight -= later.bytes();
+        let (at, mut reads) = (now(), lock(&self.context.vitals.reads));
+        reads.end(since);
+        if buffer.is_some() {
+            reads.gauge.add_sized(at, at.since(since), queued_bytes);
+        }
+        drop(reads);
+        let Some(outcome) = buffer.and_then(|buffer| later.verified(buffer)) else {
+            self.pool.give(job, Some(later));
+            return None;
+        };
+        add(&self.context.metrics.counters.ring_reads, 1);
+        Some(self.context.ended(&job, Ok(outcome)))
+    }
+}
