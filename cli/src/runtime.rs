@@ -22,5 +22,23 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     if let Some(plan) = FAULT_PLAN.get() {
         holdfast_faults::follow(plan.clone())?;
     }
-    Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if let Some(most) = workers_max(role).filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
+        builder.worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(most));
+    }
+    let runtime = builder.enable_all().build()?;
+    if role.is_some() {
+        runtime.spawn(crate::allocator::return_freed_pages());
+    }
+    Ok(runtime)
+}
+
+/// The limit on a role's worker threads, each of which has a stack and an allocator cache. Without a limit there is one
+/// per core. Chosen by eye: a metadata server and a mount each run one state machine behind their connections.
+fn workers_max(role: Option<&str>) -> Option<usize> {
+    match role? {
+        "mount" => Some(8),
+        "metadata" | "csi" | "docker-plugin" | "failover-controller" => Some(4),
+        _ => None,
+    }
 }

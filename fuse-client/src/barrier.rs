@@ -80,7 +80,7 @@ impl Barriers {
     pub async fn watch(self: Arc<Self>, is_over: impl Fn() -> bool, is_detached: impl Fn() -> bool) {
         let mut detached_since = None;
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep_until(holdfast_client::next_beat(CHECK_INTERVAL)).await;
             let waits = !lock(&self.state).syncs.is_empty();
             detached_since = (waits && is_detached()).then(|| detached_since.unwrap_or_else(Instant::now));
             let overdue = detached_since.is_some_and(|since| since.elapsed() >= FLUSH_DEADLINE);

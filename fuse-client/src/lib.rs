@@ -44,6 +44,7 @@ mod supervisor;
 mod survival;
 mod sync;
 mod syncfs;
+mod upkeep;
 mod volume;
 
 pub use aftermath::give_up;

@@ -9,6 +9,7 @@
 //! * A block is written before the first reference to it is handed out, and never while one exists.
 //! * The file is sealed against shrinking, so no access to the mapping can fault.
 //! * After a restart, a block is free unless the recovery journal refers to it.
+//! * Only the pages of free blocks are returned to the kernel, and only under the allocator's lock.
 //! * Data goes to the heap if the arena is full or the data is too small for a block. The client bounds the total.
 
 #![allow(unsafe_code)]
@@ -41,9 +42,21 @@ pub struct Arena {
     free: Mutex<Free>,
 }
 
-/// The free blocks by order, and the order of each allocated block. Blocks are identified by their first page.
+/// The free blocks by order, the order of each allocated block, and the age of each MiB. Blocks are identified by their
+/// first page.
 #[derive(Debug)]
-struct Free([BTreeSet<usize>; ORDER_MAX + 1], BTreeMap<usize, usize>);
+struct Free([BTreeSet<usize>; ORDER_MAX + 1], BTreeMap<usize, usize>, Vec<Age>);
+
+/// When a block within one MiB was last freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Age {
+    /// Since the last [`Arena::trim`].
+    Fresh,
+    /// Before that.
+    Unused,
+    /// The pages of its free blocks have been returned since.
+    Returned,
+}
 
 /// The location of data in the arena: a block and a range within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,8 +93,9 @@ impl Arena {
     /// If the file cannot be mapped.
     pub fn adopt(file: File) -> std::io::Result<Arc<Self>> {
         let map = region::map(&file)?;
-        let mut free = Free(Default::default(), BTreeMap::new());
-        free.0[ORDER_MAX].extend((0..map.len() / (BLOCK_BYTES_MIN << ORDER_MAX)).map(|block| block << ORDER_MAX));
+        let blocks = map.len() / (BLOCK_BYTES_MIN << ORDER_MAX);
+        let mut free = Free(Default::default(), BTreeMap::new(), vec![Age::Fresh; blocks]);
+        free.0[ORDER_MAX].extend((0..blocks).map(|block| block << ORDER_MAX));
         Ok(Arc::new(Self { map, file, free: Mutex::new(free) }))
     }
 
@@ -130,6 +144,24 @@ impl Arena {
         // least `data.len()` long (`order_of`). No reference to it exists: it was free, and `block` is not shared yet.
         unsafe { std::ptr::copy_nonoverlapping(data.as_ptr(), block.start(), data.len()) };
         Bytes::from_owner(block)
+    }
+
+    /// Returns the pages that have been free since the last call to the kernel. Writers wait for at most one MiB.
+    pub fn trim(&self) {
+        for at in 0..self.map.len() / (BLOCK_BYTES_MIN << ORDER_MAX) {
+            let mut free = lock(&self.free);
+            let age = free.2[at];
+            free.2[at] = if age == Age::Fresh { Age::Unused } else { Age::Returned };
+            if age != Age::Unused {
+                continue;
+            }
+            for (order, pages) in free.0.iter().enumerate() {
+                for page in pages.range(at << ORDER_MAX..(at + 1) << ORDER_MAX) {
+                    // A failure only leaves the pages in memory.
+                    let _ = region::punch(&self.file, page * BLOCK_BYTES_MIN, BLOCK_BYTES_MIN << order);
+                }
+            }
+        }
     }
 }
 
@@ -190,6 +222,7 @@ impl Free {
     /// Frees a block, and merges it with its buddy for as long as the buddy is free.
     fn give_back(&mut self, mut page: usize, mut order: usize) {
         self.1.remove(&page);
+        self.2[page >> ORDER_MAX] = Age::Fresh;
         while order < ORDER_MAX && self.0[order].remove(&(page ^ (1 << order))) {
             page &= !(1 << order);
             order += 1;
@@ -274,6 +307,23 @@ mod tests {
     }
 
     #[test]
+    fn unused_pages_are_returned_and_data_in_use_stays() {
+        use std::os::unix::fs::MetadataExt;
+        let arena = Arena::new(8 << 20).expect("memory");
+        let resident = || arena.file().metadata().expect("a file").blocks() * 512;
+        let mut kept: Vec<(u64, Bytes)> = (0..64).map(|seed| (seed, arena.keep(&pattern(seed, 64 << 10)))).collect();
+        kept.retain(|(seed, _)| seed % 16 == 5);
+        arena.trim();
+        assert_eq!(resident(), 4 << 20, "pages that were just freed are kept for the next write");
+        arena.trim();
+        assert_eq!(resident(), 4 * (64 << 10));
+        assert!(kept.iter().all(|(seed, bytes)| *bytes == pattern(*seed, 64 << 10)));
+        drop(kept);
+        (0..2).for_each(|_| arena.trim());
+        assert_eq!(resident(), 0);
+    }
+
+    #[test]
     fn threads_do_not_get_the_same_block() {
         let arena = Arena::new(2 << 20).expect("memory");
         std::thread::scope(|scope| {
@@ -285,6 +335,7 @@ mod tests {
                         let expected = pattern(seed * 10_000 + n, prng.between(2048, 100_000) as usize);
                         let kept = arena.keep(&expected);
                         std::thread::yield_now();
+                        arena.trim();
                         assert_eq!(kept, expected);
                     }
                 });

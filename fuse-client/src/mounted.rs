@@ -30,6 +30,8 @@ pub struct Mounted {
     pub(crate) barriers: Arc<Barriers>,
     /// The recovery journal.
     pub(crate) store: Option<Arc<Store>>,
+    /// The write buffer's memory, unless that is the heap.
+    pub(crate) arena: Option<Arc<Arena>>,
 }
 
 impl Mounted {
@@ -60,6 +62,7 @@ impl Mounted {
             Options { exclusive: true, .. } => Caching::Exclusive,
             _ => Caching::Shared,
         };
+        let arena = surviving.map(|surviving| surviving.store.arena().clone()).or_else(|| new_arena(options));
         let served = Session::negotiate(channel, caching).and_then(|mut session| {
             let may_lose = !options.read_only && !options.flush_on_close;
             if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
@@ -70,7 +73,7 @@ impl Mounted {
             let service =
                 barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
             let Some(surviving) = surviving else {
-                session.serve(service, keep(options), move || signal.notify_one())?;
+                session.serve(service, keep(arena.as_ref()), move || signal.notify_one())?;
                 return Ok(session);
             };
             surviving.begin(&mut session, &mount)?;
@@ -82,7 +85,7 @@ impl Mounted {
         match served {
             Ok(session) => {
                 let store = surviving.map(|surviving| surviving.store.clone());
-                Ok(Self { mount, root, session, ended, barriers, store })
+                Ok(Self { mount, root, session, ended, barriers, store, arena })
             }
             Err(error) => {
                 if let Err(error) = mount.unmount_by_force() {
@@ -110,7 +113,7 @@ impl Mounted {
         let (keep, request_log) = (keep_in(store.arena()), Some(store.clone() as _));
         let service = barriers.guard(Observer { service: gate::guard(Server(fs), mount.point(), options), recorder });
         session.serve_all(service, keep, request_log, (left, called), move || signal.notify_one())?;
-        Ok(Self { mount, root, session, ended, barriers, store: Some(store) })
+        Ok(Self { mount, root, session, ended, barriers, arena: Some(store.arena().clone()), store: Some(store) })
     }
 
     /// The mount.
@@ -148,12 +151,15 @@ fn keep_in(arena: &Arc<Arena>) -> Keep {
 }
 
 /// Chooses the memory that holds write data until it is flushed.
-fn keep(options: &Options) -> Keep {
-    match Arena::new(write_buffer(options)) {
-        Ok(arena) => keep_in(&arena),
-        Err(error) => {
-            tracing::warn!(%error, "cannot create a memory file for the write buffer; using the heap");
-            Arc::new(Bytes::copy_from_slice)
-        }
+fn keep(arena: Option<&Arc<Arena>>) -> Keep {
+    match arena {
+        Some(arena) => keep_in(arena),
+        None => Arc::new(Bytes::copy_from_slice),
     }
+}
+
+fn new_arena(options: &Options) -> Option<Arc<Arena>> {
+    Arena::new(write_buffer(options))
+        .inspect_err(|error| tracing::warn!(%error, "cannot create a memory file for the write buffer; using the heap"))
+        .ok()
 }

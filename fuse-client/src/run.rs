@@ -25,6 +25,7 @@ use crate::mounted::{Mounted, write_buffer};
 use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, reporting};
+use crate::upkeep::{Reserves, sweep};
 use holdfast_client::{Client, Expired, Metrics, MountOptions, Notice, Notices};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
@@ -45,9 +46,6 @@ const CLOSE_PATIENCE: Duration = Duration::from_millis(500);
 const BUSY_PATIENCE: Duration = Duration::from_secs(3);
 /// How long the serving threads may take to end once the mount is gone.
 const END_PATIENCE: Duration = Duration::from_secs(5);
-/// How often interrupted calls are checked. Together with the grace period for a terminating caller, this is well under
-/// a second.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Called with the absolute mount point and the telemetry address once the mount is usable.
 pub type Ready<'a> = Box<dyn FnOnce(&Path, Option<SocketAddr>) + Send + 'a>;
@@ -302,6 +300,9 @@ async fn serve(
     let (client, mount) = (fs.volume().clone(), mounted.mount.clone());
     let watch = tokio::spawn(barriers.clone().watch(move || client.is_over(), move || mount.is_detached()));
     let sweep = tokio::spawn(sweep(fs.clone()));
+    let read_cache = config.options.cache_bytes.is_none().then(|| fs.volume().clone());
+    let reserves = Reserves { read_cache, write_buffer: mounted.arena.clone(), journal: mounted.store.clone() };
+    let trim = tokio::spawn(reserves.trim());
     let top =
         mounted.mount.device().map(|device| tokio::spawn(activity::serve(device.into(), health.activity.clone())));
     tokio::select! {
@@ -309,7 +310,7 @@ async fn serve(
         () = barriers.destroyed() => tracing::info!("unmounting"),
         () = disconnected(mounted, &fs, stopped) => {}
     }
-    for task in [sweep, sync, watch].into_iter().chain(top) {
+    for task in [sweep, trim, sync, watch].into_iter().chain(top) {
         task.abort();
     }
     Ok(Served { heed, aftermath, barriers })
@@ -461,14 +462,4 @@ async fn stop_caching<V: Volume>(fs: &Shared<V>, invalidator: Arc<Invalidator>, 
         tokio::time::sleep_until(until.into()).await;
     }
     fs.volume().invalidated(event);
-}
-
-/// Cancels interrupted calls and drops pages that have no lease.
-async fn sweep<V: Volume>(fs: Shared<V>) {
-    let mut interval = tokio::time::interval(SWEEP_INTERVAL);
-    loop {
-        interval.tick().await;
-        fs.sweep_interrupted();
-        fs.sweep_cache();
-    }
 }

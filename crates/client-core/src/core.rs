@@ -147,6 +147,11 @@ impl ClientCore {
         }
     }
 
+    /// Evicts the cached file data that has not been used since the last call.
+    pub fn trim_read_cache(&mut self) {
+        self.mount.pages.trim();
+    }
+
     // ---- the kernel cache ----
 
     /// Under the volume lease: how long the kernel may cache the answers given now. Otherwise zero.

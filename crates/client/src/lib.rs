@@ -31,6 +31,7 @@ pub use holdfast_client_core::{
     OpenMode, PageLease, Privileges, Reopened, Reply, Seek, ZeroMode, memory,
 };
 pub use holdfast_config::{Size, Span, nearest, port};
+pub use holdfast_rpc::next_beat;
 pub use metrics::Metrics;
 pub use mount::{Client, Notices, Pending};
 pub use operations::Opened;

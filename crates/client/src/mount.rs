@@ -288,6 +288,11 @@ impl Client {
         self.shared.lock().core.early_changes().1
     }
 
+    /// Evicts the cached file data that has not been used since the last call.
+    pub fn trim_read_cache(&self) {
+        self.shared.lock().core.trim_read_cache();
+    }
+
     /// Sends a report on this mount to every metadata server, without waiting for answers.
     pub fn report(&self, report: &Extensions, timeout: Duration) {
         for server in self.shared.transport.servers() {

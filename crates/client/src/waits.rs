@@ -242,7 +242,7 @@ impl Shard {
 pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait>>) {
     let mut logged: Option<(String, Instant)> = None;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep_until(holdfast_rpc::next_beat(LOOK)).await;
         let (Some(waits), now) = (waits.upgrade(), Instant::now()) else { return };
         let list = waits.list(now);
         let what = list.iter().map(|wait| wait.what.as_str()).collect::<Vec<_>>().join("; and ");

@@ -219,7 +219,7 @@ async fn resolve(endpoint: &quinn::Endpoint, remote: &str) -> io::Result<SocketA
 pub(crate) fn quic_endpoint() -> io::Result<quinn::Endpoint> {
     let socket =
         quic_socket((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| quic_socket((Ipv4Addr::UNSPECIFIED, 0).into()))?;
-    let runtime = Arc::new(quinn::TokioRuntime);
+    let runtime = Arc::new(crate::timers::QuicRuntime);
     quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime)
 }
 
@@ -255,7 +255,8 @@ pub(crate) fn transport_config() -> Arc<quinn::TransportConfig> {
         .stream_receive_window((16u32 << 20).into())
         .receive_window((32u32 << 20).into())
         .send_window(32 << 20)
-        .keep_alive_interval(Some(Duration::from_secs(1)))
+        // Heartbeat frames come sooner, unless flow control holds them back.
+        .keep_alive_interval(Some(Duration::from_secs(2)))
         .max_idle_timeout(Some(idle));
     Arc::new(config)
 }

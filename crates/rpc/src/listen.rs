@@ -152,7 +152,7 @@ impl Listener {
             Some(at) => quic_socket(at),
             None => Err(error),
         })?;
-        let runtime = Arc::new(quinn::TokioRuntime);
+        let runtime = Arc::new(crate::timers::QuicRuntime);
         let socket = runtime.wrap_udp_socket(socket)?;
         let held = Arc::downgrade(&socket);
         let endpoint = quinn::Endpoint::new_with_abstract_socket(tls.quic_endpoint(), Some(config), socket, runtime)?;

@@ -23,7 +23,7 @@ pub struct PeerOptions {
     pub pause_most: Duration,
     /// Maximum bytes of calls in flight per lane, and of queued one-way messages. Default: 64 MiB.
     pub bytes_max: u64,
-    /// Maximum time without sending a frame or a heartbeat. Default: 1 s.
+    /// A heartbeat is sent after 1 to 1.5 times this long without a frame. Default: 1 s.
     pub heartbeat: Duration,
     /// The connection is closed after this long without receiving anything. Default: 5 s.
     pub idle_timeout: Duration,

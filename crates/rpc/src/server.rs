@@ -29,7 +29,7 @@ pub struct ServerOptions {
     pub bytes_max: u64,
     /// Listen on a Unix socket, too, for callers on this host, unless the transport is plain. Default: false.
     pub local: bool,
-    /// Maximum time without sending a frame or a heartbeat. Default: 1 s.
+    /// A heartbeat is sent after 1 to 1.5 times this long without a frame. Default: 1 s.
     pub heartbeat: Duration,
     /// A connection is closed after this long without receiving anything. Default: 5 s.
     pub idle_timeout: Duration,

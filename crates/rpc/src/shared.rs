@@ -16,6 +16,7 @@ use crate::identity::Identity;
 use crate::role::PeerIdentity;
 use crate::stream::Direct;
 use crate::table::{Completion, DEADLINE_MAX, Draft, End, Out, Phase, Response, Returned, Table, UNIT_BYTES, units};
+use crate::timers::next_beat;
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_wire::build::Build;
@@ -34,7 +35,7 @@ pub(crate) struct Bounds {
     /// Maximum bytes of our unanswered calls, and of queued one-way messages. Reading pauses at twice this many bytes
     /// of unanswered incoming requests.
     pub bytes_max: u64,
-    /// Maximum time without sending a frame or a heartbeat.
+    /// A heartbeat is sent after 1 to 1.5 times this long without a frame.
     pub heartbeat: Duration,
     /// The connection is closed after this long without receiving anything.
     pub idle_timeout: Duration,
@@ -482,7 +483,7 @@ impl Shared {
             if let Some(reason) = self.check_silence() {
                 return reason;
             }
-            let next = next.unwrap_or(now + DEADLINE_MAX).min(now + self.bounds.heartbeat / 2);
+            let next = next.unwrap_or(now + DEADLINE_MAX).min(next_beat(self.bounds.heartbeat / 2).into_std());
             tokio::select! {
                 () = tokio::time::sleep_until(next.into()) => {}
                 () = self.timers.notified() => {}
@@ -501,7 +502,7 @@ impl Shared {
             return Some(format!("silent for {:?}", self.bounds.idle_timeout).into());
         }
         // Queued frames make a heartbeat unnecessary, and a stuck writer could not send it anyway.
-        if silent(&self.write_ms) >= self.bounds.heartbeat / 2 && table.queue.is_empty() {
+        if silent(&self.write_ms) >= self.bounds.heartbeat && table.queue.is_empty() {
             table.push(Out::bare(self.header(FrameKind::Alive, 0, 0)));
             drop(table);
             self.work.notify_one();

@@ -61,6 +61,8 @@ pub struct Cache {
     invalidator: OnceLock<Invalidator>,
     /// Until then the kernel may cache what the previous worker sent under the volume lease, which it did not record.
     told_before: OnceLock<Instant>,
+    /// Notified when the sweep gets stale pages or a held request.
+    pub gone_stale: tokio::sync::Notify,
 }
 
 /// Keeps invalidations waiting while a reply is built and sent, and chooses that reply's timeouts.
@@ -203,6 +205,7 @@ impl Cache {
                 self.drop_pages(volume, *inode);
             }
         }
+        self.gone_stale.notify_one();
         // Wait for replies that are being sent.
         drop(write(&self.stopped));
         match expired {
@@ -290,6 +293,11 @@ impl Cache {
         self.names.sweep(now).into_iter().for_each(|request| request());
     }
 
+    /// Whether stale pages or names wait for [`Self::sweep`].
+    pub fn needs_sweep(&self) -> bool {
+        self.pages.has_stale() || self.names.needs_sweep()
+    }
+
     fn drop_pages(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId) {
         // Once the session is over, pages cannot be refilled. Dropping them would kill programs that run from the mount
         // with SIGBUS, regardless of `on_lost`.
@@ -309,7 +317,10 @@ impl Cache {
         self.callers.saw(thread);
         match self.names.hold(inode, thread, request) {
             Some(request) => request(),
-            None => self.expire_names(inode),
+            None => {
+                self.gone_stale.notify_one();
+                self.expire_names(inode);
+            }
         }
     }
 
@@ -371,6 +382,7 @@ impl Cache {
         let leased = self.writes_back() || volume.page_lease(inode) != PageLease::None;
         if !leased {
             self.pages.unleased(inode, Instant::now());
+            self.gone_stale.notify_one();
         }
         leased
     }

@@ -321,6 +321,12 @@ impl Names {
         held
     }
 
+    /// Whether a barrier or a contended directory waits for [`Self::sweep`] to end it.
+    pub fn needs_sweep(&self) -> bool {
+        let table = lock(&self.table);
+        !table.barriers.is_empty() || !table.contended.is_empty()
+    }
+
     /// Takes the names that the kernel may have cached. The caller must expire them.
     pub fn take_cached(&self) -> Vec<Name> {
         let (cached, now) = (std::mem::take(&mut lock(&self.table).cached), Instant::now());

@@ -187,6 +187,11 @@ impl Pages {
         table.begin_drop_if_idle(inode, now)
     }
 
+    /// Whether any file has stale pages that no thread is dropping yet.
+    pub fn has_stale(&self) -> bool {
+        !lock(&self.0).stale.is_empty()
+    }
+
     /// Files whose pages are to be dropped now.
     pub fn due(&self, now: Instant) -> Vec<InodeId> {
         let mut table = lock(&self.0);

@@ -133,6 +133,19 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
+    /// Whether the two sweeps have something urgent to watch.
+    pub fn needs_sweep(&self) -> bool {
+        self.waiting.is_watching() || self.cache.needs_sweep()
+    }
+
+    /// Waits until [`Self::needs_sweep`] may have become true.
+    pub async fn sweep_requested(&self) {
+        tokio::select! {
+            () = self.waiting.watch_begun.notified() => {}
+            () = self.cache.gone_stale.notified() => {}
+        }
+    }
+
     /// Inodes that the kernel knows, and open files: for metrics.
     pub fn counts(&self) -> (usize, usize) {
         (self.cache.known().inode_count(), self.handles.count())

@@ -14,6 +14,7 @@ use holdfast_client::CallId;
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// How long a call continues after a signal that does not ask for termination. It then fails with `EINTR`.
 pub const INTERRUPT_PATIENCE: Duration = Duration::from_secs(10);
@@ -100,12 +101,16 @@ impl State {
 
 /// The waiting requests.
 #[derive(Debug, Default)]
-pub struct Waiting(Mutex<State>);
+pub struct Waiting {
+    state: Mutex<State>,
+    /// Notified when the sweep gets a request to check.
+    pub watch_begun: Notify,
+}
 
 impl Waiting {
     /// Registers the start of a request's next call. Returns true if an earlier signal cancels it at once.
     pub fn begin(&self, unique: u64, pid: u32, patience: Patience) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let early = !state.early.is_empty() && state.early.remove(&unique);
         let begun = Instant::now();
         let fresh = Request { pid, calls: 0, call: None, patience: Patience::Long, begun, interrupted: None };
@@ -118,17 +123,20 @@ impl Waiting {
             }
         });
         drop(state);
+        if request.is_some_and(|request| request.is_watched()) {
+            self.watch_begun.notify_one();
+        }
         request.is_some_and(|request| request.interrupted.is_some() && request.is_over())
     }
 
     /// Records the call's id. A request's calls are sequential, so the highest id is the current call.
     pub fn started(&self, unique: u64, call: CallId) {
-        lock(&self.0).change(unique, |request| request.call = request.call.max(Some(call)));
+        lock(&self.state).change(unique, |request| request.call = request.call.max(Some(call)));
     }
 
     /// Registers that a call's completion has run: the request is answered, or waits for its next call.
     pub fn end(&self, unique: u64) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let request = state.change(unique, |request| request.calls -= 1);
         if request.is_some_and(|request| request.calls == 0)
             && let Some(request) = state.requests.remove(&unique)
@@ -139,18 +147,23 @@ impl Waiting {
 
     /// Whether a request that has begun should stop waiting now.
     pub fn is_over(&self, unique: u64) -> bool {
-        let request = lock(&self.0).requests.get(&unique).copied();
+        let request = lock(&self.state).requests.get(&unique).copied();
         request.is_some_and(|request| request.is_over())
     }
 
     /// The number of waiting requests.
     pub fn count(&self) -> usize {
-        lock(&self.0).requests.len()
+        lock(&self.state).requests.len()
+    }
+
+    /// Whether the sweep must check any request.
+    pub fn is_watching(&self) -> bool {
+        lock(&self.state).watched > 0
     }
 
     /// Records a signal. Returns the call to cancel at once, if any.
     pub fn interrupted(&self, unique: u64) -> Option<CallId> {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let request = state.change(unique, |request| {
             request.interrupted.get_or_insert_with(Instant::now);
         });
@@ -163,13 +176,14 @@ impl Waiting {
             return None;
         };
         drop(state);
+        self.watch_begun.notify_one();
         request.call.filter(|_| request.is_over())
     }
 
     /// Calls that have waited long enough, or whose callers are being killed.
     pub fn overdue(&self) -> Vec<CallId> {
         let watched: Vec<Request> = {
-            let state = lock(&self.0);
+            let state = lock(&self.state);
             if state.watched == 0 {
                 return Vec::new();
             }
@@ -287,7 +301,7 @@ mod tests {
         waiting.started(1, CallId(6));
         assert_eq!(waiting.overdue(), [CallId(6)]);
         waiting.end(1);
-        let state = lock(&waiting.0);
+        let state = lock(&waiting.state);
         assert_eq!((state.requests.len(), state.watched), (0, 0));
     }
 
@@ -306,7 +320,7 @@ mod tests {
         assert!(!waiting.begin(1, 0, Patience::Short));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
-        lock(&waiting.0).change(1, |request| request.begun -= SHORT);
+        lock(&waiting.state).change(1, |request| request.begun -= SHORT);
         assert_eq!(waiting.overdue(), [CallId(5)]);
         assert!(!waiting.begin(1, 0, Patience::Long), "what follows has time");
         waiting.end(1);
@@ -322,6 +336,6 @@ mod tests {
         waiting.end(1);
         waiting.started(1, CallId(6));
         waiting.started(1, CallId(5)); // the outer call's id becomes known after the inner one's
-        assert_eq!(lock(&waiting.0).requests[&1].call, Some(CallId(6)));
+        assert_eq!(lock(&waiting.state).requests[&1].call, Some(CallId(6)));
     }
 }

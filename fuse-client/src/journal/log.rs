@@ -30,6 +30,8 @@ const HALF: usize = 8;
 const BUFFERS: usize = 16;
 /// The least growth that triggers a compaction. Estimated at a fraction of a millisecond of work.
 const GROWTH_MIN: usize = 4 << 20;
+/// The least growth for which an idle log is compacted. Chosen by eye.
+const IDLE_GROWTH_MIN: usize = 256 << 10;
 
 /// Why a recovery journal cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +90,9 @@ pub struct Log {
     at: usize,
     /// The offset within the half that triggers a compaction.
     limit: usize,
+    /// The value of `at` after the last compaction, and at the last [`Log::trim`].
+    compacted: usize,
+    trimmed: usize,
 }
 
 impl Log {
@@ -104,7 +109,7 @@ impl Log {
     fn over(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Self {
         let start = (PAGE + buffers).next_multiple_of(PAGE);
         let length = (region.len() - start) / 2 / PAGE * PAGE;
-        Self { region, arena, start, length, half: 0, at: 0, limit: GROWTH_MIN }
+        Self { region, arena, start, length, half: 0, at: 0, limit: GROWTH_MIN, compacted: 0, trimmed: 0 }
     }
 
     /// Creates an empty log.
@@ -228,6 +233,15 @@ impl Log {
         Ok(())
     }
 
+    /// Compacts the log if it has grown, but not since the last call. `memory` is the current state.
+    ///
+    /// # Errors
+    /// As [`Log::append`].
+    pub fn trim(&mut self, memory: &Memory) -> std::io::Result<()> {
+        let is_idle = std::mem::replace(&mut self.trimmed, self.at) == self.at;
+        if is_idle && self.at >= self.compacted + IDLE_GROWTH_MIN { self.copy(memory) } else { Ok(()) }
+    }
+
     /// Marks the journal as unusable for recovery.
     pub fn abandon(&self) {
         self.region.store(0, ABANDONED);
@@ -246,7 +260,7 @@ impl Log {
             }
         }
         self.region.store(HALF, self.half as u64);
-        self.limit = self.at * 2 + GROWTH_MIN;
+        (self.limit, self.compacted) = (self.at * 2 + GROWTH_MIN, self.at);
         let unused = self.start + before.0 * self.length;
         self.region.clear(unused, self.length)
     }
@@ -269,6 +283,25 @@ mod tests {
         let arena = Arena::adopt(arena.file().try_clone().expect("held")).expect("mapped");
         let region = Region::adopt(region.file().try_clone().expect("held")).expect("mapped");
         Log::adopt(Arc::new(region), arena, 0).expect("whole").1
+    }
+
+    #[test]
+    fn an_idle_log_returns_its_memory_and_keeps_its_records() {
+        use std::os::unix::fs::MetadataExt;
+        let arena = Arena::new(1 << 20).expect("memory");
+        let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
+        let (mut log, mut memory) = (Log::new(region.clone(), arena.clone(), 0), Memory::default());
+        for round in 0..1000u64 {
+            let change = Change::Put(key(1, round % 3), Value::of(&round, vec![arena.keep(&[7; 1000])]));
+            log.append(std::slice::from_ref(&change), &memory).expect("room");
+            memory.apply(change);
+        }
+        let resident = || region.file().metadata().expect("a file").blocks() * 512;
+        log.trim(&memory).expect("room");
+        assert!(resident() > 1_000_000, "a log in use is left alone");
+        log.trim(&memory).expect("room");
+        assert!(resident() <= 128 << 10, "{} bytes", resident());
+        assert!(same(&adopted(&region, &arena), &memory));
     }
 
     /// Recovers after many random changes, across several compactions.

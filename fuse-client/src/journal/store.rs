@@ -102,6 +102,16 @@ impl Store {
         }
     }
 
+    /// Returns the memory of dead records, if the journal has not changed since the last call.
+    pub fn trim(&self) {
+        let state = &mut *lock(&self.state);
+        if !state.broken
+            && let Err(error) = state.log.trim(&state.memory)
+        {
+            state.abandon(&error);
+        }
+    }
+
     /// The requests that the previous worker may have left unanswered, in the kernel's order.
     pub fn left(&self) -> Vec<Unanswered> {
         let mut left: Vec<Unanswered> = Vec::new();
@@ -134,14 +144,18 @@ impl State {
             return;
         }
         if let Err(error) = self.log.append(&changes, &self.memory) {
-            self.broken = true;
-            self.log.abandon();
-            tracing::error!(%error, "the recovery journal is full: the mount will not survive the exit of this worker");
+            self.abandon(&error);
         }
         // Apply the changes only after the append, because a block that loses its last reference is reused at once.
         for change in changes {
             self.memory.apply(change);
         }
+    }
+
+    fn abandon(&mut self, error: &std::io::Error) {
+        self.broken = true;
+        self.log.abandon();
+        tracing::error!(%error, "the recovery journal is full: the mount will not survive the exit of this worker");
     }
 
     /// Removes a request's records.

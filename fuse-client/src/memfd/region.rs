@@ -37,6 +37,12 @@ pub(super) fn map(file: &File) -> std::io::Result<MmapRaw> {
     Ok(map)
 }
 
+/// Zeroes a range, and frees the memory of its whole pages.
+pub(super) fn punch(file: &File, at: usize, length: usize) -> std::io::Result<()> {
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(rustix::fs::fallocate(file, flags, at as u64, length as u64)?)
+}
+
 impl Region {
     /// A zero-filled region. Memory is committed on first touch.
     ///
@@ -111,8 +117,7 @@ impl Region {
     /// # Errors
     /// If punching the hole fails.
     pub fn clear(&self, at: usize, length: usize) -> std::io::Result<()> {
-        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.file, flags, at as u64, length as u64)?)
+        punch(&self.file, at, length)
     }
 
     /// Returns a range for the caller's exclusive use as a buffer.

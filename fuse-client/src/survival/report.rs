@@ -19,7 +19,7 @@ pub(crate) async fn reporting<T>(client: &Client, keeper: Option<&Keeper>, serve
             if let Some(failure) = &failure {
                 client.report(&Extensions::default().with(failure), INTERVAL);
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep_until(holdfast_client::next_beat(INTERVAL)).await;
         }
     };
     tokio::select! {

@@ -3,7 +3,7 @@
 //! The scheduler is an ordinary client of the cluster, so the program that runs this server supplies it.
 
 use crate::authority::Keeper;
-use crate::node::Node;
+use holdfast_metadata_core::health::Overview;
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::files::Files;
 use holdfast_types::ServerId;
@@ -12,14 +12,11 @@ use holdfast_wire::credential::CredentialId;
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The directory of the certificate, in the server's data directory.
 const DIRECTORY: &str = "scheduler";
-/// The time between two looks at the leader's last assessment.
-const LOOK: Duration = Duration::from_millis(250);
 
 /// The scheduler's right to work. It ends with this server's term.
 #[derive(Clone, Debug)]
@@ -44,18 +41,17 @@ impl Drop for Granted {
     }
 }
 
-/// Keeps `mandates` current until it is aborted.
+/// Updates `mandates` at each of the leader's assessments, about once a second, until it is aborted.
 pub(crate) async fn follow(
     data: PathBuf,
-    node: Weak<Node>,
+    mut overviews: watch::Receiver<Option<Arc<Overview>>>,
     keeper: Arc<Keeper>,
     mandates: watch::Sender<Option<Mandate>>,
 ) {
     let directory = data.join(DIRECTORY);
     let (mut held, mut warned) = (None::<(CredentialId, Granted)>, None);
-    loop {
-        tokio::time::sleep(LOOK).await;
-        let overview = node.upgrade().and_then(|node| node.overview());
+    while overviews.changed().await.is_ok() {
+        let overview = overviews.borrow_and_update().clone();
         let wanted = overview.as_ref().and_then(|overview| overview.seen.scheduler);
         held.take_if(|(id, _)| Some(*id) != wanted);
         let Some((id, overview)) = wanted.zip(overview) else { continue };

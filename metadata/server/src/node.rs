@@ -9,14 +9,19 @@
 //!   connection task to its socket.
 //! * The loop blocks only on the tables. Effects are queued for threads, sockets and tasks, so an effect can submit the
 //!   next arrival at once without taking a lock twice.
+//! * While the server is quiet, the messages of deferred ticks wait for the timer or for another message, so that they
+//!   share a packet. To Raft that is a network delay.
 //! * A panic in the loop leaves the core's state unknown. The node is then dead, and the server stops.
 
 use crate::log_writer::Job;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
+use crate::pace::{Pace, Timer};
 use crate::peers::Peers;
+use crate::quiet::{Activity, Part, Plan};
 use crate::rebuild_log::RebuildLog;
 use crate::timings::{Answered, RequestTimings, Trigger};
+use holdfast_metadata_core::health::Overview;
 use holdfast_metadata_core::{Caller, Effect, History, Input, MetadataCore};
 use holdfast_rpc::{Link, Peer, Responder, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
@@ -76,8 +81,8 @@ pub enum Arrival {
     Input(Input),
     /// A request about this server itself, and what serves it if the core permits it.
     Admin(Caller, AdminRequest, Responder, Arc<dyn Desk>),
-    /// The periodic timer.
-    Tick,
+    /// So many ticks are due.
+    Ticks(u32),
 }
 
 #[cfg(feature = "faults")]
@@ -119,7 +124,7 @@ impl Inlet {
     /// Submits an arrival. If the node has ended, the arrival is dropped, and dropping its responder tells the caller.
     pub fn send(&self, arrival: Arrival) {
         if let Some(node) = self.0.get().and_then(Weak::upgrade) {
-            node.submit(arrival);
+            node.submit(Some(arrival));
         }
     }
 }
@@ -134,12 +139,14 @@ pub struct Node {
     /// The feature level that the core has applied.
     level: watch::Sender<Level>,
     halts: watch::Receiver<Vec<String>>,
+    quiet: watch::Sender<bool>,
+    timer: Timer,
     me: Weak<Node>,
     runtime: tokio::runtime::Handle,
 }
 
-#[derive(Default)]
 struct Inbox {
+    pace: Pace,
     arrivals: VecDeque<Arrival>,
     /// A caller is running the loop, and will process the queue.
     busy: bool,
@@ -155,6 +162,11 @@ struct Machine {
     effects: Vec<Effect>,
     /// For each effect, the trace fields that it carries if it is a Raft message.
     headers: Vec<TraceContext>,
+    activity: Activity,
+    /// The messages of deferred ticks: at most those of one stride.
+    held: Vec<(ServerId, PeerMessage)>,
+    /// The last assessment of the cluster, if this server leads shard 0.
+    overview: watch::Sender<Option<Arc<Overview>>>,
     metrics: Arc<Metrics>,
     timings: RequestTimings,
     rebuilds: RebuildLog,
@@ -191,7 +203,13 @@ impl Drop for Work<'_> {
 
 impl Node {
     /// Creates the node and connects `inlet` to it. Must be called within a tokio runtime.
-    pub fn new(core: MetadataCore, workers: Workers, metrics: Arc<Metrics>, inlet: &Inlet) -> Arc<Self> {
+    pub(crate) fn new(
+        core: MetadataCore,
+        workers: Workers,
+        timer: Timer,
+        metrics: Arc<Metrics>,
+        inlet: &Inlet,
+    ) -> Arc<Self> {
         let level = watch::channel(core.level()).0;
         let (halted, halts) = watch::channel(Vec::new());
         let timings = RequestTimings::new(core.id());
@@ -202,6 +220,9 @@ impl Node {
             next_request: 1,
             effects: Vec::new(),
             headers: Vec::new(),
+            activity: Activity::default(),
+            held: Vec::new(),
+            overview: watch::channel(None).0,
             metrics,
             timings,
             rebuilds: RebuildLog::default(),
@@ -209,13 +230,16 @@ impl Node {
             halts: halted,
             expelled: None,
         };
+        let pace = Pace::new(std::time::Instant::now());
         let node = Arc::new_cyclic(|me| Self {
-            inbox: Mutex::default(),
+            inbox: Mutex::new(Inbox { pace, arrivals: VecDeque::new(), busy: false, closed: false }),
             machine: Mutex::new(machine),
             dead: watch::channel(false).0,
             follows: watch::channel(false).0,
             level,
             halts,
+            quiet: watch::channel(false).0,
+            timer,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
         });
@@ -232,14 +256,24 @@ impl Node {
         self.machine.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues an arrival, and runs the loop unless another caller is running it.
-    fn submit(&self, arrival: Arrival) {
+    /// Submits the ticks that no arrival has brought in time. Runs until it is aborted.
+    pub async fn keep_time(self: Arc<Self>) {
+        self.submit(None);
+        while self.timer.fired().await.is_ok() {
+            self.submit(None);
+        }
+    }
+
+    /// Queues the due ticks and an arrival, and runs the loop unless another caller is running it. Ticks queue behind
+    /// earlier arrivals, so a peer that sent in time never counts as silent because this server was late.
+    fn submit(&self, arrival: Option<Arrival>) {
         {
             let mut inbox = self.inbox();
             if inbox.closed {
                 return;
             }
-            inbox.arrivals.push_back(arrival);
+            let ticks = inbox.pace.take_due(std::time::Instant::now());
+            inbox.arrivals.extend((ticks > 0).then_some(Arrival::Ticks(ticks)).into_iter().chain(arrival));
             if std::mem::replace(&mut inbox.busy, true) {
                 return;
             }
@@ -255,6 +289,7 @@ impl Node {
         loop {
             {
                 let mut inbox = self.inbox();
+                inbox.pace.wake_at(machine.activity.wake_tick()).into_iter().for_each(|at| self.timer.set(at));
                 std::mem::swap(&mut batch, &mut inbox.arrivals);
                 if batch.is_empty() {
                     inbox.busy = false;
@@ -271,7 +306,8 @@ impl Node {
             }
             done += batch.len();
             batch.drain(..).for_each(|arrival| machine.take(arrival));
-            machine.start_effects();
+            let is_quiet = machine.finish_batch();
+            self.quiet.send_if_modified(|known| std::mem::replace(known, is_quiet) != is_quiet);
             let follows =
                 [ShardId::CLUSTER, ShardId::VOLUMES].iter().all(|shard| machine.core.other_leader(*shard).is_some());
             self.follows.send_if_modified(|known| std::mem::replace(known, follows) != follows);
@@ -297,7 +333,7 @@ impl Node {
     /// Transfers this server's leaderships. Returns once other servers lead both shards; the caller sets the timeout.
     pub async fn leave(&self) {
         let mut follows = self.follows.subscribe();
-        self.submit(Arrival::Input(Input::Leave));
+        self.submit(Some(Arrival::Input(Input::Leave)));
         // The channel ends with the node.
         let _ = follows.wait_for(|follows| *follows).await;
     }
@@ -318,8 +354,13 @@ impl Node {
     }
 
     /// The last assessment of the cluster, if this server leads shard 0.
-    pub fn overview(&self) -> Option<Arc<holdfast_metadata_core::health::Overview>> {
-        self.machine().core.overview()
+    pub fn overview(&self) -> watch::Receiver<Option<Arc<Overview>>> {
+        self.machine().overview.subscribe()
+    }
+
+    /// Whether the server has had no work for some seconds.
+    pub fn quiet(&self) -> watch::Receiver<bool> {
+        self.quiet.subscribe()
     }
 
     /// The builds of the mounts that renew here.
@@ -357,7 +398,6 @@ impl Node {
 
 impl Machine {
     fn take(&mut self, arrival: Arrival) {
-        let ticked = matches!(arrival, Arrival::Tick);
         let mut trigger = Trigger::Other;
         let input = match arrival {
             Arrival::Input(input) => input,
@@ -385,7 +425,9 @@ impl Machine {
                 Input::Request { request, from, envelope: *envelope, deadline: now() + left }
             }
             Arrival::Admin(from, request, respond, desk) => {
-                let refusal = match (self.core.permit(from, &request, &mut self.effects), &request) {
+                let permit = self.core.permit(from, &request, &mut self.effects);
+                self.activity.reacts(&self.effects);
+                let refusal = match (permit, &request) {
                     (Ok(()), _) => return desk.serve(&self.core, from, request, respond),
                     (Err(MetadataError::Unavailable { .. }), AdminRequest::Authority(_)) => {
                         AdminAnswer::Authority(AuthorityAnswer::Unavailable)
@@ -398,23 +440,39 @@ impl Machine {
                 };
                 return respond.send(codec::encode(&refusal), bytes::Bytes::new());
             }
-            Arrival::Tick => {
-                self.drop_cancelled();
-                Input::Tick { wall: wall() }
-            }
+            Arrival::Ticks(ticks) => return self.tick(ticks),
         };
+        self.activity.sees(&input);
+        let before = self.effects.len();
+        self.step(trigger, input);
+        self.activity.reacts(&self.effects[before..]);
+    }
+
+    fn step(&mut self, trigger: Trigger, input: Input) {
         let begun = std::time::Instant::now();
         self.core.step(now(), input, &mut self.effects);
         self.metrics.stage("step", begun.elapsed());
         let header = self.timings.stepped(trigger, begun, &self.effects[self.headers.len()..]);
         self.headers.resize(self.effects.len(), header);
-        if ticked {
-            self.metrics.heard(status(&self.core), &self.core.counters(), self.waiting.len());
-            self.metrics.assessed(self.core.overview(), self.core.own_findings());
-            let rebuild = self.core.rebuild_status();
-            self.metrics.rebuilds(rebuild.as_ref());
-            self.rebuilds.look(std::time::Instant::now(), rebuild.as_ref());
+    }
+
+    fn tick(&mut self, ticks: u32) {
+        self.drop_cancelled();
+        (0..ticks).for_each(|_| self.step(Trigger::Other, Input::Tick { wall: wall() }));
+        self.activity.ticked(ticks);
+        if self.timings.has_waiting_caller() {
+            self.activity.works();
         }
+        let overview = self.core.overview();
+        self.overview.send_if_modified(|known| {
+            let before = std::mem::replace(known, overview.clone());
+            before.as_ref().map(Arc::as_ptr) != overview.as_ref().map(Arc::as_ptr)
+        });
+        self.metrics.heard(status(&self.core), &self.core.counters(), self.waiting.len());
+        self.metrics.assessed(overview, self.core.own_findings());
+        let rebuild = self.core.rebuild_status();
+        self.metrics.rebuilds(rebuild.as_ref());
+        self.rebuilds.look(std::time::Instant::now(), rebuild.as_ref());
     }
 
     fn drop_cancelled(&mut self) {
@@ -427,10 +485,26 @@ impl Machine {
         }
     }
 
-    fn start_effects(&mut self) {
+    /// Starts the effects of a batch of arrivals, and chooses the timer's tick. Returns whether the server is quiet.
+    fn finish_batch(&mut self) -> bool {
+        let parts = [ShardId::CLUSTER, ShardId::VOLUMES].map(|shard| match self.core.other_leader(shard) {
+            Some(leader) => Part::Follows(shard, leader),
+            None if self.core.leads(shard) => Part::Leads,
+            None => Part::Unled,
+        });
+        let plan = self.activity.plan(parts, &self.effects);
+        self.start_effects(plan == Plan::Hold);
+        plan != Plan::Busy
+    }
+
+    /// With `holds`, messages to other servers wait for a later batch.
+    fn start_effects(&mut self, holds: bool) {
         let effects =
             self.effects.drain(..).zip(self.headers.drain(..).chain(std::iter::repeat(TraceContext::default())));
         let Some(workers) = &mut self.workers else { return };
+        if !holds {
+            self.held.drain(..).for_each(|(to, message)| workers.peers.send(to, &message, TraceContext::default()));
+        }
         for (effect, header) in effects {
             match effect {
                 Effect::Persist { shard, ticket, records, must_sync } => {
@@ -444,6 +518,7 @@ impl Machine {
                     let _ = log_of(&workers.tables, shard).send(applied);
                 }
                 Effect::PersistHistory(history) => drop(workers.history.send(*history)),
+                Effect::Send { to, message } if holds => self.held.push((to, message)),
                 Effect::Send { to, message } => workers.peers.send(to, &message, header),
                 Effect::Answer { request, answer } => {
                     let (answered, error) = (self.timings.answered(request, &answer), answer.result.as_ref().err());

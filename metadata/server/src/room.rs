@@ -5,12 +5,15 @@ use crate::failure::{Failures, Verdict};
 use crate::node::{Arrival, Inlet};
 use holdfast_journal::shortage::{RestartBackoff, can_write};
 use holdfast_metadata_core::Input;
+use holdfast_rpc::next_beat;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::watch::Receiver;
 
 /// The polling interval.
 const EVERY: Duration = Duration::from_millis(100);
+/// The interval while the server is quiet, and so writes nothing.
+const EVERY_QUIET: Duration = Duration::from_secs(2);
 /// Space is low when less than `1 / PART` of the file system is free.
 const PART: u64 = 10;
 /// The threshold's cap on a large file system. Estimated at 100 times what the log and tables write between persists.
@@ -31,17 +34,21 @@ pub(crate) async fn watch(
     data: PathBuf,
     inlet: Inlet,
     halts: Receiver<Vec<String>>,
+    mut quiet: Receiver<bool>,
     backoff: RestartBackoff,
 ) -> Verdict {
-    let mut ticks = tokio::time::interval(EVERY);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut low, mut failures) = (false, Failures::new(backoff));
+    let (mut low, mut failures, mut next) = (false, Failures::new(backoff), tokio::time::Instant::now());
     loop {
-        ticks.tick().await;
-        // A broken disk is for the log and table writers to report.
-        let (available, total) = rustix::fs::statvfs(&data).map_or((u64::MAX, 0), |stat| {
-            (stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize))
-        });
+        if *quiet.borrow() && !low {
+            // A halted server is never quiet.
+            let _ = tokio::time::timeout_at(next_beat(EVERY_QUIET), quiet.wait_for(|quiet| !*quiet)).await;
+        } else {
+            tokio::time::sleep_until(next).await;
+        }
+        // Before the space, so that a halt is never judged by a reading that predates it.
+        let reasons = halts.borrow().clone();
+        let (available, total) = space(data.clone()).await;
+        next = next_beat(EVERY);
         let now = is_little(available, total, low);
         if now != low {
             low = now;
@@ -54,13 +61,21 @@ pub(crate) async fn watch(
             }
             inlet.send(Arrival::Input(Input::Room { low }));
         }
-        let reasons = halts.borrow().clone();
         let Some(verdict) = failures.look(Instant::now(), &reasons, low) else { continue };
         if verdict != Verdict::Restart || !failures.lacked_space() || takes_data(data.clone()).await {
             return verdict;
         }
         failures.postpone();
     }
+}
+
+/// The available and the total bytes of the directory's file system. A broken disk is for the log and table writers to
+/// report, so it counts as having space.
+async fn space(directory: PathBuf) -> (u64, u64) {
+    let stat = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&directory)).await;
+    stat.ok().and_then(Result::ok).map_or((u64::MAX, 0), |stat| {
+        (stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize))
+    })
 }
 
 /// Whether a trial write in the directory succeeds.

@@ -11,12 +11,12 @@ use crate::log_writer;
 use crate::mandate::{self, Mandate};
 use crate::metrics::Metrics;
 use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
+use crate::pace::Timer;
 use crate::peers::Peers;
 use crate::room;
 use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
-use holdfast_metadata_core::api::TICK;
 use holdfast_metadata_core::{Config as CoreConfig, Input, MetadataCore, Recovered, RecoveredShard, StartError};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -125,6 +125,9 @@ pub enum Error {
     /// A thread cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
+    /// The event loop's timer cannot be created.
+    #[error("cannot create a timer: {0}")]
+    Timer(#[source] std::io::Error),
     /// The event loop ended unexpectedly. This is a bug, and the log shows where.
     #[error("the server's event loop ended unexpectedly")]
     Died,
@@ -252,16 +255,16 @@ async fn run_once(
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
     ready(Listening { address: server.local_address().to_string(), telemetry });
     let (mut tasks, health) = (tokio::task::JoinSet::new(), inlet.clone());
-    tasks.spawn(tick(inlet.clone()));
+    tasks.spawn(Arc::clone(&node).keep_time());
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
-    tasks.spawn(mandate::follow(config.data.clone(), Arc::downgrade(&node), Arc::clone(&keeper), mandates));
+    tasks.spawn(mandate::follow(config.data.clone(), node.overview(), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
     let mut dead = node.dead();
     let (mut died, mut verdict) = (false, None);
     tokio::select! {
         _ = shutdown.wait_for(|stop| *stop) => {}
         _ = dead.wait_for(|dead| *dead) => died = true,
-        found = room::watch(config.data.clone(), inlet, node.halts(), backoff) => verdict = Some(found),
+        found = room::watch(config.data.clone(), inlet, node.halts(), node.quiet(), backoff) => verdict = Some(found),
     }
     if !died {
         // Hand over leadership, so that clients continue with the next leader at once instead of waiting for an
@@ -305,17 +308,6 @@ async fn end(node: &Node, threads: Vec<JoinHandle<()>>) -> bool {
     tokio::task::spawn_blocking(join).await.unwrap_or(false)
 }
 
-/// Sends ticks to the node. Ticks queue behind earlier arrivals, so a peer that sent in time never counts as silent
-/// because this server was late.
-async fn tick(inlet: Inlet) {
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        inlet.send(Arrival::Tick);
-    }
-}
-
 fn certificate(config: &Config) -> Result<Renewal, Error> {
     let files = Files::new(&config.certificate, &config.key, &config.authority);
     let renewal = Renewal::of_server(files, vec![config.data.join(RENEWED)])?;
@@ -337,7 +329,7 @@ fn assemble(
     (birth, opened): (&Birth, [Shard; 2]),
     metrics: &Arc<Metrics>,
 ) -> Result<Assembled, Error> {
-    let inlet = Inlet::default();
+    let (inlet, timer) = (Inlet::default(), Timer::new().map_err(Error::Timer)?);
     let [cluster, volumes] = opened;
     let tables = [cluster.table.clone(), volumes.table.clone()];
     let recovered = |shard: &Shard| RecoveredShard {
@@ -374,7 +366,7 @@ fn assemble(
     let (persist_1, thread_3) = table_persister(ShardId::VOLUMES, table_1, metrics.clone(), confirm())?;
     let (history, thread_4) = history::start_writer(config.data.clone(), confirm())?;
     let workers = Workers { logs: [log_0, log_1], tables: [persist_0, persist_1], history, peers };
-    let node = Node::new(core, workers, Arc::clone(metrics), &inlet);
+    let node = Node::new(core, workers, timer, Arc::clone(metrics), &inlet);
     Ok((node, inlet, vec![thread_0, thread_1, thread_2, thread_3, thread_4]))
 }
 

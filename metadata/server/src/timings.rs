@@ -40,6 +40,7 @@ struct InFlight {
     shard: ShardId,
     is_mutation: bool,
     is_query: bool,
+    is_routine: bool,
     /// Its command went to the log in the step that took it.
     proposed_at_once: bool,
     arrived: Instant,
@@ -104,6 +105,7 @@ impl RequestTimings {
             shard: envelope.shard,
             is_mutation: matches!(envelope.request, Request::Mutate(_)),
             is_query: matches!(envelope.request, Request::Query(_)),
+            is_routine: crate::quiet::is_routine(&envelope.request),
             proposed_at_once: false,
             arrived,
             taken: Instant::now(),
@@ -167,6 +169,11 @@ impl RequestTimings {
             writes.pop_front();
         }
         writes.push_back(LogWrite { ticket, entries, begun: Instant::now(), durable: None, sync: None, span });
+    }
+
+    /// Whether a request other than a routine one is in flight.
+    pub fn has_waiting_caller(&self) -> bool {
+        self.requests.values().any(|request| !request.is_routine)
     }
 
     /// Forgets a request that ended without a reply.

@@ -141,6 +141,12 @@ impl StorageCore {
         self.node_state.resync_progress.look(now, left)
     }
 
+    /// Whether ticks only have to notice a due scrub. They may then come ten times less often.
+    pub fn is_idle(&self) -> bool {
+        let state = &self.node_state;
+        state.active.is_empty() && state.scrubs.running().is_none() && !state.lacks_map(self.map.version)
+    }
+
     /// Takes one input and appends the effects it calls for, in the order they must start.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
         match input {

@@ -65,6 +65,11 @@ impl NodeState {
         Self { scrubs, ..Self::default() }
     }
 
+    /// Whether a node with this map waits for a newer one.
+    pub(crate) fn lacks_map(&self, version: MapVersion) -> bool {
+        version < self.map_wanted.max(MapVersion(1))
+    }
+
     /// Registers a request, which is owed one answer.
     pub(crate) fn asked(&mut self, id: u64, group: GroupId, by_client: bool) {
         self.requests.insert(id, (group, by_client));

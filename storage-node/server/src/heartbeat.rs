@@ -121,13 +121,7 @@ impl Beat {
     /// Sends heartbeats forever.
     pub async fn run(self: Arc<Self>) {
         let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
-        let mut ticks = tokio::time::interval(NODE_HEARTBEAT);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                () = self.shared_status.news.notified() => {}
-            }
             if let Ok(permit) = Arc::clone(&under_way).try_acquire_owned() {
                 let beat = Arc::clone(&self);
                 tokio::spawn(async move {
@@ -135,6 +129,8 @@ impl Beat {
                     drop(permit);
                 });
             }
+            let next = holdfast_rpc::next_beat(NODE_HEARTBEAT);
+            let _ = tokio::time::timeout_at(next, self.shared_status.news.notified()).await;
         }
     }
 

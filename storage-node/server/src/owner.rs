@@ -29,6 +29,7 @@ pub(crate) struct Owner {
     inbox: Mutex<Inbox>,
     machine: Mutex<Machine>,
     dead: watch::Sender<bool>,
+    idle: watch::Sender<bool>,
     me: Weak<Owner>,
     runtime: tokio::runtime::Handle,
 }
@@ -71,6 +72,7 @@ impl Owner {
             inbox: Mutex::default(),
             machine: Mutex::new(machine),
             dead: watch::channel(false).0,
+            idle: watch::channel(false).0,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
         }
@@ -128,7 +130,10 @@ impl Owner {
                 }
             }
             done += batch.len();
+            let ticks = batch.iter().any(|(input, _)| matches!(input, Input::Tick));
             machine.run(&mut batch);
+            let is_idle = machine.core.is_idle() && (ticks || *self.idle.borrow());
+            self.idle.send_if_modified(|known| std::mem::replace(known, is_idle) != is_idle);
         }
         work.done = true;
     }
@@ -146,6 +151,11 @@ impl Owner {
     /// Becomes true when the core has panicked.
     pub fn dead(&self) -> watch::Receiver<bool> {
         self.dead.subscribe()
+    }
+
+    /// Whether the core has been idle since the last tick.
+    pub fn idle(&self) -> watch::Receiver<bool> {
+        self.idle.subscribe()
     }
 
     /// Stops accepting inputs and releases the shell's resources, so that the node can shut down.

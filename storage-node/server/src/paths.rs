@@ -16,7 +16,7 @@ pub(crate) async fn run(identity: Identity, owner: Arc<Owner>, control: Arc<Cont
     let me = NodeId(identity.me().id);
     let mut prober = Prober::new(identity);
     loop {
-        tokio::time::sleep(PROBE_PAUSE).await;
+        tokio::time::sleep_until(holdfast_rpc::next_beat(PROBE_PAUSE)).await;
         let report = prober.round(owner.look(|core| targets(core.map(), me))).await;
         control.tell(&AdminRequest::ReportPaths(report));
     }

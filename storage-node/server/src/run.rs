@@ -51,8 +51,8 @@ use tokio::task::JoinSet;
 
 /// How often the core is told that time passes.
 const TICK: Duration = Duration::from_millis(50);
-/// Ticks between scans for cancelled requests.
-const CANCELLED_TICKS: u64 = 10;
+/// The time between scans for cancelled requests, and between the ticks of an idle core.
+const SLOW_TICK: Duration = Duration::from_millis(500);
 /// How often new scrub records are written to disk.
 const SCRUBS_KEPT: Duration = Duration::from_secs(2);
 /// How long an in-process restart keeps trying to open its disks, and the pause between attempts.
@@ -471,14 +471,16 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
 }
 
 async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for count in 0u64.. {
-        ticks.tick().await;
+    let (mut idle, mut slow) = (owner.idle(), tokio::time::Instant::now());
+    loop {
         owner.submit([Input::Tick]);
-        if count % CANCELLED_TICKS == 0 {
+        if tokio::time::Instant::now() >= slow {
+            slow = holdfast_rpc::next_beat(SLOW_TICK);
             owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
             audit.tick();
+        }
+        if tokio::time::timeout_at(slow, idle.wait_for(|idle| !*idle)).await.is_ok() {
+            tokio::time::sleep_until(holdfast_rpc::next_beat(TICK)).await;
         }
     }
 }

@@ -27,10 +27,9 @@ pub(crate) enum Verdict {
 
 /// Waits until failed disks call for a restart or an exit.
 pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: RestartBackoff) -> Verdict {
-    let mut ticks = tokio::time::interval(NODE_HEARTBEAT);
     let mut since: BTreeMap<DiskId, Instant> = BTreeMap::new();
     loop {
-        ticks.tick().await;
+        tokio::time::sleep_until(holdfast_rpc::next_beat(NODE_HEARTBEAT)).await;
         let lasting = lasting(status);
         if lasting.len() == status.disks.len() {
             tokio::time::sleep(EXIT_AFTER).await;

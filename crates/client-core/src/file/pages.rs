@@ -23,13 +23,15 @@ pub(crate) struct Pages {
     files: BTreeMap<InodeId, BTreeMap<u64, Segment>>,
     by_use: BTreeMap<u64, (InodeId, u64)>,
     clock: u64,
+    /// The clock at the last `trim`.
+    trimmed: u64,
     weight: u64,
     limit: u64,
 }
 
 impl Pages {
     pub fn new(limit: u64) -> Self {
-        Self { files: BTreeMap::new(), by_use: BTreeMap::new(), clock: 0, weight: 0, limit }
+        Self { files: BTreeMap::new(), by_use: BTreeMap::new(), clock: 0, trimmed: 0, weight: 0, limit }
     }
 
     /// Keeps bytes, in place of what was kept there. `held` says what the buffer behind them weighs.
@@ -107,6 +109,15 @@ impl Pages {
         }
     }
 
+    /// Evicts the segments that have not been used since the last call.
+    pub fn trim(&mut self) {
+        let used = self.by_use.split_off(&(self.trimmed + 1));
+        for (inode, start) in std::mem::replace(&mut self.by_use, used).into_values() {
+            self.forget(inode, start);
+        }
+        self.trimmed = self.clock;
+    }
+
     /// Forgets everything.
     pub fn clear(&mut self) {
         self.files.clear();
@@ -148,6 +159,19 @@ impl Pages {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn trimming_evicts_what_was_not_used_since_the_last_time() {
+        let (ino, mut pages) = (InodeId(5), Pages::new(1 << 20));
+        (0..2).for_each(|i| pages.insert(ino, i * 1000, Bytes::from(vec![1; 1000]), 1000));
+        pages.trim();
+        assert!(pages.covers(ino, 0, 2000));
+        pages.overlay(ino, 0, 1, |_, _| {});
+        pages.trim();
+        assert!(pages.covers(ino, 0, 1000) && !pages.covers(ino, 1000, 1001));
+        pages.trim();
+        assert_eq!((pages.weight, pages.files.len()), (0, 0));
+    }
 
     #[test]
     fn the_cache_stays_within_its_limit_and_keeps_what_is_used() {

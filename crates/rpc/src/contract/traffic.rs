@@ -149,7 +149,7 @@ async fn reading_pauses_while_a_server_is_flooded(way: Way) {
     let bytes_max = 2 << 20;
     let options = ServerOptions { bytes_max, idle_timeout: Duration::from_secs(1), ..ServerOptions::default() };
     let world = World::start_with(way, ServerOptions { heartbeat: Duration::from_millis(200), ..options }).await;
-    let peer = world.peer();
+    let peer = world.peer_with(PeerOptions { heartbeat: Duration::from_millis(200), ..PeerOptions::default() });
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..40 {
         let peer = peer.clone();
