@@ -133,17 +133,18 @@ impl StorageCore {
         (self.node_state.copied_bytes, self.node_state.resyncs.len())
     }
 
-    /// Whether a group or a scrub waits for [`Input::Tick`]. Otherwise two ticks a second are enough.
-    pub fn wants_ticks(&self) -> bool {
-        !self.node_state.active.is_empty() || self.node_state.scrubs.running().is_some()
-    }
-
     /// Resync progress reports that are due for the log. Call this on every tick.
     pub fn catching_up(&mut self, now: Instant) -> Vec<CatchUp> {
         let (me, views) = (self.config.node, &self.map.views);
         let lacks = |view: &View, node: NodeId| view.syncing.iter().any(|member| member.node == node);
         let left = |node| views.iter().filter(|view| view.primary.node == me && lacks(view, node)).count() as u64;
         self.node_state.resync_progress.look(now, left)
+    }
+
+    /// Whether ticks only have to notice a due scrub. They may then come ten times less often.
+    pub fn is_idle(&self) -> bool {
+        let state = &self.node_state;
+        state.active.is_empty() && state.scrubs.running().is_none() && !state.lacks_map(self.map.version)
     }
 
     /// Takes one input and appends the effects it calls for, in the order they must start.

@@ -29,6 +29,7 @@ pub(crate) struct Owner {
     inbox: Mutex<Inbox>,
     machine: Mutex<Machine>,
     dead: watch::Sender<bool>,
+    idle: watch::Sender<bool>,
     me: Weak<Owner>,
     runtime: tokio::runtime::Handle,
 }
@@ -46,8 +47,6 @@ struct Machine {
     core: StorageCore,
     shell: Shell,
     effects: Vec<Effect>,
-    /// Follows [`StorageCore::wants_ticks`].
-    wants_ticks: watch::Sender<bool>,
 }
 
 /// Marks the owner dead if the worker panics.
@@ -68,11 +67,12 @@ impl Drop for Work<'_> {
 impl Owner {
     /// `me` is the owner that is being made. Must be called within a tokio runtime.
     pub fn new(core: StorageCore, shell: Shell, me: &Weak<Self>) -> Self {
-        let machine = Machine { core, shell, effects: Vec::new(), wants_ticks: watch::channel(false).0 };
+        let machine = Machine { core, shell, effects: Vec::new() };
         Self {
             inbox: Mutex::default(),
             machine: Mutex::new(machine),
             dead: watch::channel(false).0,
+            idle: watch::channel(false).0,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
         }
@@ -130,7 +130,10 @@ impl Owner {
                 }
             }
             done += batch.len();
+            let ticks = batch.iter().any(|(input, _)| matches!(input, Input::Tick));
             machine.run(&mut batch);
+            let is_idle = machine.core.is_idle() && (ticks || *self.idle.borrow());
+            self.idle.send_if_modified(|known| std::mem::replace(known, is_idle) != is_idle);
         }
         work.done = true;
     }
@@ -145,14 +148,14 @@ impl Owner {
         self.look(StorageCore::held)
     }
 
-    /// Whether the core needs frequent ticks.
-    pub fn wants_ticks(&self) -> watch::Receiver<bool> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner).wants_ticks.subscribe()
-    }
-
     /// Becomes true when the core has panicked.
     pub fn dead(&self) -> watch::Receiver<bool> {
         self.dead.subscribe()
+    }
+
+    /// Whether the core has been idle since the last tick.
+    pub fn idle(&self) -> watch::Receiver<bool> {
+        self.idle.subscribe()
     }
 
     /// Stops accepting inputs and releases the shell's resources, so that the node can shut down.
@@ -184,8 +187,6 @@ impl Machine {
                 self.core.catching_up(now()).iter().for_each(say_catching_up);
             }
         }
-        let wants_ticks = self.core.wants_ticks();
-        self.wants_ticks.send_if_modified(|wanted| std::mem::replace(wanted, wants_ticks) != wants_ticks);
         self.shell.totals.waiting(self.shell.timings.waiting());
         self.shell.totals.copied(self.core.copied());
         self.shell.totals.counted(&self.core.counters());

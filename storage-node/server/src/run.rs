@@ -51,8 +51,8 @@ use tokio::task::JoinSet;
 
 /// How often a core with pending work is told that time passes.
 const TICK: Duration = Duration::from_millis(50);
-/// The same for an idle core, and the interval between scans for cancelled requests. It shares the heartbeat's wake-up.
-const IDLE_TICK: Duration = holdfast_types::limits::NODE_HEARTBEAT;
+/// The time between scans for cancelled requests, and between the ticks of an idle core.
+const SLOW_TICK: Duration = Duration::from_millis(500);
 /// How often new scrub records are written to disk.
 const SCRUBS_KEPT: Duration = Duration::from_secs(2);
 /// How long an in-process restart keeps trying to open its disks, and the pause between attempts.
@@ -474,20 +474,16 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
 }
 
 async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
-    let [mut ticks, mut idle_ticks] = [TICK, IDLE_TICK].map(tokio::time::interval);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    idle_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut wants_ticks = owner.wants_ticks();
+    let (mut idle, mut slow) = (owner.idle(), tokio::time::Instant::now());
     loop {
-        let is_busy = *wants_ticks.borrow_and_update();
-        tokio::select! {
-            _ = ticks.tick(), if is_busy => owner.submit([Input::Tick]),
-            Ok(()) = wants_ticks.changed(), if !is_busy => ticks.reset(),
-            _ = idle_ticks.tick() => {
-                owner.submit((!is_busy).then_some(Input::Tick));
-                owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
-                audit.tick();
-            }
+        owner.submit([Input::Tick]);
+        if tokio::time::Instant::now() >= slow {
+            slow = holdfast_rpc::next_beat(SLOW_TICK);
+            owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
+            audit.tick();
+        }
+        if tokio::time::timeout_at(slow, idle.wait_for(|idle| !*idle)).await.is_ok() {
+            tokio::time::sleep_until(holdfast_rpc::next_beat(TICK)).await;
         }
     }
 }

@@ -38,16 +38,16 @@ fn number(epoch: u64, count: u64) -> OpNumber {
 }
 
 #[test]
-fn ticks_are_wanted_only_while_work_is_pending() {
+fn a_node_is_idle_only_without_pending_work() {
     let mut rig = Rig::serving(&[1], &[]);
     rig.tick(50);
-    assert!(!rig.core.wants_ticks());
+    assert!(rig.core.is_idle());
     rig.ask(rig.writing(1));
     rig.tick(50);
-    assert!(rig.core.wants_ticks());
+    assert!(!rig.core.is_idle());
     rig.sync();
     rig.tick(50);
-    assert!(!rig.core.wants_ticks());
+    assert!(rig.core.is_idle());
 }
 
 #[test]
