@@ -2,7 +2,7 @@
 
 use crate::activity::{Observer, Recorder};
 use crate::barrier::Barriers;
-use crate::device::{Caching, Keep, Notifier, Session, SessionError};
+use crate::device::{Caching, Channel, Keep, Notifier, Session, SessionError};
 use crate::error::Error;
 use crate::fs::{Server, Shared, View, Volume};
 use crate::gate;
@@ -60,13 +60,12 @@ impl Mounted {
             Options { exclusive: true, .. } => Caching::Exclusive,
             _ => Caching::Shared,
         };
-        let served = Session::negotiate(channel, caching).and_then(|mut session| {
+        let served = negotiate(channel, caching, options, surviving).and_then(|mut session| {
             let may_lose = !options.read_only && !options.flush_on_close;
             if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
                 tracing::warn!("{warning}");
             }
-            fs.set_kernel(Notifier::new(session.channel(), session.negotiated(), root))
-                .map_err(SessionError::Thread)?;
+            fs.set_kernel(Notifier::new(&session, root)).map_err(SessionError::Thread)?;
             let service =
                 barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
             let Some(surviving) = surviving else {
@@ -105,7 +104,7 @@ impl Mounted {
         fs.set_view(view(&mount, root, options));
         let ended = Arc::new(Notify::new());
         let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
-        fs.set_kernel(Notifier::new(session.channel(), session.negotiated(), root))?;
+        fs.set_kernel(Notifier::new(&session, root))?;
         fs.take_over(&store);
         let (keep, request_log) = (keep_in(store.arena()), Some(store.clone() as _));
         let service = barriers.guard(Observer { service: gate::guard(Server(fs), mount.point(), options), recorder });
@@ -120,12 +119,25 @@ impl Mounted {
 
     /// A handle for invalidating the kernel's caches.
     pub fn notifier(&self) -> Notifier {
-        Notifier::new(self.session.channel(), self.session.negotiated(), self.root)
+        Notifier::new(&self.session, self.root)
     }
 
     /// Waits until it is unmounted. Blocks.
     pub fn join(self) {
         self.session.join();
+    }
+}
+
+/// Rings need a supervisor. The gate blocks a serving thread, which would stop all requests from its CPU.
+fn negotiate(
+    channel: Channel,
+    caching: Caching,
+    options: &Options,
+    surviving: Option<&Surviving>,
+) -> Result<Session, SessionError> {
+    match surviving {
+        Some(surviving) if options.io_uring && !options.gate => surviving.negotiate(channel, caching),
+        _ => Session::negotiate(channel, caching),
     }
 }
 

@@ -55,6 +55,8 @@ pub struct Options {
     pub flush_on_close: bool,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
+    /// Requests arrive over io_uring if they can.
+    pub io_uring: bool,
     /// No other mount of the volume is allowed while this one exists.
     pub exclusive: bool,
     /// Enables the kernel's write-back cache. Only for exclusive mounts.
@@ -117,6 +119,7 @@ impl Default for Options {
             labels: BTreeMap::new(),
             flush_on_close: false,
             fuseblk: true,
+            io_uring: true,
             exclusive: false,
             writeback_cache: false,
             instance: None,
@@ -188,6 +191,7 @@ pub const KNOWN: &[&str] = &[
     "dirsync",
     "flush_on_close",
     "nofuseblk",
+    "noio_uring",
     "exclusive",
     "noexclusive",
     "writeback_cache",
@@ -285,6 +289,7 @@ impl Options {
             ("dirsync", None) => self.dirsync = true,
             ("flush_on_close", None) => (self.flush_on_close, self.dirsync) = (true, true),
             ("nofuseblk", None) => self.fuseblk = false,
+            ("noio_uring", None) => self.io_uring = false,
             ("exclusive", None) => self.exclusive = true,
             ("noexclusive", None) => self.exclusive = false,
             ("writeback_cache", None) => (self.writeback_cache, self.exclusive) = (true, true),

@@ -105,8 +105,8 @@ async fn mount_or_go_on(
     }
     let point = config.mount_point.clone();
     apart(move || mount::prepare(&point)).await??;
-    let (options, registry, invalidator) = mount_options(&config);
-    let health = Arc::new(MountHealth::new(&options));
+    let (options, mut registry, invalidator) = mount_options(&config);
+    let health = Arc::new(MountHealth::new(&options, &mut registry));
     let address = config.options.telemetry.as_deref().unwrap_or(http::ADDRESS_DEFAULT);
     let endpoint = http::serve(address, registry, health.clone()).await?;
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
@@ -133,6 +133,7 @@ async fn mount_or_go_on(
     });
     let served = match begun.await.flatten() {
         Ok(mounted) => {
+            health.uses(&mounted.session);
             ready(mounted.mount.point(), telemetry);
             reporting(&client, keeper.as_deref(), serve(&config, fs, notices, &health, stopped, mounted)).await
         }
@@ -173,14 +174,14 @@ async fn go_on(
 ) -> Result<(), Error> {
     let begun = std::time::Instant::now();
     config.options.read_only |= snapshot::is_recorded(&earlier.store);
-    let (mut options, registry, invalidator) = mount_options(&config);
+    let (mut options, mut registry, invalidator) = mount_options(&config);
     options.journal = Some(earlier.store.clone());
-    let health = Arc::new(MountHealth::new(&options));
+    let health = Arc::new(MountHealth::new(&options, &mut registry));
     // Reuse the previous address if it is still free, so that scrapers notice nothing.
     let address = earlier.telemetry.clone().unwrap_or_else(|| http::OFF.into());
     let (requests, files) = (earlier.left.len(), earlier.handles.len());
     let root = crate::subdir::recorded(&earlier.store)?;
-    let kernel = Notifier::new(earlier.session.channel(), earlier.session.negotiated(), root);
+    let kernel = Notifier::new(&earlier.session, root);
     block_inherited_names(&earlier.store, &kernel);
     let resumed = Client::resume(&config.cluster, options, earlier.store.memory(), earlier.handles.clone());
     let (client, notices) = resumed.map_err(|source| Error::Attach { volume: config.volume.clone(), source })?;
@@ -191,6 +192,7 @@ async fn go_on(
         ((fs.clone(), health.activity.recorder.clone()), client.clone(), config.options.clone());
     // If this fails, the session stays open and the next worker can try again.
     let mounted = apart(move || Mounted::resume(earlier, &given, served, move || calls.all_called())).await??;
+    health.uses(&mounted.session);
     if client.is_attached() && client.cache_ttl().is_zero() {
         // The client also requests this invalidation, but may have done so before the kernel was connected.
         fs.expire(&Expired::All);

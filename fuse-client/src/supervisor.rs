@@ -2,7 +2,8 @@
 //! replaces the worker if it exits while the mount exists.
 //!
 //! The supervisor holds the worker's `/dev/fuse` and shared-memory descriptors, so the kernel does not notice a
-//! restart. It treats them as opaque, so an upgrade does not need to restart the supervisor.
+//! restart. It treats them as opaque, so an upgrade does not need to restart the supervisor. With FUSE over
+//! io_uring it also relays the requests (`rings`).
 //!
 //! ```text
 //! worker ──exits, no descriptors held──▶ the mount has ended, with the worker's exit status
@@ -18,8 +19,10 @@
 //! * If the supervisor dies, its worker is killed. The mount is then dead, and mounting again repairs it.
 
 mod keeper;
+mod rings;
 
 pub use keeper::Keeper;
+pub(crate) use rings::PreparedRings;
 
 use crate::device::is_cut_off;
 use keeper::{Begin, Held, Said, receive, send_failure, send_kept};
@@ -250,6 +253,9 @@ fn start(program: &Program, arguments: &[OsString], held: &Held, begin: &Begin) 
     let (ours, theirs) =
         rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     send_kept(ours.as_fd(), held.iter().map(|(name, descriptor)| (name.as_str(), descriptor.as_fd())))?;
+    if held.is_empty() {
+        rings::offer(ours.as_fd())?;
+    }
     begin.say(ours.as_fd())?;
     program.tell_failure(&ours);
     let mut command = program.command();

@@ -18,6 +18,7 @@ mod fsck;
 mod full_disk;
 mod health;
 mod holes;
+mod io_uring;
 mod kernel_cache;
 mod large_directory;
 mod leases;

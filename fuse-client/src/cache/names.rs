@@ -289,7 +289,7 @@ impl Names {
             }
             drop(table);
             for (name, cached) in stale.into_iter().filter(|(_, cached)| cached.until > Instant::now()) {
-                cached.revalidated.into_iter().for_each(Delivery::wait);
+                cached.revalidated.into_iter().for_each(|reply| reply.wait(kernel));
                 kernel.forget_name(directory, &name);
             }
         };

@@ -17,6 +17,7 @@
 
 use super::callers::{APPLY_TIME_MAX, Delivery, is_seeking};
 use super::pages::permissions;
+use crate::device::KernelCache;
 use crate::sync::lock;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
@@ -254,10 +255,11 @@ impl Readers {
     }
 
     /// Answers a file's queued requests. `refresh` drops the pages, and raises the size if it gets one. Blocks.
-    pub fn work(&self, inode: InodeId, refresh: impl Fn(Option<u64>)) {
+    pub fn work(&self, inode: InodeId, kernel: &dyn KernelCache, refresh: impl Fn(Option<u64>)) {
+        let wait = |reply: Delivery| reply.wait(kernel);
         while let Some((asked, attributes, tell)) = self.next(inode) {
             let awaited = self.with(inode, |file| file.awaited.take());
-            awaited.filter(|reply| reply.thread != asked.thread).into_iter().for_each(Delivery::wait);
+            awaited.filter(|reply| reply.thread != asked.thread).into_iter().for_each(wait);
             let reads = lock(&self.0).reads(asked);
             let mut step = self.with(inode, |file| file.plan(asked, reads, &attributes));
             if step == Step::Cut && is_seeking(asked.thread) {
@@ -266,7 +268,7 @@ impl Readers {
             }
             if step == Step::Cut {
                 // Let their reads end: a short one that the drop overtakes would be padded with zeros.
-                self.with(inode, |file| file.rivals(asked).collect::<Vec<_>>()).into_iter().for_each(Delivery::wait);
+                self.with(inode, |file| file.rivals(asked).collect::<Vec<_>>()).into_iter().for_each(wait);
             }
             if matches!(step, Step::Refresh | Step::Cut) {
                 // Raising the size, even in vain, would make the kernel ignore the short reads that follow the drop.

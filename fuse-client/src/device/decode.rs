@@ -190,15 +190,7 @@ fn file_operation<'a>(
                 _ => Operation::ReadDirectory { handle, offset, size, plus: opcode == op::READDIRPLUS },
             }
         }
-        op::WRITE => {
-            let (handle, offset, size, how) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
-            let (_owner, flags, _) = (body.u64()?, body.u32()?, body.u32()?);
-            let data = payload(body.take(size as usize)?);
-            let from_cache = how & abi::WRITE_FROM_CACHE != 0;
-            let kill_set_ids = how & abi::WRITE_KILL_SET_IDS != 0;
-            let fills = how & (abi::IO_LOCK_OWNER | abi::WRITE_FROM_CACHE) == 0;
-            Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills }
-        }
+        op::WRITE => write_operation(body, |body, size| body.take(size).map(payload))?,
         op::RELEASE => Operation::Release { handle: body.u64()? },
         op::RELEASEDIR => Operation::ReleaseDirectory { handle: body.u64()? },
         op::FLUSH => {
@@ -222,6 +214,32 @@ fn file_operation<'a>(
         op::LSEEK => Operation::Seek { handle: body.u64()?, offset: body.u64()?, whence: body.u32()? },
         other => Operation::Unknown(other),
     })
+}
+
+/// Decodes a write whose data has arrived separately.
+///
+/// # Errors
+/// [`Malformed`] if `head` is too short, or names another length.
+pub fn write(head: &[u8], data: Bytes) -> Result<Request<'static>, Malformed> {
+    let malformed = Malformed { unique: 0, opcode: op::WRITE, length: head.len() + data.len() };
+    let Header { unique, inode, caller, .. } = header(head).ok_or(malformed)?;
+    let mut body = Cursor(&head[abi::IN_HEADER_BYTES..]);
+    let operation = write_operation(&mut body, |_, size| (size == data.len()).then_some(data));
+    Ok(Request { unique, inode, caller, operation: operation.ok_or(Malformed { unique, ..malformed })? })
+}
+
+/// `data` returns the given number of bytes that the request writes.
+fn write_operation<'a>(
+    body: &mut Cursor<'a>,
+    data: impl FnOnce(&mut Cursor<'a>, usize) -> Option<Bytes>,
+) -> Option<Operation<'static>> {
+    let (handle, offset, size, how) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
+    let (_owner, flags, _) = (body.u64()?, body.u32()?, body.u32()?);
+    let data = data(body, size as usize)?;
+    let from_cache = how & abi::WRITE_FROM_CACHE != 0;
+    let kill_set_ids = how & abi::WRITE_KILL_SET_IDS != 0;
+    let fills = how & (abi::IO_LOCK_OWNER | abi::WRITE_FROM_CACHE) == 0;
+    Some(Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills })
 }
 
 fn set_xattr<'a>(body: &mut Cursor<'a>, long: bool) -> Option<Operation<'a>> {

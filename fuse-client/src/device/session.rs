@@ -1,20 +1,18 @@
 //! Negotiation and the serving threads.
 
-use super::abi::{self, init};
+use super::abi::{self, REQUEST_BYTES_MAX, init};
+use super::dispatch::{Dispatcher, Keep};
 use super::encode::{Answer, InitAnswer};
-use super::protocol::{Operation, Request};
-use super::reply::{Reply, Sink};
+use super::reply::Sink;
+use super::ring::{self, Rings, SlotId};
 use super::transport::Transport;
 use super::{Channel, Service, decode, encode};
 use bytes::Bytes;
 use rustix::io::Errno;
 use std::ops::DerefMut;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-/// Largest write and read of one request, in bytes; larger ones cost more memory and gain nothing measurable.
-pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Limit on the kernel's background requests: enough for one stream's read-ahead and some asynchronous direct I/O.
 const BACKGROUND_MAX: u16 = 64;
 /// Serving threads. With two, the inline replies of two busy applications do not wait for each other.
@@ -99,9 +97,6 @@ impl Negotiated {
     }
 }
 
-/// Copies a write's data out of the request buffer into reference-counted memory.
-pub type Keep = Arc<dyn Fn(&[u8]) -> Bytes + Send + Sync>;
-
 /// Tracks in-flight requests, so that the next worker can serve those that this one leaves unanswered.
 pub trait RequestLog: Send + Sync + 'static {
     /// A serving thread's request buffer, of [`BUFFER_BYTES`]. A request left in it at exit may not have been served.
@@ -111,13 +106,24 @@ pub trait RequestLog: Send + Sync + 'static {
     fn served(&self, thread: usize, request: &[u8], data: Option<Bytes>);
     /// A request was answered.
     fn answered(&self, unique: u64);
+    /// A request was answered for which `served` is not called, because a ring held it.
+    fn answered_in_ring(&self, unique: u64);
+}
+
+/// Where a request has arrived, and its reply must go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// The `/dev/fuse` descriptor of this serving thread.
+    Thread(usize),
+    /// An io_uring queue.
+    Ring(SlotId),
 }
 
 /// A request that the previous worker left unanswered.
 #[derive(Clone, Debug)]
 pub struct Unanswered {
-    /// The serving thread that read it.
-    pub thread: usize,
+    /// Where it has arrived.
+    pub origin: Origin,
     /// The raw request.
     pub bytes: Vec<u8>,
 }
@@ -147,10 +153,8 @@ struct Serving<T> {
     channel: Arc<T>,
     sink: Arc<dyn Sink>,
     thread: usize,
-    service: Arc<dyn Service>,
-    keep: Keep,
+    dispatcher: Dispatcher,
     request_log: Option<Arc<dyn RequestLog>>,
-    long_xattrs: bool,
 }
 
 /// Why a FUSE session cannot start or continue.
@@ -181,6 +185,7 @@ pub struct Session<T = Channel> {
     threads: Vec<JoinHandle<()>>,
     /// One per serving thread, once serving has started.
     channels: Vec<Arc<T>>,
+    rings: Option<Rings>,
     negotiated: Negotiated,
 }
 
@@ -190,6 +195,16 @@ impl<T: Transport> Session<T> {
     /// # Errors
     /// [`SessionError`] if the negotiation fails.
     pub fn negotiate(channel: T, caching: Caching) -> Result<Self, SessionError> {
+        Self::negotiate_rings(channel, caching, |_| false)
+    }
+
+    /// Like [`Self::negotiate`]. If the kernel offers io_uring, `prepare` says whether to accept. The kernel then holds
+    /// all requests until the queues are registered.
+    pub(crate) fn negotiate_rings(
+        channel: T,
+        caching: Caching,
+        prepare: impl FnOnce(&T) -> bool,
+    ) -> Result<Self, SessionError> {
         let mut buffer = vec![0; BUFFER_BYTES];
         let length = channel.receive(&mut buffer)?.ok_or(SessionError::NoInit)?;
         let bytes = &buffer[..length];
@@ -200,7 +215,10 @@ impl<T: Transport> Session<T> {
             let _ = channel.send_message(header.unique, -Errno::PROTO.raw_os_error(), &[], &[]);
             return Err(SessionError::Protocol { major: asked.major, minor: asked.minor });
         }
-        let flags = asked.offered & wanted(caching, holdfast_mounts::sees_all_processes());
+        let mut flags = asked.offered & wanted(caching, holdfast_mounts::sees_all_processes());
+        if asked.offered & init::OVER_IO_URING != 0 && prepare(&channel) {
+            flags |= init::OVER_IO_URING;
+        }
         let negotiated = Negotiated { minor: asked.minor, flags };
         let answer = InitAnswer {
             flags: negotiated.flags,
@@ -214,13 +232,51 @@ impl<T: Transport> Session<T> {
             flags = format_args!("{:#x}", negotiated.flags),
             "negotiated with the kernel"
         );
-        Ok(Self { threads: Vec::new(), channels: vec![Arc::new(channel)], negotiated })
+        Ok(Self { threads: Vec::new(), channels: vec![Arc::new(channel)], rings: None, negotiated })
     }
 
     /// Resumes the session that a previous worker negotiated. `channels` must not be empty.
     pub fn resume(channels: Vec<T>, negotiated: Negotiated) -> Self {
         assert!(!channels.is_empty(), "a mount has a channel");
-        Self { threads: Vec::new(), channels: channels.into_iter().map(Arc::new).collect(), negotiated }
+        Self { threads: Vec::new(), channels: channels.into_iter().map(Arc::new).collect(), rings: None, negotiated }
+    }
+
+    /// The same session, which also serves these queues.
+    pub(crate) fn with_rings(self, rings: Option<Rings>) -> Self {
+        Self { rings, ..self }
+    }
+
+    /// The io_uring queues, if requests arrive there.
+    pub(crate) fn rings(&self) -> Option<&Rings> {
+        self.rings.as_ref()
+    }
+
+    /// The requests that the previous worker has left in the rings.
+    pub(crate) fn left_in_rings(&self) -> Vec<Unanswered> {
+        let left = self.rings.iter().flat_map(ring::left);
+        left.map(|(slot, bytes)| Unanswered { origin: Origin::Ring(slot), bytes }).collect()
+    }
+
+    /// Whether the kernel still waits for the reply to a request that a serving thread has read from its descriptor.
+    ///
+    /// The probe replies to the request's *interrupt*, which leaves the request itself untouched. If the request was
+    /// interrupted, `EAGAIN` makes the kernel send the interrupt again.
+    pub(crate) fn is_left(&self, left: &Unanswered) -> bool {
+        const INTERRUPTION: u64 = 1;
+        let Origin::Thread(thread) = left.origin else { return false };
+        let ask = |channel: &Arc<T>| {
+            channel.send_message(left.unique() | INTERRUPTION, -Errno::AGAIN.raw_os_error(), &[], &[])
+        };
+        // EINVAL: the request is pending and was not interrupted.
+        matches!(self.channels.get(thread).map(ask), Some(Ok(()) | Err(Errno::INVAL)))
+    }
+
+    /// Fails a request of the previous worker.
+    pub(crate) fn fail(&self, left: &Unanswered, errno: Errno) {
+        match left.origin {
+            Origin::Thread(thread) => Sink::send(&*self.channels[thread], left.unique(), Err(errno)),
+            Origin::Ring(slot) => self.rings.iter().for_each(|rings| ring::fail(rings, slot, errno)),
+        }
     }
 
     /// Returns one channel per thread, in thread order, and creates those that are missing.
@@ -245,7 +301,7 @@ impl<T: Transport> Session<T> {
     }
 
     /// Starts the threads that serve requests until the unmount. `keep` copies a write's data so that it outlives the
-    /// request. Each thread calls `ended` once when it exits.
+    /// request. Each thread that reads `/dev/fuse` calls `ended` once when it exits.
     ///
     /// # Errors
     /// [`SessionError`] if a thread cannot be started.
@@ -271,7 +327,7 @@ impl<T: Transport> Session<T> {
         (left, begun): (Vec<Unanswered>, impl FnOnce()),
         ended: impl Fn() + Clone + Send + 'static,
     ) -> Result<(), SessionError> {
-        let long_xattrs = self.negotiated.has(init::SETXATTR_EXT);
+        let dispatcher = Dispatcher { service, keep, long_xattrs: self.negotiated.has(init::SETXATTR_EXT) };
         let serving = |(thread, channel): (usize, &Arc<T>)| Serving {
             channel: channel.clone(),
             sink: match &request_log {
@@ -281,27 +337,33 @@ impl<T: Transport> Session<T> {
                 None => channel.clone(),
             },
             thread,
-            service: service.clone(),
-            keep: keep.clone(),
+            dispatcher: dispatcher.clone(),
             request_log: request_log.clone(),
-            long_xattrs,
         };
         let all: Vec<Serving<T>> = self.channels()?.iter().enumerate().map(serving).collect();
+        let answered: Arc<dyn Fn(u64) + Send + Sync> =
+            Arc::new(move |unique| request_log.iter().for_each(|log| log.answered_in_ring(unique)));
+        let mut queues =
+            self.rings.as_ref().map_or_else(Vec::new, |rings| ring::Server::all(rings, &dispatcher, &answered));
         for left in left {
-            all[left.thread % THREADS].serve_one(&left.bytes);
+            match left.origin {
+                Origin::Thread(thread) => all[thread % THREADS].serve_one(&left.bytes),
+                Origin::Ring(slot) => queues.iter_mut().for_each(|queue| queue.resume(slot)),
+            }
         }
         begun();
         for serving in all {
             let ended = ended.clone();
-            let thread = std::thread::Builder::new()
-                .name(format!("fuse-{}", serving.thread))
-                .spawn(move || {
-                    serving.serve();
-                    ended();
-                })
-                .map_err(SessionError::Thread)?;
-            self.threads.push(thread);
+            self.spawn(format!("fuse-{}", serving.thread), move || {
+                serving.serve();
+                ended();
+            })?;
         }
+        queues.into_iter().try_for_each(|queue| self.spawn(format!("fuse-cpu-{}", queue.cpu()), move || queue.serve()))
+    }
+
+    fn spawn(&mut self, name: String, serve: impl FnOnce() + Send + 'static) -> Result<(), SessionError> {
+        self.threads.push(std::thread::Builder::new().name(name).spawn(serve).map_err(SessionError::Thread)?);
         Ok(())
     }
 
@@ -313,17 +375,6 @@ impl<T: Transport> Session<T> {
             }
         }
     }
-}
-
-/// Whether the kernel still waits for the reply to a request that arrived on this transport.
-///
-/// The probe replies to the request's *interrupt*, which leaves the request itself untouched. If the request was
-/// interrupted, `EAGAIN` makes the kernel send the interrupt again.
-pub fn is_left<T: Transport>(channel: &T, unique: u64) -> bool {
-    const INTERRUPTION: u64 = 1;
-    let asked = channel.send_message(unique | INTERRUPTION, -Errno::AGAIN.raw_os_error(), &[], &[]);
-    // EINVAL: the request is pending and was not interrupted.
-    matches!(asked, Ok(()) | Err(Errno::INVAL))
 }
 
 /// Whether the kernel expects a reply to this request.
@@ -354,34 +405,7 @@ impl<T: Transport> Serving<T> {
     }
 
     fn serve_one(&self, bytes: &[u8]) {
-        let Some(header) = decode::header(bytes) else {
-            return tracing::error!(length = bytes.len(), "request without a header");
-        };
-        let mut written = None;
-        let reply = Reply::new(header.unique, header.caller.pid, self.sink.clone());
-        let serve = || {
-            let mut payload = |data: &[u8]| {
-                let kept = (self.keep)(data);
-                written = Some(kept.clone());
-                kept
-            };
-            match decode::request(bytes, self.long_xattrs, &mut payload) {
-                Err(malformed) => {
-                    tracing::error!(%malformed, "malformed request");
-                    reply.error(Errno::IO);
-                }
-                Ok(Request { operation: Operation::Unknown(opcode), .. }) => {
-                    tracing::debug!(opcode, "unsupported FUSE operation");
-                    reply.error(Errno::NOSYS);
-                }
-                Ok(request) => self.service.serve(request, reply),
-            }
-        };
-        // A panic drops the reply, which sends EIO. It may also poison a lock of the shared service. That is ignored
-        // (see `sync`), because the locks guard counters and tables that are valid at every step.
-        if catch_unwind(AssertUnwindSafe(serve)).is_err() {
-            tracing::error!(unique = header.unique, opcode = header.opcode, "a request panicked and was answered EIO");
-        }
+        let written = self.dispatcher.serve(bytes, self.sink.clone());
         if let Some(request_log) = self.request_log.as_ref().filter(|_| is_answered(bytes)) {
             let rest = written.as_ref().map_or(0, Bytes::len);
             request_log.served(self.thread, &bytes[..bytes.len() - rest], written);

@@ -1,7 +1,4 @@
 //! The trait that carries FUSE messages: `/dev/fuse` ([`super::Channel`]) in production, a socket in tests.
-//!
-//! FUSE-over-io_uring would also fit. A queue of ring entries would be a [`Transport`]: `receive` waits for an entry
-//! with a request, and `send` returns the entry that matches the request id in the header.
 
 use super::encode::{self, Answer, Encoded};
 use super::reply::Sink;
@@ -65,10 +62,7 @@ const PIECES_MAX: usize = 512;
 
 impl<T: Transport> Sink for T {
     fn send(&self, unique: u64, result: Result<Answer, Errno>) {
-        let (error, Encoded { body, data }) = match result {
-            Ok(answer) => (0, encode::answer(answer)),
-            Err(errno) => (-errno.raw_os_error(), Encoded::default()),
-        };
+        let (error, Encoded { body, data }) = encode::result(result);
         match self.send_message(unique, error, &body, &data) {
             Ok(()) => {}
             // The caller was killed or the mount is gone, so the reply is not needed.

@@ -1,12 +1,13 @@
 //! Hands a mount to the next worker, and takes it over from the previous one.
 
+use crate::device::ring::Rings;
 use crate::device::{
-    Channel, Negotiated, Operation, Request, Session, SessionError, Transport, Unanswered, decode, is_cut_off, is_left,
+    Caching, Channel, Negotiated, Operation, Request, Session, SessionError, Unanswered, decode, is_cut_off,
 };
 use crate::handles::{self, Handles};
 use crate::journal::{LogError, Store};
 use crate::mount::{self, Mount};
-use crate::supervisor::{Keeper, NAMESPACE_OF};
+use crate::supervisor::{Keeper, NAMESPACE_OF, PreparedRings};
 use bytes::Bytes;
 use holdfast_client::Reopened;
 use holdfast_client::memory::{Key, Kind};
@@ -23,9 +24,15 @@ use std::sync::Arc;
 /// Names under which descriptors are held.
 const RECORD: &str = "record";
 const BUFFER: &str = "buffer";
-const DEVICE: &str = "device-";
+const RINGS: &str = "rings";
 /// A request that was in flight during this many worker crashes may be their cause, and is failed.
 const FAULTS_MAX: u32 = 3;
+
+/// The name of a serving thread's descriptor. With rings it is one that release 0.1.0 does not find, so that its worker
+/// exits instead of serving no request.
+fn device_name(thread: usize, has_rings: bool) -> String {
+    format!("{}device-{thread}", if has_rings { "ring-" } else { "" })
+}
 
 /// The mount's record in the recovery journal.
 #[derive(Serialize, Deserialize)]
@@ -49,6 +56,22 @@ pub struct Surviving {
 }
 
 impl Surviving {
+    /// Negotiates with the kernel, and uses io_uring if the kernel, this host and the supervisor allow it.
+    ///
+    /// # Errors
+    /// As [`Session::negotiate`].
+    pub fn negotiate(&self, channel: Channel, caching: Caching) -> Result<Session, SessionError> {
+        let mut prepared = None;
+        let session = Session::negotiate_rings(channel, caching, |channel| {
+            prepared.insert(PreparedRings::new(&self.keeper, channel)).is_ok()
+        })?;
+        let rings = prepared.map(|prepared| prepared?.start()).transpose().unwrap_or_else(|reason| {
+            tracing::info!(%reason, "the kernel offers FUSE over io_uring, but this mount uses /dev/fuse");
+            None
+        });
+        Ok(session.with_rings(rings))
+    }
+
     /// Makes the mount resumable. Call this before serving any request.
     ///
     /// # Errors
@@ -70,10 +93,12 @@ impl Surviving {
 
 /// Gives the supervisor all descriptors that the next worker needs.
 fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Mount) -> Result<(), SessionError> {
+    let rings = session.rings().cloned();
     let channels = session.channels()?;
-    let names: Vec<String> = (0..channels.len()).map(|thread| format!("{DEVICE}{thread}")).collect();
+    let names: Vec<String> = (0..channels.len()).map(|thread| device_name(thread, rings.is_some())).collect();
     let devices = names.iter().map(String::as_str).zip(channels.iter().map(|channel| channel.descriptor()));
     let files = [RECORD, BUFFER].into_iter().zip(store.files().map(|file| file.as_fd()));
+    let files = files.chain(rings.iter().map(|rings| (RINGS, rings.file().as_fd())));
     // The namespace must go in the same message as the devices: see `mount::namespace`.
     let name = mount.block_device().map(|device| format!("{NAMESPACE_OF}{device}"));
     let namespace = name.as_deref().and_then(|name| Some((name, mount::namespace().ok()?)));
@@ -103,6 +128,7 @@ pub struct Found {
     /// The mount.
     pub mount: Mount,
     channels: Vec<Channel>,
+    rings: Option<File>,
     negotiated: Negotiated,
     telemetry: Option<String>,
 }
@@ -114,8 +140,8 @@ impl Found {
     /// [`LogError`] if the recovery journal cannot be read.
     pub fn by(keeper: &Keeper) -> Result<Option<Self>, LogError> {
         let (Some(record), Some(buffer)) = (keeper.get(RECORD)?, keeper.get(BUFFER)?) else { return Ok(None) };
-        let mut channels = Vec::new();
-        while let Some(device) = keeper.get(&format!("{DEVICE}{}", channels.len()))? {
+        let (mut channels, rings) = (Vec::new(), keeper.get(RINGS)?.map(File::from));
+        while let Some(device) = keeper.get(&device_name(channels.len(), rings.is_some()))? {
             channels.push(Channel::new(device));
         }
         let store = Store::adopt(File::from(record), File::from(buffer))?;
@@ -123,7 +149,7 @@ impl Found {
         let note = memory.get(Key::MOUNT).filter(|_| !channels.is_empty()).ok_or(LogError::Damaged { at: 0 })?;
         let MountNote { point, by_helper, device, minor, flags, telemetry } = note.read()?;
         let mount = Mount::again(PathBuf::from(OsString::from_vec(point)), by_helper, device);
-        Ok(Some(Self { store, mount, channels, negotiated: Negotiated { minor, flags }, telemetry }))
+        Ok(Some(Self { store, mount, channels, rings, negotiated: Negotiated { minor, flags }, telemetry }))
     }
 
     /// Whether the file system is still mounted.
@@ -148,14 +174,14 @@ fn suspects(store: &Store, left: &[Unanswered], failed: bool) -> BTreeSet<u64> {
 }
 
 /// Fails a request without serving it. A RELEASE still closes its handle, because the kernel never repeats it.
-fn give_up(store: &Store, channel: &Channel, left: &Unanswered) {
+fn give_up(store: &Store, session: &Session, left: &Unanswered) {
     let mut payload = |data: &[u8]| Bytes::copy_from_slice(data);
     if let Ok(Request { operation: Operation::Release { handle }, .. }) =
         decode::request(&left.bytes, false, &mut payload)
     {
         store.remove(Key(Kind::Handle, handle, 0));
     }
-    let _ = channel.send_message(left.unique(), -Errno::IO.raw_os_error(), &[], &[]);
+    session.fail(left, Errno::IO);
 }
 
 impl Earlier {
@@ -164,12 +190,17 @@ impl Earlier {
     /// # Errors
     /// [`LogError`] if the recovery journal cannot be read.
     pub fn find(keeper: &Keeper) -> Result<Option<Self>, LogError> {
-        let Some(Found { store, mount, channels, negotiated, telemetry }) = Found::by(keeper)? else { return Ok(None) };
+        let Some(Found { store, mount, channels, rings, negotiated, telemetry }) = Found::by(keeper)? else {
+            return Ok(None);
+        };
         let memory = store.memory();
-        let (mut left, over): (Vec<Unanswered>, Vec<Unanswered>) = store
-            .left()
-            .into_iter()
-            .partition(|left| channels.get(left.thread).is_some_and(|channel| is_left(channel, left.unique())));
+        let mut session = Session::resume(channels, negotiated).with_rings(rings.map(Rings::adopt).transpose()?);
+        let (mut left, over): (Vec<Unanswered>, Vec<Unanswered>) =
+            store.left().into_iter().partition(|left| session.is_left(left));
+        if !is_cut_off(session.channel().descriptor()) {
+            left.extend(session.left_in_rings());
+            left.sort_by_key(Unanswered::unique);
+        }
         let suspects = suspects(&store, &left, keeper.failed());
         if !suspects.is_empty() {
             tracing::error!(
@@ -177,7 +208,7 @@ impl Earlier {
                 "several workers in a row failed with these requests in flight; failing the requests"
             );
             for left in left.extract_if(.., |left| suspects.contains(&left.unique())) {
-                give_up(&store, &channels[left.thread], &left);
+                give_up(&store, &session, &left);
             }
             // The kernel will never release the handles that these requests opened.
             handles::forget_unheard(&store, &suspects);
@@ -188,7 +219,6 @@ impl Earlier {
         store.are_over(known.filter(|unique| !waiting.contains(unique)));
         handles::forget_unheard(&store, &waiting);
         let handles = Handles::default().restore(&store.memory());
-        let mut session = Session::resume(channels, negotiated);
         // This release may have more threads.
         hand_over(keeper, &store, &mut session, &mount).map_err(std::io::Error::other)?;
         Ok(Some(Self { store, mount, session, left, handles, telemetry }))

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::device::encode::Answer;
+use crate::device::{Operation, Reply, Request};
 use rustix::fd::OwnedFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
 use std::io::IoSlice;
@@ -191,6 +192,19 @@ fn only_features_of_both_sides_are_negotiated() {
         (init::FLOCK_LOCKS | init::SETXATTR_EXT) as u32
     );
     assert_eq!(session.negotiated(), Negotiated { minor: 45, flags: init::FLOCK_LOCKS | init::SETXATTR_EXT });
+}
+
+#[test]
+fn io_uring_is_accepted_only_if_offered_and_prepared() {
+    for (is_offered, is_prepared) in [(false, true), (true, false), (true, true)] {
+        let (ours, kernel) = connected();
+        let mut hello = hello(7, 45, init::INIT_EXT as u32);
+        let high = if is_offered { (init::OVER_IO_URING >> 32) as u32 } else { 0 };
+        hello[abi::IN_HEADER_BYTES + 16..][..4].copy_from_slice(&high.to_ne_bytes());
+        kernel.ask(&hello);
+        let session = Session::negotiate_rings(ours, Caching::Shared, |_| is_prepared).expect("agreement");
+        assert_eq!(session.negotiated().has(init::OVER_IO_URING), is_offered && is_prepared);
+    }
 }
 
 #[test]
