@@ -98,11 +98,11 @@ fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Moun
     let names: Vec<String> = (0..channels.len()).map(|thread| device_name(thread, rings.is_some())).collect();
     let devices = names.iter().map(String::as_str).zip(channels.iter().map(|channel| channel.descriptor()));
     let files = [RECORD, BUFFER].into_iter().zip(store.files().map(|file| file.as_fd()));
-    let files = files.chain(rings.iter().map(|rings| (RINGS, rings.file().as_fd())));
+    let rings = rings.as_ref().map(|rings| (RINGS, rings.file().as_fd()));
     // The namespace must go in the same message as the devices: see `mount::namespace`.
     let name = mount.block_device().map(|device| format!("{NAMESPACE_OF}{device}"));
     let namespace = name.as_deref().and_then(|name| Some((name, mount::namespace().ok()?)));
-    Ok(keeper.keep(files.chain(devices).chain(namespace))?)
+    Ok(keeper.keep(files.chain(rings).chain(devices).chain(namespace))?)
 }
 
 /// A mount whose worker has exited, ready to resume.
