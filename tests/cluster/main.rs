@@ -19,6 +19,7 @@ mod full_disk;
 mod health;
 mod holes;
 mod idle;
+mod io_uring;
 mod kernel_cache;
 mod large_directory;
 mod leases;
