@@ -267,7 +267,18 @@ fn level_2_messages_keep_their_encoding() {
     crate::authority::check(&mut fixtures);
     crate::schedules::check(&mut fixtures);
     crate::snapshots::check(&mut fixtures);
+    check_size_batch(&mut fixtures);
     fixtures.finish();
+}
+
+fn check_size_batch(fixtures: &mut Fixtures) {
+    use holdfast_wire::namespace::{NamespaceError, SizeCommit};
+    let (generation, mtime) = (holdfast_types::Generation(2), Timestamp { seconds: 4, nanos: 5 });
+    let size =
+        SizeCommit { inode: InodeId(7), generation, size: 3, mtime, release: true, clear_set_ids: false, sparse: true };
+    fixtures.check("mutation.publish-all", &Mutation::PublishAll { sizes: vec![size] });
+    let results = vec![Ok(samples::attributes()), Err(NamespaceError::Stale)];
+    fixtures.check("outcome.published", &Outcome::Published(results));
 }
 
 fn check_blocks(fixtures: &mut Fixtures) {

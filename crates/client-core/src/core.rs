@@ -113,6 +113,8 @@ impl ClientCore {
             Timer::ReportPause => cx.pause.repeat_report(),
             Timer::Space => cx.space.request_query(),
             Timer::Leases => lease::release_idle(cx),
+            // The end of the step sends it.
+            Timer::Batch => {}
         }
         request::send_chunks(cx);
     }

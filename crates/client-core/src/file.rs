@@ -10,6 +10,7 @@ mod dropped;
 mod extents;
 mod freshness;
 mod kept;
+mod locality;
 mod losses;
 mod open;
 mod pages;

@@ -8,6 +8,7 @@ mod changes;
 mod directory;
 pub(crate) mod learn;
 mod predict;
+mod walk;
 
 pub(crate) use async_log::AsyncLog;
 pub(crate) use atime::AccessTimes;
@@ -16,3 +17,4 @@ pub(crate) use cache::NameCache;
 pub(crate) use changes::{Changed, Changes};
 pub(crate) use directory::Found;
 pub(crate) use predict::{Create, Predictor};
+pub(crate) use walk::Walk;

@@ -1,6 +1,7 @@
 //! The core against a small service of its own: what callers were promised, under loss, delay and reordering.
 
 mod access;
+mod batches;
 mod block_map;
 mod caching;
 mod delegations;
@@ -15,6 +16,7 @@ mod locks;
 mod losses;
 mod opens;
 mod pause;
+mod prefetch;
 mod races;
 mod reconnect;
 mod retries;

@@ -2,7 +2,8 @@
 //!
 //! The core does not say why it sends a message, so this module infers it. A message belongs to the call whose step
 //! sends it. One that is sent later belongs to the call that waits for the same inode, or to a waiting sync. The rest,
-//! such as write-back, begin traces of their own. A wrong guess misplaces a span and changes nothing else.
+//! such as write-back, begin traces of their own. A batch of asynchronous directory operations belongs to the first
+//! traced call in it. A wrong guess misplaces a span and changes nothing else.
 
 use crate::message::{Cause, Message, Purpose, Trouble};
 use holdfast_client_core::{Call, CallId, HandleId, Reopened, Reply};
@@ -80,6 +81,8 @@ enum Interest {
 
 struct Waiter {
     interest: Interest,
+    /// If it ends in its first step, it is an asynchronous directory operation.
+    may_be_batched: bool,
     trace: TraceContext,
     begun: Instant,
     blame: Blame,
@@ -98,6 +101,8 @@ pub(crate) struct Flights {
     calling: Option<(CallId, Waiter, bool)>,
     /// The message that ended in this step.
     ended: Option<Ended>,
+    /// The trace of the first traced call in the next batch.
+    batch_trace: Option<TraceContext>,
     step: u64,
 }
 
@@ -141,7 +146,16 @@ impl Flights {
             // A call that waits for a lock must not adopt the writes of the lock's holder.
             _ => Interest::None,
         };
-        self.calling = Some((id, Waiter { interest, trace, begun, blame: Blame::default(), charged_in: 0 }, true));
+        let may_be_batched = matches!(
+            call,
+            Call::Create { .. }
+                | Call::Unlink { .. }
+                | Call::RemoveDirectory { .. }
+                | Call::Rename { .. }
+                | Call::SetAttributes { .. }
+        );
+        let waiter = Waiter { interest, may_be_batched, trace, begun, blame: Blame::default(), charged_in: 0 };
+        self.calling = Some((id, waiter, true));
     }
 
     /// The next step takes a message's outcome.
@@ -177,13 +191,15 @@ impl Flights {
         if matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Attach) {
             return Flight { message, owner: None, span: Span::default() };
         }
+        let batch_trace = self.batch_trace.take_if(|_| message.name == "early");
         let owner = match &self.calling {
+            _ if batch_trace.is_some() => None,
             Some((id, waiter, _)) => Some((*id, waiter.trace)),
             None => self.waiter_for(&message).map(|id| (id, self.calls[&id].trace)),
         };
         let name = format_args!("rpc.{}", message.name);
-        let mut span = match owner {
-            Some((_, trace)) => Span::child(trace, Kind::Client, name),
+        let mut span = match batch_trace.or(owner.map(|(_, trace)| trace)) {
+            Some(trace) => Span::child(trace, Kind::Client, name),
             None => Span::root(Kind::Client, name),
         };
         span.text("holdfast.peer", message.to);
@@ -217,8 +233,11 @@ impl Flights {
         {
             self.handles.insert(*handle, attributes.inode);
         }
-        if let Some((_, _, waits)) = self.calling.as_mut().filter(|(calling, ..)| *calling == id) {
+        if let Some((_, waiter, waits)) = self.calling.as_mut().filter(|(calling, ..)| *calling == id) {
             *waits = false;
+            if waiter.may_be_batched && reply.is_some() && waiter.trace != TraceContext::default() {
+                self.batch_trace.get_or_insert(waiter.trace);
+            }
             return Blame::default();
         }
         self.charge(id);

@@ -530,6 +530,39 @@ pub enum Mutation {
         /// The file does not grow as the mount knows it, so all blocks above the size are freed.
         is_cut: bool,
     },
+    /// Several `Publish` in one commit. Each succeeds or fails by itself. Answer: `Published`.
+    PublishAll {
+        /// At most [`SIZE_COMMITS_MAX`].
+        sizes: Vec<SizeCommit>,
+    },
+}
+
+/// Maximum files in one [`Mutation::PublishAll`]. Estimated to apply in a few milliseconds.
+pub const SIZE_COMMITS_MAX: usize = 256;
+
+/// The fields of a [`Mutation::Publish`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SizeCommit {
+    /// Which inode.
+    pub inode: InodeId,
+    /// The generation that was written.
+    pub generation: Generation,
+    /// End of the durable bytes.
+    pub size: u64,
+    /// Time of the last write.
+    pub mtime: Timestamp,
+    /// Releases the session's size reservation.
+    pub release: bool,
+    /// Clears the set-id bits.
+    pub clear_set_ids: bool,
+    /// The writes left a hole, or their blocks are counted.
+    pub sparse: bool,
+}
+
+impl From<SizeCommit> for Mutation {
+    fn from(SizeCommit { inode, generation, size, mtime, release, clear_set_ids, sparse }: SizeCommit) -> Self {
+        Self::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse }
+    }
 }
 
 /// A change that the mount has already answered.
@@ -554,6 +587,7 @@ impl Mutation {
         match self {
             Self::Acquire { .. } | Self::Release { .. } => Some("a write lease"),
             Self::Count { .. } | Self::Resize { .. } => Some("counting the blocks of a file"),
+            Self::PublishAll { .. } => Some("a batch of size commits"),
             _ => self.leaves_whiteout().then_some("RENAME_WHITEOUT"),
         }
     }
@@ -723,6 +757,8 @@ pub enum Outcome {
         /// The first of the requested blocks that did not count before.
         added: Vec<ByteRange>,
     },
+    /// The result of each part of a `PublishAll`, in order.
+    Published(Vec<Result<Attributes, NamespaceError>>),
 }
 
 impl Outcome {
@@ -747,9 +783,12 @@ impl Outcome {
             | Self::Aborted
             | Self::Leases(_)
             | Self::Unpaused { .. }
+            | Self::Published(_)
             | Self::Conflict(_) => (None, None, &[]),
         };
-        one.into_iter().chain(other).chain(entries.iter().filter_map(|entry| entry.attributes.as_ref()))
+        let published = if let Self::Published(results) = self { results.as_slice() } else { &[] };
+        let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
+        one.into_iter().chain(other).chain(listed).chain(published.iter().flatten())
     }
 
     /// The attributes in a query's outcome, for adjusting them.

@@ -85,6 +85,7 @@ impl Logs {
     pub(super) fn check_told(&self, mutation: &Mutation) -> Result<(), String> {
         match mutation {
             Mutation::Publish { inode, size, .. } => self.check_size(*inode, *size),
+            Mutation::PublishAll { sizes } => sizes.iter().try_for_each(|size| self.check_size(size.inode, size.size)),
             _ => Ok(()),
         }
     }

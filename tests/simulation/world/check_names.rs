@@ -116,6 +116,9 @@ fn without_times(outcome: &Outcome) -> Outcome {
             }
             Outcome::Directory { entries, end, parent }
         }
+        Outcome::Published(results) => {
+            Outcome::Published(results.into_iter().map(|result| result.map(timeless)).collect())
+        }
         // The core's own invariants check usage totals.
         Outcome::Usage(_) | Outcome::Done => Outcome::Done,
         Outcome::Conflict(conflict) => {

@@ -105,6 +105,7 @@ fn writes(mutation: &Mutation, outcome: &Outcome) -> Vec<InodeId> {
     match mutation {
         Mutation::Open { access: Access::Write, .. }
         | Mutation::Publish { .. }
+        | Mutation::PublishAll { .. }
         | Mutation::SetAttributes { .. }
         | Mutation::Resize { .. }
         | Mutation::Link { .. }

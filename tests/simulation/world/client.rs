@@ -351,6 +351,8 @@ impl Sim {
         Ok(match request {
             Request::Mutate(mutation) => {
                 self.logs.check_told(mutation)?;
+                self.stats.size_batches +=
+                    u64::from(matches!(mutation, Mutation::PublishAll { sizes } if sizes.len() > 1));
                 self.record.asked(now, (session, sequence), mutation)?;
                 What::Mutation(session, sequence)
             }

@@ -529,6 +529,7 @@ impl Names {
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
+            Mutation::PublishAll { sizes } => sizes.iter().map(|size| Some(size.inode)).collect(),
             _ => Vec::new(),
         };
         if let Some(inode) = changed.into_iter().flatten().find(|inode| self.is_leased_elsewhere(session, *inode)) {
@@ -686,6 +687,13 @@ impl Names {
             }
             Mutation::Publish { inode, generation, size, release, clear_set_ids, sparse, .. } => {
                 self.publish(session, *inode, generation.0, (*size, *release, *clear_set_ids, *sparse))
+            }
+            Mutation::PublishAll { sizes } => {
+                let results = sizes.iter().map(|size| {
+                    self.change(session, caching, &(*size).into())?;
+                    self.attributes(session, size.inode).ok_or(NamespaceError::Stale)
+                });
+                Ok(Outcome::Published(results.collect()))
             }
             Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(self.lease(session, mutation)),
             // Times are not compared.

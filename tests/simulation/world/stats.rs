@@ -37,6 +37,8 @@ pub struct Stats {
     pub early: u64,
     /// Asynchronous directory operations lost with their session.
     pub early_lost: u64,
+    /// Batches that commit the sizes of several files.
+    pub size_batches: u64,
     /// Mounts.
     pub mounts: u64,
     /// Mounts refused because they or another mount were exclusive.
@@ -202,6 +204,7 @@ impl Totals {
             (&mut mine.given_back, theirs.given_back),
             (&mut mine.early, theirs.early),
             (&mut mine.early_lost, theirs.early_lost),
+            (&mut mine.size_batches, theirs.size_batches),
             (&mut mine.mounts, theirs.mounts),
             (&mut mine.mounts_refused, theirs.mounts_refused),
             (&mut mine.clients_died, theirs.clients_died),
@@ -268,7 +271,7 @@ impl Totals {
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 59] {
+    pub fn coverage(&self) -> [(&'static str, u64); 60] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -295,6 +298,7 @@ impl Totals {
             ("delegations recalled", self.delegated_recalled),
             ("asynchronous directory operations committed", self.stats.early),
             ("asynchronous directory operations lost with their session", self.stats.early_lost),
+            ("batches of several size commits", self.stats.size_batches),
             ("client crashes", self.stats.clients_died),
             ("workers killed and replaced", self.stats.cores_killed),
             ("workers killed during recovery", self.stats.cores_killed_young),

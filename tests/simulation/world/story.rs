@@ -119,6 +119,7 @@ fn concerns(mutation: &Mutation, inode: InodeId) -> bool {
         | Mutation::Publish { inode: of, .. }
         | Mutation::Open { inode: of, .. }
         | Mutation::Close { inode: of, .. } => *of == inode,
+        Mutation::PublishAll { sizes } => sizes.iter().any(|size| size.inode == inode),
         Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } => *open == Some(inode),
         _ => false,
     }

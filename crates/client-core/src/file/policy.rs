@@ -10,7 +10,7 @@ use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Mutation, SetAttributes};
+use holdfast_wire::namespace::{SetAttributes, SizeCommit};
 use std::time::Duration;
 
 /// The most that a growing file reserves beyond its end.
@@ -19,6 +19,9 @@ const RESERVE_BYTES: u64 = 64 * MIB;
 const COMMIT_BYTES: u64 = 512 * MIB;
 /// The most dirty segments that one search looks at.
 const SEARCH_MAX: usize = 256;
+
+/// Deadlines are rounded down to this fraction of the write-back delay, so that many files share one step.
+const DEADLINES_PER_DELAY: u64 = 32;
 
 /// The next metadata operation.
 pub(crate) enum Step {
@@ -65,6 +68,12 @@ pub(crate) struct Policy {
 impl Policy {
     fn buffers(&self) -> bool {
         self.rights.has(Rights::BUFFER_DATA)
+    }
+
+    /// When the write-back delay that began at `since` ends.
+    fn due(&self, since: Instant) -> Instant {
+        let at = (since + self.writeback_delay).0;
+        Instant(at - at % (self.writeback_delay.as_nanos() as u64 / DEADLINES_PER_DELAY).max(1))
     }
 
     /// Picks the next operation of a file that has none in flight.
@@ -117,9 +126,9 @@ impl Policy {
 
     fn is_commit_due(&self, file: &File) -> bool {
         let (durable, defers_size) = (file.data.durable_below(), self.rights.has(Rights::DEFER_SIZE));
-        let (size, delay) = (file.base().size, self.writeback_delay);
+        let (size, is_due) = (file.base().size, |since| self.due(since) <= self.now);
         if file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, defers_size))
-            || (file.size_due(delay).is_some_and(|at| at <= self.now) && self.committable(file) > size)
+            || (file.size_due(Duration::ZERO).is_some_and(is_due) && self.committable(file) > size)
         {
             return true;
         }
@@ -134,9 +143,9 @@ impl Policy {
         if !self.buffers() || file.is_recalled() || self.is_reclaiming {
             return file.needs_commit(false) || must_release;
         }
-        let is_idle = is_closed && file.open.closed_at() + delay <= self.now;
+        let is_idle = is_closed && is_due(file.open.closed_at());
         (must_release && (self.ends_delegation(file) || is_idle))
-            || (file.needs_commit(false) && file.size.written_at() + delay <= self.now)
+            || (file.needs_commit(false) && is_due(file.size.written_at()))
     }
 
     fn ends_delegation(&self, file: &File) -> bool {
@@ -155,7 +164,7 @@ impl Policy {
     }
 
     /// `runs_ahead` is an injected bug.
-    pub fn begin_commit(&self, file: &mut File, must_release: bool, runs_ahead: bool) -> (Mutation, Commit) {
+    pub fn begin_commit(&self, file: &mut File, must_release: bool, runs_ahead: bool) -> (SizeCommit, Commit) {
         let is_done = !file.open.is_open() || self.ends_delegation(file) || self.is_reclaiming || file.is_recalled();
         let release = must_release || ((!self.buffers() || is_done) && self.may_release(file));
         // The size covers the writes that a sync waits for, but no part of an append that is still in flight.
@@ -209,14 +218,14 @@ impl Policy {
         }
         let (dirty, limit) = (file.data.dirty(), file.limit());
         let is_urgent = is_urgent || !self.buffers() || file.is_recalled() || self.is_reclaiming;
-        let target = file.syncs().iter().map(|sync| sync.target).max().unwrap_or(0);
+        let target = file.syncs().iter().map(|sync| sync.target).fold(file.data.hurried_to(), u64::max);
         // A full block waits for its reservation. Only a range that is due is cut at the limit.
         let full = dirty.full_blocks().take(SEARCH_MAX).map(|start| (start, start + request_bytes));
         let blocks = file.block_view();
         let is_unclaimed = |start, end| blocks.holds_back(ByteRange::new(start, end));
         let full = full.filter(|(start, end)| file.fresh.covers_all() && (*end <= limit || is_unclaimed(*start, *end)));
         let due = dirty.by_age().take(SEARCH_MAX).take_while(|(number, since, _)| {
-            let is_due = is_urgent || *number <= target || *since + self.writeback_delay <= self.now;
+            let is_due = is_urgent || *number <= target || self.due(*since) <= self.now;
             is_due && file.fresh.covers(*number, *number)
         });
         let due = due.filter_map(|(.., at)| dirty.run_around(at, |oldest, newest| file.fresh.covers(oldest, newest)));
@@ -235,11 +244,11 @@ impl Policy {
 
     /// The next deadline of a file that buffers. What is overdue waits for an event, which triggers another look.
     pub fn next_deadline(&self, file: &File) -> Option<Instant> {
-        let delay = self.writeback_delay;
-        let flush = file.data.dirty().oldest().map(|(_, since, _)| since + delay);
-        let commit = (file.data.is_clean() && file.needs_commit(false)).then(|| file.size.written_at() + delay);
-        let release = (!file.open.is_open() && file.size.is_reserved()).then(|| file.open.closed_at() + delay);
-        let deadlines = [flush, commit, release, file.size_due(delay), file.size_due(2 * delay)];
-        deadlines.into_iter().flatten().filter(|at| *at > self.now && self.buffers()).min()
+        let written = file.data.dirty().oldest().map(|(_, since, _)| since);
+        let flushed = (file.data.is_clean() && file.needs_commit(false)).then(|| file.size.written_at());
+        let closed = (!file.open.is_open() && file.size.is_reserved()).then(|| file.open.closed_at());
+        let delayed = [written, flushed, closed, file.size_due(Duration::ZERO)].into_iter().flatten();
+        let deadlines = delayed.map(|since| self.due(since)).chain(file.size_due(2 * self.writeback_delay));
+        deadlines.filter(|at| *at > self.now && self.buffers()).min()
     }
 }

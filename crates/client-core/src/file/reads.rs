@@ -6,12 +6,12 @@
 
 use super::assembly::{Assembly, Content, complement, slices};
 use super::confirmed::{Basis, Seen};
+use super::locality::Locality;
 use super::pages::Pages;
 use super::state::File;
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use bytes::Bytes;
-use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::size::KIB;
 use holdfast_types::{Generation, InodeId};
 use holdfast_wire::namespace::Attributes;
@@ -133,6 +133,7 @@ pub(crate) struct Reads {
     ahead_bytes: u64,
     ahead_bytes_max: u64,
     window_max: u64,
+    locality: Locality,
     request_bytes: u64,
 }
 
@@ -141,6 +142,7 @@ impl Reads {
         Self {
             ahead_bytes_max: config.read_cache_bytes / 4,
             window_max: config.read_ahead_bytes.max(WINDOW_BYTES_MIN),
+            locality: Locality::new(config.read_cache_bytes),
             request_bytes: config.request_bytes,
             ..Self::default()
         }
@@ -266,12 +268,15 @@ impl Reads {
         edges.filter(|edge| *edge > at).min().unwrap_or(u64::MAX)
     }
 
-    /// Rounds a range to blocks, or to the whole of a small file, within one request.
-    fn widen(&self, file: &File, view: View, start: u64, end: u64) -> (u64, u64) {
+    /// Rounds a range to blocks or runs of them, or to the whole of a small file, within one request.
+    fn widen(&mut self, file: &File, view: View, start: u64, end: u64) -> (u64, u64) {
         let (request, stored) = (start - start % self.request_bytes, view.stored_end(file));
         let (from, to) = match stored <= WHOLE_BYTES && !self.by_inode.contains_key(&file.inode()) {
             true => (0, stored),
-            false => (start - start % BLOCK_BYTES, end.next_multiple_of(BLOCK_BYTES).min(stored)),
+            false => {
+                let width = self.locality.on_miss(file.inode(), start);
+                (start - start % width, end.next_multiple_of(width).min(stored))
+            }
         };
         (from.max(request), to.min(request + self.request_bytes).max(end))
     }

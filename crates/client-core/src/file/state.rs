@@ -16,7 +16,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::{
-    AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, without_set_ids,
+    AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, SizeCommit, without_set_ids,
 };
 use holdfast_wire::open::Access;
 use std::time::Duration;
@@ -460,7 +460,7 @@ impl File {
     }
 
     /// Commits the durable bytes below `within`, and a size of at least `least`.
-    pub(super) fn begin_commit(&mut self, release: bool, within: u64, least: u64) -> (Mutation, Commit) {
+    pub(super) fn begin_commit(&mut self, release: bool, within: u64, least: u64) -> (SizeCommit, Commit) {
         let (end, WriteAttributes { clear_set_ids, sparse, .. }) =
             (self.size.uncommitted_end(), self.size.attributes());
         let (size, mtime, generation) = (end.min(within).max(least), self.mtime(), self.base.generation);
@@ -469,7 +469,7 @@ impl File {
         self.data.begin_confirm(if within < end { within } else { u64::MAX });
         let commit = Commit { covers: self.data.durable_below() - 1, size, mtime, clear_set_ids, sparse };
         let sparse = if self.base.allocation().is_mapped() { !self.blocks.take_uncounted() } else { sparse };
-        (Mutation::Publish { inode: self.inode(), generation, size, mtime, release, clear_set_ids, sparse }, commit)
+        (SizeCommit { inode: self.inode(), generation, size, mtime, release, clear_set_ids, sparse }, commit)
     }
 
     /// Returns the error with which writes were lost. `is_leased`: no other host should have changed the file.

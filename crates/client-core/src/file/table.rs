@@ -10,9 +10,14 @@ use crate::error::ClientError;
 use crate::journal::{Journal, LostFile};
 use crate::lease::Leases;
 use crate::sink::Sink;
+use holdfast_types::size::KIB;
 use holdfast_types::{InodeId, Instant, LogIndex};
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The most files that one `fsync` flushes ahead, and the most dirty bytes of each. By eye.
+const AHEAD_FILES_MAX: usize = 128;
+const AHEAD_BYTES_MAX: u64 = 256 * KIB;
 
 struct Handle {
     inode: InodeId,
@@ -98,6 +103,23 @@ impl Files {
             }
             file
         })
+    }
+
+    /// A program that reopens a file to sync it is likely to do so with the files that it created next, as `initdb`
+    /// does. Flushes the small ones now, so that they share round trips and disk syncs.
+    pub fn flush_ahead_of_sync(&mut self, inode: InodeId) {
+        let is_reopened =
+            |file: &File| file.data.dirty().oldest().is_some_and(|(_, since, _)| since < file.open.opened_at());
+        if !self.get(inode).is_some_and(is_reopened) {
+            return;
+        }
+        let is_small =
+            |file: &&mut File| !file.open.has_writers() && (1..=AHEAD_BYTES_MAX).contains(&file.data.dirty().bytes());
+        let next = self.files.range_mut(inode..).skip(1).take(8 * AHEAD_FILES_MAX).map(|(_, file)| file);
+        for file in next.filter(is_small).take(AHEAD_FILES_MAX) {
+            file.data.hurry();
+            self.touched.insert(file.inode());
+        }
     }
 
     /// From now on, holes cost nothing.

@@ -57,6 +57,8 @@ pub(crate) struct WriteBack {
     last_number: u64,
     /// Every acknowledged write below this number is as durable as `fsync` makes it.
     synced_below: u64,
+    /// The writes up to this number do not wait for the write-back delay.
+    hurried_to: u64,
     unconfirmed: Vec<Flush>,
     /// The request in flight confirms this many of them, as far as they end within this size.
     confirming: (usize, u64),
@@ -74,6 +76,7 @@ impl WriteBack {
             counted: 0,
             last_number: 0,
             synced_below: 0,
+            hurried_to: 0,
             unconfirmed: Vec::new(),
             confirming: (0, u64::MAX),
             raced: Vec::new(),
@@ -122,6 +125,14 @@ impl WriteBack {
 
     pub(super) fn on_synced(&mut self, number: u64) {
         self.synced_below = self.synced_below.max(number + 1);
+    }
+
+    pub(super) fn hurried_to(&self) -> u64 {
+        self.hurried_to
+    }
+
+    pub(super) fn hurry(&mut self) {
+        self.hurried_to = self.last_number;
     }
 
     /// The bytes that are not durable.

@@ -147,6 +147,7 @@ impl AsyncLog {
             Request::Mutate(Mutation::Reserve { inode, .. } | Mutation::Count { inode, .. }) => {
                 self.changes(*inode) || is_limited
             }
+            Request::Mutate(Mutation::PublishAll { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
             Request::Mutate(
                 Mutation::Publish { inode, .. }
                 | Mutation::Open { inode, .. }
@@ -204,6 +205,16 @@ impl AsyncLog {
     }
 
     // ---- committing ----
+
+    /// Whether operations are queued, and no batch is in flight.
+    pub fn can_send(&self) -> bool {
+        self.batch.is_empty() && !self.queue.is_empty()
+    }
+
+    /// Whether a request waits for the next batch, or that is full. The log holds `len_max` operations.
+    pub fn is_urgent(&self, len_max: usize) -> bool {
+        !self.requests.is_empty() || self.queue.len() >= EARLY_CHANGES_MAX.min(len_max / 2)
+    }
 
     /// The next batch, unless one is in flight. A create asks for a size reservation only if `needs_reservation`.
     pub fn next_batch(

@@ -139,6 +139,18 @@ impl NameCache {
         Some((entries, end))
     }
 
+    /// Whether all of a directory's names are cached.
+    pub fn is_complete(&self, inode: InodeId) -> bool {
+        self.nodes.get(&inode).is_some_and(|node| node.directory.is_complete())
+    }
+
+    /// Whether this page is missing from a cached directory, and would begin or continue its listing.
+    pub fn extends_listing(&self, inode: InodeId, after: u64, limit: usize) -> bool {
+        self.nodes.get(&inode).map(|node| &node.directory).is_some_and(|directory| {
+            after <= directory.listed_to().unwrap_or(0) && directory.list(after, limit).is_none()
+        })
+    }
+
     pub fn is_empty_directory(&self, inode: InodeId) -> bool {
         self.nodes.get(&inode).is_some_and(|node| node.directory.is_known_empty())
     }

@@ -43,6 +43,7 @@ impl Changed {
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetAcl { inode, .. } => inodes.push(*inode),
+            Mutation::PublishAll { sizes } => inodes.extend(sizes.iter().map(|size| size.inode)),
             Mutation::SetAccessTimes { .. }
             | Mutation::Reserve { .. }
             | Mutation::Open { .. }

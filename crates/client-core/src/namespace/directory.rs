@@ -41,6 +41,8 @@ pub(super) struct Directory {
     is_complete: bool,
     /// A listing from the start has come this far without a gap.
     listed_to: Option<u64>,
+    /// An entry up to `listed_to` may lack its position.
+    is_unordered: bool,
 }
 
 impl Directory {
@@ -77,27 +79,43 @@ impl Directory {
         later.chain(earlier).filter_map(|(name, entry)| entry.target.map(|(inode, kind)| (name, inode, kind)))
     }
 
-    /// A page of the listing and whether it is the last, if all entries and their positions are known.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Whether all entries and their positions are known.
+    fn is_listed(&self) -> bool {
+        self.is_complete && self.by_cookie.len() == self.present
+    }
+
+    /// The position up to which the entries and their positions are known, during a listing in several pages.
+    pub fn listed_to(&self) -> Option<u64> {
+        self.listed_to.filter(|_| !self.is_unordered)
+    }
+
+    /// A page of the listing and whether it is the last, if its entries and their positions are known.
     pub fn list(&self, after: u64, limit: usize) -> Option<(Vec<DirectoryEntry>, bool)> {
-        if !self.is_complete || self.by_cookie.len() != self.present {
-            return None;
-        }
-        let page = self.by_cookie.range(after.saturating_add(1)..).take(limit + 1).filter_map(|(cookie, name)| {
+        let known_to = if self.is_listed() { u64::MAX } else { self.listed_to()? };
+        let known = self.by_cookie.range(after.saturating_add(1)..).take_while(|(cookie, _)| **cookie <= known_to);
+        let page = known.take(limit + 1).filter_map(|(cookie, name)| {
             let (inode, kind) = self.entries.get(name)?.target?;
             Some(DirectoryEntry { name: name.clone(), inode, kind, cookie: *cookie, attributes: None })
         });
         let mut entries: Vec<DirectoryEntry> = page.collect();
         let end = entries.len() <= limit;
         entries.truncate(limit);
-        Some((entries, end))
+        (!end || self.is_listed()).then_some((entries, end))
     }
 
     pub fn put(&mut self, name: &FileName, target: Target, mut cookie: Option<u64>, at: LogIndex) {
         if let Some(old) = self.entries.get(name) {
             if old.at > at {
+                self.is_unordered |= cookie.is_some() && old.cookie.is_none() && old.target.is_some();
                 return;
             }
             cookie = old.cookie.filter(|_| old.target == target).or(cookie);
+            // A rename may keep the position of the entry that it replaces.
+            self.is_unordered |= old.cookie.is_some() && cookie.is_none() && target.is_some();
             self.remove(name);
         }
         self.present += usize::from(target.is_some());
@@ -108,10 +126,11 @@ impl Directory {
 
     /// Adds the page that follows the cookie `after`.
     pub fn put_page(&mut self, after: u64, entries: &[DirectoryEntry], end: bool, at: LogIndex) {
+        self.is_unordered &= after > 0;
         for entry in entries {
             self.put(&entry.name, Some((entry.inode, entry.kind)), Some(entry.cookie), at);
         }
-        if after == 0 || self.listed_to == Some(after) {
+        if after == 0 || self.listed_to.is_some_and(|to| after <= to) {
             self.listed_to = (!end).then(|| entries.last().map_or(after, |entry| entry.cookie));
             self.is_complete |= end;
         }

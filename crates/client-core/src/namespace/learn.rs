@@ -108,8 +108,8 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             }
             names.forget_attributes(*inode, at);
         }
-        (_, Outcome::Attributes { attributes } | Outcome::Counted { attributes, .. }) => {
-            names.put_attributes(attributes, at)
+        (_, Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::Published(_)) => {
+            outcome.attributes().for_each(|attributes| names.put_attributes(attributes, at));
         }
         _ => {}
     }

@@ -3,7 +3,7 @@
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{append, async_ops, atime, blocks, cache, close, dispatch, lease, lock, lookup, open, read};
-use super::{pause, recover, remove, request, seek, session, setattr, size, write, zero};
+use super::{pause, prefetch, recover, remove, request, seek, session, setattr, size, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
 use crate::error::{ClientError, End};
@@ -16,7 +16,7 @@ use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::lease::Leased;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::namespace::{Mutation, Outcome, Query};
 
 pub(crate) fn metadata(cx: &mut Mount, ticket: Ticket, result: Result<Answer, Failure>) -> Result<(), End> {
     let is_urgent = |tag: &Tagged| request::is_urgent(&cx.leases, &tag.purpose);
@@ -115,6 +115,9 @@ fn of_namespace(
     }
     cache::learn(cx, (&request, &tag), at, &result, leased.as_ref());
     lease::follow_demand(cx, &request, result.as_ref().ok());
+    if let Request::Query(Query::ReadDirectory { inode, after: 0, .. }) = &request {
+        prefetch::find_subdirectories(cx, *inode);
+    }
     let is_create = tag.purpose.is_create();
     let opens = is_mutation && (is_create || matches!(tag.purpose, Purpose::Open(..) | Purpose::Reopen(_)));
     let delegated = answer.delegated.filter(|_| opens).zip(inode_of(&result));
@@ -143,7 +146,7 @@ fn continue_with(
 ) -> Result<(), End> {
     match (tag.purpose, result) {
         (Purpose::Session(_) | Purpose::Prefetch, _) => {}
-        (Purpose::PrefetchFor(id, call), _) => cx.sink.calls.restart(id, *call),
+        (Purpose::Listing(inode), _) => prefetch::on_listed(cx, inode),
         (Purpose::File(inode, purpose), result) => of_file(cx, inode, purpose, result),
         (Purpose::Reply(id), result) => lookup::reply(cx, id, result),
         (Purpose::Done(id), result) => cx.sink.complete(id, result.map(|_| Reply::Done)),
@@ -182,6 +185,7 @@ fn continue_with(
             }
         }
         (Purpose::AsyncBatch, result) => async_ops::on_committed(cx, at, result),
+        (Purpose::SizeBatch(commits), result) => size::on_batch_committed(cx, &commits, result),
         (Purpose::InodeNumbers, result) => {
             cx.log.numbers.on_answer(result.ok().filter(|_| tag.cache_epoch == cx.leases.cache_epoch()), cx.sink.now());
         }

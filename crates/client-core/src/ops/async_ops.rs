@@ -91,7 +91,10 @@ pub(super) fn send_batch(cx: &mut Mount) {
     let is_written = |file: &File| !file.is_gone() && (file.open.has_writers() || !file.data.dirty().is_empty());
     let is_limited = cx.is_limited();
     let needs_reservation = |inode| !is_limited && cx.files.get(inode).is_some_and(is_written);
+    let is_urgent = cx.awaits_batches() || cx.log.is_urgent(cx.config.early_changes);
     if cx.recovery.may_send_async()
+        && cx.log.can_send()
+        && cx.log_linger.ends(&mut cx.sink, is_urgent)
         && let Some(batch) = cx.log.next_batch(&mut cx.sink.journal, needs_reservation)
     {
         request::mutate(cx, batch, Purpose::AsyncBatch);

@@ -22,12 +22,6 @@ use holdfast_wire::namespace::{FileKind, Mutation, Outcome, Query};
 use holdfast_wire::open::Access;
 use std::collections::BTreeSet;
 
-/// The smallest and the largest directory that is listed to save lookups, in entries. By eye: other requests wait
-/// while the leader lists.
-const LISTED_MIN: u64 = 32;
-const LISTED_MAX: u64 = 4096;
-/// A listing of this many entries costs about as much as one lookup. By eye.
-const ENTRIES_PER_LOOKUP: u64 = 128;
 /// The first removal in a row that waits for leases. A lease costs a release too, so it does not pay for fewer.
 const REMOVALS_MIN: u32 = 3;
 
@@ -71,7 +65,8 @@ pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&
 }
 
 /// A call is about to remove or move a name. After a few in a row that lacked a lease, asks for the directory, the
-/// inode and ever more of its siblings. Returns whether the call should wait for them, which costs one commit for all.
+/// inode and ever more of its siblings, and then of the tree that is being listed, as by `rm -r`. Returns whether the
+/// call should wait for them, which costs one commit for all.
 pub(super) fn awaits_for_removal(cx: &mut Mount, directory: InodeId, name: &FileName) -> bool {
     let is_able = may_acquire(cx) && cx.config.early_changes > 0;
     let Some(inode) = is_able.then(|| cx.names.entry(directory, name).inode()).flatten() else { return false };
@@ -87,7 +82,10 @@ pub(super) fn awaits_for_removal(cx: &mut Mount, directory: InodeId, name: &File
         }
         // A call asks once, because the leases may be recalled before it can use them.
         leases.demand.pause(inode, Wait::Removal, now);
-        let siblings = cx.names.children(directory, Some(name)).take(4 * BATCH_MAX).map(|(inode, _)| inode);
+        let children = |of, from| cx.names.children(of, from).map(|(inode, _)| inode);
+        let walked = cx.walk.listed_with(directory, now).filter(|of| *of != directory && cx.names.is_complete(*of));
+        let walked = walked.flat_map(|of| std::iter::once(of).chain(children(of, None)));
+        let siblings = children(directory, Some(name)).chain(walked).take(4 * BATCH_MAX);
         let is_new = |inode: &_| {
             leases.table.get(Scope::Inode(*inode)).is_none() && !leases.demand.is_paused(*inode, Wait::Unleased, now)
         };
@@ -95,19 +93,6 @@ pub(super) fn awaits_for_removal(cx: &mut Mount, directory: InodeId, name: &File
         leases.demand.want(lacking.iter().copied().chain(siblings));
     }
     lacking.iter().all(|of| leases.demand.is_pending(*of))
-}
-
-/// The listing to ask for in place of a lookup, after enough lookups in a row to outweigh it. The lookup waits for it,
-/// because a change that followed its reply would outdate the listing.
-pub(super) fn listing_instead(cx: &mut Mount, inode: InodeId) -> Option<Query> {
-    let (size, now) = (cx.names.peek(inode)?.size, cx.now());
-    // Creates need to know the free names of a leased directory, however small it is.
-    let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
-    let streak = u64::from(cx.leases.demand.streak(inode, Wait::Unlisted, now));
-    (is_worth && size <= LISTED_MAX && streak >= 3 + size / ENTRIES_PER_LOOKUP).then(|| {
-        cx.leases.demand.pause(inode, Wait::Unlisted, now);
-        Query::ReadDirectory { inode, after: 0, limit: (2 * size + LISTED_MIN) as u32, plus: true }
-    })
 }
 
 /// An open that was applied at `at` has brought a delegation.

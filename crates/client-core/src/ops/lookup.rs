@@ -2,11 +2,12 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{cache, lease, request};
+use super::{cache, prefetch, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::lease::{Cover, State};
 use crate::namespace::Found;
+use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::lease::Rights;
@@ -20,7 +21,7 @@ const LIST_ENTRIES_MAX: u32 = 10_000;
 
 pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     let cover = cx.leases.cover(cx.now());
-    let mut query = match call {
+    let mut query = match call.clone() {
         Call::Lookup { parent, name } => Query::Lookup { parent, name },
         Call::GetAttributes { inode } => Query::GetAttributes { inode },
         Call::ReadLink { inode } => Query::ReadLink { inode },
@@ -32,22 +33,23 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         }
         other => unreachable!("{other:?} is no query"),
     };
+    prefetch::on_query(cx, &query);
     if cover != Cover::None
         && let Some(result) = from_cache(cx, &query)
     {
         cx.leases.hits.names += u64::from(cover == Cover::Read);
         return reply(cx, id, result);
     }
-    if let Query::Lookup { parent, name } = &query
-        && let Some(listing) = lease::listing_instead(cx, *parent)
-    {
-        let call = Call::Lookup { parent: *parent, name: name.clone() };
-        request::query(cx, listing, Purpose::PrefetchFor(id, Box::new(call)));
-        return;
+    if let Some(directory) = prefetch::listing_for(cx, &query) {
+        return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
     }
-    if let Query::ReadDirectory { limit, plus, .. } = &mut query {
+    if let Query::ReadDirectory { inode, after, limit, plus } = &mut query {
         if cx.leases.has_volume() || cover == Cover::Read {
-            (*limit, *plus) = (LIST_ENTRIES.max(*limit), true);
+            // A large page pays only if the cache serves the next calls from it.
+            let is_kept = cx.names.extends_listing(*inode, *after, *limit as usize);
+            let fits = cx.config.metadata_cache_entries as u64 >= 4 * prefetch::LISTED_MAX;
+            let least = if is_kept && fits { prefetch::LISTED_MAX as u32 } else { LIST_ENTRIES };
+            (*limit, *plus) = (least.max(*limit), true);
         }
         *limit = LIST_ENTRIES_MAX.min(*limit);
     }
@@ -119,6 +121,7 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
             Outcome::Early { .. }
             | Outcome::Counted { .. }
+            | Outcome::Published(_)
             | Outcome::Numbers { .. }
             | Outcome::Aborted
             | Outcome::Leases(_)

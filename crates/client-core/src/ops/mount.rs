@@ -1,11 +1,12 @@
 //! The owners of a mount's state. Each keeps its own fields private.
 
+use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
 use crate::file::{Buffer, Files, MountLosses, Pages, Reads, Seeks, Space};
 use crate::lease::{Leases, Session, State};
 use crate::lock::Locks;
-use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache};
+use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Walk};
 use crate::pause::{Pause, SnapshotFlush};
 use crate::recovery::{Attempt, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
@@ -21,7 +22,10 @@ pub(crate) struct Mount {
     pub leases: Leases,
     pub names: NameCache,
     pub changes: Changes,
+    pub walk: Walk,
     pub log: AsyncLog,
+    pub log_linger: Linger,
+    pub sizes: SizeBatch,
     pub atimes: AccessTimes,
     pub files: Files,
     pub buffer: Buffer,
@@ -47,7 +51,10 @@ impl Mount {
             leases: Leases::new(config.bugs),
             names: NameCache::new(config.metadata_cache_entries),
             changes: Changes::default(),
+            walk: Walk::default(),
             log: AsyncLog::default(),
+            log_linger: Linger::default(),
+            sizes: SizeBatch::default(),
             atimes: AccessTimes::default(),
             files: Files::new(config.request_bytes),
             buffer: Buffer::new(&config),
@@ -93,6 +100,16 @@ impl Mount {
     /// Whether another host, or an unmount, waits for everything to be committed.
     pub fn is_draining(&self) -> bool {
         matches!(self.leases.volume(), Some(State::Draining | State::Releasing)) || self.session.is_leaving()
+    }
+
+    /// Whether a call, another host or a snapshot may be waiting for a batch. Any pending call counts, because calls
+    /// depend on batches in many ways.
+    pub fn awaits_batches(&self) -> bool {
+        self.sink.calls.any_pending()
+            || self.is_draining()
+            || self.is_recovering()
+            || self.pause.holds_calls()
+            || self.leases.table.draining().next().is_some()
     }
 
     /// Whether the volume is known to have a size limit.

@@ -26,8 +26,8 @@ pub(crate) enum Purpose {
     Done(CallId),
     /// The answer only fills the cache.
     Prefetch,
-    /// The answer fills the cache, and then the call starts again.
-    PrefetchFor(CallId, Box<Call>),
+    /// A listing that fills the cache. The calls that miss in the directory wait for it.
+    Listing(InodeId),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.
@@ -59,6 +59,7 @@ pub(crate) enum Purpose {
     HandOver(InodeId, Lock),
     AccessTimes,
     AsyncBatch,
+    SizeBatch(Vec<(InodeId, Commit)>),
     InodeNumbers,
     Space,
 }
@@ -148,6 +149,7 @@ impl Purpose {
                 | Self::Session(Flushed | Paused)
                 | Self::RecordOpen(_)
                 | Self::AsyncBatch
+                | Self::SizeBatch(_)
                 | Self::AwaitLock(_)
                 | Self::AwaitOpen(..)
                 | Self::File(_, FilePurpose::AwaitTrim)

@@ -77,6 +77,8 @@ pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged
             | Mutation::Publish { inode, .. } = mutation
             {
                 cx.names.end_data_lease(*inode);
+            } else if let Mutation::PublishAll { sizes } = mutation {
+                sizes.iter().for_each(|size| cx.names.end_data_lease(size.inode));
             }
         }
     }

@@ -3,7 +3,9 @@
 use super::dispatch::{self, drain};
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{async_ops, close, lease, lock, open, pause, recover, remove, request, resume, session, size, write};
+use super::{
+    async_ops, close, lease, lock, open, pause, prefetch, recover, remove, request, resume, session, size, write,
+};
 use crate::file::{RECORD_AFTER, Sync, Then};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
@@ -30,6 +32,8 @@ pub(crate) fn run(cx: &mut Mount) {
         lease::settle(cx);
         drain(cx);
         async_ops::send_batch(cx);
+        size::send_batch(cx);
+        prefetch::advance(cx);
         query_space(cx);
         session::settle(cx);
         if !cx.files.has_touched() {

@@ -30,6 +30,7 @@ pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
 
 /// Starts a file's next operation, if one is due. The service may not know a file with uncommitted asynchronous ones.
 pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
+    let is_batched = is_batched(cx, inode);
     let is_free = |file: &&mut File| file.queue.current().is_none() && !cx.log.changes(inode);
     let Some(file) = cx.files.get_mut(inode).filter(is_free) else { return };
     match policy.next_step(file) {
@@ -42,15 +43,16 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
         Some(Step::Change(Change::Allocate(allocating))) => blocks::begin(cx, inode, allocating),
         Some(Step::Change(Change::Free(ranges))) => blocks::free(cx, inode, ranges),
         Some(Step::Claim) => blocks::claim(cx, inode, policy.is_reclaiming),
+        Some(Step::Commit) if is_batched => cx.sizes.add(inode),
         Some(step @ (Step::Commit | Step::Release)) => {
             let must_release = matches!(step, Step::Release);
             let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
-            let (mutation, commit) =
+            let (size, commit) =
                 policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
             if is_missed {
                 lease::missed(cx, inode);
             }
-            request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Commit(commit)));
+            request::mutate(cx, size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
         }
         Some(Step::Reserve { bound, least }) => {
             cx.space.charge(Need { inode, start: None, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
@@ -61,6 +63,51 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
         Some(Step::Append) => append::begin(cx, inode),
         Some(Step::FailAppends) => append::fail_all(cx, inode, &ClientError::Stale),
         None => {}
+    }
+}
+
+/// Whether a file's next size commit may join a batch: its writes are over and durable, and a write lease keeps the
+/// commit from waiting for another session, which would hold up the whole batch.
+fn is_batched(cx: &Mount, inode: InodeId) -> bool {
+    let is_finished = |file: &File| !file.open.has_writers() && file.data.is_clean() && file.queue.is_idle();
+    cx.files.get(inode).is_some_and(is_finished)
+        && !cx.log.changes(inode)
+        && cx.leases.covered(inode, Rights::DEFER_SIZE)
+        && cx.metadata.cluster.has_level_2()
+}
+
+/// Sends the next batch of size commits, if one is due.
+pub(super) fn send_batch(cx: &mut Mount) {
+    let (is_urgent, runs_ahead) = (cx.awaits_batches(), cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
+    let (mut sizes, mut commits) = (Vec::new(), Vec::new());
+    for inode in cx.sizes.take(&mut cx.sink, is_urgent) {
+        // The file may have changed while it waited.
+        let (policy, is_batched) = (policy(cx, inode), is_batched(cx, inode));
+        if let Some(file) = cx.files.touch(inode).filter(|_| is_batched)
+            && matches!(policy.next_step(file), Some(Step::Commit))
+        {
+            let (size, commit) = policy.begin_commit(file, false, runs_ahead);
+            sizes.push(size);
+            commits.push((inode, commit));
+        }
+    }
+    if !sizes.is_empty() {
+        cx.sizes.set_in_flight(true);
+        request::mutate(cx, Mutation::PublishAll { sizes }, Purpose::SizeBatch(commits));
+    }
+}
+
+pub(super) fn on_batch_committed(cx: &mut Mount, commits: &[(InodeId, Commit)], result: Result<Outcome, ClientError>) {
+    cx.sizes.set_in_flight(false);
+    let results = match result {
+        Ok(Outcome::Published(results)) if results.len() == commits.len() => {
+            results.into_iter().map(|result| Ok(Outcome::Attributes { attributes: result? })).collect()
+        }
+        Ok(_) => vec![Err(ClientError::Protocol { detail: "unexpected reply to size commits" }); commits.len()],
+        Err(error) => vec![Err(error); commits.len()],
+    };
+    for ((inode, commit), result) in commits.iter().zip(results) {
+        on_committed(cx, *inode, commit, result);
     }
 }
 

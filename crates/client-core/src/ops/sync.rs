@@ -20,6 +20,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 pub(super) fn sync_data(cx: &mut Mount, id: CallId, call: &Call) {
     let &Call::Fsync { inode, handle, data_only } = call else { return sync_all(cx, id) };
     let error = take_loss(cx, inode, handle, true).or_else(|| cx.losses.take_untold(inode, &mut cx.sink.journal));
+    cx.files.flush_ahead_of_sync(inode);
     match (error, cx.files.touch(inode)) {
         (Some(error), _) => cx.sink.report_loss(id, error),
         (None, Some(file)) => file.await_sync(id, file.data.last_number(), data_only, handle, Then::Reply(Reply::Done)),

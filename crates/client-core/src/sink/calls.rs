@@ -24,6 +24,8 @@ pub(crate) enum WaitFor {
     VolumeRelease,
     /// A request for write leases is in flight, or about to be sent.
     Leases,
+    /// A listing of this directory is in flight, which will fill the cache.
+    Listing(InodeId),
     /// Another call is changing this name.
     Name(InodeId, FileName),
     /// A name of this inode is being removed.
@@ -84,6 +86,10 @@ impl Calls {
     /// Whether the caller still waits.
     pub fn is_pending(&self, id: CallId) -> bool {
         self.pending.contains_key(&id)
+    }
+
+    pub fn any_pending(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// The pending calls, in the order in which they were made.

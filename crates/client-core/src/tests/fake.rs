@@ -677,6 +677,8 @@ impl Service {
                 }
                 self.entries.insert((*parent, name.clone()), (inode, self.index));
                 self.change_directory(*parent, 1);
+                self.inodes.get_mut(parent).expect("a directory").attributes.links +=
+                    u32::from(kind == FileKind::Directory);
                 Ok(Outcome::Created { attributes: self.attributes(inode)?, new: true, inherited: false })
             }
             Mutation::Unlink { parent, name, open } => {
@@ -691,6 +693,7 @@ impl Service {
                     return Err(NamespaceError::NotEmpty);
                 }
                 self.change_directory(*parent, -1);
+                self.inodes.get_mut(parent).expect("a directory").attributes.links -= 1;
                 let (removed, orphan) = self.lose(inode, false);
                 Ok(Outcome::Removed { attributes: removed, orphan })
             }
@@ -780,6 +783,12 @@ impl Service {
                     row.bound = if *release { 0 } else { row.bound };
                 }
                 attributes(self.attributes(*inode)?)
+            }
+            Mutation::PublishAll { sizes } => {
+                assert!(self.map.feature_level >= 2, "release 0.1.0 cannot decode it");
+                let results =
+                    sizes.iter().map(|size| self.mutate(&(*size).into()).and_then(|_| self.attributes(size.inode)));
+                Ok(Outcome::Published(results.collect()))
             }
             Mutation::SetAccessTimes { times } => {
                 self.access_times += 1;

@@ -10,18 +10,11 @@ use super::{InodeRow, Op, block_map, settle_bounds};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
-use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
-use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, without_set_ids};
-
-/// The fields of a size commit (`Publish`).
-pub(super) struct Published {
-    pub(super) generation: Generation,
-    pub(super) size: u64,
-    pub(super) mtime: Timestamp,
-    pub(super) release: bool,
-    pub(super) clear_set_ids: bool,
-    pub(super) sparse: bool,
-}
+use holdfast_types::{Generation, InodeId, SessionId};
+use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::namespace::{
+    Attributes, FileKind, NamespaceError, Outcome, SIZE_COMMITS_MAX, SizeCommit, without_set_ids,
+};
 
 impl Op<'_, '_> {
     pub(super) fn file(&self, inode: InodeId) -> Applied<InodeRow> {
@@ -59,7 +52,28 @@ impl Op<'_, '_> {
         Ok(Outcome::Attributes { attributes: self.attributes(inode, &row) })
     }
 
-    pub(super) fn publish(&mut self, inode: InodeId, done: &Published) -> Applied<Outcome> {
+    /// Commits the sizes in order. A refusal does not undo the others.
+    pub(super) fn publish_all(&mut self, sizes: &[SizeCommit]) -> Applied<Outcome> {
+        if sizes.len() > SIZE_COMMITS_MAX {
+            return Err(NamespaceError::Invalid.into());
+        }
+        let mut results = Vec::with_capacity(sizes.len());
+        for size in sizes {
+            self.txn.settle();
+            results.push(match self.publish(size) {
+                Ok(attributes) => Ok(attributes),
+                Err(Fail::Refused(MetadataError::Namespace(error))) => {
+                    self.txn.undo();
+                    Err(error)
+                }
+                Err(other) => return Err(other),
+            });
+        }
+        Ok(Outcome::Published(results))
+    }
+
+    pub(super) fn publish(&mut self, done: &SizeCommit) -> Applied<Attributes> {
+        let inode = done.inode;
         let before = self.file(inode)?;
         let mut row = before.clone();
         if row.generation == done.generation {
@@ -94,7 +108,7 @@ impl Op<'_, '_> {
         }
         self.charge(before.charges(), row.charges(), 0)?;
         self.put_inode(inode, &row);
-        Ok(Outcome::Attributes { attributes: self.attributes(inode, &row) })
+        Ok(self.attributes(inode, &row))
     }
 
     /// Reserves the file for the session up to `bound`.

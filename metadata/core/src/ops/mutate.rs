@@ -1,10 +1,10 @@
 //! Routes each mutation to its operation.
 
 use super::set_attributes::Resize;
-use super::{Op, block_map, create, length, squash};
+use super::{Op, block_map, create, squash};
 use crate::error::Applied;
 use holdfast_types::LogIndex;
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome, SizeCommit};
 use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
@@ -36,17 +36,11 @@ impl Op<'_, '_> {
             Mutation::Reserve { inode, generation, bound, least } => {
                 self.reserve(*inode, *generation, (*bound, *least))
             }
-            Mutation::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
-                let done = length::Published {
-                    generation: *generation,
-                    size: *size,
-                    mtime: *mtime,
-                    release: *release,
-                    clear_set_ids: *clear_set_ids,
-                    sparse: *sparse,
-                };
-                self.publish(*inode, &done)
+            &Mutation::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
+                let done = SizeCommit { inode, generation, size, mtime, release, clear_set_ids, sparse };
+                Ok(Outcome::Attributes { attributes: self.publish(&done)? })
             }
+            Mutation::PublishAll { sizes } => self.publish_all(sizes),
             Mutation::SetAccessTimes { times } => self.set_access_times(times),
             Mutation::Open { inode, access } => self.open(*inode, *access),
             Mutation::Close { inode, keep_reading: false } => self.closed(*inode),

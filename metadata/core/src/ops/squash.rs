@@ -51,6 +51,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Close { .. }
         | Mutation::Reserve { .. }
         | Mutation::Publish { .. }
+        | Mutation::PublishAll { .. }
         | Mutation::Count { .. }
         | Mutation::SetAccessTimes { .. }
         | Mutation::SetLock { .. } => true,

@@ -1,11 +1,11 @@
 //! Tests of asynchronous directory operations: they commit as predicted, and only under a volume lease.
 
 use super::{World, create, name};
-use holdfast_types::{InodeId, SessionId, Timestamp};
+use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
 use holdfast_wire::early::{BOUND_FIRST, EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MARGIN, NUMBERS_MAX, created};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    Limits, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime,
+    Limits, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit,
 };
 use holdfast_wire::open::Access;
 
@@ -158,4 +158,58 @@ fn the_next_change_corrects_the_times_that_a_wrong_clock_has_left() {
     let set = SetAttributes { mode: Some(0o700), ..SetAttributes::default() };
     world.mutate(session, Mutation::SetAttributes { inode: InodeId(first), set }).unwrap();
     assert!(!world.attributes(session, InodeId(first)).ctime.is_far_ahead_of(now));
+}
+
+fn size_commit(inode: InodeId, size: u64) -> SizeCommit {
+    let (generation, mtime) = (Generation(1), Timestamp::default());
+    SizeCommit { inode, generation, size, mtime, release: true, clear_set_ids: false, sparse: false }
+}
+
+/// Creates files that have a size reservation.
+fn reserved_files(world: &mut World, session: SessionId, count: u64) -> Vec<InodeId> {
+    let (first, _) = numbers(world, session);
+    let file = |n| change(first + n, 0, create(ROOT, &format!("f{n}"), NewNode::File, true));
+    let changes: Vec<EarlyChange> = (0..count).map(file).collect();
+    changes.chunks(EARLY_CHANGES_MAX).for_each(|batch| assert_eq!(make(world, session, batch.to_vec()), []));
+    changes.iter().map(|change| change.inode).collect()
+}
+
+#[test]
+fn a_refused_size_does_not_undo_its_batch() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let files = reserved_files(&mut world, session, 3);
+    let sizes = files.iter().zip([10, BOUND_FIRST + 1, 30]).map(|(inode, size)| size_commit(*inode, size)).collect();
+    let Ok(Outcome::Published(results)) = world.mutate(session, Mutation::PublishAll { sizes }) else {
+        panic!("refused")
+    };
+    let answered: Vec<_> = results.into_iter().map(|result| result.map(|file| file.size)).collect();
+    assert_eq!(answered, [Ok(10), Err(NamespaceError::Stale), Ok(30)]);
+    let stored: Vec<_> =
+        files.iter().map(|inode| world.attributes(session, *inode)).map(|file| (file.size, file.size_bound)).collect();
+    assert_eq!(stored, [(10, 0), (0, BOUND_FIRST), (30, 0)]);
+    world.check();
+}
+
+#[test]
+fn a_batch_of_sizes_needs_level_2() {
+    let mut world = super::levels::mixed();
+    let (session, _) = world.attach();
+    let inode = reserved_files(&mut world, session, 1)[0];
+    assert!(world.mutate(session, Mutation::PublishAll { sizes: vec![size_commit(inode, 1)] }).is_err());
+    assert_eq!(world.attributes(session, inode).size, 0);
+}
+
+#[test]
+fn a_backlog_of_purges_does_not_wait_for_ticks() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let count = EARLY_CHANGES_MAX as u64;
+    reserved_files(&mut world, session, count);
+    let unlink = |n| change(0, 1, Mutation::Unlink { parent: ROOT, name: name(&format!("f{n}")), open: None });
+    assert_eq!(make(&mut world, session, (0..count).map(unlink).collect()), []);
+    world.run(2);
+    assert!(world.chunks.len() >= 192, "{} files were purged", world.chunks.len());
+    world.until("all are purged", |world| world.chunks.len() as u64 == count);
+    world.check();
 }

@@ -11,7 +11,8 @@
 //!   rewritten. So the map records the leader's term (`service_term`), and a leader sends nothing until it does. Every
 //!   request names that map or a newer one, so the group's members refuse earlier leaders from then on.
 //! * No client waits for a purge. Purges are sent and reported in one burst per tick, so that one disk sync covers many
-//!   and foreground requests are not delayed. Clients wait for trims, so those are sent at once.
+//!   and foreground requests are not delayed. With a backlog, each burst follows the answers to the last. Clients wait
+//!   for trims, so those are sent at once.
 
 use super::context::VolumesContext;
 use super::lengths::{self, groups_of};
@@ -45,12 +46,16 @@ use std::time::Duration;
 const RETRY_TICKS: u64 = ticks(Duration::from_millis(250));
 /// Ticks after which a request without any answer from the shell counts as failed.
 const LOST_TICKS: u64 = ticks(Duration::from_secs(30));
-/// Jobs worked on at a time.
-const JOBS_MAX: usize = 64;
+/// The total weight of the jobs worked on at a time: 1,024 small files, or 64 large ones.
+const WEIGHT_MAX: usize = 1024;
+/// A job weighs as much as it has groups left, up to this.
+const JOB_WEIGHT_MAX: usize = 16;
+/// With more jobs than this, purges do not wait for a tick.
+const BACKLOG_JOBS: usize = WEIGHT_MAX / JOB_WEIGHT_MAX;
 /// A generation that no file ever has: deleting it changes nothing.
 const NO_GENERATION: Generation = Generation(u64::MAX);
 
-/// The subject of a job.
+/// The subject of a job. Those that clients wait for sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     Length(VolumeId, InodeId),
@@ -75,6 +80,12 @@ struct Job {
     result: Finding,
     /// See [`ChunkRequest::snapshot`].
     layer: SnapshotNumber,
+}
+
+impl Job {
+    fn weight(&self) -> usize {
+        self.left.len().clamp(1, JOB_WEIGHT_MAX)
+    }
 }
 
 /// The result to commit when a job is done.
@@ -202,7 +213,8 @@ impl Cleaner {
             let term = cx.volumes.term();
             let said = cx.cluster.machine.settings.service_term;
             if said == term {
-                self.send_chunk_requests(cx, ticked);
+                let is_behind = self.jobs.len() > BACKLOG_JOBS && self.in_flight.is_empty();
+                self.send_chunk_requests(cx, ticked || is_behind);
             } else if said < term && !self.jobs.is_empty() {
                 cx.forward_lead(term);
             }
@@ -212,17 +224,20 @@ impl Cleaner {
 
     /// Starts jobs for the queue rows that have none.
     fn find_jobs(&mut self, cx: &VolumesContext<'_>) {
+        if !self.found_new {
+            return;
+        }
         // Jobs stuck on unresponsive groups do not count towards the limit.
-        let stuck = self.jobs.values().filter(|job| self.is_stuck(job)).count();
-        let room = (JOBS_MAX + stuck).saturating_sub(self.jobs.len());
-        // Refill only when half of the slots are free, because each refill costs a scan.
-        if room < JOBS_MAX / 2 || !std::mem::take(&mut self.found_new) {
+        let weight: usize = self.jobs.values().filter(|job| !self.is_stuck(job)).map(Job::weight).sum();
+        let mut room = WEIGHT_MAX.saturating_sub(weight);
+        // Refill only when half of the room is free, because each refill costs a scan.
+        if room < WEIGHT_MAX / 2 {
             return;
         }
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let groups = cx.cluster.machine.settings.groups;
-        let limit = JOBS_MAX + self.jobs.len() + self.done.len() + self.reported.len();
+        let limit = room + self.jobs.len() + self.done.len() + self.reported.len();
         let lengths = cx.volumes.machine.unmeasured().iter().filter_map(|((volume, inode), session)| {
             let row: InodeRow = txn.get(&inode::key(*volume, *inode)).ok()??;
             let (family, layer) = txn.place_of(*volume).ok()?;
@@ -257,18 +272,23 @@ impl Cleaner {
         };
         // One stuck job is enough to keep retrying an unresponsive group.
         let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.is_stuck(job);
-        let found: Vec<_> =
-            lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due).take(room).collect();
+        let due = lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due);
+        let fits = |(_, job): &(Target, Job)| {
+            let fits = room > 0;
+            room = room.saturating_sub(job.weight());
+            fits
+        };
+        let found: Vec<_> = due.take_while(fits).collect();
         // The scan may have stopped before the end of the queues.
-        self.found_new = found.len() == room;
+        self.found_new = room == 0;
         self.jobs.extend(found);
     }
 
-    fn send_chunk_requests(&mut self, cx: &mut VolumesContext<'_>, ticked: bool) {
+    fn send_chunk_requests(&mut self, cx: &mut VolumesContext<'_>, is_burst: bool) {
         let limit = cx.config.limits.chunk_requests_in_flight;
         let resting = |group: &GroupId| self.rest_until.get(group).is_some_and(|until| cx.ticks < *until);
         let mut chosen: BTreeMap<GroupId, (Target, ChunkOp)> = BTreeMap::new();
-        for (target, job) in self.jobs.iter().filter(|(target, _)| ticked || target.is_waited_for()) {
+        for (target, job) in self.jobs.iter().take_while(|(target, _)| is_burst || target.is_waited_for()) {
             if self.in_flight.len() + chosen.len() >= limit {
                 break;
             }
@@ -385,7 +405,7 @@ impl Cleaner {
         if cx.pending.is_busy(Work::Cleaned) {
             return;
         }
-        if !self.done.keys().any(|target| ticked || target.is_waited_for()) {
+        if !self.done.keys().next().is_some_and(|target| ticked || target.is_waited_for()) {
             return self.wake_held(cx);
         }
         let done = std::mem::take(&mut self.done);

@@ -88,6 +88,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
         // Other sessions may wait for these, so they must proceed even while this session waits for others.
         Some(
             Mutation::Publish { .. }
+            | Mutation::PublishAll { .. }
             | Mutation::Reserve { .. }
             | Mutation::Count { .. }
             | Mutation::Close { .. }

@@ -130,6 +130,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::SetXattr { inode, .. }
         | Mutation::RemoveXattr { inode, .. }
         | Mutation::SetAcl { inode, .. } => vec![(Target::Inode(*inode), Use::Change)],
+        Mutation::PublishAll { sizes } => sizes.iter().map(|size| (Target::Inode(size.inode), Use::Change)).collect(),
         Mutation::Open { inode, access: Access::Write } => vec![(Target::Inode(*inode), Use::OpenForWriting)],
         Mutation::Open { inode, .. } => vec![(Target::Inode(*inode), Use::Open)],
         Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],

@@ -1,0 +1,128 @@
+//! Detects a walk of the tree, such as `find` or `git status`, and decides which directories to list ahead of it.
+//!
+//! A program *visits* a directory by listing it, or by a few lookups in a row. Each visit of a walk pays for a few
+//! listings, so prefetching stops soon after the walk does. All limits were chosen by eye.
+
+use holdfast_types::{InodeId, Instant};
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// A walk is this many visits to different directories, none later than `GAP` after the last.
+const VISITS_MIN: usize = 3;
+const GAP: Duration = Duration::from_secs(1);
+/// This many lookups are a visit, if the lookups between them were in fewer than `RUNS_MAX` directories.
+const LOOKUPS_MIN: u32 = 3;
+const RUNS_MAX: usize = 8;
+/// The listings that one visit pays for, and the most that are saved up.
+const CREDIT_PER_VISIT: usize = 4;
+const CREDIT_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 16;
+/// The most directories in each list of a walk.
+const REMEMBERED_MAX: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Walk {
+    visited: VecDeque<InodeId>,
+    visited_at: Instant,
+    /// The directories that the program has listed, or that were listed ahead of it. The newest is first.
+    listed: VecDeque<InodeId>,
+    /// The directories of the last lookups, each with their number.
+    runs: VecDeque<(InodeId, u32)>,
+    /// Subdirectories that the walk may reach, the likeliest first.
+    ahead: VecDeque<InodeId>,
+    credit: usize,
+    in_flight: BTreeSet<InodeId>,
+}
+
+impl Walk {
+    pub fn is_active(&self, now: Instant) -> bool {
+        self.visited.len() >= VISITS_MIN && now.since(self.visited_at) <= GAP
+    }
+
+    /// A program begins to list a directory. Returns whether that is a new visit.
+    pub fn on_listing(&mut self, directory: InodeId, now: Instant) -> bool {
+        let is_new = self.visit(directory, now);
+        remember(&mut self.listed, directory);
+        is_new
+    }
+
+    /// A program looks a name up. Returns whether that is a new visit.
+    pub fn on_lookup(&mut self, directory: InodeId, now: Instant) -> bool {
+        let place = self.runs.iter().position(|(of, _)| *of == directory);
+        let count = place.and_then(|place| self.runs.remove(place)).map_or(0, |(_, count)| count) + 1;
+        self.runs.push_front((directory, count.min(LOOKUPS_MIN)));
+        self.runs.truncate(RUNS_MAX);
+        count == LOOKUPS_MIN && self.visit(directory, now)
+    }
+
+    fn visit(&mut self, directory: InodeId, now: Instant) -> bool {
+        if now.since(self.visited_at) > GAP {
+            let (runs, in_flight) = (std::mem::take(&mut self.runs), std::mem::take(&mut self.in_flight));
+            *self = Self { runs, in_flight, ..Self::default() };
+        }
+        if !remember(&mut self.visited, directory) {
+            return false;
+        }
+        self.visited_at = now;
+        if self.is_active(now) {
+            self.credit = CREDIT_MAX.min(self.credit + CREDIT_PER_VISIT);
+        }
+        true
+    }
+
+    /// Adds a directory's subdirectories. A walk goes depth first, so those of the last visit come first.
+    pub fn add_ahead(&mut self, directory: InodeId, mut subdirectories: Vec<InodeId>) {
+        // Listings are in the order of creation, as inode numbers mostly are.
+        subdirectories.sort_unstable();
+        subdirectories.truncate(REMEMBERED_MAX);
+        if self.visited.front() == Some(&directory) {
+            subdirectories.into_iter().rev().for_each(|inode| self.ahead.push_front(inode));
+        } else {
+            self.ahead.extend(subdirectories);
+        }
+        self.ahead.truncate(REMEMBERED_MAX);
+    }
+
+    /// The next directory to list ahead, of those that are `is_wanted`.
+    pub fn next_ahead(&mut self, now: Instant, is_wanted: impl Fn(InodeId) -> bool) -> Option<InodeId> {
+        if self.credit == 0 || self.in_flight.len() >= IN_FLIGHT_MAX || !self.is_active(now) {
+            return None;
+        }
+        let mut ahead = std::iter::from_fn(|| self.ahead.pop_front());
+        let next = ahead
+            .find(|inode| !self.in_flight.contains(inode) && !self.visited.contains(inode) && is_wanted(*inode))?;
+        self.credit -= 1;
+        remember(&mut self.listed, next);
+        Some(next)
+    }
+
+    /// The listed directories of a walk that has listed this one.
+    pub fn listed_with(&self, directory: InodeId, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
+        let is_part = self.is_active(now) && self.listed.contains(&directory);
+        self.listed.iter().copied().take_while(move |_| is_part)
+    }
+
+    // ---- listings that only fill the cache ----
+
+    pub fn is_in_flight(&self, directory: InodeId) -> bool {
+        self.in_flight.contains(&directory)
+    }
+
+    pub fn on_sent(&mut self, directory: InodeId) {
+        self.in_flight.insert(directory);
+    }
+
+    pub fn on_answer(&mut self, directory: InodeId) {
+        self.in_flight.remove(&directory);
+    }
+}
+
+/// Returns whether the directory is new to the list.
+fn remember(list: &mut VecDeque<InodeId>, directory: InodeId) -> bool {
+    let is_new = !list.contains(&directory);
+    if is_new {
+        list.push_front(directory);
+        list.truncate(REMEMBERED_MAX);
+    }
+    is_new
+}

@@ -1,0 +1,87 @@
+//! Lists directories to fill the cache: in place of many lookups, and ahead of a walk of the tree.
+//!
+//! Only a directory whose attributes are cached is listed. The mount has a lease on it, so the listing recalls nothing.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::request;
+use crate::lease::{Cover, Wait};
+use crate::sink::WaitFor;
+use holdfast_types::InodeId;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Attributes, FileKind, Query};
+
+/// The smallest and the largest directory that is listed to save lookups, in entries. By eye: other requests wait
+/// while the leader lists.
+const LISTED_MIN: u64 = 32;
+pub(super) const LISTED_MAX: u64 = 4096;
+/// A listing of this many entries costs about as much as one lookup. By eye.
+const ENTRIES_PER_LOOKUP: u64 = 128;
+/// The largest directory that is listed ahead of a walk.
+const AHEAD_ENTRIES_MAX: u64 = 512;
+
+/// Follows a call's query, whether or not the cache has answered it.
+pub(super) fn on_query(cx: &mut Mount, query: &Query) {
+    let (directory, is_visit) = match *query {
+        Query::Lookup { parent, .. } => (parent, cx.walk.on_lookup(parent, cx.sink.now())),
+        Query::ReadDirectory { inode, after: 0, .. } => (inode, cx.walk.on_listing(inode, cx.sink.now())),
+        _ => return,
+    };
+    if is_visit {
+        find_subdirectories(cx, directory);
+    }
+}
+
+pub(super) fn find_subdirectories(cx: &mut Mount, directory: InodeId) {
+    let Some(count) = cx.names.peek(directory).map(|known| known.links.saturating_sub(2)) else { return };
+    let children = cx.names.children(directory, None).take(LISTED_MAX as usize);
+    let found = children.filter(|(_, kind)| *kind == FileKind::Directory).take(count as usize);
+    cx.walk.add_ahead(directory, found.map(|(inode, _)| inode).collect());
+}
+
+/// Returns the directory whose listing a query that has missed the cache should wait for. A lookup does not go on
+/// beside the listing, because a change that followed its reply would outdate that.
+pub(super) fn listing_for(cx: &mut Mount, query: &Query) -> Option<InodeId> {
+    let (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }) = *query else { return None };
+    if !cx.walk.is_in_flight(inode) && matches!(query, Query::Lookup { .. }) && saves_lookups(cx, inode) {
+        cx.leases.demand.pause(inode, Wait::Unlisted, cx.sink.now());
+        list(cx, inode);
+    }
+    cx.walk.is_in_flight(inode).then_some(inode)
+}
+
+/// Whether enough lookups in a row have missed, or are about to, to outweigh a listing.
+fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
+    let (now, demand) = (cx.now(), &cx.leases.demand);
+    let Some(size) = cx.names.peek(inode).map(|known| known.size) else { return false };
+    if size <= ENTRIES_PER_LOOKUP && cx.walk.is_active(now) && !cx.names.is_complete(inode) {
+        return !demand.is_paused(inode, Wait::Unlisted, now);
+    }
+    // Creates need to know the free names of a leased directory, however small it is.
+    let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
+    let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
+    is_worth && size <= LISTED_MAX && streak >= 3 + size / ENTRIES_PER_LOOKUP
+}
+
+/// Sends the listings that a walk has paid for.
+pub(super) fn advance(cx: &mut Mount) {
+    while cx.leases.cover(cx.now()) != Cover::None {
+        let is_small = |known: &Attributes| known.size <= AHEAD_ENTRIES_MAX;
+        let is_wanted = |inode| {
+            cx.names.peek(inode).is_some_and(is_small) && !cx.names.is_complete(inode) && !cx.log.changes(inode)
+        };
+        let Some(inode) = cx.walk.next_ahead(cx.sink.now(), is_wanted) else { return };
+        list(cx, inode);
+    }
+}
+
+fn list(cx: &mut Mount, inode: InodeId) {
+    let limit = (2 * cx.names.peek(inode).map_or(0, |known| known.size) + LISTED_MIN) as u32;
+    cx.walk.on_sent(inode);
+    request::query(cx, Query::ReadDirectory { inode, after: 0, limit, plus: true }, Purpose::Listing(inode));
+}
+
+pub(super) fn on_listed(cx: &mut Mount, inode: InodeId) {
+    cx.walk.on_answer(inode);
+    cx.sink.calls.wake(&WaitFor::Listing(inode));
+}
