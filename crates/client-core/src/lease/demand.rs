@@ -4,13 +4,16 @@
 
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::lease::BATCH_MAX;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Waits that are further apart than this are not in a row.
 const STREAK_GAP: Duration = Duration::from_secs(1);
 /// The pause after a refusal. It bounds the extra commits that a contended inode causes.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+
+/// The most leases that wait for a request. By eye: several processes may each want a full request.
+const WANTED_MAX: usize = 16 * BATCH_MAX;
 
 /// Why a call waited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +38,8 @@ struct Streak {
 pub(crate) struct Demand {
     streaks: BTreeMap<(InodeId, Wait), Streak>,
     wanted: BTreeSet<InodeId>,
+    /// The order in which they were wanted. Some may have been refused since.
+    order: VecDeque<InodeId>,
     in_flight: BTreeSet<InodeId>,
 }
 
@@ -58,10 +63,10 @@ impl Demand {
         self.streaks.insert((inode, wait), Streak { paused_until: now + REFUSED_PAUSE, ..Streak::default() });
     }
 
-    /// Adds leases to the next request, as far as it has space.
+    /// Queues leases for the next requests, as far as the queue has space.
     pub fn want(&mut self, inodes: impl IntoIterator<Item = InodeId>) {
-        let space = BATCH_MAX - self.wanted.len();
-        self.wanted.extend(inodes.into_iter().take(space));
+        let space = WANTED_MAX - self.order.len();
+        self.order.extend(inodes.into_iter().filter(|inode| self.wanted.insert(*inode)).take(space));
     }
 
     /// The next request, unless one is in flight or nothing that `is_needed` is wanted.
@@ -69,7 +74,8 @@ impl Demand {
         if !self.in_flight.is_empty() {
             return None;
         }
-        self.in_flight = std::mem::take(&mut self.wanted).into_iter().filter(is_needed).collect();
+        let queued = std::iter::from_fn(|| self.order.pop_front()).filter(|inode| self.wanted.remove(inode));
+        self.in_flight = queued.filter(is_needed).take(BATCH_MAX).collect();
         (!self.in_flight.is_empty()).then(|| self.in_flight.iter().copied().collect())
     }
 
@@ -128,5 +134,16 @@ mod tests {
         assert!(demand.waited(inode, Wait::Unleased, at(4300)) > 0);
         demand.age(at(9000));
         assert!(demand.is_at_rest());
+    }
+
+    #[test]
+    fn a_lease_that_does_not_fit_the_next_request_stays_wanted() {
+        let (late, mut demand) = (InodeId(2), Demand::default());
+        demand.want((10..).map(InodeId).take(BATCH_MAX));
+        demand.want([late]);
+        assert_eq!(demand.next_request(|_| true).map(|inodes| inodes.len()), Some(BATCH_MAX));
+        assert!(demand.is_pending(late));
+        demand.answered(std::iter::empty(), Instant(0));
+        assert_eq!(demand.next_request(|_| true), Some(vec![late]));
     }
 }
