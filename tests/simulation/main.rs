@@ -2,7 +2,8 @@
 //! and the injected bugs.
 
 use holdfast_simulation::{
-    OUTAGES, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_upgrade, run_with_one_slow,
+    OUTAGES, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_small_files, run_upgrade,
+    run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
 
@@ -65,6 +66,19 @@ fn simultaneous_worker_restarts_do_not_deadlock() {
                 panic!("seed {seed}, {hosts} hosts: {}", failure.reason);
             }
         }
+    }
+}
+
+/// No size is lost if a worker restarts during a batch of size commits, or another host recalls its files.
+#[test]
+fn batched_sizes_survive_recalls_and_worker_restarts() {
+    for hosts in [1, 2] {
+        let run = |seed| {
+            run_small_files(seed, hosts)
+                .unwrap_or_else(|failure| panic!("seed {seed}, {hosts} hosts: {}", failure.reason))
+        };
+        let batches: u64 = (1..=4).map(|seed| run(seed).totals.stats.size_batches).sum();
+        assert!(batches >= 3, "{hosts} hosts sent only {batches} batches");
     }
 }
 

@@ -53,6 +53,7 @@ pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::rollback::run_with_rollbacks;
 pub use run::slow::{SlowIn, run_with_one_slow};
+pub use run::small_files::run_small_files;
 pub use run::snapshots::run_with_snapshots;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};

@@ -12,6 +12,8 @@ pub(super) mod outage;
 pub(super) mod rollback;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod small_files;
 pub(super) mod snapshots;
 pub(super) mod timing;
 pub(super) mod upgrade;

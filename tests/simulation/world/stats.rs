@@ -271,7 +271,7 @@ impl Totals {
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 60] {
+    pub fn coverage(&self) -> [(&'static str, u64); 59] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -298,7 +298,6 @@ impl Totals {
             ("delegations recalled", self.delegated_recalled),
             ("asynchronous directory operations committed", self.stats.early),
             ("asynchronous directory operations lost with their session", self.stats.early_lost),
-            ("batches of several size commits", self.stats.size_batches),
             ("client crashes", self.stats.clients_died),
             ("workers killed and replaced", self.stats.cores_killed),
             ("workers killed during recovery", self.stats.cores_killed_young),

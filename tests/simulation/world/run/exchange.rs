@@ -18,7 +18,7 @@ const OVER_BY: Duration = Duration::from_secs(120);
 /// Deadline for each call. It is shorter than the timeout of a silent session, which would also free the files.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
 
-const WRITES: OpenMode =
+pub(super) const WRITES: OpenMode =
     OpenMode { write: true, append: false, durable: holdfast_client_core::Durability::Buffered, keep_atime: false };
 
 impl Sim {
