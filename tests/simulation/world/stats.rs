@@ -37,6 +37,8 @@ pub struct Stats {
     pub early: u64,
     /// Asynchronous directory operations lost with their session.
     pub early_lost: u64,
+    /// Batches that commit the sizes of several files.
+    pub size_batches: u64,
     /// Mounts.
     pub mounts: u64,
     /// Mounts refused because they or another mount were exclusive.
@@ -202,6 +204,7 @@ impl Totals {
             (&mut mine.given_back, theirs.given_back),
             (&mut mine.early, theirs.early),
             (&mut mine.early_lost, theirs.early_lost),
+            (&mut mine.size_batches, theirs.size_batches),
             (&mut mine.mounts, theirs.mounts),
             (&mut mine.mounts_refused, theirs.mounts_refused),
             (&mut mine.clients_died, theirs.clients_died),
