@@ -7,6 +7,7 @@ use crate::signals;
 use anyhow::{Context, Result, ensure};
 use holdfast_client::Cluster;
 use holdfast_csi_driver::{Config, RUN_DIR, Ready, Role};
+use holdfast_kubernetes::hooks::Kubernetes;
 use holdfast_kubernetes::identity::{Issuer, NodeIdentity, Standing};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -42,6 +43,13 @@ async fn run_as_node(csi: &Csi, name: &str) -> Result<ExitCode> {
     };
     let mut config = configure(csi, &identity.cluster_file(standing))?;
     config.is_registered = standing == Standing::Own;
+    if config.zone.is_none() {
+        // The plugin must start without the API server, so that pods can terminate.
+        config.zone = Kubernetes::connect().await?.zone(&config.node_id).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "this node has no zone until the plugin restarts");
+            None
+        });
+    }
     let (program, (stop, stopped)) = (config.program.clone(), watch::channel(false));
     let end = async {
         tokio::select! {
@@ -69,6 +77,7 @@ fn configure(csi: &Csi, cluster_file: &Path) -> Result<Config> {
     let mut config = Config::new(role, &csi.endpoint, cluster_file, csi.node_id.clone())?;
     // The client's certificate, which `init` names in the cluster file, may only mount.
     layout::prefer_admin_certificate(&mut config.cluster);
+    config.zone.clone_from(&csi.zone);
     config.name.clone_from(&csi.driver_name);
     config.state_dir = std::path::absolute(&csi.state_dir)?;
     config.mounts_outlive = csi.mounts_outlive.into();

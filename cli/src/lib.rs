@@ -61,7 +61,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Metadata(server) => runtime::start(Some("metadata"))?.block_on(role::metadata(&server.config)),
-        Command::Storage(server) => runtime::start(Some("storage"))?.block_on(role::storage(&server.config)),
+        Command::Storage(node) => runtime::start(Some("storage"))?.block_on(role::storage(&node)),
         Command::Mount(mount) if mount.background => mount::background(&mount, true),
         Command::Mount(mount) if mount.worker => mount::worker(mount),
         Command::Mount(_) => mount::foreground(arguments),

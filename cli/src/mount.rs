@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use holdfast_client::WAITING;
 use holdfast_fuse_client::{Keeper, protection};
 use holdfast_types::escape;
+use holdfast_volume::ZONE_VARIABLE;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -53,6 +54,9 @@ pub fn worker(mount: Mount) -> Result<ExitCode> {
 fn options(mount: &Mount) -> Result<holdfast_fuse_client::Options> {
     let mut options = holdfast_fuse_client::Options::parse(&mount.options)?;
     options.exclusive |= mount.exclusive;
+    if let Some(name) = std::env::var(ZONE_VARIABLE).ok().filter(|name| options.zone.is_none() && !name.is_empty()) {
+        options.zone = Some(holdfast_fuse_client::options::zone(&name).context(ZONE_VARIABLE)?);
+    }
     Ok(options)
 }
 

@@ -7,6 +7,7 @@ use crate::signals;
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::create_files_private;
+use holdfast_wire::map::ZONE_LABEL;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -36,8 +37,15 @@ pub async fn metadata(path: &Path) -> Result<ExitCode> {
 }
 
 /// Runs a storage node.
-pub async fn storage(path: &Path) -> Result<ExitCode> {
-    let config = holdfast_storage_server::config::Config::read(path)?;
+pub async fn storage(node: &args::Storage) -> Result<ExitCode> {
+    let mut config = holdfast_storage_server::config::Config::read(&node.server.config)?;
+    if let Some(path) = &node.zone_file {
+        let zone =
+            std::fs::read_to_string(path).with_context(|| format!("cannot read --zone-file {}", path.display()))?;
+        if !zone.trim().is_empty() && config.labels.iter().all(|(name, _)| name != ZONE_LABEL) {
+            config.labels.insert(0, (ZONE_LABEL.into(), zone.trim().into()));
+        }
+    }
     create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;

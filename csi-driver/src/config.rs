@@ -47,6 +47,8 @@ pub struct Config {
     pub mounts_outlive: Outlive,
     /// The orchestrator's name for this node.
     pub node_id: String,
+    /// This node's zone. The driver reports it, and its mounts prefer that zone's storage nodes for reads.
+    pub zone: Option<String>,
     /// Whether a controller has registered this node.
     pub is_registered: bool,
     /// The directory that records this node's inline volumes. It must survive a reboot.
@@ -107,6 +109,7 @@ impl Config {
             program,
             mounts_outlive: Outlive::default(),
             node_id: node_id.unwrap_or_else(holdfast_volume::host_name),
+            zone: None,
             is_registered: false,
             state_dir: STATE_DIR.into(),
             name: DRIVER_NAME.into(),

@@ -33,6 +33,7 @@ pub(crate) struct NodeService<C> {
     pub(crate) mounts: Mounts<C>,
     pub(crate) kept: Kept,
     pub(crate) node: String,
+    pub(crate) zone: Option<String>,
     /// The cluster's id.
     pub(crate) cluster: String,
     pub(crate) metrics: Metrics,
@@ -373,7 +374,7 @@ impl<C: Cluster> Node for NodeService<C> {
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),
             max_volumes_per_node: 0,
-            accessible_topology: Some(params::topology(&self.cluster)),
+            accessible_topology: Some(params::node_topology(&self.cluster, self.zone.as_deref())),
         }))
     }
 }

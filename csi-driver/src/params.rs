@@ -12,8 +12,10 @@ use std::fmt::Display;
 use std::str::FromStr;
 use tonic::Status;
 
-/// The only topology key: a volume is reachable from every node of the same cluster.
+/// The only topology key of a volume: it is reachable from every node of the same cluster.
 pub(crate) const TOPOLOGY: &str = "topology.holdfast.io/cluster";
+/// The topology key of a node's zone. It is the label that Kubernetes uses, so nodes get no second one.
+const ZONE: &str = "topology.kubernetes.io/zone";
 /// The prefix of informational parameters that Kubernetes adds.
 const FROM_KUBERNETES: &str = "csi.storage.k8s.io/";
 /// The prefix of a listing's pagination token. The rest of the token is the key of the last entry listed.
@@ -252,6 +254,13 @@ pub(crate) fn ephemeral(context: &HashMap<String, String>) -> Result<Option<Inli
 /// The topology of this cluster's volumes.
 pub(crate) fn topology(cluster: &str) -> Topology {
     Topology { segments: [(TOPOLOGY.to_owned(), cluster.to_owned())].into() }
+}
+
+/// The topology of a node.
+pub(crate) fn node_topology(cluster: &str, zone: Option<&str>) -> Topology {
+    let mut topology = topology(cluster);
+    topology.segments.extend(zone.map(|zone| (ZONE.to_owned(), zone.to_owned())));
+    topology
 }
 
 fn is_within(topology: &Topology, cluster: &str) -> bool {

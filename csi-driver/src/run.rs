@@ -96,7 +96,8 @@ async fn serve(
     let endpoint = http::serve(&config.telemetry, registry, std::sync::Arc::new(readiness.clone())).await?;
     let listener = listen(&config.socket).await?;
     let launcher =
-        Launcher::start(config.program.clone(), config.mounts_outlive, &config.state_dir, config.cluster.cluster)?;
+        Launcher::start(config.program.clone(), config.mounts_outlive, &config.state_dir, config.cluster.cluster)?
+            .in_zone(config.zone.clone());
     let kept = Kept::new(&config.state_dir, Path::new(RUN_DIR), config.cluster.clone(), &config.node_id);
     if config.role.mounts() {
         let registering = tokio::spawn(register(volumes.clone(), config.node_id.clone(), kept.clone(), written));
@@ -122,6 +123,7 @@ async fn serve(
             mounts,
             kept,
             node,
+            zone: config.zone.clone(),
             cluster: id.clone(),
             metrics: metrics.clone(),
         })

@@ -13,6 +13,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const INSTANCE_BYTES_MAX: usize = 253;
+/// As for the value of a Kubernetes label.
+const ZONE_BYTES_MAX: usize = 63;
 
 /// How a volume is to be mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +66,8 @@ pub struct Options {
     pub instance: Option<String>,
     /// The generation of that instance. Requires `instance`.
     pub generation: InstanceGeneration,
+    /// The zone whose storage nodes are preferred for reads.
+    pub zone: Option<String>,
     /// For plugins: requests wait for the consent of the plugin that started the mount (`gate.rs`).
     pub gate: bool,
     /// What callers see after the cluster has ended the mount's session.
@@ -121,6 +125,7 @@ impl Default for Options {
             writeback_cache: false,
             instance: None,
             generation: InstanceGeneration(0),
+            zone: None,
             gate: false,
             on_lost: OnLost::default(),
             quarantine: Quarantine::default(),
@@ -195,6 +200,7 @@ pub const KNOWN: &[&str] = &[
     "generation=N",
     "on_lost=eio|block|kill",
     "quarantine=DIRECTORY|off",
+    "zone=NAME",
     "subdir=PATH",
     "context=LABEL",
 ];
@@ -295,6 +301,7 @@ impl Options {
             ("slow_operation", value) => self.slow_operation = Some(duration(name, value.unwrap_or(""))?),
             ("telemetry", Some(value)) => self.telemetry = Some(telemetry(value)?),
             ("instance", value) => self.instance = Some(instance(value.unwrap_or(""))?),
+            ("zone", value) => self.zone = Some(zone(value.unwrap_or(""))?),
             ("gate", None) => self.gate = true,
             ("on_lost", value) => self.on_lost = on_lost(value.unwrap_or(""))?,
             ("quarantine", value) => self.quarantine = quarantine(value.unwrap_or(""))?,
@@ -345,6 +352,20 @@ fn instance(value: &str) -> Result<String, OptionError> {
         name: "instance".into(),
         value: value.into(),
         wanted: "a name of 1 to 253 bytes",
+    })
+}
+
+/// Parses the name of a zone.
+///
+/// # Errors
+/// [`OptionError::Value`]
+pub fn zone(value: &str) -> Result<String, OptionError> {
+    let is_name = (1..=ZONE_BYTES_MAX).contains(&value.len())
+        && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    is_name.then(|| value.to_owned()).ok_or_else(|| OptionError::Value {
+        name: "zone".into(),
+        value: value.into(),
+        wanted: "a name of 1 to 63 letters, digits, dashes, underscores and dots",
     })
 }
 
@@ -426,6 +447,7 @@ mod tests {
             ..Options::default()
         };
         assert_eq!(options, Ok(expected));
+        assert_eq!(parse("zone=eu-west-1a").map(|options| options.zone), Ok(Some("eu-west-1a".into())));
         let named = parse("generation=7,instance=db-0").map(|options| (options.instance, options.generation));
         assert_eq!(named, Ok((Some("db-0".into()), InstanceGeneration(7))));
         let lost = parse("on_lost=kill,quarantine=/q").map(|options| (options.on_lost, options.quarantine));
@@ -467,6 +489,8 @@ mod tests {
     #[test]
     fn a_value_out_of_its_bounds_is_an_error() {
         for text in [
+            "zone=",
+            "zone=a/b",
             "instance=",
             "generation=x",
             "generation=3",

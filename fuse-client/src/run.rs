@@ -267,6 +267,7 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalida
     options.writeback_delay = Some(config.options.delay_of_each_cache());
     options.times_above = config.options.writeback_cache;
     options.relatime = config.options.relatime;
+    options.zone.clone_from(&config.options.zone);
     options.dirsync = config.options.dirsync;
     options.flush_on_close = config.options.flush_on_close;
     options.block_when_over = config.options.on_lost == OnLost::Block;

@@ -1,4 +1,4 @@
-//! The API calls of the chart's hooks, which create and change a cluster's servers and guard an uninstall.
+//! The API calls of the chart's hooks, which create and change a cluster's servers, look up zones and guard an uninstall.
 
 use crate::api::{self, Error, call};
 use crate::objects::{self, LOST};
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 /// Objects in one page of a list: small enough for the deadline of a request.
 const PAGE: u32 = 200;
+const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The keys and contents of a Secret.
 pub type Files = BTreeMap<String, Vec<u8>>;
@@ -36,6 +37,12 @@ impl Kubernetes {
     /// The namespace.
     pub fn namespace(&self) -> &str {
         self.client.default_namespace()
+    }
+
+    /// The zone of a node, if it has one.
+    pub async fn zone(&self, node: &str) -> Result<Option<String>, Error> {
+        let node = call("read a node's zone", Api::<Node>::all(self.client.clone()).get(node)).await?;
+        Ok(node.labels().get(ZONE).filter(|zone| !zone.is_empty()).cloned())
     }
 
     /// Reads a Secret, if it exists.

@@ -22,6 +22,7 @@ mod kernel_cache;
 mod large_directory;
 mod leases;
 mod limits;
+mod local_reads;
 mod locks;
 mod many_sessions;
 mod membership;

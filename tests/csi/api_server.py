@@ -69,9 +69,11 @@ def update(account, resource, part, old, new):
 def answer(method, target, token, body):
     url, (account, _, node) = urlparse(target), token.partition("/")
     path = url.path.removeprefix("/api/v1/namespaces/holdfast/").removeprefix("/apis/certificates.k8s.io/v1/")
-    resource, name, part = (path.split("/") + ["", ""])[:3]
+    resource, name, part = (path.removeprefix("/api/v1/").split("/") + ["", ""])[:3]
     verb = {"GET": "get" if name else "list", "POST": "create", "PUT": "update"}[method]
     authorize(account, verb, f"{resource}/{part}" if part else resource, name)
+    if resource == "nodes":
+        return {"metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": f"zone-{name}"}}}
     if verb == "create":
         return create(account, node, body)
     if verb == "list":

@@ -6,7 +6,9 @@ use crate::snapshots::{copy, deletion, restore, snapshot, taken};
 use crate::world::{Driver, LIMIT};
 use anyhow::{Result, ensure};
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
-use holdfast_csi_driver::proto::{CreateVolumeRequest, ListSnapshotsRequest, NodePublishVolumeRequest};
+use holdfast_csi_driver::proto::{
+    CreateVolumeRequest, ListSnapshotsRequest, NodeGetInfoRequest, NodePublishVolumeRequest,
+};
 use holdfast_tests::chart::{can_render, objects};
 use holdfast_tests::command::{holdfast, must, quote, repository};
 use holdfast_tests::process::field;
@@ -146,6 +148,7 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     made(&mut a, "old").await;
     claim.up(&mut a).await;
     a.node.node_publish_volume(inline(&scratch)).await?;
+    a_node_and_its_mounts_know_their_zone(&mut release, &claim).await?;
     let mut files = [File::create(claim.target.join("file"))?, File::create(scratch.target.join("file"))?];
     assert!(release.shares_keys(), "nothing else works before the upgrade is finalized");
     snapshots_wait_for_the_upgrade(&mut a).await?;
@@ -178,6 +181,19 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     assert!(release.site.process("unbound")?.log().contains("the token names no node"));
     assert!(!release.site.process("api")?.log().contains("refused 403"), "the chart's rules suffice");
     a_node_keeps_its_credential_until_that_is_revoked(&mut release).await
+}
+
+async fn a_node_and_its_mounts_know_their_zone(release: &mut Release, claim: &OnNode) -> Result<()> {
+    let info = release.driver("a").node.node_get_info(NodeGetInfoRequest {}).await?.into_inner();
+    assert_eq!(info.accessible_topology.expect("a topology").segments["topology.kubernetes.io/zone"], "zone-a");
+    let has = |process: &Path, file: &str, word: &str| {
+        std::fs::read_to_string(process.join(file)).is_ok_and(|words| words.split('\0').any(|other| other == word))
+    };
+    let mut processes = std::fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
+    let worker =
+        processes.find(|process| has(process, "cmdline", &text(&claim.staging)) && has(process, "cmdline", "--worker"));
+    assert!(has(&worker.expect("the mount's worker"), "environ", "HOLDFAST_ZONE=zone-a"));
+    Ok(())
 }
 
 async fn snapshots_wait_for_the_upgrade(a: &mut Driver) -> Result<()> {

@@ -73,8 +73,11 @@ fn every_object_is_valid_for_kubernetes() {
     if !can_render("kubernetes::every_object_is_valid_for_kubernetes") {
         return;
     }
-    let ways: [&[&str]; 3] =
-        [&[], &["-set", "servers=false", "-set", "csi.node.hostNetwork=true"], &["-set", "storage.replicas=12"]];
+    let ways: [&[&str]; 3] = [
+        &[],
+        &["-set", "servers=false", "-set", "csi.node.hostNetwork=true"],
+        &["-set", "storage.replicas=12", "-set", "storage.zones=true"],
+    ];
     for way in ways {
         for object in objects(way) {
             match object["kind"].as_str().expect("a kind") {
@@ -140,6 +143,7 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
         "-set=finalizeUpgrade=null",
         "-set=metadata.replace=null",
         "-set=storage.replace=null",
+        "-set=storage.zones=null",
     ];
     assert!(objects(&lacking) == objects(&[]), "`helm upgrade --reuse-values` would give other objects");
     let disabled = objects(&["-set=failover.enabled=false"]);
@@ -163,6 +167,23 @@ fn container_arguments_are_valid() {
     assert!(commands.concat().contains(&"--replace-storage=103".to_owned()), "{commands:?}");
     for words in &commands {
         assert_taken(words);
+    }
+}
+
+#[test]
+fn storage_nodes_can_take_the_zones_of_their_kubernetes_nodes() {
+    if !can_render("kubernetes::storage_nodes_can_take_the_zones_of_their_kubernetes_nodes") {
+        return;
+    }
+    let objects = objects(&["-set=storage.zones=true"]);
+    let pods = objects.iter().map(|object| &object["spec"]["template"]["spec"]);
+    let pods: Vec<&Value> = pods.filter(|pod| pod["initContainers"].is_array()).collect();
+    let [pod] = pods[..] else { panic!("expected only the storage nodes: {pods:?}") };
+    assert_eq!(pod["serviceAccountName"], "holdfast-storage");
+    for (containers, flag) in [("initContainers", "--out=/zone/name"), ("containers", "--zone-file=/zone/name")] {
+        let words: Vec<String> = serde_json::from_value(pod[containers][0]["args"].clone()).expect("words");
+        assert!(words.iter().any(|word| word == flag), "{words:?}");
+        assert_taken(&words);
     }
 }
 

@@ -93,3 +93,14 @@ pub struct Server {
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
 }
+
+/// `holdfast storage`
+#[derive(Debug, Args)]
+pub struct Storage {
+    /// The arguments of any server.
+    #[command(flatten)]
+    pub server: Server,
+    /// A file with the name of this node's zone. It applies unless it is empty or config.toml has a `zone` label.
+    #[arg(long, value_name = "FILE")]
+    pub zone_file: Option<PathBuf>,
+}

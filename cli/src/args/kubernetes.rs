@@ -31,6 +31,15 @@ pub enum HelmHook {
         #[arg(long, value_name = "NAME")]
         driver_name: String,
     },
+    /// Write a node's zone to a file, for `holdfast storage --zone-file`. The file is empty if the node has no zone.
+    Zone {
+        /// The name of the Kubernetes node.
+        #[arg(long, value_name = "NAME")]
+        node: String,
+        /// The file to write.
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
 }
 
 /// `holdfast helm-hook servers`

@@ -16,7 +16,7 @@ mod volume;
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
 pub use backup::{BackupCommand, KeepArguments, RepositoryArguments};
 pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
-pub use cluster::{Init, Secrets, Server, Sizes, Up};
+pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
@@ -56,7 +56,7 @@ pub enum Command {
     /// Run a metadata server in the foreground.
     Metadata(Server),
     /// Run a storage node in the foreground.
-    Storage(Server),
+    Storage(Storage),
     /// Mount a volume.
     Mount(Mount),
     /// Show a mount's operations, throughput, latency, cache hits and busiest files, live.

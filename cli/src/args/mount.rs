@@ -23,6 +23,7 @@ suid, dev, exec              As in mount(8); each also with the prefix no. Defau
 relatime, noatime            Whether reads update the access time. Default: relatime.
 subdir=PATH                  Mount this existing directory of the volume. Default: its root.
 context=LABEL                The SELinux label of all files; quote it if it has a comma. Ignored without SELinux.
+zone=NAME                    Prefer storage nodes with this zone label for reads. Default: $HOLDFAST_ZONE.
 cache=SIZE                   Memory for cached file data. Default: 64M.
 write_buffer=SIZE            Memory for unflushed writes; writers wait when it is full. Default: 256M.
 writeback_delay=DURATION     How long a write may stay in the buffer. Default: 1s.

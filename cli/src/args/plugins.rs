@@ -81,6 +81,10 @@ pub struct Csi {
     /// The orchestrator's name for this node; by default the host name.
     #[arg(long, env = "NODE_ID", value_name = "ID")]
     pub node_id: Option<String>,
+    /// This node's zone, for the topology and for the mounts' reads. With --node-identities it defaults to the Node's
+    /// label topology.kubernetes.io/zone.
+    #[arg(long, value_name = "NAME", value_parser = holdfast_fuse_client::options::zone)]
+    pub zone: Option<String>,
     /// The directory that records this node's inline volumes. It must survive a reboot.
     #[arg(long, default_value = holdfast_csi_driver::STATE_DIR, value_name = "DIR")]
     pub state_dir: PathBuf,

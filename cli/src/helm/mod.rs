@@ -1,4 +1,5 @@
-//! `holdfast helm-hook`: the Jobs that Helm runs before it installs, changes or removes a release.
+//! `holdfast helm-hook`: the Jobs that Helm runs before it installs, changes or removes a release, and the storage
+//! nodes' init container.
 //!
 //! `directory` keeps the cluster's files in Secrets, `plan` compares them with the chart's values, and `servers` makes
 //! the changes. A hook may be killed at any point; the next run finishes its work.
@@ -8,7 +9,7 @@ mod plan;
 mod servers;
 
 use crate::args::HelmHook;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use holdfast_kubernetes::hooks::Kubernetes;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -23,6 +24,10 @@ pub async fn run(hook: HelmHook) -> Result<ExitCode> {
     match hook {
         HelmHook::Servers(wanted) => servers::reconcile(&kubernetes, &wanted).await?,
         HelmHook::Uninstall { driver_name } => uninstall(&kubernetes, &driver_name).await?,
+        HelmHook::Zone { node, out } => {
+            let zone = kubernetes.zone(&node).await?.unwrap_or_default();
+            std::fs::write(&out, zone).with_context(|| format!("cannot write {}", out.display()))?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

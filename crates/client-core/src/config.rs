@@ -56,6 +56,10 @@ pub struct Config {
     pub times_above: bool,
     /// Reading a file sets its `atime` as mount(8) says for `relatime`. Else it never does (`noatime`).
     pub relatime: bool,
+    /// Where the mount runs, as in [`holdfast_wire::map::KERNEL_LABEL`]. Reads prefer storage nodes that run there too.
+    pub kernel: Option<String>,
+    /// The mount's zone. Reads then prefer storage nodes with this `zone` label.
+    pub zone: Option<String>,
     /// Empty outside tests.
     pub bugs: InjectedBugs,
 }
@@ -86,6 +90,8 @@ impl Config {
             told_above: false,
             times_above: false,
             relatime: true,
+            kernel: None,
+            zone: None,
             bugs: InjectedBugs::default(),
         }
     }

@@ -44,4 +44,4 @@ pub use error::ClientError;
 pub use journal::LostFile;
 pub use memory::Memory;
 pub use ops::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
-pub use payload::{ChunkCall, ChunkReply};
+pub use payload::{ChunkCall, ChunkReply, Distance, Replica, Route};

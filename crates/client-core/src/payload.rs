@@ -9,6 +9,39 @@ use holdfast_types::checksum::{crc32, piece_sums};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 
+/// How far a storage node is from the mount, nearest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Distance {
+    /// In the same network namespace, where a Unix socket reaches it.
+    Namespace,
+    /// On the same host.
+    Host,
+    /// In the same zone.
+    Zone,
+    /// Anywhere else.
+    Remote,
+}
+
+/// The role in which a storage node is asked for a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replica {
+    /// The group's primary.
+    Primary,
+    /// Another in-sync member.
+    Member,
+    /// The primary, right after another member has not served the read.
+    Fallback,
+}
+
+/// Where a read goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The distance of the node.
+    pub distance: Distance,
+    /// The role of the node.
+    pub replica: Replica,
+}
+
 /// A request to a storage node, its sums not yet computed.
 #[derive(Clone, Debug)]
 pub struct ChunkCall {
@@ -16,13 +49,15 @@ pub struct ChunkCall {
     pub node: NodeId,
     /// `HOST:PORT` of its data transport, as the map has it.
     pub address: String,
+    /// Set if it is a read.
+    pub route: Option<Route>,
     request: ChunkRequest,
     payload: Vec<Bytes>,
 }
 
 impl ChunkCall {
     pub(crate) fn new(node: NodeId, address: String, request: ChunkRequest, payload: Vec<Bytes>) -> Self {
-        Self { node, address, request, payload }
+        Self { node, address, route: None, request, payload }
     }
 
     /// The request, without sums.

@@ -6,6 +6,7 @@ mod cluster;
 mod metadata;
 mod refusal;
 mod retry;
+mod routing;
 mod storage;
 
 pub(crate) use metadata::{MetadataRequest, MetadataRpc, Tag};

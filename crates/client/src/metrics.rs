@@ -2,8 +2,8 @@
 
 use crate::flights::Blame;
 use crate::message::{Cause, Message};
-use holdfast_client_core::{Call, ClientError};
-use holdfast_telemetry::metrics::{self, Gauge, Registry, Times};
+use holdfast_client_core::{Call, ClientError, Distance, Replica, Route};
+use holdfast_telemetry::metrics::{self, Counter, Family, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
 use holdfast_telemetry::trace::{self, TraceContext};
 use std::time::{Duration, Instant};
@@ -12,12 +12,18 @@ use strum::VariantNames;
 /// The values of the `peer` label.
 const PEERS: &[&str] = &["metadata", "storage"];
 
+/// The values of the `distance` and `replica` labels.
+const DISTANCES: [&str; 3] = ["host", "zone", "remote"];
+const REPLICAS: [&str; 3] = ["primary", "member", "fallback"];
+
 /// The metrics of one mount.
 #[derive(Debug)]
 pub struct Metrics {
     calls: Times,
     messages: Times,
     waiting: Gauge,
+    /// By distance, then by replica.
+    reads: [[Counter; 3]; 3],
     slow: SlowLog,
 }
 
@@ -35,7 +41,12 @@ impl Metrics {
         let waiting = Gauge::default();
         registry.register("holdfast_client_calls_waiting", "Calls in flight", waiting.clone());
         metrics::start_time(registry, "holdfast_client_start_time", "Start time of this mount (Unix time)");
+        let reads: Family<[(&'static str, &'static str); 2], Counter> = Family::default();
+        let help = "Read requests sent to storage nodes, by the node's distance and its role in the group";
+        registry.register("holdfast_client_storage_reads", help, reads.clone());
+        let series = |distance, replica| reads.get_or_create(&[("distance", distance), ("replica", replica)]).clone();
         Self {
+            reads: DISTANCES.map(|distance| REPLICAS.map(|replica| series(distance, replica))),
             calls: Times::register(
                 registry,
                 "holdfast_client_operation",
@@ -88,6 +99,21 @@ impl Metrics {
         }
     }
 
+    /// Counts a request to a storage node, if it is a read.
+    pub(crate) fn sent(&self, route: Option<Route>) {
+        let Some(Route { distance, replica }) = route else { return };
+        let [primary, member, fallback] = match distance {
+            Distance::Namespace | Distance::Host => &self.reads[0],
+            Distance::Zone => &self.reads[1],
+            Distance::Remote => &self.reads[2],
+        };
+        match replica {
+            Replica::Primary => primary.inc(),
+            Replica::Member => member.inc(),
+            Replica::Fallback => fallback.inc(),
+        };
+    }
+
     /// Records a message's outcome.
     pub(crate) fn message(&self, message: &Message, took: Duration, cause: Cause, failed: bool) {
         let peer = message.to.role.name();
@@ -134,12 +160,14 @@ mod tests {
         let (to, purpose) = (PeerIdentity { role: Role::Storage, id: 2 }, Purpose::Read(GroupId(0)));
         let message = Message { to, name: "read", purpose, inode: None, is_held: false, sent: Instant::now() };
         metrics.message(&message, Duration::ZERO, message.cause(message.sent, None, None), true);
+        metrics.sent(Some(Route { distance: Distance::Zone, replica: Replica::Fallback }));
         let text = text(&registry);
         for line in [
             "holdfast_client_operation_seconds_count{operation=\"get_attributes\"} 1",
             "holdfast_client_operation_failures_total{operation=\"get_attributes\"} 1",
             "holdfast_client_message_failures_total{peer=\"storage\"} 1",
             "holdfast_client_calls_waiting 0",
+            "holdfast_client_storage_reads_total{distance=\"zone\",replica=\"fallback\"} 1",
         ] {
             assert!(text.lines().any(|other| other == line), "no {line} in\n{text}");
         }

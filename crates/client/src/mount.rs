@@ -460,6 +460,7 @@ impl Shared {
                 self.transport.metadata_then(&self.runtime, server, envelope, timeout, trace, Box::new(then));
             }
             Effect::SendChunk { ticket, call, deadline } => {
+                self.metrics.sent(call.route);
                 self.waits.sent(ticket, flight.message);
                 let then = move |outcome| {
                     shared.answered(ticket, flight, outcome, |result| Input::ChunkAnswer { ticket, result })

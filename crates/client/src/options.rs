@@ -38,6 +38,8 @@ pub struct MountOptions {
     pub flush_on_close: bool,
     /// See [`crate::Config::times_above`].
     pub times_above: bool,
+    /// See [`crate::Config::zone`].
+    pub zone: Option<String>,
     /// Where calls and messages are counted.
     pub metrics: Arc<Metrics>,
     /// The traces that calls join.
@@ -78,6 +80,7 @@ impl MountOptions {
             dirsync: false,
             flush_on_close: false,
             times_above: false,
+            zone: None,
             metrics: Arc::new(Metrics::unseen()),
             traces: Arc::default(),
             waits: watch::Sender::default(),

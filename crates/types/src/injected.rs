@@ -38,6 +38,8 @@ pub enum InjectedBug {
     AppendUnreserved,
     /// The client commits a file's size before the data below it is durable.
     SizeAheadOfBytes,
+    /// The client reads from members of its view, although a newer view has acknowledged one of its writes.
+    AcknowledgedEpochIgnored,
 
     /// The client tells the leader that it has paused for a snapshot while it still buffers changes.
     PausedBeforeFlush,
@@ -98,6 +100,8 @@ pub enum InjectedBug {
     FloorIgnored,
     /// A backup accepts operations from an old epoch.
     OldEpochAccepted,
+    /// A backup serves reads without asking the other members whether it is still in the view.
+    MemberReadUnconfirmed,
     /// A primary that asked for a promotion does not wait for that member until the map lists it.
     PromotionNotCounted,
     /// A new primary continues numbering from the last settled operation, so it reuses counts. Backups compare counts

@@ -56,7 +56,7 @@ pub use holdfast_wire::snapshot::Snapshot;
 pub use ledger::digest;
 pub use lifecycle::{Managed, Volumes};
 pub use mount::{MountHow, Mounts, PathUsage};
-pub use outlive::{Launcher, Outlive, OutliveError, leave_cgroup, leave_root};
+pub use outlive::{Launcher, Outlive, OutliveError, ZONE_VARIABLE, leave_cgroup, leave_root};
 pub use snapshots::{Snapshots, snapshot_id, snapshot_size};
 pub use socket::{ListenError, listen};
 pub use spec::{BYTES_MAX, Capacity, Source, VolumeSpec, volume_name};

@@ -36,6 +36,10 @@ use tokio::process::Command;
 const ENTER: [&str; 7] = ["nsenter", "--target=1", "--net", "--uts", "--ipc", "--cgroup", "--"];
 const UNSHARE: [&str; 4] = ["unshare", "--mount", "--propagation=unchanged", "--"];
 
+/// The environment variable with a mount's default zone. A plugin passes no mount option instead, because after a
+/// rollback its mounts run release 0.1.0, which refuses unknown options.
+pub const ZONE_VARIABLE: &str = "HOLDFAST_ZONE";
+
 /// Which part of a plugin may end without ending its mounts. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outlive {
@@ -53,6 +57,7 @@ pub enum Outlive {
 pub struct Launcher {
     program: PathBuf,
     leaves: Leaves,
+    zone: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -66,7 +71,7 @@ enum Leaves {
 impl Launcher {
     /// A launcher whose mounts outlive only this process. `program` is the `holdfast` binary.
     pub fn new(program: PathBuf) -> Self {
-        Self { program, leaves: Leaves::Nothing }
+        Self { program, leaves: Leaves::Nothing, zone: None }
     }
 
     /// A launcher whose mounts outlive what `outlive` names. Blocks briefly. Call it within a runtime, and only after
@@ -89,7 +94,13 @@ impl Launcher {
                 Leaves::Container(home)
             }
         };
-        Ok(Self { program, leaves })
+        Ok(Self { program, leaves, zone: None })
+    }
+
+    /// Tells the mounts their zone.
+    #[must_use]
+    pub fn in_zone(self, zone: Option<String>) -> Self {
+        Self { zone, ..self }
     }
 
     /// The command `holdfast mount --background`, to which the caller adds arguments.
@@ -98,7 +109,7 @@ impl Launcher {
             Leaves::Nothing | Leaves::Cgroup => Command::new(&self.program),
             Leaves::Container(_) => on_the_host(&self.program).into(),
         };
-        command.args(["mount", "--background"]);
+        command.args(["mount", "--background"]).envs(self.zone.iter().map(|zone| (ZONE_VARIABLE, zone)));
         match &self.leaves {
             Leaves::Nothing => &mut command,
             Leaves::Cgroup => command.arg("--leave-cgroup"),

@@ -9,7 +9,7 @@ use holdfast_types::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A request to a group's primary.
+/// A request to a group's primary. At feature level 2, any in-sync member may serve a `Read`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRequest {
     /// The requesting session.
@@ -21,7 +21,7 @@ pub struct ChunkRequest {
     pub floor: Sequence,
     /// The minimum map version that the server must have.
     pub map_min: MapVersion,
-    /// In a session's read, a nonzero term lets the primary skip confirming its epoch with the other members. The
+    /// In a session's read, a nonzero term lets the server skip confirming its epoch with the other members. The
     /// client sets it if an earlier read of the file confirmed this epoch and its lease has excluded other writers ever
     /// since (docs/design.md, "Reads"). The value is the lease's term, for diagnosis only.
     ///
@@ -302,7 +302,7 @@ pub enum Refusal {
         /// The server's map version.
         version: MapVersion,
     },
-    /// Ask the primary.
+    /// Ask the primary. A member also says this of a read that it cannot serve at the moment.
     #[error("not the group's primary")]
     NotPrimary,
     /// The server's map is older than `map_min`, and it is fetching a newer one. Retry.

@@ -5,7 +5,7 @@
 //! member ◀─ Query ─── primary      member ── Report ────────▶ primary      view change: what may differ
 //! member ◀─ Compare ─ primary      member ── Differences ───▶ primary      reconciliation and resync
 //! member ◀─ Operation, Idle ─ …    member ── Persisted ─────▶ primary      the stream of operations
-//! member ◀─ Confirm ─ primary      member ── Confirmed ─────▶ primary      epoch check before a read
+//! member ◀─ Confirm ─ member       member ── Confirmed ─────▶ member       epoch check before a read
 //! member ◀─ Check, Scrubbed ─ …    member ── Checked ───────▶ primary      scrub
 //! member ── Fetch ──▶ member       member ── Fetched ───────▶ member       repair of damaged blocks
 //! member ── Stale ──▶ a sender in an older epoch                           fetch a newer map

@@ -48,6 +48,13 @@ pub struct DiskRecord {
     pub capacity: u64,
 }
 
+/// The label that a storage node gives itself, so that mounts on its host recognize it: `BOOT/NAMESPACE`, the kernel's
+/// boot id and the inode number of the node's network namespace. It only guides reads.
+pub const KERNEL_LABEL: &str = ".kernel";
+
+/// The label that names a storage node's zone.
+pub const ZONE_LABEL: &str = "zone";
+
 /// A storage node as the cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
@@ -55,7 +62,7 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// `HOST:PORT` of the data transport.
     pub address: String,
-    /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`. Empty today.
+    /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`, and [`KERNEL_LABEL`].
     pub labels: Vec<(String, String)>,
     /// Its disks.
     pub disks: Vec<DiskRecord>,
@@ -64,6 +71,11 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// The value of a label.
+    pub fn label(&self, name: &str) -> Option<&str> {
+        self.labels.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
     /// Its disks, each with its last reported incarnation.
     pub fn incarnations(&self) -> impl Iterator<Item = (DiskId, Incarnation)> + '_ {
         self.disks.iter().map(|disk| (disk.id, disk.incarnation))

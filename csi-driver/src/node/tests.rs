@@ -46,6 +46,7 @@ impl World {
             volumes,
             kept,
             node,
+            zone: None,
             cluster: file.cluster.to_string(),
             metrics: Metrics::register(&mut Registry::default()),
         }

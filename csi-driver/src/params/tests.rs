@@ -137,5 +137,6 @@ fn a_volume_is_accessible_from_its_cluster() {
     assert!(reaches(None, "c") && reaches(Some(&requirement(&[])), "c"));
     assert!(reaches(Some(&requirement(&["d", "c"])), "c"));
     assert!(!reaches(Some(&requirement(&["d"])), "c"));
+    assert!(reaches_from(Some(&node_topology("c", Some("a"))), "c"), "a volume is reachable from every zone");
     assert!(reaches_from(None, "c") && !reaches_from(Some(&topology("d")), "c"));
 }

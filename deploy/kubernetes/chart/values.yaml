@@ -35,6 +35,9 @@ storage:
   replicas: 3
   # As metadata.replace.
   replace: []
+  # Gives each storage node the zone of its Kubernetes node, so that replicas are spread over the zones and mounts read
+  # from their own. Enabling it restarts the storage nodes, and may move replicas.
+  zones: false
   volume:
     storageClassName: ""
     size: 500Gi

@@ -62,6 +62,10 @@ pub struct Counters {
     pub deletions_caught_up: u64,
     /// Group messages dropped because they were meant for another epoch or incarnation.
     pub strange_messages: u64,
+    /// Reads served as a member other than the primary.
+    pub member_reads: u64,
+    /// Reads that such a member refused after its disk read, because they met an unsettled operation or a newer map.
+    pub member_reads_overtaken: u64,
 }
 
 impl AddAssign for Counters {
@@ -73,6 +77,8 @@ impl AddAssign for Counters {
         self.changes_while_promoting += other.changes_while_promoting;
         self.deletions_caught_up += other.deletions_caught_up;
         self.strange_messages += other.strange_messages;
+        self.member_reads += other.member_reads;
+        self.member_reads_overtaken += other.member_reads_overtaken;
     }
 }
 

@@ -29,6 +29,8 @@ fn check_group(core: &StorageCore, id: GroupId, group: &Group) -> usize {
         Role::Outside | Role::Failed => 0,
         Role::Member(member) => {
             assert!(base.view.has(base.me) && base.view.primary != base.me, "{id}: not a member of its view");
+            let may_read = base.view.in_sync.contains(&base.me) && base.settled.epoch == base.view.epoch;
+            assert!(may_read || member.reads.in_flight() == 0, "{id}: reads although it may lack acknowledged writes");
             check_member(id, member);
             0
         }

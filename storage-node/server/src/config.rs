@@ -5,6 +5,7 @@
 use holdfast_config::{Checked, Nonsense, Size, Span, nonsense, port};
 use holdfast_telemetry::http::OFF;
 use holdfast_types::{ClusterId, DiskId, NodeId};
+use holdfast_wire::map::KERNEL_LABEL;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -190,6 +191,12 @@ impl Config {
     /// This node's id.
     pub fn node_id(&self) -> NodeId {
         NodeId(self.id)
+    }
+
+    /// The labels in its heartbeats: the configured ones, and the one by which mounts on its host recognize it.
+    pub(crate) fn announced_labels(&self) -> Vec<(String, String)> {
+        let kernel = holdfast_rpc::kernel_label().map(|value| (KERNEL_LABEL.to_owned(), value));
+        self.labels.iter().cloned().chain(kernel).collect()
     }
 }
 

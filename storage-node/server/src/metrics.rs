@@ -54,6 +54,7 @@ counters! {
     resyncs_interrupted, "Resyncs from this node that ended early because the member left or was dropped";
     ended_sessions_refused, "Requests refused because their session has ended, such as those from a fenced host";
     strange_messages, "Messages dropped because they were for another epoch or disk incarnation";
+    member_reads, "Reads served as an in-sync member other than the primary";
 }
 
 /// Stages of a request, and work of the disks' threads.
@@ -262,6 +263,7 @@ impl CoreTotals {
             (&counters.reconciled_copies, now.reconciled_copies),
             (&counters.resyncs_interrupted, now.resyncs_interrupted),
             (&counters.strange_messages, now.strange_messages),
+            (&counters.member_reads, now.member_reads),
         ] {
             add(counter, now.saturating_sub(counter.get()));
         }

@@ -363,7 +363,7 @@ impl Node {
         let beat = Arc::new(Beat {
             node: config.node_id(),
             address: address.clone(),
-            labels: config.labels.clone(),
+            labels: config.announced_labels(),
             control: Arc::clone(&self.control),
             shared_status: Arc::clone(&self.shared_status),
             owner: Arc::downgrade(&self.owner),

@@ -2,6 +2,7 @@
 //!
 //! The other bugs need races that are too rare in a whole cluster. The unit tests of their cores catch them.
 
+use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
 use crate::{Failure, Outcome};
 use holdfast_types::InjectedBug;
@@ -15,6 +16,8 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::FloorIgnored => Some(run_late_duplicate),
         InjectedBug::ChangedBeforeLeading => Some(run_new_leader),
         InjectedBug::DirectoryReleasedBeforeCommit => Some(run_recall_in_burst),
+        InjectedBug::MemberReadUnconfirmed => Some(run_evicted_by_other),
+        InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
         _ => None,
     }
 }
@@ -29,6 +32,8 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::RepliesPurgedEarly, 2),
     (InjectedBug::AcknowledgeBeforeDurable, 35),
     (InjectedBug::OldEpochAccepted, 66),
+    (InjectedBug::MemberReadUnconfirmed, 1),
+    (InjectedBug::AcknowledgedEpochIgnored, 1),
     (InjectedBug::OverwriteBeforeDurable, 45),
     (InjectedBug::OtherIncarnationAccepted, 2),
     (InjectedBug::PromotionNotCounted, 14),

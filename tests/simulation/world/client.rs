@@ -26,6 +26,8 @@ pub(super) struct Client {
     pub(super) mount: Option<Mount>,
     pub(super) script: Script,
     pub(super) mounts: u64,
+    /// The number of its host. The storage node with this id runs there too, if there is one.
+    pub(super) host: u64,
 }
 
 /// The state of one mount.
@@ -130,6 +132,7 @@ impl Sim {
             request_bytes: 64 * KIB,
             remember: self.prng.chance(3, 4),
             told_above: true,
+            kernel: Some(format!("{}/1", self.clients[at].host)),
             bugs: InjectedBugs::of(self.setup.bug),
             ..Config::new(VOLUME, record, servers, nonce)
         };

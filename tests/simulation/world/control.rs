@@ -9,6 +9,7 @@ use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Instant, LogIndex, ShardId};
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::{Answer, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -221,7 +222,7 @@ impl Sim {
         let heartbeat = Heartbeat {
             node,
             address: format!("{node}:1"),
-            labels: Vec::new(),
+            labels: vec![(KERNEL_LABEL.into(), format!("{}/1", node.0))],
             pid: node.0 as u32,
             disks: vec![disk],
             acknowledged: process.acknowledged,

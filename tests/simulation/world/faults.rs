@@ -196,7 +196,7 @@ impl Sim {
         self.undo(length, Fault::Unblock { from, to });
     }
 
-    fn part_for(&mut self, one: Actor, others: &[Actor], length: Duration) {
+    pub(crate) fn part_for(&mut self, one: Actor, others: &[Actor], length: Duration) {
         for other in others.iter().filter(|other| **other != one) {
             self.block_for(one, *other, length);
             self.block_for(*other, one, length);

@@ -220,6 +220,8 @@ struct Sim {
     generation: u64,
     /// Until this time, only this actor receives new cluster maps.
     maps_held: Option<(WorldTime, Actor)>,
+    /// These actors receive no new cluster maps.
+    unaware: Vec<Actor>,
     /// Until this time, these nodes' disks are slow.
     disks_slow: Option<(WorldTime, Vec<usize>)>,
     slow: slow::SlowNodes,
@@ -255,6 +257,7 @@ impl Sim {
             mount: None,
             script: Script::new(Prng::new(seed).fork(500 + at), at as usize == AUDITOR),
             mounts: 0,
+            host: if setup.directed { 0 } else { Prng::new(seed).fork(600 + at).below(6) },
         });
         let clients = clients.collect();
         let director = world.add_actor(Clock::exact());
@@ -283,6 +286,7 @@ impl Sim {
             logs: appends::Logs::default(),
             generation: 0,
             maps_held: None,
+            unaware: Vec::new(),
             disks_slow: None,
             slow: slow::SlowNodes::default(),
             lure: None,

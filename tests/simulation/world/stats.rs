@@ -268,7 +268,7 @@ impl Totals {
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 59] {
+    pub fn coverage(&self) -> [(&'static str, u64); 61] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -330,6 +330,8 @@ impl Totals {
             ("changes numbered while a promotion was pending", storage.changes_while_promoting),
             ("deletions that a member had missed", storage.deletions_caught_up),
             ("messages of another epoch or incarnation refused", storage.strange_messages),
+            ("reads served by a member other than the primary", storage.member_reads),
+            ("reads that a write overtook at such a member", storage.member_reads_overtaken),
         ]
     }
 

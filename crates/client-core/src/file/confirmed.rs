@@ -1,8 +1,9 @@
-//! The views in which a file can be read from the primary alone.
+//! The views in which a file can be read from one in-sync member alone.
 //!
-//! A deposed primary may not know it, and lacks the changes of newer epochs: other sessions' writes, and the service's
+//! An evicted member may not know it, and lacks the changes of newer epochs: other sessions' writes, and the service's
 //! trims. So the first read of a file has the other members confirm the view. While a lease then keeps other writers
-//! out, that primary has everything that was acknowledged, and a read is one round trip. A confirmation ends with:
+//! out, every in-sync member has everything that was acknowledged, and a read is one round trip. `rpc/routing.rs` guards
+//! the mount's own writes in newer epochs. A confirmation ends with:
 //! * the lease or cache epoch, because other hosts may write between two;
 //! * any newer attributes, because a trim may have happened after the confirmation.
 

@@ -42,7 +42,7 @@ impl Mount {
         Self {
             sink: Sink::new(&config, now, seed),
             metadata: MetadataRpc::new(&config),
-            storage: StorageRpc::new(),
+            storage: StorageRpc::new(&config),
             session: Session::default(),
             leases: Leases::new(config.bugs),
             names: NameCache::new(config.metadata_cache_entries),

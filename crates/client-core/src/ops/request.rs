@@ -122,8 +122,8 @@ pub(super) fn allocated(cx: &mut Mount, file: (InodeId, Generation), question: Q
 
 /// Sends the storage requests that are due.
 pub(crate) fn send_chunks(cx: &mut Mount) {
-    while let Some(due) = cx.storage.next_due(cx.metadata.cluster.map()) {
-        let term = if let StoragePurpose::Fetch(fetch) = due.tag { read_term(cx, fetch, due.primary_of) } else { None };
+    while let Some(due) = cx.storage.next_due(cx.sink.now(), cx.metadata.cluster.map()) {
+        let term = if let StoragePurpose::Fetch(fetch) = due.tag { read_term(cx, fetch, due.view) } else { None };
         let ends = matches!(due.tag, StoragePurpose::Flush { is_last: true, .. });
         cx.storage.send(&mut cx.sink, cx.session.record(), due, term.unwrap_or(Term(0)), ends);
     }
@@ -134,11 +134,11 @@ pub(crate) fn send_chunks(cx: &mut Mount) {
     }
 }
 
-/// The term of the lease under which a primary may answer a fetch alone. Otherwise the answer may confirm its view.
-fn read_term(cx: &mut Mount, number: u64, primary_of: Option<(GroupId, Epoch)>) -> Option<Term> {
+/// The term of the lease under which a member may answer a fetch alone. Otherwise the answer may confirm its view.
+fn read_term(cx: &mut Mount, number: u64, view: Option<(GroupId, Epoch)>) -> Option<Term> {
     let fetch = cx.reads.fetch_mut(number)?;
     fetch.confirms = None;
-    let ((group, epoch), inode, lease) = (primary_of?, fetch.inode, fetch.view.lease);
+    let ((group, epoch), inode, lease) = (view?, fetch.inode, fetch.view.lease);
     let holds = if lease.is_some() {
         cache::data_lease(cx, inode) == lease
     } else {

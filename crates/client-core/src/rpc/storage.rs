@@ -1,5 +1,6 @@
 //! Requests to storage nodes. When a group's view changes, its requests go to the new primary.
 //!
+//! * A read goes to the nearest in-sync member. If that does not serve it, the primary is asked at once.
 //! * A change keeps its sequence until it is answered. Each request names the lowest unanswered sequence of its group,
 //!   so the group refuses late duplicates, and a stuck group holds back no other.
 //! * A change is *contended* if other sessions may change the same bytes. A chunk remembers only each session's last
@@ -8,11 +9,13 @@
 //!   caller then sends them with [`StorageRpc::next_due`] and [`StorageRpc::send`].
 
 use super::retry::{Retries, backoff};
+use super::routing::Routing;
+use crate::config::Config;
 use crate::effect::{Effect, Failure, Ticket};
 use crate::error::{ClientError, End};
 use crate::journal::{Counter, Journal, SessionRecord};
 use crate::memory::{Key, Kind};
-use crate::payload::{ChunkCall, ChunkReply};
+use crate::payload::{ChunkCall, ChunkReply, Replica};
 use crate::sink::{Service, Sink, Timer};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -24,6 +27,8 @@ use std::time::Duration;
 
 /// The timeout of an attempt. A primary may wait two seconds for a member, and then for a new view.
 const ATTEMPT: Duration = Duration::from_secs(8);
+/// The timeout of a read at another member. A member gives up on its confirmation round a little sooner.
+const MEMBER_ATTEMPT: Duration = Duration::from_millis(500);
 /// Maps reach clients and nodes at different times, so this many mismatches in a view, which take half a second or
 /// more, cost no retry budget. The limit protects a node that never gets the newer map.
 const MAP_MISMATCHES_FREE: u32 = 6;
@@ -48,9 +53,19 @@ pub(crate) struct StorageRequest<T> {
     /// Finished attempts in this view.
     attempts: u32,
     damaged: u32,
-    /// After a damaged reply, the in-sync members take turns.
-    avoids_primary: bool,
+    choice: Choice,
+    /// Where and when the last attempt went.
+    attempt: Option<(NodeId, Replica, Instant)>,
     retry_at: Option<Instant>,
+}
+
+/// Who gets a read's next attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    Nearest,
+    Primary,
+    /// After a damaged reply, the in-sync members take turns.
+    InTurn,
 }
 
 impl<T> StorageRequest<T> {
@@ -67,7 +82,8 @@ impl<T> StorageRequest<T> {
             ticket: None,
             attempts: 0,
             damaged: 0,
-            avoids_primary: false,
+            choice: Choice::Nearest,
+            attempt: None,
             retry_at: None,
         }
     }
@@ -82,11 +98,13 @@ impl<T> StorageRequest<T> {
 /// A request that is to be sent now.
 pub(crate) struct Due<T> {
     pub tag: T,
-    /// The view, if the request goes to its primary.
-    pub primary_of: Option<(GroupId, Epoch)>,
+    /// The view, unless the request must be confirmed whatever its lease.
+    pub view: Option<(GroupId, Epoch)>,
     number: u64,
-    target: (NodeId, String, Epoch),
+    target: Target,
 }
+
+type Target = (NodeId, String, Epoch, Replica);
 
 /// A request with its final result.
 type Done<T> = (StorageRequest<T>, Result<ChunkReply, ClientError>);
@@ -108,11 +126,12 @@ pub(crate) struct StorageRpc<T> {
     /// Each chunk's contended changes. The first is in flight.
     turns: BTreeMap<ChunkKey, VecDeque<u64>>,
     retries: Retries,
+    routing: Routing,
     suspects_map: bool,
 }
 
 impl<T: Copy> StorageRpc<T> {
-    pub fn new() -> Self {
+    pub fn new(config: &Config) -> Self {
         Self {
             requests: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
@@ -122,6 +141,7 @@ impl<T: Copy> StorageRpc<T> {
             unrouted: BTreeSet::new(),
             turns: BTreeMap::new(),
             retries: Retries::default(),
+            routing: Routing::new(config),
             suspects_map: false,
         }
     }
@@ -159,13 +179,13 @@ impl<T: Copy> StorageRpc<T> {
         self.last_number
     }
 
-    pub fn next_due(&mut self, map: &ClusterMap) -> Option<Due<T>> {
+    pub fn next_due(&mut self, now: Instant, map: &ClusterMap) -> Option<Due<T>> {
         loop {
             let number = self.due.pop_front()?;
             let Some(request) = self.requests.get(&number) else { continue };
-            if let Some(target) = target(map, request) {
-                let primary_of = (!request.avoids_primary).then_some((request.group, target.2));
-                return Some(Due { tag: request.tag, primary_of, number, target });
+            if let Some(target) = target(&self.routing, now, map, request) {
+                let view = (request.choice != Choice::InTurn).then_some((request.group, target.2));
+                return Some(Due { tag: request.tag, view, number, target });
             }
             self.unrouted.insert(number);
             self.suspects_map = true;
@@ -174,13 +194,13 @@ impl<T: Copy> StorageRpc<T> {
 
     /// Makes an attempt. For `term` and `ends`, see [`ChunkRequest`].
     pub fn send(&mut self, sink: &mut Sink, session: &SessionRecord, due: Due<T>, term: Term, ends: bool) {
-        let Due { number, target: (node, address, epoch), .. } = due;
+        let Due { number, target: (node, address, epoch, replica), .. } = due;
         let Some(pending) = self.requests.get_mut(&number) else { return };
         let (ticket, repeated) = (sink.ticket(), std::mem::replace(&mut pending.was_sent, true));
         if !repeated {
             pending.journal(&mut sink.journal);
         }
-        (pending.epoch, pending.retry_at) = (epoch, None);
+        (pending.epoch, pending.attempt, pending.retry_at) = (epoch, Some((node, replica, sink.now())), None);
         if let Some(old) = pending.ticket.replace(ticket) {
             self.by_ticket.remove(&old);
             sink.emit(Effect::Forget { ticket: old });
@@ -201,8 +221,10 @@ impl<T: Copy> StorageRpc<T> {
             repeated,
             op: pending.op.clone(),
         };
-        let call = ChunkCall::new(node, address, request, pending.payload.clone());
-        sink.emit(Effect::SendChunk { ticket, call, deadline: sink.now() + ATTEMPT });
+        let mut call = ChunkCall::new(node, address, request, pending.payload.clone());
+        call.route = matches!(pending.op, ChunkOp::Read { .. }).then(|| self.routing.route(node, replica));
+        let timeout = if replica == Replica::Member { MEMBER_ATTEMPT } else { ATTEMPT };
+        sink.emit(Effect::SendChunk { ticket, call, deadline: sink.now() + timeout });
     }
 
     /// Whether anything since the last call suggests that the map is outdated.
@@ -212,6 +234,7 @@ impl<T: Copy> StorageRpc<T> {
 
     /// Reroutes requests after a new map. A new primary starts with a full retry budget.
     pub fn on_map(&mut self, map: &ClusterMap) {
+        self.routing.on_map(map);
         let mut rerouted = std::mem::take(&mut self.unrouted);
         self.retries.retain(|service| matches!(service, Service::Group(group, _) if primary(map, group) == service));
         for (number, request) in &mut self.requests {
@@ -252,6 +275,11 @@ impl<T: Copy> StorageRpc<T> {
         let Some(number) = self.by_ticket.remove(&ticket) else { return Ok(None) };
         let Some(request) = self.requests.get_mut(&number) else { return Ok(None) };
         request.ticket = None;
+        if falls_back(&mut self.routing, sink.now(), map, request, &result) {
+            request.choice = Choice::Primary;
+            self.due.push_back(number);
+            return Ok(None);
+        }
         request.attempts += 1;
         let service = primary(map, request.group);
         match judge(request, result, &mut self.suspects_map)? {
@@ -298,11 +326,45 @@ fn primary(map: &ClusterMap, group: GroupId) -> Service {
     Service::Group(group, map.view(group).map_or(Epoch(0), |view| view.epoch))
 }
 
-fn target<T>(map: &ClusterMap, request: &StorageRequest<T>) -> Option<(NodeId, String, Epoch)> {
+fn target<T>(routing: &Routing, now: Instant, map: &ClusterMap, request: &StorageRequest<T>) -> Option<Target> {
     let view = map.view(request.group)?;
-    let member =
-        if request.avoids_primary { view.in_sync[request.damaged as usize % view.in_sync.len()] } else { view.primary };
-    Some((member.node, map.nodes.get(&member.node)?.address.clone(), view.epoch))
+    let member = match (request.choice, &request.op) {
+        (Choice::Nearest, ChunkOp::Read { chunk, length, .. }) => {
+            routing.nearest(now, map, (request.group, view), (*chunk, *length))
+        }
+        (Choice::InTurn, ChunkOp::Read { .. }) => view.in_sync[request.damaged as usize % view.in_sync.len()],
+        _ => view.primary,
+    };
+    let replica = match request.attempt {
+        _ if member != view.primary => Replica::Member,
+        Some((_, Replica::Member, _)) => Replica::Fallback,
+        _ => Replica::Primary,
+    };
+    Some((member.node, map.nodes.get(&member.node)?.address.clone(), view.epoch, replica))
+}
+
+/// Tells the routing what an attempt has shown. Returns whether a member other than the primary has not served it.
+fn falls_back<T>(
+    routing: &mut Routing,
+    now: Instant,
+    map: &ClusterMap,
+    request: &StorageRequest<T>,
+    result: &Result<ChunkReply, Failure>,
+) -> bool {
+    let Some(((node, replica, sent), view)) = request.attempt.zip(map.view(request.group)) else { return false };
+    let is_member = replica == Replica::Member;
+    match result.as_ref().map(|reply| (&reply.answer, reply.intact)) {
+        Ok((ChunkAnswer::Data { .. }, true)) => {
+            routing.on_read(now, node, view.primary.node, now.since(sent));
+            return false;
+        }
+        Ok((ChunkAnswer::Done { number }, _)) => routing.on_acknowledged(map, request.group, number.epoch),
+        // These come at once, and say nothing about the next read.
+        Ok((ChunkAnswer::Refused(Refusal::NotPrimary | Refusal::WrongEpoch { .. } | Refusal::OldMap { .. }), _)) => {}
+        _ if is_member => routing.avoid(now, node),
+        _ => {}
+    }
+    is_member
 }
 
 fn judge<T>(
@@ -338,12 +400,11 @@ fn judge<T>(
     };
     match refusal {
         Refusal::WrongEpoch { .. } | Refusal::NotPrimary | Refusal::Io => {
-            // The member that stood in for a damaged primary may not serve reads.
-            (request.avoids_primary, *suspects_map) = (false, true);
+            (request.choice, *suspects_map) = (Choice::Primary, true);
         }
         Refusal::OldMap { .. } | Refusal::NotServing { .. } => {}
         Refusal::BadBlock if request.damaged + 1 < DAMAGED_READS_MAX => {
-            (request.damaged, request.avoids_primary) = (request.damaged + 1, true);
+            (request.damaged, request.choice) = (request.damaged + 1, Choice::InTurn);
         }
         Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
         Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),

@@ -94,6 +94,8 @@ pub struct Service {
     pub stuck: Option<GroupId>,
     /// Storage nodes have not heard yet whose primaries they are.
     pub uninformed: bool,
+    /// Only primaries serve reads.
+    pub members_refuse: bool,
     /// The newest floor that each group was told.
     pub floors: BTreeMap<GroupId, Sequence>,
     pub full: bool,
@@ -179,6 +181,7 @@ impl Service {
             refused: None,
             stuck: None,
             uninformed: false,
+            members_refuse: false,
             floors: BTreeMap::new(),
             full: false,
             bytes_max: u64::MAX,
@@ -886,7 +889,7 @@ impl Service {
         if is_read {
             self.reads_alone.push(request.term > Term(0));
         }
-        if view.primary.node != node && !(is_read && self.damaged > 0) {
+        if view.primary.node != node && (!is_read || self.members_refuse) {
             return (ChunkAnswer::Refused(Refusal::NotPrimary), Bytes::new());
         }
         if request.op.is_change() {

@@ -49,6 +49,31 @@ fn write_pieces(world: &mut World, inode: InodeId, handle: HandleId) -> CallId {
 }
 
 #[test]
+fn a_read_that_the_local_member_does_not_serve_goes_to_the_primary_at_once() {
+    let mut service = Service::new();
+    let beside = service.map.nodes.get_mut(&holdfast_types::NodeId(2)).expect("a member");
+    beside.labels.push((holdfast_wire::map::KERNEL_LABEL.into(), "boot/1".into()));
+    let mut world =
+        World::with(1, Config { kernel: Some("boot/1".into()), read_cache_bytes: 16 << 10, ..config() }, service);
+    world.mount();
+    let (inode, handle) = world.create("a");
+    world.write(handle, 0, vec![1; 4 << 20]).expect("write");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
+    assert_eq!(world.reads_alone(handle, &[900]).len(), 1, "the member serves it");
+    world.service.members_refuse = true;
+    assert_eq!(world.reads_alone(handle, &[700]).len(), 2, "the member, then the primary");
+
+    let (begun, sent) = (world.now, world.sent_chunks);
+    world.cut = true;
+    let read = world.start(Call::Read { handle, offset: 500 * 4096, length: 4096 });
+    world.run_until("a second attempt", |world| world.sent_chunks == sent + 2);
+    world.cut = false;
+    world.wait(read).expect("read");
+    assert!(world.now.since(begun) < Duration::from_secs(1), "a silent member costs a short timeout");
+    assert_eq!(world.reads_alone(handle, &[300]).len(), 1, "and is then avoided");
+}
+
+#[test]
 fn while_nobody_leads_one_request_looks_for_a_leader_and_the_others_follow_it() {
     let mut world = World::new(1);
     world.mount();

@@ -24,6 +24,8 @@ pub(super) fn prepare(
     config.flush_on_close = options.flush_on_close;
     config.times_above = options.times_above;
     config.relatime = options.relatime;
+    config.kernel = holdfast_rpc::kernel_label();
+    config.zone.clone_from(&options.zone);
     config.block_when_over = options.block_when_over;
     config.remember = options.journal.is_some();
     config.told_above = options.invalidator.is_some();

@@ -131,6 +131,8 @@ metadata:
     {{- include "holdfast.labels" $about | nindent 4 }}
 rules:
   - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
+  # For the zone of its node.
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
 {{ include "holdfast.binding" (dict "root" . "part" "csi-node" "kind" "ClusterRole" "name" $name) }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -4,6 +4,27 @@
 {{- range $kind := $kinds }}
 {{- $name := printf "%s-%s" $.Release.Name $kind.name }}
 {{- $about := dict "root" $ "part" $kind.name }}
+{{- $zones := and (eq $kind.name "storage") $kind.of.zones }}
+{{- if $zones }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels:
+    {{- include "holdfast.labels" $about | nindent 4 }}
+rules:
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+{{ include "holdfast.binding" (dict "root" $ "part" $kind.name "kind" "ClusterRole" "name" $name) }}
+{{- end }}
 ---
 # Gives each server a stable DNS name. The name resolves before the pod is ready, because servers wait for each other.
 apiVersion: v1
@@ -58,7 +79,26 @@ spec:
       labels:
         {{- include "holdfast.labels" $about | nindent 8 }}
     spec:
+      {{- if $zones }}
+      serviceAccountName: {{ $name }}
+      # It runs once for each pod, so the storage node can restart without the API server.
+      initContainers:
+        - name: zone
+          image: {{ include "holdfast.image" $ }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          args: [helm-hook, zone, --node=$(NODE_NAME), --out=/zone/name]
+          env:
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: zone, mountPath: /zone }
+      {{- else }}
       automountServiceAccountToken: false
+      {{- end }}
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
       securityContext:
@@ -88,7 +128,7 @@ spec:
         - name: holdfast
           image: {{ include "holdfast.image" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          args: [{{ $kind.name }}, --config, /etc/holdfast/config.toml]
+          args: [{{ $kind.name }}, --config, /etc/holdfast/config.toml{{ if $zones }}, --zone-file=/zone/name{{ end }}]
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -121,7 +161,13 @@ spec:
             # Each server mounts only its own files from the Secret.
             - { name: config, mountPath: /etc/holdfast, subPathExpr: $(POD_NAME), readOnly: true }
             - { name: data, mountPath: /var/lib/holdfast }
+            {{- if $zones }}
+            - { name: zone, mountPath: /zone, readOnly: true }
+            {{- end }}
       volumes:
+        {{- if $zones }}
+        - { name: zone, emptyDir: {} }
+        {{- end }}
         - name: config
           secret:
             secretName: {{ $name }}

@@ -12,6 +12,7 @@ use crate::tables::session::{Phase, SessionRow};
 use holdfast_types::{GroupId, MemberId, NodeId, SessionId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
 use holdfast_wire::health::GroupState;
+use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::DiskState;
 use std::collections::BTreeMap;
 
@@ -142,7 +143,7 @@ fn storage_status(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild, row: &Node
         home_of: homes,
         leaving_of: left + if emptied { homes } else { 0 },
         given_up: rebuild.is_node_given_up(live, row),
-        labels: record.labels.clone(),
+        labels: record.labels.iter().filter(|(name, _)| name != KERNEL_LABEL).cloned().collect(),
         disks: disks.collect(),
     }
 }

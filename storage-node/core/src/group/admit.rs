@@ -8,6 +8,7 @@ use crate::change;
 use crate::families::Requester;
 use crate::group::base::{Base, Tag};
 use crate::group::pipeline::{Pipeline, refusal};
+use crate::group::read::skips_round;
 use crate::group::repair::Repairs;
 use crate::group::room::Room;
 use crate::group::versions::{Intent, Planning, Step, Versions};
@@ -15,7 +16,7 @@ use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin}
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, SnapshotNumber, Term};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, SnapshotNumber};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, VecDeque};
@@ -118,9 +119,7 @@ impl Admission {
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
         if !request.op.is_change() {
-            let leased = request.term > Term(0) && request.session != SessionId::SERVICE;
-            // A node that is cut off would not hear that the session was fenced, or its credential revoked.
-            let alone = leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. });
+            let alone = skips_round(ctx, &request);
             let wanted = Wanted::Read { op: request.op, alone };
             return Ok(Some(Waiting { id, origin, wanted, requester, lookup: Lookup::Done, planning, room, expires }));
         }

@@ -8,6 +8,7 @@ use crate::change;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::compare::Comparison;
+use crate::group::member_read::MemberReads;
 use crate::group::probes::PROBE_ROUND;
 use crate::group::verification::Verified;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome};
@@ -15,6 +16,7 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId};
+use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -38,6 +40,7 @@ pub(crate) struct Arrived {
 /// State of a member other than the primary.
 #[derive(Debug, Default)]
 pub(crate) struct Member {
+    pub(crate) reads: MemberReads,
     /// When this epoch's primary last sent anything other than a request to wait. `here_at` is when this member last
     /// sent `Here`.
     heard: Option<Instant>,
@@ -89,7 +92,8 @@ impl Member {
             self.say_here(base, ctx);
         }
         let cut_off = self.report_primary(base, ctx);
-        lost || syncing || cut_off
+        let reads = self.reads.tick(base, ctx);
+        lost || syncing || cut_off || reads
     }
 
     /// Requests the primary's eviction if the stream to it has been down too long, or if it has sent nothing in this
@@ -131,7 +135,7 @@ impl Member {
     }
 
     /// Switches to a newer stream, which ends the era.
-    pub(crate) fn turn_to(&mut self, base: &mut Base, checks: &mut Checks, stream: u64) {
+    pub(crate) fn turn_to(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64) {
         if stream > self.stream {
             self.stream = stream;
             (self.received, self.durable) = (0, 0);
@@ -139,6 +143,7 @@ impl Member {
             self.held.clear();
             self.stuck = false;
             self.comparison = None;
+            self.reads.refuse_all(ctx, &Refusal::NotPrimary);
             base.end_era();
             checks.clear();
         }
@@ -154,7 +159,7 @@ impl Member {
         if stream <= self.stream {
             return;
         }
-        self.turn_to(base, checks, stream);
+        self.turn_to(base, checks, ctx, stream);
         for (chunk, block) in std::mem::take(&mut self.hopeless) {
             let length = BLOCK_BYTES as u32;
             let change = Change::Zero { chunk, offset: block * length, length };
@@ -215,6 +220,7 @@ impl Member {
         }
         let chunk = change.keys().map(|keys| keys.first);
         self.given.push_back((position, false, chunk));
+        self.reads.on_change(base, number, &change);
         let op = LocalOp { group: base.group, number, settled: base.settled, origin, change };
         base.apply(ctx, op, Tag::Item(position));
     }
@@ -295,8 +301,9 @@ impl Member {
         if stream > self.stream {
             // Reconciliation does not compare every chunk, so zeroing these blocks would be unsafe.
             self.hopeless.clear();
+            self.reads.on_query(base);
         }
-        self.turn_to(base, checks, stream);
+        self.turn_to(base, checks, ctx, stream);
         if stream == self.stream && self.received == 0 {
             self.query = Some(stream);
             self.drained(base, ctx);
@@ -352,6 +359,7 @@ impl Member {
     ) {
         match tag {
             Tag::Item(position) => self.item_done(base, checks, ctx, position, result.map(drop)),
+            Tag::Read(key) => self.reads.done(base, checks, ctx, key, result),
             Tag::ReportChanges => self.changes(base, ctx, result),
             Tag::CompareList => self.comparison = self.comparison.take().and_then(|it| it.listed(base, ctx, result)),
             Tag::CompareSums(chunk) => {

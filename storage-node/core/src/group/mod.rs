@@ -16,6 +16,7 @@ pub(crate) mod compare;
 mod copies;
 pub(crate) mod discard;
 pub(crate) mod member;
+mod member_read;
 pub(crate) mod pipeline;
 pub(crate) mod primary;
 mod probes;
@@ -24,6 +25,7 @@ pub(crate) mod read;
 pub(crate) mod reconcile;
 pub(crate) mod repair;
 mod room;
+mod rounds;
 pub(crate) mod scrub;
 pub(crate) mod stream;
 pub(crate) mod verification;
@@ -102,6 +104,9 @@ impl Group {
         ctx.node_state.active.insert(self.base.group);
         let leads = me.is_some_and(|me| view.primary == me && view.in_sync.contains(&me));
         let refusal = Refusal::WrongEpoch { asked: before.epoch, current: view.epoch, version: ctx.map.version };
+        if let Role::Member(member) = &mut self.role {
+            member.reads.refuse_all(ctx, &refusal);
+        }
         let role = std::mem::replace(&mut self.role, Role::Outside);
         self.role = match role {
             Role::Primary(mut primary) if leads => {
@@ -144,8 +149,10 @@ impl Group {
 
     /// Refuses the waiting requests of ended sessions, and fences their pending operations.
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
-        if let Role::Primary(primary) = &mut self.role {
-            primary.sessions_ended(ctx);
+        match &mut self.role {
+            Role::Outside | Role::Failed => {}
+            Role::Member(member) => member.reads.sessions_ended(ctx),
+            Role::Primary(primary) => primary.sessions_ended(ctx),
         }
     }
 
@@ -165,7 +172,10 @@ impl Group {
             Role::Member(_) | Role::Primary(_) if asked != current => {
                 ctx.refuse(id, Refusal::WrongEpoch { asked, current, version });
             }
-            Role::Member(_) => ctx.refuse(id, Refusal::NotPrimary),
+            Role::Member(member) => {
+                ctx.node_state.active.insert(self.base.group);
+                member.reads.start(&mut self.base, ctx, id, &request);
+            }
             Role::Primary(primary) => {
                 ctx.node_state.active.insert(self.base.group);
                 primary.request(&mut self.base, ctx, id, request, payload, deadline);
@@ -175,14 +185,16 @@ impl Group {
 
     /// Handles a client's cancellation of a request.
     pub(crate) fn cancelled(&mut self, ctx: &mut Ctx<'_>, id: u64) {
-        if let Role::Primary(primary) = &mut self.role {
-            primary.cancelled(ctx, id);
+        match &mut self.role {
+            Role::Outside | Role::Failed => {}
+            Role::Member(member) => member.reads.cancelled(id),
+            Role::Primary(primary) => primary.cancelled(ctx, id),
         }
     }
 
     /// Handles a group message whose sending node is already verified.
     pub(crate) fn peer(&mut self, ctx: &mut Ctx<'_>, message: GroupMessage, payload: Bytes) {
-        let GroupMessage { mut from, to, epoch, settled, body, .. } = message;
+        let GroupMessage { mut from, to, epoch, map, settled, body, .. } = message;
         let any_incarnation = ctx.config.bugs.has(InjectedBug::OtherIncarnationAccepted);
         if any_incarnation {
             let same = |listed: &MemberId| (listed.node, listed.disk) == (from.node, from.disk);
@@ -217,12 +229,22 @@ impl Group {
                     self.checks.verifications.fetched(&mut self.base, ctx, from, (id, chunk), &blocks, payload);
                 return self.verified(ctx, verified);
             }
+            (Role::Member(_) | Role::Primary(_), GroupBody::Confirm { round }) if from != self.base.view.primary => {
+                return self.base.send(ctx, from, GroupBody::Confirmed { round }, Bytes::new());
+            }
             (_, body) => body,
         };
         match &mut self.role {
             Role::Outside | Role::Failed => {}
-            Role::Member(_) if from != self.base.view.primary => {}
+            Role::Member(member) if from != self.base.view.primary => {
+                if let GroupBody::Confirmed { round } = body {
+                    member.reads.confirm(&self.base, ctx, from, round);
+                }
+            }
             Role::Member(member) => {
+                if matches!(body, GroupBody::Operation { .. }) {
+                    member.reads.on_operation(map);
+                }
                 member.heard(&mut self.base, ctx.now, settled, &body);
                 to_member(member, &mut self.base, &mut self.checks, ctx, body, payload);
             }
@@ -370,8 +392,10 @@ impl Group {
 
     /// The disk failed.
     pub(crate) fn fail(&mut self, ctx: &mut Ctx<'_>) {
-        if let Role::Primary(primary) = &mut self.role {
-            primary.resign(&self.base, ctx, &Refusal::Io);
+        match &mut self.role {
+            Role::Outside | Role::Failed => {}
+            Role::Member(member) => member.reads.refuse_all(ctx, &Refusal::Io),
+            Role::Primary(primary) => primary.resign(&self.base, ctx, &Refusal::Io),
         }
         ctx.node_state.discarding.remove(&self.base.group);
         self.role = Role::Failed;
@@ -401,6 +425,7 @@ fn to_member(
         GroupBody::Confirm { round } => {
             base.send(ctx, base.view.primary, GroupBody::Confirmed { round }, Bytes::new());
         }
+        GroupBody::Confirmed { round } => member.reads.confirm(base, ctx, base.view.primary, round),
         GroupBody::Check { id, range } => checks.verify(base, ctx, id, range),
         GroupBody::Scrubbed(result) => scrub::scrubbed(base, ctx, result),
         GroupBody::Here
@@ -410,8 +435,7 @@ fn to_member(
         | GroupBody::Checked { .. }
         | GroupBody::Persisted { .. }
         | GroupBody::Report { .. }
-        | GroupBody::Differences { .. }
-        | GroupBody::Confirmed { .. } => {}
+        | GroupBody::Differences { .. } => {}
     }
 }
 

@@ -13,6 +13,7 @@ use crate::group::admit::{Waiting, Wanted};
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
+use crate::group::rounds::Rounds;
 use crate::group::verification::Verified;
 use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Made};
 use crate::node_state::Ctx;
@@ -20,10 +21,9 @@ use crate::plan;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
-use holdfast_wire::group::GroupBody;
-use std::collections::{BTreeMap, BTreeSet};
+use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId, Term};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Repair attempts after which a read that still finds a damaged block is refused.
@@ -37,6 +37,13 @@ const AWAY_CHUNKS_MAX: usize = 4096;
 
 /// The versions in one answer to a survey: a few milliseconds of work.
 const SURVEYED_MAX: u32 = 1024;
+
+/// Whether a request is a read that needs no round, because its session has exclusive access.
+pub(crate) fn skips_round(ctx: &Ctx<'_>, request: &ChunkRequest) -> bool {
+    let leased = request.term > Term(0) && request.session != SessionId::SERVICE;
+    // A node that is cut off would not hear that the session was fenced, or its credential revoked.
+    leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. })
+}
 
 /// A read in flight.
 #[derive(Debug)]
@@ -61,14 +68,7 @@ struct ReadOp {
 pub(crate) struct Reads {
     open: BTreeMap<u64, ReadOp>,
     next: u64,
-    started: u64,
-    confirmed: u64,
-    wanted: u64,
-    /// Members that have not confirmed the current round.
-    missing: BTreeSet<MemberId>,
-    /// When that round began. `asked_at` is when it was last sent.
-    since: Instant,
-    asked_at: Instant,
+    rounds: Rounds,
     /// Chunks with blocks that only absent members can supply, and when a read first and last found that.
     away: BTreeMap<ChunkKey, (Instant, Instant)>,
 }
@@ -121,42 +121,29 @@ impl Reads {
         self.next += 1;
         let key = self.next;
         // A session with exclusive access knows what it wrote, and in which epoch.
-        let round = if alone { 0 } else { self.started + 1 };
-        self.wanted = self.wanted.max(round);
+        let round = if alone { 0 } else { self.rounds.want() };
         let (id, session, expires) = (waiting.id, waiting.origin.session, waiting.expires);
         let asked = command.clone();
         let read = ReadOp { id, session, span, round, command: asked, damaged: None, tries: 0, outcome: None, expires };
         self.open.insert(key, read);
         base.local(ctx, command, Tag::Read(key));
-        if !alone && self.started == self.confirmed {
-            self.start_round(pipeline, base, ctx);
+        if !alone {
+            self.start_due_round(pipeline, base, ctx);
         }
     }
 
     /// Asks every counted member whether it is still in this epoch.
-    fn start_round(&mut self, pipeline: &Pipeline, base: &Base, ctx: &mut Ctx<'_>) {
-        self.missing = pipeline.counted(base, ctx.config.bugs).into_iter().collect();
-        self.started += 1;
-        self.since = ctx.now;
-        if self.missing.is_empty() {
-            self.confirmed = self.started;
-        } else {
-            self.ask_round(base, ctx);
-        }
-    }
-
-    fn ask_round(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        self.asked_at = ctx.now;
-        for member in &self.missing {
-            base.send(ctx, *member, GroupBody::Confirm { round: self.started }, Bytes::new());
+    fn start_due_round(&mut self, pipeline: &Pipeline, base: &Base, ctx: &mut Ctx<'_>) {
+        if self.rounds.is_due() && !self.open.is_empty() {
+            let counted = pipeline.counted(base, ctx.config.bugs);
+            self.rounds.start(base, ctx, counted);
         }
     }
 
     /// Resends an unconfirmed round.
     pub(crate) fn tick(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if !self.missing.is_empty() && ctx.now.since(self.asked_at) >= ctx.config.limits.resend {
-            self.ask_round(base, ctx);
-        }
+        let pause = ctx.config.limits.resend;
+        self.rounds.resend(base, ctx, pause);
         self.poll(pipeline, base, ctx);
     }
 
@@ -169,14 +156,10 @@ impl Reads {
         from: MemberId,
         round: u64,
     ) {
-        if round != self.started || !self.missing.remove(&from) || !self.missing.is_empty() {
-            return;
+        if self.rounds.confirm(from, round) {
+            self.start_due_round(pipeline, base, ctx);
+            self.poll(pipeline, base, ctx);
         }
-        self.confirmed = round;
-        if self.wanted > round && !self.open.is_empty() {
-            self.start_round(pipeline, base, ctx);
-        }
-        self.poll(pipeline, base, ctx);
     }
 
     /// Handles the result of a disk read.
@@ -291,9 +274,9 @@ impl Reads {
         if self.open.is_empty() || !pipeline.is_serving() || pipeline.solo_stopped(base, ctx) {
             return;
         }
-        let (confirmed, committed) = (self.confirmed, pipeline.committed);
+        let committed = pipeline.committed;
         self.open.retain(|_, read| {
-            if read.round > confirmed {
+            if !self.rounds.is_confirmed(read.round) {
                 return true;
             }
             match read.outcome.take() {
@@ -316,12 +299,12 @@ impl Reads {
 
     /// Since when a member has owed the confirmation of a round.
     pub(crate) fn owed_since(&self, member: MemberId) -> Option<Instant> {
-        self.missing.contains(&member).then_some(self.since)
+        self.rounds.owed_since(member)
     }
 
     /// Restarts the members' timeout after this node was paused.
     pub(crate) fn excuse(&mut self, now: Instant) {
-        self.since = now;
+        self.rounds.excuse(now);
     }
 
     /// Drops the reads that `which` selects, and returns the ids of their requests.
@@ -340,7 +323,6 @@ impl Reads {
         for read in std::mem::take(&mut self.open).into_values() {
             ctx.refuse(read.id, refusal.clone());
         }
-        self.missing.clear();
-        self.confirmed = self.started;
+        self.rounds.abandon();
     }
 }

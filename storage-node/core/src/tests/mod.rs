@@ -6,6 +6,7 @@ mod checks;
 mod client;
 mod discard;
 mod member;
+mod member_reads;
 mod pace;
 mod partitions;
 mod primary;

@@ -186,7 +186,8 @@ impl Sim {
 
     /// Whether new cluster maps are withheld from an actor.
     pub(crate) fn is_map_held(&self, asker: Actor) -> bool {
-        self.maps_held.is_some_and(|(until, but)| self.world.now() < until && asker != but)
+        self.unaware.contains(&asker)
+            || self.maps_held.is_some_and(|(until, but)| self.world.now() < until && asker != but)
     }
 
     fn may_ambush(&self) -> bool {

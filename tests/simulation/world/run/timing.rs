@@ -14,12 +14,12 @@ const OVER_BY: Duration = Duration::from_secs(20);
 /// Deadline for a call or an election.
 const WITHIN: Duration = Duration::from_secs(5);
 
-fn mount(sim: &mut Sim, host: usize) -> Result<(), String> {
+pub(super) fn mount(sim: &mut Sim, host: usize) -> Result<(), String> {
     sim.come(host);
     sim.until_state(host, State::Live)
 }
 
-fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>, String> {
+pub(super) fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>, String> {
     let record = sim.record.calls.len();
     sim.call(host, APART, call);
     sim.answers(record..record + 1, WITHIN)

@@ -45,6 +45,7 @@ impl Sim {
             read_only,
             read_ahead_bytes: 64 * KIB,
             request_bytes: 64 * KIB,
+            kernel: Some(format!("{}/1", seed % 6)),
             bugs: InjectedBugs::of(self.setup.bug),
             ..Config::new(name, client, (1..=3).map(ServerId).collect(), seed.into())
         };

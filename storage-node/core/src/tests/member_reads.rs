@@ -1,0 +1,128 @@
+//! The guards of a read at a member other than the primary, one by one.
+
+use super::rig::{BYTE, CHUNK, Rig, view};
+use crate::local::Origin;
+use holdfast_types::checksum::piece_sums;
+use holdfast_types::{Epoch, OpCount, OpNumber, Term};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest, Refusal};
+use holdfast_wire::group::{GroupBody, GroupChange, GroupMessage};
+use holdfast_wire::level::Level;
+
+const PRIMARY: u64 = 2;
+const STREAM: u64 = 1;
+
+fn number(count: u64) -> OpNumber {
+    OpNumber { epoch: Epoch(2), count: OpCount(count) }
+}
+
+fn settle(rig: &mut Rig, count: u64) {
+    let message = rig.message(PRIMARY, GroupBody::Idle { stream: STREAM, position: 0 });
+    rig.deliver(GroupMessage { settled: number(count), ..message }, b"");
+}
+
+/// A member at a feature level, whose primary has finished reconciling.
+fn reconciled(level: Level, in_sync: &[u64], syncing: &[u64]) -> Rig {
+    let mut rig = Rig::new(view(2, in_sync, syncing));
+    rig.map.feature_level = level.0;
+    rig.publish();
+    rig.fill();
+    settle(&mut rig, 0);
+    rig
+}
+
+fn in_sync() -> Rig {
+    reconciled(Level::V2, &[PRIMARY, 1, 3], &[])
+}
+
+/// The message with the stream's first operation.
+fn write(rig: &Rig, offset: u32) -> GroupMessage {
+    let change = GroupChange::Write { chunk: CHUNK, offset, sums: piece_sums(offset, BYTE) };
+    let (stream, number, origin) = (STREAM, number(1), Origin::MEMBERS);
+    rig.message(PRIMARY, GroupBody::Operation { stream, position: 1, number, origin, change })
+}
+
+/// Reads the chunk's first byte, with or without exclusive access, and lets the disk finish.
+fn read(rig: &mut Rig, is_leased: bool) -> u64 {
+    let id = rig.ask(ChunkRequest { term: Term(is_leased.into()), ..rig.reading() });
+    rig.sync();
+    id
+}
+
+fn confirm(rig: &mut Rig, node: u64) {
+    let round = rig.last_to(node, |body| if let GroupBody::Confirm { round } = body { Some(*round) } else { None });
+    rig.hear(node, GroupBody::Confirmed { round: round.expect("it was asked") });
+}
+
+/// `None` while the read waits.
+fn is_served(rig: &Rig, id: u64) -> Option<bool> {
+    rig.answers.get(&id).map(|answer| matches!(answer, ChunkAnswer::Data { .. }))
+}
+
+#[test]
+fn a_read_waits_for_every_other_member_to_confirm_a_round_that_began_after_it() {
+    let mut rig = reconciled(Level::V2, &[PRIMARY, 1], &[3]);
+    let (first, second) = (read(&mut rig, false), read(&mut rig, false));
+    for (node, served) in [(PRIMARY, [None, None]), (3, [Some(true), None]), (3, [Some(true), None])] {
+        confirm(&mut rig, node);
+        assert_eq!([first, second].map(|id| is_served(&rig, id)), served);
+    }
+    rig.tick(300);
+    assert_eq!(is_served(&rig, second), Some(false), "the primary is silent");
+}
+
+#[test]
+fn a_leased_read_needs_no_round_while_the_member_hears_the_leader() {
+    let mut rig = in_sync();
+    let near = read(&mut rig, true);
+    rig.tick(3_000);
+    let cut_off = read(&mut rig, true);
+    assert_eq!([near, cut_off].map(|id| is_served(&rig, id)), [Some(true), None]);
+}
+
+#[test]
+fn a_member_that_may_lack_acknowledged_writes_refuses() {
+    let (mut next_view, mut reconciling, mut old_map) = (in_sync(), in_sync(), in_sync());
+    next_view.enter(view(3, &[3, 1], &[]));
+    reconciling.hear(PRIMARY, GroupBody::Query { stream: STREAM + 1 });
+    old_map.deliver(GroupMessage { map: old_map.map.version.next(), ..write(&old_map, 9) }, BYTE);
+    for (what, mut rig) in [
+        ("level 1", reconciled(Level::V1, &[PRIMARY, 1, 3], &[])),
+        ("syncing", reconciled(Level::V2, &[PRIMARY, 3], &[1])),
+        ("next view", next_view),
+        ("reconciling", reconciling),
+        ("old map", old_map),
+    ] {
+        let id = read(&mut rig, true);
+        assert_eq!(rig.answers.get(&id), Some(&ChunkAnswer::Refused(Refusal::NotPrimary)), "{what}");
+    }
+}
+
+#[test]
+fn a_read_shows_no_unsettled_write() {
+    for (offset, settled, served) in [(0, 0, false), (0, 1, true), (9, 0, true)] {
+        let mut rig = in_sync();
+        // The write arrives during the disk read.
+        let id = rig.ask(rig.reading());
+        rig.deliver(write(&rig, offset), BYTE);
+        rig.sync();
+        settle(&mut rig, settled);
+        confirm(&mut rig, PRIMARY);
+        confirm(&mut rig, 3);
+        assert_eq!(is_served(&rig, id), Some(served), "a write at {offset}, with {settled} settled");
+    }
+}
+
+#[test]
+fn reads_in_flight_end_with_their_view_their_stream_and_their_session() {
+    let ends: [fn(&mut Rig); 3] = [
+        |rig| rig.enter(view(3, &[PRIMARY, 3], &[])),
+        |rig| rig.hear(PRIMARY, GroupBody::Query { stream: STREAM + 1 }),
+        Rig::end_session,
+    ];
+    for end in ends {
+        let mut rig = in_sync();
+        let id = read(&mut rig, false);
+        end(&mut rig);
+        assert_eq!(is_served(&rig, id), Some(false));
+    }
+}
