@@ -390,6 +390,8 @@ metadata:
     app.kubernetes.io/managed-by: Helm
 rules:
   - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
+  # For the zone of its node.
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

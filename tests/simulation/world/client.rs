@@ -28,6 +28,8 @@ pub(super) struct Client {
     pub(super) mounts: u64,
     /// The number of its host. The storage node with this id runs there too, if there is one.
     pub(super) host: u64,
+    /// A scenario's changes to the configuration of its mounts.
+    pub(super) tune: fn(Config) -> Config,
 }
 
 /// The state of one mount.
@@ -136,6 +138,7 @@ impl Sim {
             bugs: InjectedBugs::of(self.setup.bug),
             ..Config::new(VOLUME, record, servers, nonce)
         };
+        let config = (self.clients[at].tune)(config);
         let core = ClientCore::new(config.clone(), now, self.prng.next_u64());
         let number = self.record.mounts.len();
         self.record.mounts.push(Default::default());

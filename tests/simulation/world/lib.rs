@@ -258,6 +258,7 @@ impl Sim {
             script: Script::new(Prng::new(seed).fork(500 + at), at as usize == AUDITOR),
             mounts: 0,
             host: if setup.directed { 0 } else { Prng::new(seed).fork(600 + at).below(6) },
+            tune: std::convert::identity,
         });
         let clients = clients.collect();
         let director = world.add_actor(Clock::exact());

@@ -3,7 +3,7 @@
 use super::delegations::delegated;
 use super::fake::{GROUPS, Service};
 use super::world::{World, config};
-use crate::{Call, CallId, HandleId};
+use crate::{Call, CallId, Config, HandleId};
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::size::KIB;
 use holdfast_types::{ChunkIndex, GroupId, InodeId, ServerId, VolumeId};

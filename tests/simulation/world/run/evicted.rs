@@ -6,7 +6,7 @@ use super::timing::{call, mount};
 use super::{Failure, Outcome, Sim};
 use crate::blocks::SLOT_BYTES;
 use crate::script::APART;
-use holdfast_client_core::{Call, HandleId, OpenMode, Reply};
+use holdfast_client_core::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_sim::Actor;
 use holdfast_types::{ChunkIndex, FileName, GroupId, InjectedBug, InodeId};
 use holdfast_wire::namespace::NewNode;
@@ -36,6 +36,8 @@ fn read_after_eviction(sim: &mut Sim, writer: usize) -> Result<(), String> {
     let view = sim.leaders_map().and_then(|map| map.view(GROUP).cloned()).ok_or("the pool is not formed")?;
     let member = view.in_sync.iter().find(|member| **member != view.primary).ok_or("the primary is alone")?.node;
     sim.clients[READER].host = member.0;
+    // Every read goes to storage, and no commit of the file's times ends the view's confirmation.
+    sim.clients[READER].tune = |config| Config { read_cache_bytes: SLOT_BYTES, writeback_delay: OVER_BY, ..config };
     (READER..=writer).try_for_each(|host| mount(sim, host))?;
     let (written, inode) = create_in_group(sim, writer)?;
     let first = sim.record.calls.len();
@@ -44,7 +46,6 @@ fn read_after_eviction(sim: &mut Sim, writer: usize) -> Result<(), String> {
     let replies = call(sim, READER, Call::Open { inode, mode: OpenMode::default() })?;
     let [Reply::Opened { handle, .. }] = replies.as_slice() else { return Err(format!("no handle: {replies:?}")) };
     let read = Call::Read { handle: *handle, offset: 0, length: SLOT_BYTES as u32 };
-    // The size is committed before the read that confirms the view.
     sim.advance(Duration::from_secs(2))?;
     call(sim, READER, read.clone())?;
 
