@@ -12,8 +12,7 @@
 use crate::families::Requester;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
-use crate::group::read::skips_round;
-use crate::group::rounds::Rounds;
+use crate::group::rounds::{Rounds, skips_round};
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::span::Span;

@@ -21,8 +21,8 @@ use crate::plan;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId, Term};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -37,13 +37,6 @@ const AWAY_CHUNKS_MAX: usize = 4096;
 
 /// The versions in one answer to a survey: a few milliseconds of work.
 const SURVEYED_MAX: u32 = 1024;
-
-/// Whether a request is a read that needs no round, because its session has exclusive access.
-pub(crate) fn skips_round(ctx: &Ctx<'_>, request: &ChunkRequest) -> bool {
-    let leased = request.term > Term(0) && request.session != SessionId::SERVICE;
-    // A node that is cut off would not hear that the session was fenced, or its credential revoked.
-    leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. })
-}
 
 /// A read in flight.
 #[derive(Debug)]
