@@ -19,7 +19,7 @@ pub(super) fn mount(sim: &mut Sim, host: usize) -> Result<(), String> {
     sim.until_state(host, State::Live)
 }
 
-fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>, String> {
+pub(super) fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>, String> {
     let record = sim.record.calls.len();
     sim.call(host, APART, call);
     sim.answers(record..record + 1, WITHIN)
