@@ -107,6 +107,7 @@ impl<C: Cluster> ControllerService<C> {
             name: name.into(),
             capacity,
             inodes: mutable.inodes.or(parameters.inodes).flatten(),
+            replicas: parameters.replicas,
             open: mutable.opened(parameters.opened(OpenPolicy::default())),
             schedule: schedule.map_err(Status::invalid_argument)?,
             parameters: parameters.written,
@@ -185,13 +186,14 @@ impl<C: Cluster> ControllerService<C> {
     }
 
     async fn capacity(self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
-        params::parameters(&request.parameters)?;
+        let replicas = params::parameters(&request.parameters)?.replicas;
         let supported = match request.volume_capabilities.as_slice() {
             [] => true,
             some => params::capabilities(some)?.is_ok(),
         };
         let here = params::reaches_from(request.accessible_topology.as_ref(), &self.cluster);
-        let available = if supported && here { self.volumes.available_bytes().await.map_err(status)? } else { 0 };
+        let available =
+            if supported && here { self.volumes.available_bytes(replicas).await.map_err(status)? } else { 0 };
         Ok(GetCapacityResponse {
             available_capacity: size(Some(available)),
             // Sizes are limits and not reservations: a volume may be larger than what is free.

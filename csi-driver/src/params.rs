@@ -6,7 +6,7 @@ use crate::proto::{CapacityRange, Topology, TopologyRequirement, VolumeCapabilit
 use crate::root::Root;
 use holdfast_config::{Size, Span};
 use holdfast_volume::{Access, Capacity, VolumeError};
-use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule, Schedule};
+use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule, Schedule, parse_replicas};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
@@ -144,6 +144,8 @@ pub(crate) fn capabilities(given: &[VolumeCapability]) -> Result<Result<(), Unsu
 pub(crate) struct Parameters {
     /// The inode limit, if given; the inner `None` means no limit.
     pub(crate) inodes: Option<Option<u64>>,
+    /// Copies of each chunk.
+    pub(crate) replicas: Option<u32>,
     /// The open policy.
     pub(crate) open: Option<OpenRule>,
     /// Seconds that open(2) waits for a live node.
@@ -160,6 +162,10 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
             ("inodes", "none", _) => read.inodes = Some(None),
             ("inodes", _, Ok(inodes)) if inodes > 0 => read.inodes = Some(Some(inodes)),
             ("inodes", ..) => return invalid(format!("parameter inodes: {value:?} must be a positive number or none")),
+            ("replicas", text, _) => match parse_replicas(text) {
+                Ok(replicas) => read.replicas = Some(replicas),
+                Err(reason) => return invalid(format!("parameter replicas: {reason}")),
+            },
             ("open", text, _) => match text.parse() {
                 Ok(rule) => read.open = Some(rule),
                 Err(reason) => return invalid(format!("parameter open: {reason}")),
@@ -173,7 +179,7 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
             _ => {
                 let more = [Root::KEYS, SCHEDULE].concat().join(", ");
                 return invalid(format!(
-                    "unknown parameter {key:?}; the parameters are inodes, open, openWait, {more}"
+                    "unknown parameter {key:?}; the parameters are inodes, open, openWait, replicas, {more}"
                 ));
             }
         }
@@ -188,6 +194,9 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
 
 /// Parses the parameters of a volume attributes class, which may change later.
 pub(crate) fn mutable_parameters(given: &HashMap<String, String>) -> Result<Parameters, Status> {
+    if given.contains_key("replicas") {
+        return invalid("parameter replicas cannot be changed; set it in the storage class");
+    }
     match Root::KEYS.iter().find(|key| given.contains_key(**key)) {
         Some(key) => {
             invalid(format!("parameter {key} cannot be changed; set it in the storage class, or use chown and chmod"))

@@ -36,7 +36,9 @@ impl<C: Cluster> Readiness<C> {
         let ready = match &status {
             Err(reason) => Err(reason.clone()),
             Ok(status) if status.groups_total == 0 => Err("not all storage nodes have joined yet".into()),
-            Ok(status) if status.groups_waiting > 0 => Err(format!("writes to {} groups wait", status.groups_waiting)),
+            Ok(status) if status.groups_waiting > 0 && self.is_default_set_blocked().await => {
+                Err(format!("writes to {} groups wait", status.groups_waiting))
+            }
             Ok(_) => Ok(()),
         };
         if self.last.send_replace(ready.clone()).is_ok()
@@ -45,6 +47,12 @@ impl<C: Cluster> Readiness<C> {
             tracing::warn!(reason, "no longer ready");
         }
         status.map(drop)
+    }
+
+    /// Whether the waiting groups may include default ones. A blocked scratch volume must not make the driver unready.
+    async fn is_default_set_blocked(&self) -> bool {
+        let answer = tokio::time::timeout(TIMEOUT, self.cluster.health()).await;
+        !matches!(answer, Ok(Ok(Some(health))) if !health.blocks(None))
     }
 
     /// Checks for ever. The sidecars call `Probe` only until it first succeeds.

@@ -90,7 +90,16 @@ impl<C: Cluster> ClusterVolumes<C> {
         let (size_bytes, open) = (facts.record.bytes_max, facts.record.open.rule);
         let read_only = kept(READ_ONLY) == Some("true");
         let (from, schedule) = (kept(FROM).map(str::to_owned), Schedule::of(&facts.labels).unwrap_or_default());
-        Ok(Volume { name: managed.name, size_bytes, access, read_only, open, from, schedule })
+        Ok(Volume {
+            name: managed.name,
+            size_bytes,
+            replicas: facts.record.replicas(),
+            access,
+            read_only,
+            open,
+            from,
+            schedule,
+        })
     }
 
     /// The snapshot `VOLUME@NAME`. VOLUME is Docker's name of a volume, or else its name in the cluster.
@@ -148,11 +157,11 @@ impl<C: Cluster> ClusterVolumes<C> {
     }
 
     /// Returns once the cluster has been healthy for [`STUCK_HOLDER_SECONDS`] in a row.
-    async fn outwait_holder(&self) {
+    async fn outwait_holder(&self, name: &str) {
         let mut seconds = 0;
         while seconds < STUCK_HOLDER_SECONDS {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let asked = tokio::time::timeout(Duration::from_secs(1), self.volumes.writes_wait()).await;
+            let asked = tokio::time::timeout(Duration::from_secs(1), self.volumes.writes_wait(name)).await;
             seconds = if matches!(asked, Ok(Ok(false))) { seconds + 1 } else { 0 };
         }
     }
@@ -196,6 +205,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let spec = VolumeSpec {
             name: name.into(),
             capacity: Capacity { required: bytes, limit: bytes },
+            replicas: wanted.replicas,
             open: OpenPolicy { rule: wanted.open.unwrap_or_default(), ..OpenPolicy::default() },
             schedule: wanted.schedule.clone().unwrap_or_default(),
             parameters: parameters
@@ -261,7 +271,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let mut mounting = Box::pin(self.mounts.mount(&facts, &attachment, &point, &how));
         tokio::select! {
             mounted = &mut mounting => mounted?,
-            () = self.outwait_holder(), if gated => {
+            () = self.outwait_holder(&facts.record.name), if gated => {
                 tracing::warn!(volume = volume.name, "the holder blocks another host's mount and is fenced");
                 self.take_over(&volume.name, attachment.generation).await?;
                 mounting.await?;

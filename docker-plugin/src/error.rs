@@ -36,16 +36,6 @@ pub enum CallError {
         /// The requested value.
         wanted: String,
     },
-    /// The requested number of replicas is not the cluster's.
-    #[error(
-        "option replicas: the cluster keeps {present} copies of everything, not {wanted}; leave it out, or set replicas={present}"
-    )]
-    Replicas {
-        /// The cluster's number.
-        present: u32,
-        /// The requested value.
-        wanted: u32,
-    },
     /// Containers of this host use the volume.
     #[error("volume {name:?} is in use by {count} containers of this host; remove them first")]
     InUseHere {

@@ -15,6 +15,10 @@ pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallErr
     if let Some(bytes) = wanted.size_bytes.filter(|bytes| present.size_bytes != Some(*bytes)) {
         return differs("size", size(present.size_bytes), size(Some(bytes)));
     }
+    if let Some(copies) = wanted.replicas.filter(|_| present.replicas != wanted.replicas) {
+        let has = present.replicas.map_or_else(|| "the cluster's".into(), |has| has.to_string());
+        return differs("replicas", has, copies.to_string());
+    }
     if let Some(access) = wanted.access.filter(|access| present.access != *access) {
         return differs("access", present.access.to_string(), access.to_string());
     }

@@ -216,14 +216,13 @@ impl<V: Volumes> Plugin<V> {
 
     async fn create_locked(&self, name: &str, options: &BTreeMap<String, String>) -> Result<(), CallError> {
         let wanted = Wanted::parse(options)?;
-        if let Some(copies) = wanted.replicas {
-            let present = self.volumes.replicas().await.map_err(failed("cannot query the cluster's replica count"))?;
-            if copies != present {
-                return Err(CallError::Replicas { present, wanted: copies });
-            }
-        }
+        let usual = match wanted.replicas {
+            Some(_) => Some(self.volumes.replicas().await.map_err(failed("cannot query the cluster's replica count"))?),
+            None => None,
+        };
+        let matches = |present: Volume| as_wanted(&Volume { replicas: present.replicas.or(usual), ..present }, &wanted);
         match self.find(name).await {
-            Ok(present) => return as_wanted(&present, &wanted),
+            Ok(present) => return matches(present),
             Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
             Err(error) => return Err(error),
         }
@@ -234,7 +233,7 @@ impl<V: Volumes> Plugin<V> {
                 Ok(())
             }
             // Another host has just created it.
-            Created::Exists => as_wanted(&self.find(name).await?, &wanted),
+            Created::Exists => matches(self.find(name).await?),
         }
     }
 

@@ -106,8 +106,8 @@ impl Wanted {
             match name.as_str() {
                 "size" => wanted.size_bytes = Some(size(value).ok_or_else(|| wrong("size", SIZE))?),
                 "replicas" => {
-                    let copies = value.parse().ok().filter(|copies| *copies > 0);
-                    wanted.replicas = Some(copies.ok_or_else(|| wrong("replicas", "a whole number from 1"))?);
+                    let copies = holdfast_volume::parse_replicas(value);
+                    wanted.replicas = Some(copies.map_err(|_| wrong("replicas", "a whole number from 1 to 7"))?);
                 }
                 "access" => {
                     let access = Access::parse(value).ok_or_else(|| wrong("access", "\"shared\" or \"single-writer\""));
@@ -216,6 +216,7 @@ mod tests {
         assert!(said(&[("snapshots", "daily")]).contains("INTERVAL=COUNT"));
         assert!(said(&[("backup-target", "far")]).contains("needs a schedule"));
         assert!(said(&[("replicas", "0")]).contains("whole number"));
+        assert!(said(&[("replicas", "8")]).contains("from 1 to 7"));
         assert!(said(&[("access", "exclusive")]).contains("single-writer"));
         assert!(said(&[("open", "alone")]).contains("single-writer"));
         assert!(said(&[("read-only", "yes")]).contains("\"true\" or \"false\""));

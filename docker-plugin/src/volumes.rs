@@ -16,6 +16,8 @@ pub struct Volume {
     pub name: String,
     /// The size limit in bytes; `None` means limited only by the pool.
     pub size_bytes: Option<u64>,
+    /// Copies of each chunk; `None` means the cluster's number.
+    pub replicas: Option<u32>,
     /// How many hosts may use the volume.
     pub access: Access,
     /// Containers cannot write.
@@ -118,7 +120,7 @@ pub enum Created {
 
 /// The cluster's volumes, and this host's mounts of them. Calls for one volume are made one at a time.
 pub trait Volumes: Send + Sync + 'static {
-    /// Copies that the cluster keeps of each chunk.
+    /// Copies of each chunk in a volume that has no number of its own.
     fn replicas(&self) -> impl Future<Output = Result<u32, Failure>> + Send;
 
     /// A volume by its name.

@@ -37,6 +37,7 @@ mod power_loss;
 mod process_loss;
 mod rebuild;
 mod released_data;
+mod replicas;
 mod resume;
 mod rolling_upgrade;
 mod schedules;

@@ -266,6 +266,7 @@ fn level_2_messages_keep_their_encoding() {
     check_credentials(&mut fixtures);
     crate::authority::check(&mut fixtures);
     crate::schedules::check(&mut fixtures);
+    crate::sets::check(&mut fixtures);
     crate::snapshots::check(&mut fixtures);
     fixtures.finish();
 }

@@ -8,6 +8,7 @@ mod authority;
 mod level_2;
 mod samples;
 mod schedules;
+mod sets;
 mod snapshots;
 
 use holdfast_wire::codec;

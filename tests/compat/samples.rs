@@ -122,7 +122,7 @@ fn node() -> NodeRecord {
     }
 }
 
-fn map() -> ClusterMap {
+pub fn map() -> ClusterMap {
     let grant = SessionGrant { volume: VolumeId(4), read_only: false };
     ClusterMap {
         version: MapVersion(60),
@@ -136,6 +136,7 @@ fn map() -> ClusterMap {
         session_newest: SessionId(11),
         service_term: Term(4),
         servers: [(ServerId(1), "10.0.0.1:4101".to_owned())].into(),
+        added: None,
     }
 }
 

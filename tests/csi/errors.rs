@@ -51,6 +51,8 @@ async fn invalid_volumes_are_refused() {
         (InvalidArgument, CreateVolumeRequest { volume_capabilities: vec![block()], ..good() }),
         (InvalidArgument, CreateVolumeRequest { volume_capabilities: vec![unknown], ..good() }),
         (InvalidArgument, CreateVolumeRequest { volume_capabilities: vec![VolumeCapability::default()], ..good() }),
+        (InvalidArgument, CreateVolumeRequest { parameters: words("replicas", "7"), ..good() }),
+        (InvalidArgument, CreateVolumeRequest { mutable_parameters: words("replicas", "1"), ..good() }),
         (InvalidArgument, CreateVolumeRequest { parameters: words("inodse", "7"), ..good() }),
         (InvalidArgument, CreateVolumeRequest { mutable_parameters: words("inodes", "few"), ..good() }),
         (

@@ -40,7 +40,7 @@ fn options_are_checked(host: &DockerHost) {
         ("acess=single-writer", "did you mean"),
         ("size=1X", "GiB"),
         ("open=exclusiv", "single-writer"),
-        ("replicas=3", "2 copies"),
+        ("replicas=3", "need 3 storage nodes"),
     ] {
         let error = refused(host, &["volume", "create", "--driver", "holdfast", "--opt", option, "wrong"]);
         assert!(error.contains(said), "{option}: {error}");

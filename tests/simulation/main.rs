@@ -110,6 +110,18 @@ fn a_rolling_upgrade_is_safe_and_reversible() {
     }
 }
 
+/// A volume with one, two or four replicas keeps every promise under a seed's faults.
+#[test]
+fn a_volume_with_its_own_number_of_replicas_is_safe() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=90 } else { 3..=8 };
+    let failures = seeds.filter_map(|seed: u64| {
+        let replicas = [2, 4, 1][(seed % 3) as usize];
+        let failure = holdfast_simulation::run_with_replicas(seed, replicas).err()?;
+        Some(format!("seed {seed}, {replicas} replicas: {}", failure.reason))
+    });
+    assert_eq!(failures.collect::<Vec<_>>(), Vec::<String>::new());
+}
+
 /// A rolled-back metadata directory never wins. It does win if the servers skip the history comparison.
 #[test]
 fn a_rolled_back_metadata_directory_catches_up_and_never_wins() {

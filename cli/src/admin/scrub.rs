@@ -63,8 +63,8 @@ pub(super) async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<Exit
 
 type Scrubs = BTreeMap<GroupId, (NodeId, GroupScrub)>;
 
-/// Returns each primary's scrub status, the nodes that did not answer, and the number of groups.
-async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<String>, usize)> {
+/// Returns each primary's scrub status, the nodes that did not answer, and all groups.
+async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<String>, Vec<GroupId>)> {
     let map = ask_map(cluster).await?;
     let (mut scrubs, mut unanswered) = (Scrubs::new(), Vec::new());
     for (node, record) in &map.nodes {
@@ -79,7 +79,7 @@ async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<S
             None => unanswered.push(format!("storage node {} at {} does not answer", node.0, record.address)),
         }
     }
-    Ok((scrubs, unanswered, map.views.len()))
+    Ok((scrubs, unanswered, map.groups().map(|(group, _)| group).collect()))
 }
 
 /// Waits until every group has completed a scrub, and prints the progress.
@@ -120,9 +120,9 @@ fn sum(a: ScrubResult, b: ScrubResult) -> ScrubResult {
 }
 
 impl Report {
-    fn of(scrubs: Scrubs, unanswered: Vec<String>, groups: usize) -> Self {
+    fn of(scrubs: Scrubs, unanswered: Vec<String>, groups: Vec<GroupId>) -> Self {
         let mut report = Self { not_asked: unanswered, ..Self::default() };
-        for group in (0..groups as u32).map(GroupId).filter(|group| !scrubs.contains_key(group)) {
+        for group in groups.into_iter().filter(|group| !scrubs.contains_key(group)) {
             report.not_asked.push(format!("group {}: no primary answers", group.0));
         }
         for (group, (node, scrub)) in scrubs {
@@ -177,11 +177,12 @@ mod tests {
         let scrub = |group, last| {
             (GroupId(group), (NodeId(1), GroupScrub { group: GroupId(group), last, running: None, due: 5 }))
         };
-        let report = Report::of([scrub(0, Some((9, result))), scrub(1, None)].into(), Vec::new(), 3);
+        let report =
+            Report::of([scrub(0, Some((9, result))), scrub(1, None)].into(), Vec::new(), (0..3).map(GroupId).collect());
         assert_eq!(report.not_asked, ["group 2: no primary answers"]);
         assert_eq!((report.total.bad, report.clean, report.groups.len()), (3, false, 2));
-        let healthy = Report::of([scrub(0, Some((9, ScrubResult::default())))].into(), Vec::new(), 1);
+        let healthy = Report::of([scrub(0, Some((9, ScrubResult::default())))].into(), Vec::new(), vec![GroupId(0)]);
         assert!(healthy.clean);
-        assert!(!Report::of([scrub(0, None)].into(), Vec::new(), 1).clean, "never scrubbed");
+        assert!(!Report::of([scrub(0, None)].into(), Vec::new(), vec![GroupId(0)]).clean, "never scrubbed");
     }
 }

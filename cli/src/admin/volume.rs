@@ -13,7 +13,7 @@ use holdfast_config::Size;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::{Health, VolumeUse};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::schedule::Schedule;
@@ -40,6 +40,9 @@ pub struct VolumeReport {
     pub sessions: Option<u32>,
     /// For a clone: the id of the first volume among those that share data with it.
     pub family: Option<u64>,
+    /// `None`: the cluster's number.
+    pub replicas: Option<u32>,
+    pub groups: u32,
 }
 
 /// Runs a volume subcommand.
@@ -114,7 +117,7 @@ async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
             .clone_volume(origin.id, &new.name, (limits, open), labels)
             .await?);
     }
-    let request = Request::CreateVolume { name: new.name.clone(), limits, open, labels };
+    let request = create_volume(new.name.clone(), (limits, open), labels, new.replicas);
     match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
         Response::Volume(record) => Ok(record),
         other => unexpected_response(&other),
@@ -191,6 +194,7 @@ async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
         format!("volume    {} (id {})", escape::name(name), volume.id),
         format!("used      {}", volume.bytes()),
         format!("inodes    {}", volume.inodes()),
+        format!("replicas  {}, in {} groups", volume.replicas.unwrap_or(status.status.replicas), volume.groups),
         format!("open      {}, waits {} s", volume.open, volume.open_wait_seconds),
         format!(
             "snapshots {}{}",
@@ -265,6 +269,8 @@ impl VolumeReport {
             inodes_used: used.map(|used| used.inodes),
             sessions: used.map(|used| used.sessions),
             family: record.origin.map(|(family, _)| family.0),
+            replicas: record.replicas(),
+            groups: record.groups,
         }
     }
 
@@ -276,10 +282,14 @@ impl VolumeReport {
         share(self.inodes_used, self.inodes_limit, |inodes| inodes.to_string())
     }
 
-    /// The name, limits and open policy as one line, for scripts.
+    /// The name, limits, open policy and own number of replicas as one line, for scripts.
     fn settings(&self) -> String {
         let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let (name, bytes, inodes) = (escape::name(&self.name), shown(self.bytes_limit), shown(self.inodes_limit));
-        format!("{name} bytes={bytes} inodes={inodes} open={} open_wait={}", self.open, self.open_wait_seconds)
+        let replicas = self.replicas.map(|replicas| format!(" replicas={replicas}")).unwrap_or_default();
+        format!(
+            "{name} bytes={bytes} inodes={inodes} open={} open_wait={}{replicas}",
+            self.open, self.open_wait_seconds
+        )
     }
 }

@@ -47,10 +47,11 @@ pub async fn run(
         BackupCommand::Verify { repository, ids, quick } => {
             verify(&open(&repository).await?, &ids, quick, output).await
         }
-        BackupCommand::Restore { repository, backup, new_name, salvage } => {
+        BackupCommand::Restore { repository, backup, new_name, replicas, salvage } => {
             let repository = open(&repository).await?;
             let chosen = choose(&repository.list().await?, backup.as_deref())?;
-            let wanted = Restore { backup: chosen.id, volume: new_name.unwrap_or(chosen.origin.volume), salvage };
+            let wanted =
+                Restore { backup: chosen.id, volume: new_name.unwrap_or(chosen.origin.volume), replicas, salvage };
             restore(cluster?.0, &repository, &wanted, output).await
         }
         BackupCommand::Prune { repository, ids, keep, volume, dry_run, abandon_after } => {

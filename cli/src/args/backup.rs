@@ -95,6 +95,9 @@ pub enum BackupCommand {
         /// The new volume's name. By default the name of the volume that was backed up.
         #[arg(long = "as", value_name = "NEW-NAME")]
         new_name: Option<String>,
+        /// Copies of each chunk. By default the backed-up volume's own number, or else the cluster's.
+        #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
+        replicas: Option<u32>,
         /// Restore a damaged backup with holes in place of the lost data, name those files, and exit with 1.
         #[arg(long)]
         salvage: bool,

@@ -3,6 +3,7 @@
 use super::snapshot::{ScheduleArguments, SnapshotName};
 use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
+use holdfast_types::sets::parse_replicas;
 use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
 use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
 use std::str::FromStr;
@@ -64,6 +65,9 @@ pub struct NewVolume {
     /// Start with the contents of this snapshot, without copying them. Its limits and open policy are the defaults.
     #[arg(long, value_name = "VOLUME@NAME")]
     pub from: Option<String>,
+    /// Copies of each chunk, which cannot change later. By default the cluster's number; a clone has its source's.
+    #[arg(long, value_name = "N", value_parser = parse_replicas, conflicts_with = "from")]
+    pub replicas: Option<u32>,
     #[command(flatten)]
     pub limits: LimitArguments,
     #[command(flatten)]

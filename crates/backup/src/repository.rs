@@ -34,6 +34,8 @@ pub struct Restore {
     pub backup: BackupId,
     /// The new volume's name.
     pub volume: String,
+    /// Its number of replicas. By default the backed-up volume's own number, or else the cluster's.
+    pub replicas: Option<u32>,
     /// Leaves holes where file data is damaged, instead of failing.
     pub salvage: bool,
 }
@@ -103,8 +105,9 @@ impl Repository {
         async move {
             let manifest = self.bucket.complete_manifest(wanted.backup).await?;
             let mut staging = Staging::begin(cluster, &wanted.volume).await?;
+            let replicas = wanted.replicas.or(holdfast_types::SetId::of(manifest.backup.origin.family).replicas());
             let work = async {
-                let sink = staging.open().await?;
+                let sink = staging.open(replicas).await?;
                 let restored = restore(&self.bucket, &manifest, sink, wanted.salvage, control).await?;
                 staging.sync().await.map(|()| restored)
             };

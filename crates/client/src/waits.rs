@@ -160,10 +160,10 @@ impl State {
         let Some(view) = self.map.view(group) else { return BTreeSet::new() };
         let is_down = |node: &NodeId| self.map.nodes.get(node).is_some_and(|node| !node.alive);
         let serving = view.in_sync.iter().filter(|member| !is_down(&member.node)).count();
-        if serving >= self.map.min_in_sync as usize && !is_down(&view.primary.node) {
+        if serving >= self.map.min_in_sync_of(group) && !is_down(&view.primary.node) {
             return BTreeSet::new();
         }
-        let homes = self.map.homes.get(group.0 as usize).into_iter().flatten().map(|(node, _)| *node);
+        let homes = self.map.homes_of(group).iter().map(|(node, _)| *node);
         homes.chain(view.members().map(|member| member.node)).filter(is_down).collect()
     }
 

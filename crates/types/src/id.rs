@@ -71,7 +71,7 @@ number!(
     SessionId(u64), "c"
 );
 number!(
-    /// A volume: one file tree with its own root. Never reused.
+    /// A volume: one file tree with its own root. Never reused. The upper bits may name its [groups](crate::sets).
     VolumeId(u64), "v"
 );
 number!(
@@ -160,20 +160,5 @@ impl fmt::Display for ChunkKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}/{}", self.volume, self.inode, self.generation, self.index)?;
         if self.born.0 > 0 { write!(f, "/{}", self.born) } else { Ok(()) }
-    }
-}
-
-impl GroupId {
-    /// The group of a chunk: `(hash(volume, inode) + index) mod groups`.
-    ///
-    /// Consecutive chunks of a file map to consecutive groups, and different files start at different groups.
-    ///
-    /// # Panics
-    /// When `groups` is not a power of two.
-    pub fn of(volume: VolumeId, inode: InodeId, index: ChunkIndex, groups: u32) -> Self {
-        assert!(groups.is_power_of_two(), "groups {groups} is not a power of two");
-        let hash = crate::prng::mix(crate::prng::mix(volume.0) ^ inode.0);
-        // The cast truncates on purpose: only the low bits matter.
-        Self((hash.wrapping_add(index.0) & u64::from(groups - 1)) as u32)
     }
 }

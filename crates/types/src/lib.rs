@@ -10,6 +10,7 @@ pub mod limits;
 pub mod name;
 pub mod prng;
 pub mod readable;
+pub mod sets;
 pub mod size;
 pub mod time;
 mod units;
@@ -21,6 +22,7 @@ pub use id::{
 };
 pub use injected::{InjectedBug, InjectedBugs};
 pub use name::FileName;
+pub use sets::{GroupRange, SetId};
 pub use time::{Instant, Timestamp};
 pub use version::{
     Epoch, Generation, InstanceGeneration, LogIndex, MapVersion, OpCount, OpNumber, SnapshotNumber, Term,

@@ -11,7 +11,7 @@ use crate::ledger::{DRIVER, Ledger};
 use crate::lifecycle::Volumes;
 use crate::snapshots::{Snapshots, TEMPORARY, snapshot_size, taker};
 use crate::spec::{Source, VolumeSpec, volume_name};
-use holdfast_types::VolumeId;
+use holdfast_types::{SetId, VolumeId};
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeSet;
@@ -79,6 +79,13 @@ impl<'a, C: Cluster> Clones<'a, C> {
         let bytes = spec.capacity.chosen_for(least)?.or(snapshot.limits.bytes.map(|_| snapshot_size(snapshot)));
         if let Some(inodes) = spec.inodes.filter(|inodes| *inodes < snapshot.inodes) {
             let reason = format!("the source has {} inodes; raise the limit of {inodes}", snapshot.inodes);
+            return Err(VolumeError::Invalid { reason });
+        }
+        let has = SetId::of(snapshot.family).replicas();
+        if spec.replicas.is_some() && self.volumes.own_replicas(spec).await? != has {
+            let has = has.map_or_else(|| "the cluster's".into(), |replicas| replicas.to_string());
+            let reason =
+                format!("a clone has its source's number of replicas ({has}); ask for that number, or for none");
             return Err(VolumeError::Invalid { reason });
         }
         let labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();

@@ -97,6 +97,15 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         labels: Labels,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
+    /// Creates a volume with its own number of replicas.
+    fn create_replicated(
+        &self,
+        name: &str,
+        settings: (Limits, OpenPolicy),
+        labels: Labels,
+        replicas: u32,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
     /// A volume, if there is one.
     fn describe(&self, name: &str) -> impl Future<Output = Result<Option<VolumeFacts>, Refusal>> + Send;
 
@@ -235,6 +244,20 @@ async fn refusal(cluster: &holdfast_client::Cluster, error: RequestError) -> Ref
 impl Cluster for holdfast_client::Cluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
         volume(self, Request::CreateVolume { name: name.into(), limits, open, labels }).await
+    }
+
+    async fn create_replicated(
+        &self,
+        name: &str,
+        (limits, open): (Limits, OpenPolicy),
+        labels: Labels,
+        replicas: u32,
+    ) -> Result<(), Refusal> {
+        let request = Request::CreateReplicated { name: name.into(), limits, open, labels, replicas };
+        match self.request(ShardId::CLUSTER, request, PATIENCE).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err(refusal(self, error).await),
+        }
     }
 
     async fn describe(&self, name: &str) -> Result<Option<VolumeFacts>, Refusal> {

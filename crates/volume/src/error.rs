@@ -65,8 +65,8 @@ pub enum VolumeError {
     },
     /// The cluster's upgrade from release 0.1.0 is not finalized.
     #[error(
-        "snapshots, clones and schedules need a finalized upgrade; upgrade every server, then run `holdfast admin \
-         upgrade finalize`"
+        "a volume's own number of replicas, snapshots, clones and schedules need a finalized upgrade; upgrade every \
+         server, then run `holdfast admin upgrade finalize`"
     )]
     Unfinalized,
     /// The request is invalid.

@@ -3,7 +3,8 @@
 
 use crate::cluster::{Cluster, Refusal};
 use holdfast_types::{
-    ClusterId, InstanceGeneration, MapVersion, SessionId, ShardId, SnapshotNumber, Timestamp, VolumeId,
+    ClusterId, GroupRange, InstanceGeneration, MapVersion, SessionId, SetId, ShardId, SnapshotNumber, Timestamp,
+    VolumeId,
 };
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
 use holdfast_wire::credential::Publication;
@@ -187,6 +188,22 @@ impl State {
 impl Cluster for FakeCluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
         self.ask(|state| state.create(name, (limits, open), labels)).await
+    }
+
+    async fn create_replicated(
+        &self,
+        name: &str,
+        settings: (Limits, OpenPolicy),
+        labels: Labels,
+        replicas: u32,
+    ) -> Result<(), Refusal> {
+        self.ask(|state| {
+            state.create(name, settings, labels)?;
+            let record = &mut state.volume(name)?.record;
+            record.id = GroupRange { set: SetId(replicas), groups: 1 }.volume(record.id, 1);
+            Ok(())
+        })
+        .await
     }
 
     async fn describe(&self, name: &str) -> Result<Option<VolumeFacts>, Refusal> {

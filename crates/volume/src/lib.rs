@@ -48,6 +48,7 @@ pub use cluster::{Cluster, Refusal};
 pub use condition::{Condition, Conditions};
 pub use error::VolumeError;
 pub use holdfast_mounts::host_name;
+pub use holdfast_types::sets::parse_replicas;
 pub use holdfast_wire::acl;
 pub use holdfast_wire::namespace::{Limits, VolumeFacts};
 pub use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};

@@ -7,6 +7,7 @@ use crate::error::VolumeError;
 use crate::ledger::Ledger;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
+use holdfast_types::SetId;
 use holdfast_wire::admin::{SessionStatus, StoragePlace};
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
@@ -149,12 +150,23 @@ impl<C: Cluster> Volumes<C> {
             }
             self.check_schedule(&spec.schedule).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
-            match self.cluster.create(&name, spec.limits(), spec.open, labels).await {
+            let created = match self.own_replicas(spec).await? {
+                Some(own) => self.cluster.create_replicated(&name, (spec.limits(), spec.open), labels, own).await,
+                None => self.cluster.create(&name, spec.limits(), spec.open, labels).await,
+            };
+            match created {
                 // The next lookup shows whether it is ours.
                 Ok(()) | Err(Refusal::Exists) => {}
                 Err(refusal) => return Err(refusal.about(&name)),
             }
         }
+    }
+
+    /// The requested number of replicas, unless it is the cluster's, which servers of any release provide.
+    pub(crate) async fn own_replicas(&self, spec: &VolumeSpec) -> Result<Option<u32>, VolumeError> {
+        let Some(replicas) = spec.replicas else { return Ok(None) };
+        let status = self.cluster.status().await.map_err(|refusal| refusal.about(&spec.name))?;
+        Ok(SetId::with(replicas, status.replicas).replicas())
     }
 
     /// The volume of that name, if there is one. It must have been created for the same specification and source.
@@ -362,11 +374,11 @@ impl<C: Cluster> Volumes<C> {
     ///
     /// # Errors
     /// When the cluster does not answer.
-    pub async fn available_bytes(&self) -> Result<u64, VolumeError> {
+    pub async fn available_bytes(&self, replicas: Option<u32>) -> Result<u64, VolumeError> {
         let status = self.cluster.status().await.map_err(|refusal| refusal.about(""))?;
         let used = status.storage.iter().filter(|node| node.alive && node.place == StoragePlace::In);
         let disks = used.flat_map(|node| &node.disks).filter(|disk| !disk.failed);
-        Ok(disks.map(|disk| disk.free).sum::<u64>() / u64::from(status.replicas.max(1)))
+        Ok(disks.map(|disk| disk.free).sum::<u64>() / u64::from(replicas.unwrap_or(status.replicas).max(1)))
     }
 
     /// The health of all volumes.
@@ -380,12 +392,14 @@ impl<C: Cluster> Volumes<C> {
         })
     }
 
-    /// Whether writes to some groups wait for storage nodes.
+    /// Whether writes to some of a volume's groups wait for storage nodes.
     ///
     /// # Errors
     /// When the cluster does not answer.
-    pub async fn writes_wait(&self) -> Result<bool, VolumeError> {
-        Ok(self.cluster.status().await.map_err(|refusal| refusal.about(""))?.groups_waiting > 0)
+    pub async fn writes_wait(&self, name: &str) -> Result<bool, VolumeError> {
+        let about = |refusal: Refusal| refusal.about(name);
+        Ok(self.cluster.status().await.map_err(about)?.groups_waiting > 0
+            && self.cluster.health().await.map_err(about)?.is_none_or(|health| health.blocks(Some(name))))
     }
 
     /// The mounts of a volume.

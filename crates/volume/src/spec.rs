@@ -88,6 +88,8 @@ pub struct VolumeSpec {
     pub capacity: Capacity,
     /// The inode limit.
     pub inodes: Option<u64>,
+    /// Copies of each chunk. `None`: the cluster's number, or that of a clone's source.
+    pub replicas: Option<u32>,
     /// The default open policy of its files.
     pub open: OpenPolicy,
     /// Its snapshots and backups, which the cluster takes.

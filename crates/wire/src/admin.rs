@@ -393,11 +393,11 @@ pub struct ClusterStatus {
     pub cluster: ClusterId,
     /// Map version.
     pub version: MapVersion,
-    /// The target number of replicas per group.
+    /// The number of replicas of a volume that has none of its own.
     pub replicas: u32,
-    /// The number of groups; 0 until the pool is formed.
+    /// The number of groups in all sets; 0 until the pool is formed.
     pub groups_total: u32,
-    /// Groups with fewer members in sync than `replicas`.
+    /// Groups that lack a replica in sync.
     pub groups_degraded: u32,
     /// Groups with fewer than `min_in_sync`: their writes wait.
     pub groups_waiting: u32,

@@ -5,9 +5,14 @@ use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
 use crate::level::Level;
+use crate::map::{ClusterMap, MapUpdate};
 use crate::metadata::{Event, MetadataError, Request, Response};
 use crate::upgrade::ClusterStatusV2;
+use holdfast_types::SetId;
 use std::collections::BTreeMap;
+
+/// The refusal of `fsck` of release 0.1.0 once groups were added. It would look for chunks in the wrong groups.
+pub const OLD_FSCK: &str = "fsck of release 0.1.0 cannot check a pool that has gained groups; use the new binary";
 
 /// Converts a request to a form that `server` understands, if one exists. The level 1 form drops the extensions.
 pub fn request_for(server: &Build, request: Request) -> Request {
@@ -31,6 +36,20 @@ pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> O
             "{:?} is a clone or a snapshot, which release 0.1.0 cannot mount; upgrade this host",
             volume.name
         )),
+        Ok(Response::SessionOpened { volume, .. }) if SetId::of(volume.id) != SetId::DEFAULT => invalid(format!(
+            "{:?} has its own number of replicas, which release 0.1.0 cannot mount; upgrade this host",
+            volume.name
+        )),
+        // It knows only the default set, whose groups are numbered from 0.
+        Ok(Response::Map(MapUpdate::Full(map))) if map.added.is_some() => {
+            Some(Ok(Response::Map(MapUpdate::Full(Box::new(ClusterMap { added: None, ..(**map).clone() })))))
+        }
+        Ok(Response::Map(MapUpdate::Delta(delta))) => {
+            let mut delta = delta.clone();
+            delta.views.retain(|(group, _)| group.set() == SetId::DEFAULT);
+            delta.homes.retain(|(group, _)| group.set() == SetId::DEFAULT);
+            Some(Ok(Response::Map(MapUpdate::Delta(delta))))
+        }
         // The snapshot fails, and names this mount.
         Ok(renewed @ Response::Renewed { .. }) => {
             let mut renewed = renewed.clone();

@@ -73,6 +73,13 @@ pub struct Finding {
 /// The code of the finding that a volume has reached a limit.
 pub const VOLUME_FULL: &str = "volume_full";
 
+/// The code of the finding that groups of the default set take no writes.
+pub const GROUPS_BLOCKED: &str = "groups_blocked";
+/// The code of the finding that groups of a volume with its own number of replicas take no writes.
+pub const VOLUME_BLOCKED: &str = "volume_blocked";
+/// The code of the finding that blocked groups of any set wait for an operator.
+pub const GROUPS_NEED_RECOVERY: &str = "groups_need_recovery";
+
 /// The subject of a finding or event about the cluster as a whole.
 pub const CLUSTER: &str = "cluster";
 
@@ -101,7 +108,7 @@ pub enum GroupState {
 pub struct Health {
     /// The findings, worst first.
     pub findings: Vec<Finding>,
-    /// The state of each group, by group id.
+    /// The state of each group, in the order of their ids.
     pub groups: Vec<GroupState>,
     /// The pool's space. `None` until the leader has heard from every live storage node.
     pub pool: Option<PoolSpace>,
@@ -110,8 +117,19 @@ pub struct Health {
 impl Health {
     /// The findings that a volume's users notice, worst first: its own, and those that make the cluster unhealthy.
     pub fn affecting(&self, volume: &str) -> impl Iterator<Item = &Finding> {
-        let subject = volume_subject(volume);
-        self.findings.iter().filter(move |finding| finding.severity >= Severity::Degraded || finding.subject == subject)
+        let (subject, is_blocked) = (volume_subject(volume), self.blocks(Some(volume)));
+        self.findings.iter().filter(move |finding| match finding.code.as_str() {
+            VOLUME_BLOCKED => finding.subject == subject,
+            GROUPS_NEED_RECOVERY => is_blocked,
+            _ => finding.severity >= Severity::Degraded || finding.subject == subject,
+        })
+    }
+
+    /// Whether writes wait in the default set, or in the groups of this volume.
+    pub fn blocks(&self, volume: Option<&str>) -> bool {
+        let subject = volume.map(volume_subject);
+        let is_own = |finding: &Finding| finding.code == VOLUME_BLOCKED && subject.as_ref() == Some(&finding.subject);
+        self.findings.iter().any(|finding| finding.code == GROUPS_BLOCKED || is_own(finding))
     }
 }
 

@@ -7,10 +7,13 @@
 
 use crate::level::Level;
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, Term, VolumeId,
+    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, Term, VolumeId,
 };
-use serde::{Deserialize, Serialize};
+use serde::de::{self, SeqAccess, Visitor};
+use serde::ser::SerializeTuple;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// The members that serve a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,20 +82,39 @@ pub struct SessionGrant {
     pub read_only: bool,
 }
 
-/// Everything a node or client needs to route and to validate requests.
+/// The groups of a [set](holdfast_types::sets) other than the default one, by number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupSet {
+    /// As [`ClusterMap::views`].
+    pub views: Vec<View>,
+    /// As [`ClusterMap::homes`].
+    pub homes: Vec<Vec<(NodeId, DiskId)>>,
+}
+
+/// What a map has once groups were added to its pool. Feature level 2.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddedGroups {
+    /// The number of groups that the pool was formed with. The default set may have grown since.
+    pub formed: u32,
+    /// The other sets.
+    pub sets: BTreeMap<SetId, GroupSet>,
+}
+
+/// Everything a node or client needs to route and to validate requests.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMap {
     /// The log index of shard 0 that last changed the map. 0: no map yet.
     pub version: MapVersion,
     /// Feature level activated in the whole cluster.
     pub feature_level: u32,
-    /// The target number of replicas per group.
+    /// The target number of replicas in the default set.
     pub replicas: u32,
-    /// Writes wait if fewer members are in sync. Half the replicas, rounded down, plus one.
+    /// The default set's writes wait if fewer members are in sync. Half the replicas, rounded down, plus one.
     pub min_in_sync: u32,
     /// Nodes by id.
     pub nodes: BTreeMap<NodeId, NodeRecord>,
-    /// Views by group. The length is the number of groups, a power of two. Empty until enough nodes have registered.
+    /// The default set's views by group; [`Self::groups`] has those of all sets. The length is a power of two. Empty
+    /// until enough nodes have registered.
     pub views: Vec<View>,
     /// For each group, the disks that must keep their replicas: the group's homes and, until a move is complete, its
     /// former homes. A disk that is neither here nor in the view may delete its replica.
@@ -105,6 +127,8 @@ pub struct ClusterMap {
     pub service_term: Term,
     /// The metadata servers with their `HOST:PORT`. Empty until the first leader has recorded them.
     pub servers: BTreeMap<ServerId, String>,
+    /// `None` while the pool has only the groups that it was formed with.
+    pub added: Option<AddedGroups>,
 }
 
 impl ClusterMap {
@@ -115,7 +139,45 @@ impl ClusterMap {
 
     /// The view of a group, if the pool is formed.
     pub fn view(&self, group: GroupId) -> Option<&View> {
-        self.views.get(group.0 as usize)
+        let views = if group.set() == SetId::DEFAULT { &self.views } else { &self.set(group.set())?.views };
+        views.get(group.number() as usize)
+    }
+
+    /// The disks that must keep their replicas of a group.
+    pub fn homes_of(&self, group: GroupId) -> &[(NodeId, DiskId)] {
+        let default = (group.set() == SetId::DEFAULT).then_some(&self.homes);
+        let homes = default.or_else(|| self.set(group.set()).map(|set| &set.homes));
+        homes.and_then(|homes| homes.get(group.number() as usize)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The groups of all sets with their views, ascending.
+    pub fn groups(&self) -> impl Iterator<Item = (GroupId, &View)> {
+        let others = self.added.iter().flat_map(|added| &added.sets).map(|(id, set)| (*id, &set.views));
+        let sets = std::iter::once((SetId::DEFAULT, &self.views)).chain(others);
+        sets.flat_map(|(set, views)| (0..).map(move |number| set.group(number)).zip(views))
+    }
+
+    /// The number of groups that the pool was formed with.
+    pub fn formed(&self) -> u32 {
+        self.added.as_ref().map_or(self.views.len() as u32, |added| added.formed)
+    }
+
+    /// A group's target number of replicas.
+    pub fn replicas_of(&self, group: GroupId) -> usize {
+        group.set().replicas().unwrap_or(self.replicas) as usize
+    }
+
+    /// A group's writes wait if fewer members are in sync.
+    pub fn min_in_sync_of(&self, group: GroupId) -> usize {
+        group.set().min_in_sync().unwrap_or(self.min_in_sync) as usize
+    }
+
+    fn set(&self, set: SetId) -> Option<&GroupSet> {
+        self.added.as_ref()?.sets.get(&set)
+    }
+
+    fn set_mut(&mut self, set: SetId) -> Option<&mut GroupSet> {
+        self.added.as_mut()?.sets.get_mut(&set)
     }
 
     /// A live session's grant. `None` if the session has ended, but also if it is newer than this map, so compare with
@@ -141,10 +203,20 @@ impl ClusterMap {
             self.nodes.remove(id);
         }
         for (group, view) in &delta.views {
-            self.views[group.0 as usize] = view.clone();
+            let views = match group.set() {
+                SetId::DEFAULT => Some(&mut self.views),
+                other => self.set_mut(other).map(|set| &mut set.views),
+            };
+            if let Some(known) = views.and_then(|views| views.get_mut(group.number() as usize)) {
+                known.clone_from(view);
+            }
         }
         for (group, homes) in &delta.homes {
-            if let Some(known) = self.homes.get_mut(group.0 as usize) {
+            let all = match group.set() {
+                SetId::DEFAULT => Some(&mut self.homes),
+                other => self.set_mut(other).map(|set| &mut set.homes),
+            };
+            if let Some(known) = all.and_then(|all| all.get_mut(group.number() as usize)) {
                 known.clone_from(homes);
             }
         }
@@ -158,6 +230,62 @@ impl ClusterMap {
         self.service_term = self.service_term.max(delta.service_term);
         self.version = delta.to;
         true
+    }
+}
+
+/// In the encoding of `replicas`: `added` follows the other fields. A map without it has the bytes of release 0.1.0.
+const HAS_ADDED: u32 = 1 << 31;
+
+impl Serialize for ClusterMap {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let replicas = if self.added.is_some() { self.replicas | HAS_ADDED } else { self.replicas };
+        let mut fields = serializer.serialize_tuple(2 + usize::from(self.added.is_some()))?;
+        fields.serialize_element(&(self.version, self.feature_level, replicas, self.min_in_sync))?;
+        let Self { nodes, views, homes, sessions, session_newest, service_term, servers, .. } = self;
+        fields.serialize_element(&(nodes, views, homes, sessions, session_newest, service_term, servers))?;
+        if let Some(added) = &self.added {
+            fields.serialize_element(added)?;
+        }
+        fields.end()
+    }
+}
+
+impl<'de> Deserialize<'de> for ClusterMap {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_tuple(3, MapVisitor)
+    }
+}
+
+struct MapVisitor;
+
+impl<'de> Visitor<'de> for MapVisitor {
+    type Value = ClusterMap;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a cluster map")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<ClusterMap, A::Error> {
+        let short = |parts| <A::Error as de::Error>::invalid_length(parts, &self);
+        let (version, feature_level, flagged, min_in_sync): (_, _, u32, _) =
+            parts.next_element()?.ok_or_else(|| short(0))?;
+        let (nodes, views, homes, sessions, session_newest, service_term, servers) =
+            parts.next_element()?.ok_or_else(|| short(1))?;
+        let added = if flagged & HAS_ADDED == 0 { None } else { Some(parts.next_element()?.ok_or_else(|| short(2))?) };
+        Ok(ClusterMap {
+            version,
+            feature_level,
+            replicas: flagged & !HAS_ADDED,
+            min_in_sync,
+            nodes,
+            views,
+            homes,
+            sessions,
+            session_newest,
+            service_term,
+            servers,
+            added,
+        })
     }
 }
 

@@ -411,6 +411,32 @@ pub enum Request {
     // ---- protocol level 2, shard 0 ----
     /// A request about schedules.
     Schedule(Box<crate::scheduler::ScheduleRequest>),
+    /// `CreateVolume` with a number of replicas. Answer: `Volume`.
+    CreateReplicated {
+        /// Its name.
+        name: String,
+        /// Its limits.
+        limits: Limits,
+        /// Its default open policy.
+        open: OpenPolicy,
+        /// Its initial labels.
+        labels: Labels,
+        /// The replicas of each chunk.
+        replicas: u32,
+    },
+}
+
+/// The request that creates a volume. Without `replicas`, the volume has the cluster's number.
+pub fn create_volume(
+    name: String,
+    (limits, open): (Limits, OpenPolicy),
+    labels: Labels,
+    replicas: Option<u32>,
+) -> Request {
+    match replicas {
+        Some(replicas) => Request::CreateReplicated { name, limits, open, labels, replicas },
+        None => Request::CreateVolume { name, limits, open, labels },
+    }
 }
 
 /// A storage node's heartbeat.

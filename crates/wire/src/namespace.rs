@@ -936,6 +936,11 @@ impl VolumeRecord {
         self.origin.map_or(self.id, |(family, _)| family)
     }
 
+    /// Its number of replicas; `None` if that is the cluster's.
+    pub fn replicas(&self) -> Option<u32> {
+        holdfast_types::SetId::of(self.family()).replicas()
+    }
+
     /// Its limits.
     pub fn limits(&self) -> Limits {
         Limits { bytes: self.bytes_max, inodes: self.inodes_max }

@@ -72,6 +72,8 @@ pub enum PeerMessage {
     History(Box<crate::history::HistoryReport>),
     /// Events for shard 0's leader to record. Repeated until the sender's replica has them.
     Events(Vec<crate::events::ClusterEvent>),
+    /// Like `Space`, for the volumes that do not use the groups that the pool was formed with.
+    Spaces(Vec<(holdfast_types::GroupRange, PoolSpace)>),
 }
 
 /// Some rows of a snapshot. The receiver accepts parts only in order, and the sender resends unacknowledged ones.

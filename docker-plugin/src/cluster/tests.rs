@@ -25,7 +25,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
     let host = host(&cluster, "a");
     let wanted = Wanted {
         size_bytes: Some(1 << 30),
-        replicas: None,
+        replicas: Some(1),
         access: Some(Access::SingleWriter),
         read_only: Some(true),
         open: Some(OpenRule::Exclusive),
@@ -39,6 +39,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
     let volume = Volume {
         name: "db".into(),
         size_bytes: Some(1 << 30),
+        replicas: Some(1),
         access: Access::SingleWriter,
         read_only: true,
         open: OpenRule::Exclusive,
@@ -62,6 +63,7 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
     let made = Volume {
         name: "made".into(),
         size_bytes: None,
+        replicas: None,
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,

@@ -170,6 +170,7 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
     let made = Volume {
         name: "made".into(),
         size_bytes: None,
+        replicas: None,
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,
@@ -178,6 +179,9 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
     };
     served.memory.state().volumes.insert("made".into(), made);
     served.must("Create", json!({ "Name": "made" })).await;
+    served.must("Create", json!({ "Name": "made", "Opts": { "replicas": "3" } })).await;
+    let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "replicas": "1" } })).await;
+    assert!(reason.contains("exists with replicas=3, not 1"), "{reason}");
     let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "size": "1GiB" } })).await;
     assert!(reason.contains("size=no limit"), "{reason}");
     assert_eq!(served.memory.state().done.iter().filter(|deed| deed.starts_with("create")).count(), 1);
@@ -189,7 +193,7 @@ async fn unsupported_options_are_refused_and_create_nothing() {
     for (option, value, said) in [
         ("siez", "1GiB", "did you mean \"size\""),
         ("size", "1", "GiB"),
-        ("replicas", "2", "keeps 3 copies"),
+        ("replicas", "8", "from 1 to 7"),
         ("open", "alone", "single-writer"),
         ("access", "", "single-writer"),
     ] {

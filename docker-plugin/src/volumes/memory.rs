@@ -88,6 +88,7 @@ impl Volumes for Memory {
         let volume = Volume {
             name: name.into(),
             size_bytes: wanted.size_bytes,
+            replicas: wanted.replicas.filter(|copies| *copies != REPLICAS),
             access: wanted.access.unwrap_or(Access::Shared),
             read_only: wanted.read_only.unwrap_or(false),
             open: wanted.open.unwrap_or_default(),

@@ -169,7 +169,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
             door.session(session).map(drop)
         }
         Request::DescribeVolume { name } => door.keeps_off_internal(name).and_then(|()| door.sees(|| id_of(name))),
-        Request::CreateVolume { name, labels, .. } => {
+        Request::CreateVolume { name, labels, .. } | Request::CreateReplicated { name, labels, .. } => {
             door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.schedules(labels))
         }
         Request::DeleteVolume { name, seen } => door.deletes(name, seen),
@@ -327,7 +327,7 @@ impl Door<'_> {
         let (Some(node), machine) = (self.node(), &self.cluster.machine) else { return Ok(()) };
         match volume()? {
             volume if machine.credentials.is_creator(volume, node) => Ok(()),
-            volume if volume > machine.settings.volume_newest => Err(not_yet("the volume")),
+            volume if volume.serial() > machine.settings.volume_newest => Err(not_yet("the volume")),
             _ => Err(denied(format_args!(
                 "credential {:?} may change only the volumes that its node created; this needs the role {}",
                 self.name(),

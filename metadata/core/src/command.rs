@@ -6,8 +6,8 @@
 use crate::tables::blocks::RecountRow;
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
-    DiskId, Epoch, Generation, GroupId, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence, ServerId,
-    SessionId, SnapshotNumber, Term, Timestamp, VolumeId,
+    DiskId, Epoch, Generation, GroupId, GroupRange, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence,
+    ServerId, SessionId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::chunk::ByteRange;
@@ -241,6 +241,19 @@ pub(crate) enum ClusterCommand {
     Snapshot(SnapshotCommand),
     /// Changes the state of schedules.
     Schedule(ScheduleCommand),
+    /// Changes the sets of groups.
+    Sets(SetCommand),
+}
+
+/// Shard 0's commands about sets of groups. Feature level 2.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SetCommand {
+    /// Creates a volume in `range`. `views` are those of the range's last groups, which the leader found missing.
+    CreateVolume { name: String, limits: Limits, open: OpenPolicy, labels: Labels, range: GroupRange, views: Vec<View> },
+    /// Changes views, but only in vacant sets.
+    Restart { views: Vec<ViewChange> },
+    /// Makes homes former homes without replacing them, but only in vacant sets.
+    DropHomes { homes: Vec<(GroupId, (NodeId, DiskId))> },
 }
 
 impl ClusterCommand {

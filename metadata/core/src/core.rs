@@ -359,10 +359,9 @@ impl MetadataCore {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
         if tick.is_multiple_of(DELETED_TICKS) {
-            self.space.set_deleted(monitor::deleted(&self.cluster.machine, &self.volumes).bytes);
+            self.space.set_deleted(monitor::deleted_replicas(&self.cluster.machine, &self.volumes));
         }
-        let gauge = self.space.gauge(&self.cluster.machine, self.cluster_lead.heard());
-        self.space.tick(gauge, me, tick, &mut self.out);
+        self.space.tick((&self.cluster.machine, self.cluster_lead.heard()), me, tick, &mut self.out);
         self.tick_monitor();
         self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
         if self.replies.is_leaving() {
@@ -466,6 +465,7 @@ impl MetadataCore {
             PeerMessage::Events(events) => self.monitor.hear_events(events, &self.cluster),
             PeerMessage::LittleRoom => self.room.hear_low(from, self.clock.ticks()),
             PeerMessage::Space(space) => self.space.hear(space),
+            PeerMessage::Spaces(spaces) => self.space.hear_others(spaces),
             PeerMessage::Stranger { incarnation } => {
                 self.peers.refused(&self.config, &self.cluster, (from, incarnation), &mut self.out)
             }

@@ -33,7 +33,7 @@ use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::tables::{Row, mark, number_at};
 use crate::txn::decode;
 use holdfast_store::{KeyRange, View};
-use holdfast_types::{InodeId, NodeId, SessionId, ShardId, VolumeId};
+use holdfast_types::{GroupId, GroupRange, InodeId, NodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::acl::{ACCESS, Acl, DEFAULT};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::lock::{HeldLock, LockKind};
@@ -78,8 +78,20 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
     let gone: Vec<NodeId> =
         nodes.iter().filter(|(_, row)| row.place == StoragePlace::Gone).map(|(_, row)| row.record.id).collect();
     let groups: Vec<(_, cluster_rows::GroupRow)> = all(view, cluster_rows::GROUP)?;
-    if groups.len() != settings.groups as usize {
-        wrong.push(format!("{} groups instead of {}", groups.len(), settings.groups));
+    let ids = groups.iter().map(|(key, _)| GroupId(number_at(key, 0) as u32));
+    if !crate::cluster::sets::are_whole(ids, settings.groups) {
+        wrong.push(format!(
+            "groups are missing: {} exist, and the pool was formed with {}",
+            groups.len(),
+            settings.groups
+        ));
+    }
+    for (_, row) in all::<cluster_rows::VolumeEntryRow>(view, cluster_rows::VOLUME)? {
+        let range = GroupRange::of(row.record.family(), settings.groups);
+        let last = range.set.group(range.groups.saturating_sub(1));
+        if row.record.groups != range.groups || view.get(&cluster_rows::group(last))?.is_none() {
+            wrong.push(format!("volume {} lacks some of its {} groups", row.record.id, row.record.groups));
+        }
     }
     for (key, row) in &groups {
         let group = number_at(key, 0);

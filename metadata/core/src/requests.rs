@@ -2,6 +2,7 @@
 
 use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
+use holdfast_types::sets::parse_replicas;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::check_new_volume_name;
@@ -12,6 +13,10 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
     match request {
         _ if shard != shard_of(request) => Err(format!("{shard} does not serve this kind of request")),
         Request::CreateVolume { name, .. } => check_new_volume_name(name),
+        Request::CreateReplicated { name, replicas, .. } => {
+            parse_replicas(&replicas.to_string()).map_err(|reason| format!("replicas: {reason}"))?;
+            check_new_volume_name(name)
+        }
         Request::CreateCredential(NewCredential { scope: Scope::Client, .. }) => {
             Err("the role client is built in, and cannot be issued".into())
         }
@@ -69,6 +74,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::RemoveServer { .. }
         | Request::PlaceStorage { .. }
         | Request::CreateVolume { .. }
+        | Request::CreateReplicated { .. }
         | Request::LabelVolume { .. }
         | Request::SetOpenPolicy { .. }
         | Request::DescribeVolume { .. }

@@ -20,7 +20,7 @@ pub async fn compare(config: Config, node: Weak<Node>, inlet: Inlet) {
             Some(map) => break map,
         }
     };
-    let settings = [("replicas", config.replicas, map.replicas), ("groups", config.groups, map.views.len() as u32)];
+    let settings = [("replicas", config.replicas, map.replicas), ("groups", config.groups, map.formed())];
     let notice = |(key, written, used): (&str, u32, u32)| {
         (written != used).then(|| {
             format!(

@@ -113,6 +113,11 @@ impl Desk for Parts {
                 let snapshots = self.snapshots.clone();
                 return self.in_the_background(respond, move || snapshots.rows(backup, shard, after));
             }
+            AdminRequest::ListFiles { .. }
+                if !respond.link().build().speaks(Level::V2) && core.map().added.is_some() =>
+            {
+                AdminAnswer::Refused(holdfast_wire::compat::OLD_FSCK.into())
+            }
             AdminRequest::ListFiles { after, limit } => {
                 let checks = self.checks.clone();
                 return self.in_the_background(respond, move || checks.files(after, limit));

@@ -42,11 +42,10 @@ impl Lineage {
         let of_disk = |&(disk, incarnation): &(DiskId, Incarnation)| {
             let me = MemberId { node, disk, incarnation };
             let (mut named, mut groups) = (BTreeSet::new(), Vec::new());
-            for (number, view) in map.views.iter().enumerate().filter(|(_, view)| !view.in_sync.contains(&me)) {
+            for (group, view) in map.groups().filter(|(_, view)| !view.in_sync.contains(&me)) {
                 let listed = view.members().find(|member| (member.node, member.disk) == (node, disk));
                 named.extend(listed.map(|member| member.incarnation));
-                if listed.is_some() || map.homes.get(number).is_some_and(|homes| homes.contains(&(node, disk))) {
-                    let group = GroupId(number as u32);
+                if listed.is_some() || map.homes_of(group).contains(&(node, disk)) {
                     groups.push((group, last(disk, group)));
                 }
             }

@@ -135,9 +135,9 @@ impl StorageCore {
 
     /// Resync progress reports that are due for the log. Call this on every tick.
     pub fn catching_up(&mut self, now: Instant) -> Vec<CatchUp> {
-        let (me, views) = (self.config.node, &self.map.views);
+        let (me, map) = (self.config.node, &self.map);
         let lacks = |view: &View, node: NodeId| view.syncing.iter().any(|member| member.node == node);
-        let left = |node| views.iter().filter(|view| view.primary.node == me && lacks(view, node)).count() as u64;
+        let left = |node| map.groups().filter(|(_, view)| view.primary.node == me && lacks(view, node)).count() as u64;
         self.node_state.resync_progress.look(now, left)
     }
 
@@ -262,8 +262,7 @@ impl StorageCore {
 
     /// Every group enters the epoch of its view.
     fn enter_views(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        for (index, view) in self.map.views.iter().enumerate() {
-            let id = GroupId(index as u32);
+        for (id, view) in self.map.groups() {
             let me = listed(&self.config, view).filter(|me| !self.failed.contains(&me.disk));
             let moved = |group: &Group| me.is_some_and(|me| me.disk != group.base.me.disk);
             let ctx = &mut Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
@@ -390,7 +389,7 @@ impl StorageCore {
         let me = self.config.node;
         let has = |view: &View, node: NodeId| view.members().any(|member| member.node == node);
         let Some(record) = self.map.nodes.get(&node).filter(|record| record.alive) else { return };
-        if !self.map.views.iter().any(|view| has(view, node) && has(view, me)) {
+        if !self.map.groups().any(|(_, view)| has(view, node) && has(view, me)) {
             return;
         }
         let incarnations = record.incarnations().collect();

@@ -27,7 +27,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         // The client has seen a newer map.
         ctx.want_map(have.next());
     }
-    let groups = ctx.map.views.len() as u32;
+    let groups = ctx.map.formed();
     let here = |chunk: ChunkKey| {
         chunk.born.0 == 0
             && chunk.index.0 <= FILE_BYTES_MAX / CHUNK_BYTES

@@ -91,7 +91,7 @@ fn is_doubtful(disk: &DiskConfig) -> bool {
 fn refusal(node: NodeId, disk: &DiskConfig, map: &ClusterMap) -> Option<String> {
     let id = disk.disk_id();
     let is_registered = map.nodes.get(&node).is_some_and(|record| record.disks.iter().any(|known| known.id == id));
-    let has_groups = map.homes.iter().flatten().any(|place| *place == (node, id));
+    let has_groups = map.groups().any(|(group, _)| map.homes_of(group).contains(&(node, id)));
     let path = disk.path.display();
     (is_registered || has_groups).then(|| {
         format!(

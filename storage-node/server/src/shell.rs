@@ -67,7 +67,7 @@ impl Shell {
         let node = self.node;
         let member = |&(disk, incarnation, _): &(DiskId, Incarnation, _)| MemberId { node, disk, incarnation };
         let members: Vec<MemberId> = self.shared_status.disks.iter().map(member).collect();
-        let shared = map.views.iter().filter(|view| {
+        let shared = map.groups().filter(|(_, view)| {
             members.iter().any(|member| view.has(*member)) && view.in_sync.iter().any(|other| other.node != node)
         });
         let shared = shared.count();

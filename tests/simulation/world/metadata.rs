@@ -5,7 +5,7 @@ use super::appends::LOG_START;
 use super::net::Body;
 use super::node::fail_soon;
 use super::record::Moment;
-use super::{Local, Sim, VOLUME};
+use super::{Local, Sim};
 use holdfast_journal::JournalConfig;
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
@@ -164,7 +164,7 @@ impl Sim {
             groups: self.setup.groups,
             storage_expected: 4,
             out_after: self.setup.out_after,
-            first_volume: VOLUME.into(),
+            first_volume: self.setup.first_volume.into(),
             limits: self.setup.metadata_limits.clone(),
             bugs: InjectedBugs::of(
                 self.setup.bug.into_iter().chain(history_not_compared.then_some(InjectedBug::HistoryNotCompared)),

@@ -6,7 +6,7 @@ use super::{Phase, Sim};
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, WorldTime};
 use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalOutcome};
-use holdfast_types::{GroupId, NodeId, ShardId};
+use holdfast_types::{NodeId, ShardId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::metadata::Request;
 use std::time::Duration;
@@ -69,9 +69,9 @@ impl Sim {
     /// Describes what has not converged after the faults: a group that is still moving, or a leftover copy.
     pub(super) fn away_from_home(&self) -> Option<String> {
         let map = self.leaders_map()?;
-        for (number, (view, homes)) in map.views.iter().zip(&map.homes).enumerate() {
-            let group = GroupId(number as u32);
-            if homes.len() != map.replicas as usize || !view.syncing.is_empty() {
+        for (group, view) in map.groups() {
+            let homes = map.homes_of(group);
+            if homes.len() != map.replicas_of(group) || !view.syncing.is_empty() {
                 return Some(format!("{group} is still moving: {homes:?} {view:?}"));
             }
             // A removed node gets no more maps, so it keeps what it had.

@@ -62,16 +62,14 @@ impl Sim {
         if map.views.len() != self.setup.groups as usize {
             return Some("the pool is not formed".into());
         }
-        let whole = map.replicas as usize;
-        let lacking = map.views.iter().enumerate().find(|(_, view)| view.in_sync.len() < whole)?;
-        Some(format!("g{}: {:?}", lacking.0, lacking.1))
+        let lacking = map.groups().find(|(group, view)| view.in_sync.len() < map.replicas_of(*group))?;
+        Some(format!("{}: {:?}", lacking.0, lacking.1))
     }
 
     /// Checks that in-sync members hold the same chunks with the same checksums, and that no block is damaged.
     pub(super) fn check_replicas(&self) -> Result<(), String> {
         let map = self.leaders_map().ok_or("shard 0 has no leader")?;
-        for (number, view) in map.views.iter().enumerate() {
-            let group = GroupId(number as u32);
+        for (group, view) in map.groups() {
             let mut first: Option<(MemberId, Vec<Held>)> = None;
             for member in &view.in_sync {
                 let node = &self.nodes[member.node.0 as usize - 1];

@@ -10,6 +10,7 @@ pub(super) mod orders;
 pub(super) mod outage;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod rollback;
+pub(super) mod sets;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
 pub(super) mod snapshots;
@@ -22,7 +23,7 @@ use super::{AUDITOR, Local, Phase, Sim, Totals};
 use holdfast_metadata_core::invariants;
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
-use holdfast_types::{GroupId, InjectedBug, ShardId};
+use holdfast_types::{InjectedBug, ShardId};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
 use std::any::Any;
@@ -146,10 +147,18 @@ impl Sim {
     }
 
     fn begin_all(&mut self) {
+        self.begin_servers();
+        self.begin_clients_and_faults();
+    }
+
+    fn begin_servers(&mut self) {
         (0..self.servers.len()).for_each(|at| self.start_server(at));
         for at in 0..self.nodes.len() {
             if at < 4 { self.start_node(at) } else { self.hold_back(at) }
         }
+    }
+
+    fn begin_clients_and_faults(&mut self) {
         for at in 0..self.setup.clients {
             let latest = if at == 0 { 1_000 } else { 20_000 };
             let delay = Duration::from_millis(self.prng.between(10, latest));
@@ -210,11 +219,11 @@ impl Sim {
         let Some(map) = self.leaders_map() else { return false };
         // A scrub that ended this long after the last damage also began after it.
         let healed = WorldTime::after_start(self.setup.hostile) + self.setup.storage_limits.scrub_every;
-        map.views.iter().enumerate().all(|(number, view)| {
+        map.groups().all(|(group, view)| {
             let node = &self.nodes[view.primary.node.0 as usize - 1];
             let Some(process) = &node.process else { return false };
             let scrubs = process.core.scrubs(self.world.local_now(node.actor));
-            let of_group = scrubs.into_iter().find(|scrub| scrub.group == GroupId(number as u32));
+            let of_group = scrubs.into_iter().find(|scrub| scrub.group == group);
             let since = self.world.now().since(healed).as_secs();
             of_group.is_some_and(|scrub| scrub.last.is_some_and(|(ago, _)| ago + 1 < since))
         })

@@ -57,6 +57,8 @@ pub(super) struct Setup {
     pub(super) hostile: Duration,
     /// With fewer groups, each sees more changes and more concurrent ones.
     pub(super) groups: u32,
+    /// The volume that the pool is formed with. If it is not the clients' volume, the scenario creates theirs.
+    pub(super) first_volume: &'static str,
     /// Number of storage nodes. If there are five, one joins later.
     pub(super) nodes: u64,
     /// A node that is down for longer is marked out.
@@ -127,6 +129,7 @@ impl Setup {
             calls,
             hostile: Duration::from_secs(hostile),
             groups: 1 << prng.fork(13).between(1, 3),
+            first_volume: crate::VOLUME,
             nodes: if rebuilds { 5 } else { 4 },
             out_after: Duration::from_secs(if rebuilds { prng.fork(8).between(2, 8) } else { 600 }),
             rots,

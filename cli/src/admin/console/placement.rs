@@ -13,6 +13,9 @@ pub struct Placement {
     /// By group, as indexes into `disks`: the members in sync with the primary first, the members that are catching up,
     /// and the homes that are not in the view.
     groups: Vec<[Vec<usize>; 3]>,
+    /// The id and the number of replicas of the last groups: those outside the default set.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    others: Vec<(u32, u32)>,
 }
 
 impl Placement {
@@ -27,15 +30,16 @@ impl Placement {
         };
         let place = |member: &MemberId| (member.node, member.disk);
         let mut groups = Vec::with_capacity(map.views.len());
-        for (group, view) in map.views.iter().enumerate() {
+        for (group, view) in map.groups() {
             let others = view.in_sync.iter().filter(|member| **member != view.primary);
-            let homes = map.homes.get(group).into_iter().flatten().copied();
+            let homes = map.homes_of(group).iter().copied();
             groups.push([
                 std::iter::once(&view.primary).chain(others).map(place).map(&mut index).collect(),
                 view.syncing.iter().map(place).map(&mut index).collect(),
                 homes.filter(|home| !view.members().any(|member| place(&member) == *home)).map(&mut index).collect(),
             ]);
         }
-        Self { disks, groups }
+        let others = map.groups().filter_map(|(group, _)| Some((group.0, group.set().replicas()?))).collect();
+        Self { disks, groups, others }
     }
 }

@@ -33,6 +33,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Chunks {
     pub cluster: Cluster,
     pub group: GroupId,
+    /// The number of groups that the pool was formed with.
     pub groups: u32,
 }
 

@@ -22,7 +22,7 @@ use anyhow::Result;
 use chunks::{Chunks, Suspect};
 use end_sums::EndSums;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
-use holdfast_types::{GroupId, ServerId};
+use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
 use holdfast_wire::map::ClusterMap;
 use report::Report;
@@ -142,7 +142,7 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
         return report.not_checked("data: the pool is not formed yet; some storage nodes have not joined".into());
     }
     let progress = Progress::new("data");
-    let mut waiting = (0..map.views.len() as u32).map(GroupId);
+    let (mut waiting, total) = (map.groups().map(|(group, _)| group), map.groups().count());
     let mut running = JoinSet::new();
     let (mut suspects, mut ends) = (Vec::new(), EndSums::default());
     let mut done = 0;
@@ -150,14 +150,14 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
         while running.len() < GROUPS_AT_A_TIME
             && let Some(group) = waiting.next()
         {
-            let chunks = Chunks { cluster: cluster.clone(), group, groups: map.views.len() as u32 };
+            let chunks = Chunks { cluster: cluster.clone(), group, groups: map.formed() };
             let verify = !options.quick;
             running.spawn(async move { (group, chunks.suspects(verify).await) });
         }
         let Some(joined) = running.join_next().await else { break };
         let Ok((group, result)) = joined else { continue };
         done += 1;
-        progress.at(0, done, map.views.len() as u64);
+        progress.at(0, done, total as u64);
         match result {
             Ok(mut scan) => {
                 report.groups += 1;
@@ -171,8 +171,8 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
     }
     progress.end();
     // If a group was skipped, the file ends in it were not seen and would appear to be missing.
-    if report.groups as usize == map.views.len() {
-        match ends::missing(cluster, &servers, map.views.len() as u32, ends).await {
+    if report.groups as usize == total {
+        match ends::missing(cluster, &servers, map.formed(), ends).await {
             Ok((missing, more)) => {
                 if more > 0 {
                     report.not_checked(format!("the ends of {more} more files: too many to check individually"));

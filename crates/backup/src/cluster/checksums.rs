@@ -7,7 +7,7 @@ use super::session::{LEADER_TIMEOUT, ask_map};
 use futures_util::{FutureExt, StreamExt, stream};
 use holdfast_client::Cluster;
 use holdfast_types::prng::mix;
-use holdfast_types::{ChunkKey, Generation, GroupId, InodeId, SnapshotNumber as Layer, VolumeId};
+use holdfast_types::{ChunkKey, Generation, GroupId, GroupRange, InodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::family::branch;
 use holdfast_wire::group::KeyRange;
@@ -26,8 +26,8 @@ impl Checksums {
     /// Asks every group about the snapshot that ends at `layer`. The error says why one did not answer.
     pub async fn collect(cluster: &Cluster, family: VolumeId, layer: Layer) -> Result<Self, String> {
         let map = ask_map(cluster).await.map_err(|error| error.to_string())?;
-        let groups = 0..map.views.len() as u32;
-        let lists: Vec<_> = groups.map(|group| list(cluster, &map, GroupId(group), family).boxed()).collect();
+        let groups = GroupRange::of(family, map.formed()).ids();
+        let lists: Vec<_> = groups.map(|group| list(cluster, &map, group, family).boxed()).collect();
         let (mut lists, mut all) = (stream::iter(lists).buffer_unordered(GROUPS).boxed(), Self::default());
         while let Some(chunks) = lists.next().await {
             all.add(&chunks?, layer);

@@ -10,7 +10,7 @@ use crate::format::{Origin, random};
 use crate::volume::Sink;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, VolumeFacts, check_new_volume_name};
 use std::sync::Arc;
 
@@ -49,10 +49,9 @@ impl<'a> Staging<'a> {
     }
 
     /// Creates the volume. It has no limits, because a volume may hold more than its limits allow.
-    pub async fn open(&mut self) -> Result<Arc<dyn Sink>> {
+    pub async fn open(&mut self, replicas: Option<u32>) -> Result<Arc<dyn Sink>> {
         let (name, labels) = (self.temporary.clone(), Labels::from([(STAGING_LABEL.into(), self.wanted.into())]));
-        let (limits, open) = Default::default();
-        let id = match ask(&self.cluster, Request::CreateVolume { name, limits, open, labels }).await {
+        let id = match ask(&self.cluster, create_volume(name, Default::default(), labels, replicas)).await {
             Ok(Response::Volume(record)) => record.id,
             Ok(other) => return Err(unexpected(&other).into()),
             // The answer to an earlier attempt was lost.

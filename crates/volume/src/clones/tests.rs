@@ -90,3 +90,15 @@ async fn two_processes_make_one_clone() {
     assert_eq!(first.expect("made").record, second.expect("the same").record);
     assert_eq!(cluster.snapshot_names(), [""; 0]);
 }
+
+#[tokio::test]
+async fn a_volume_gets_its_replicas_and_a_clone_cannot_change_them() {
+    let volumes = Volumes::new(FakeCluster::default(), "csi");
+    let with = |name, replicas| VolumeSpec { replicas: Some(replicas), ..spec(name, 0, 0) };
+    assert_eq!(volumes.create(&with("usual", 3)).await.expect("made").record.replicas(), None);
+    assert_eq!(volumes.create(&with("scratch", 1)).await.expect("made").record.replicas(), Some(1));
+    let (clones, source) = (Clones::of(&volumes), Source::Volume("usual".into()));
+    let error = clones.create(&with("clone", 1), &source).await.expect_err("refused").to_string();
+    assert!(error.contains("its source's number of replicas"), "{error}");
+    clones.create(&with("clone", 3), &source).await.expect("made");
+}

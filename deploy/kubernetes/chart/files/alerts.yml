@@ -162,6 +162,14 @@ groups:
           summary: "Groups have too few replicas"
           description: "Bring back the nodes and disks that are down."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-node-is-down
+      - alert: HoldfastVolumeBlocked
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_blocked"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "Writes to a volume with its own number of replicas wait"
+          description: "Start the storage nodes that are down."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-with-few-replicas-is-blocked
       - alert: HoldfastGroupsBlocked
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="groups_blocked"})
         keep_firing_for: 6s

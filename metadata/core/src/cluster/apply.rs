@@ -6,7 +6,7 @@ use super::deltas::Change;
 use super::events::EventList;
 use super::families::Families;
 use super::schedules::Schedules;
-use super::{Cluster, snapshots};
+use super::{Cluster, sets, snapshots};
 use crate::command::{ClusterCommand, Command};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -36,7 +36,7 @@ impl Machine for Cluster {
         }
         for pair in pairs(rows::GROUP) {
             let (key, value) = pair?;
-            machine.groups.push(decode(&key, &value)?);
+            machine.groups.put(GroupId(number_at(&key, 0) as u32), decode(&key, &value)?);
         }
         for pair in pairs(rows::LAST_WRITABLE) {
             let (key, value) = pair?;
@@ -54,7 +54,10 @@ impl Machine for Cluster {
             let (key, value) = pair?;
             machine.servers.insert(ServerId(number_at(&key, 0)), decode(&key, &value)?);
         }
-        ensure!(machine.groups.len() == machine.settings.groups as usize, "groups are missing");
+        ensure!(
+            sets::are_whole(machine.groups.iter().map(|(id, _)| id), machine.settings.groups),
+            "groups are missing"
+        );
         Ok(machine)
     }
 
@@ -106,8 +109,9 @@ impl Machine for Cluster {
                 Response::Done
             }
             ClusterCommand::CreateVolume { name, limits, open, labels } => {
-                self.create_volume(txn, name, (*limits, *open), labels)?
+                self.create_volume(txn, name, (*limits, *open, self.formed()), labels)?
             }
+            ClusterCommand::Sets(command) => sets::apply(self, txn, context, command)?,
             ClusterCommand::SetOpenPolicy { name, open } => self.set_open_policy(txn, name, *open)?,
             ClusterCommand::LabelVolume { volume, version, labels } => {
                 self.label_volume(txn, *volume, *version, labels)?

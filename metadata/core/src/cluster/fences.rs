@@ -1,12 +1,12 @@
 //! Requests that wait until every storage node refuses a session.
 
-use super::Cluster;
 use super::liveness::Liveness;
+use super::{Cluster, snapshots};
 use crate::api::ticks;
 use crate::replica::Replica;
 use crate::replies::{Asker, Waiter};
 use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
-use holdfast_types::{InjectedBug, Instant, MapVersion, NodeId, SessionId};
+use holdfast_types::{InjectedBug, Instant, MapVersion, NodeId, SessionId, SetId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,8 @@ struct FenceWaiter {
     session: SessionId,
     /// A map version that includes the fence. `None` until the fence is committed.
     version: Option<MapVersion>,
+    /// The set that holds the session's chunks, if known. A fault in another set then delays nothing.
+    set: Option<SetId>,
 }
 
 /// The waiting requests, in arrival order.
@@ -32,12 +34,12 @@ impl Fences {
         self.waiting.iter().map(|fence| fence.waiter.asker)
     }
 
-    /// Queues a request. A retry replaces the earlier request.
+    /// Queues a request. A retry replaces the earlier request. `volume` is the session's, if shard 1 knows it.
     pub(super) fn add(
         &mut self,
         replica: &Replica<Cluster>,
         waiter: Waiter,
-        session: SessionId,
+        (session, volume): (SessionId, Option<VolumeId>),
     ) -> Result<(), MetadataError> {
         if session > replica.machine.settings.session_newest {
             if !replica.is_ready_to_lead() {
@@ -48,13 +50,16 @@ impl Fences {
             return Err(MetadataError::Invalid { reason: format!("no session {session} was ever opened") });
         }
         self.waiting.retain(|fence| fence.waiter.asker != waiter.asker);
-        self.waiting.push(FenceWaiter { waiter, session, version: None });
+        let volume = replica.machine.live.get(&session).map(|row| row.grant.volume).or(volume);
+        let record = volume.and_then(|volume| snapshots::record(&replica.machine, volume));
+        let set = record.map(|record| SetId::of(record.family()));
+        self.waiting.push(FenceWaiter { waiter, session, version: None, set });
         Ok(())
     }
 
     /// Queues a request whose change of rights is in this map version.
     pub(super) fn add_committed(&mut self, waiter: Waiter, version: MapVersion) {
-        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version: Some(version) });
+        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version: Some(version), set: None });
     }
 
     /// Notes which fences are committed, and returns the sessions whose fence is not.
@@ -74,7 +79,8 @@ impl Fences {
     /// Takes the requests whose fence the storage nodes enforce, each with a map version that includes it.
     pub(super) fn take_enforced(&mut self, live: Liveness<'_>) -> Vec<(Asker, MapVersion)> {
         let mut settled = BTreeMap::new();
-        let mut is_enforced = |version| *settled.entry(version).or_insert_with(|| is_settled(live, version));
+        let mut is_enforced =
+            |version, set| *settled.entry((version, set)).or_insert_with(|| is_settled(live, version, set));
         let is_everywhere = |version| {
             let mut present = live.machine.present().map(|(node, _)| *node);
             present.all(|node| {
@@ -82,7 +88,9 @@ impl Fences {
             })
         };
         let done = self.waiting.extract_if(.., |fence| {
-            fence.version.is_some_and(|at| is_enforced(at) && (fence.session != SessionId::NONE || is_everywhere(at)))
+            fence
+                .version
+                .is_some_and(|at| is_enforced(at, fence.set) && (fence.session != SessionId::NONE || is_everywhere(at)))
         });
         done.filter_map(|fence| Some((fence.waiter.asker, fence.version?))).collect()
     }
@@ -90,21 +98,21 @@ impl Fences {
     /// Takes the requests that have reached their deadline, each with the reason.
     pub(super) fn take_due(&mut self, live: Liveness<'_>, now: Instant) -> Vec<(Asker, String)> {
         let due = self.waiting.extract_if(.., |fence| fence.waiter.is_due(now));
-        due.map(|fence| (fence.waiter.asker, unsettled(live, fence.version))).collect()
+        due.map(|fence| (fence.waiter.asker, unsettled(live, fence.version, fence.set))).collect()
     }
 }
 
 /// Whether all storage nodes refuse the sessions that ended at or before `version`.
 ///
-/// That holds once every member of every view has acknowledged both `version` and its current view. A member that
+/// That holds once every member of every view in `set` has acknowledged both `version` and its current view. A member that
 /// was removed meanwhile then has no peer left that would accept its operations.
-fn is_settled(live: Liveness<'_>, version: MapVersion) -> bool {
-    first_unsettled(live, version).is_none()
+fn is_settled(live: Liveness<'_>, version: MapVersion, set: Option<SetId>) -> bool {
+    first_unsettled(live, version, set).is_none()
 }
 
-fn first_unsettled(live: Liveness<'_>, version: MapVersion) -> Option<NodeId> {
+fn first_unsettled(live: Liveness<'_>, version: MapVersion, set: Option<SetId>) -> Option<NodeId> {
     let machine = live.machine;
-    for row in machine.groups.iter() {
+    for (group, row) in machine.groups.iter().filter(|(group, _)| set.is_none_or(|set| group.set() == set)) {
         let needed =
             if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { version.max(row.changed) };
         for member in row.view.members() {
@@ -113,7 +121,7 @@ fn first_unsettled(live: Liveness<'_>, version: MapVersion) -> Option<NodeId> {
                 continue;
             }
             // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
-            let alone = machine.settings.min_in_sync == 1;
+            let alone = machine.min_in_sync(group) == 1;
             if alone && live.silent_for(member.node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
                 continue;
             }
@@ -123,8 +131,8 @@ fn first_unsettled(live: Liveness<'_>, version: MapVersion) -> Option<NodeId> {
     None
 }
 
-fn unsettled(live: Liveness<'_>, version: Option<MapVersion>) -> String {
-    let node = version.and_then(|version| first_unsettled(live, version));
+fn unsettled(live: Liveness<'_>, version: Option<MapVersion>, set: Option<SetId>) -> String {
+    let node = version.and_then(|version| first_unsettled(live, version, set));
     match node {
         Some(node) => format!("storage node {node} has not acknowledged the fence yet"),
         None if version.is_some() => "a storage node has not acknowledged the change yet".into(),

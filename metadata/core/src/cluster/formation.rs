@@ -15,19 +15,13 @@ pub(super) fn form_pool(live: Liveness<'_>, builds: &Builds) -> Option<ClusterCo
     if machine.settings.groups > 0 {
         return None;
     }
-    let ready: Vec<Vec<MemberId>> = machine
-        .nodes
-        .values()
-        .filter(|row| row.place == StoragePlace::In && row.record.alive && !live.is_silent(row.record.id))
-        .map(|row| super::members(&row.record).filter(|m| live.health(*m) == DiskHealth::Serves).collect())
-        .filter(|disks: &Vec<MemberId>| !disks.is_empty())
-        .collect();
+    let ready = serving_disks(live);
     if ready.len() < live.config.storage_expected as usize {
         return None;
     }
     let replicas = live.config.replicas.min(ready.len() as u32);
     let members: Vec<MemberId> = ready.into_iter().flatten().collect();
-    let views = first_views(live, &members, replicas);
+    let views = first_views(live, &members, live.config.groups as usize, replicas);
     Some(ClusterCommand::Form {
         replicas,
         feature_level: builds.first_level().0,
@@ -36,8 +30,19 @@ pub(super) fn form_pool(live: Liveness<'_>, builds: &Builds) -> Option<ClusterCo
     })
 }
 
-/// Views of all groups over these disks.
-fn first_views(live: Liveness<'_>, members: &[MemberId], replicas: u32) -> Vec<View> {
+/// For each node that can take new groups, the disks that can.
+pub(super) fn serving_disks(live: Liveness<'_>) -> Vec<Vec<MemberId>> {
+    live.machine
+        .nodes
+        .values()
+        .filter(|row| row.place == StoragePlace::In && row.record.alive && !live.is_silent(row.record.id))
+        .map(|row| super::members(&row.record).filter(|m| live.health(*m) == DiskHealth::Serves).collect())
+        .filter(|disks: &Vec<MemberId>| !disks.is_empty())
+        .collect()
+}
+
+/// Views of so many new groups over these disks.
+pub(super) fn first_views(live: Liveness<'_>, members: &[MemberId], groups: usize, replicas: u32) -> Vec<View> {
     let machine = live.machine;
     let disk = |member: &MemberId| {
         let record = &machine.nodes[&member.node].record;
@@ -45,7 +50,7 @@ fn first_views(live: Liveness<'_>, members: &[MemberId], replicas: u32) -> Vec<V
         let labels = record.labels.clone();
         Disk { place: home(*member), capacity: capacity.max(1), stand: PlacementState::In, labels, heir: None }
     };
-    let homes = first_homes(members.iter().map(disk).collect(), live.config.groups as usize, replicas);
+    let homes = first_homes(members.iter().map(disk).collect(), groups, replicas);
     let view = |homes: Vec<_>| {
         let member = |place: &_| members.iter().find(|member| home(**member) == *place).copied();
         let primary = member(&homes[0]).expect("groups are placed on these disks");

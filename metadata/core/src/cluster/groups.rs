@@ -5,14 +5,14 @@
 use super::placement::Place;
 use crate::command::home;
 use crate::tables::cluster::GroupRow;
-use holdfast_types::{GroupId, NodeId};
+use holdfast_types::limits::GROUPS_MAX;
+use holdfast_types::{GroupId, GroupRange, NodeId, SetId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Deref;
 
-/// Groups by number. They are read as a slice of rows, and written only by [`Groups::push`] and [`Groups::put`].
+/// The groups of all sets. Each set's numbers start at 0 and have no gaps.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
-    rows: Vec<GroupRow>,
+    rows: BTreeMap<GroupId, GroupRow>,
     index: Index,
     changes: u64,
 }
@@ -31,35 +31,67 @@ struct Index {
     /// The groups that have a home, former home or member on each node.
     of: BTreeMap<NodeId, BTreeSet<GroupId>>,
     kept: BTreeMap<Place, Kept>,
+    /// The homes on each disk, by set and by the bit length of the group's number.
+    homes: BTreeMap<(Place, SetId, u32), u32>,
     /// Groups with a home that is not in sync, a former home, or a syncing member.
     unsettled: BTreeSet<GroupId>,
     /// Groups whose primary is not on their first home.
     astray: BTreeSet<GroupId>,
 }
 
-impl Deref for Groups {
-    type Target = [GroupRow];
-
-    fn deref(&self) -> &[GroupRow] {
-        &self.rows
-    }
-}
-
 impl Groups {
-    /// Adds the group with the next number.
-    pub(super) fn push(&mut self, row: GroupRow) {
-        self.index.learn(GroupId(self.rows.len() as u32), &row);
-        self.rows.push(row);
+    /// Adds a group, or replaces its row.
+    pub(super) fn put(&mut self, group: GroupId, row: GroupRow) {
+        if let Some(old) = self.rows.get(&group) {
+            self.index.forget(group, old);
+        }
+        self.index.learn(group, &row);
+        self.rows.insert(group, row);
         self.changes += 1;
     }
 
-    /// Replaces an existing group's row.
-    pub(super) fn put(&mut self, group: GroupId, row: GroupRow) {
-        let place = &mut self.rows[group.0 as usize];
-        self.index.forget(group, place);
-        self.index.learn(group, &row);
-        *place = row;
-        self.changes += 1;
+    pub(crate) fn get(&self, group: GroupId) -> Option<&GroupRow> {
+        self.rows.get(&group)
+    }
+
+    /// The number of groups in all sets.
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// All groups, ascending.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (GroupId, &GroupRow)> {
+        self.starting_at(GroupId(0))
+    }
+
+    /// The groups from this id on, ascending.
+    pub(super) fn starting_at(&self, first: GroupId) -> impl Iterator<Item = (GroupId, &GroupRow)> {
+        self.rows.range(first..).map(|(group, row)| (*group, row))
+    }
+
+    /// The groups of a set, ascending.
+    pub(super) fn in_set(&self, set: SetId) -> impl DoubleEndedIterator<Item = (GroupId, &GroupRow)> {
+        self.rows.range(set.group(0)..set.group(GROUPS_MAX)).map(|(group, row)| (*group, row))
+    }
+
+    /// The number of groups in a set.
+    pub(super) fn count(&self, set: SetId) -> u32 {
+        self.in_set(set).next_back().map_or(0, |(last, _)| last.number() + 1)
+    }
+
+    /// The sets that have groups, ascending.
+    pub(super) fn sets(&self) -> impl Iterator<Item = SetId> {
+        let first = |from: SetId| self.starting_at(from.group(0)).next().map(|(group, _)| group.set());
+        std::iter::successors(first(SetId::DEFAULT), move |set| first(SetId(set.0 + 1)))
+    }
+
+    /// How many groups of a range have a home on a disk.
+    pub(super) fn homes_on(&self, place: Place, GroupRange { set, groups }: GroupRange) -> u32 {
+        self.index.homes.range((place, set, 0)..=(place, set, groups.ilog2())).map(|(_, homes)| homes).sum()
     }
 
     /// The number of row changes since this server started. Results derived from the rows stay valid until it rises.
@@ -91,7 +123,7 @@ impl Groups {
         &'a self,
         groups: impl Iterator<Item = &'a GroupId>,
     ) -> impl Iterator<Item = (GroupId, &'a GroupRow)> {
-        groups.map(|group| (*group, &self.rows[group.0 as usize]))
+        groups.map(|group| (*group, &self.rows[group]))
     }
 }
 
@@ -101,12 +133,17 @@ pub(super) fn nodes(row: &GroupRow) -> impl Iterator<Item = NodeId> {
     places.chain(row.view.members().map(|member| member.node))
 }
 
+fn homes_key(place: Place, group: GroupId) -> (Place, SetId, u32) {
+    (place, group.set(), u32::BITS - group.number().leading_zeros())
+}
+
 impl Index {
     fn learn(&mut self, group: GroupId, row: &GroupRow) {
         for node in nodes(row) {
             self.of.entry(node).or_default().insert(group);
         }
         row.homes.iter().for_each(|place| self.kept.entry(*place).or_default().homes += 1);
+        row.homes.iter().for_each(|place| *self.homes.entry(homes_key(*place, group)).or_default() += 1);
         row.leaving.iter().for_each(|place| self.kept.entry(*place).or_default().leaving += 1);
         if !row.placed().is_settled() || !row.view.syncing.is_empty() {
             self.unsettled.insert(group);
@@ -128,6 +165,11 @@ impl Index {
         }
         row.homes.iter().for_each(|place| self.release(*place, |kept| kept.homes -= 1));
         row.leaving.iter().for_each(|place| self.release(*place, |kept| kept.leaving -= 1));
+        for key in row.homes.iter().map(|place| homes_key(*place, group)) {
+            if let Some(homes) = self.homes.remove(&key).filter(|homes| *homes > 1) {
+                self.homes.insert(key, homes - 1);
+            }
+        }
         self.unsettled.remove(&group);
         self.astray.remove(&group);
     }
@@ -168,18 +210,18 @@ mod tests {
     fn node_index_matches_the_rows() {
         let mut prng = Prng::new(7);
         let mut groups = Groups::default();
-        (0..32).for_each(|_| groups.push(any_row(&mut prng)));
+        (0..32).for_each(|number| groups.put(GroupId(number), any_row(&mut prng)));
         for _ in 0..500 {
             groups.put(GroupId(prng.below(32) as u32), any_row(&mut prng));
             let mut anew = Groups::default();
-            groups.iter().for_each(|row| anew.push(row.clone()));
+            groups.iter().for_each(|(group, row)| anew.put(group, row.clone()));
             assert_eq!(groups.index, anew.index);
         }
         for node in (1..=9).map(NodeId) {
             let names = |row: &GroupRow| {
                 row.kept().iter().any(|place| place.0 == node) || row.view.members().any(|member| member.node == node)
             };
-            let named = (0..32).filter(|number| names(&groups[*number as usize])).map(GroupId);
+            let named = (0..32).filter(|number| names(&groups.rows[&GroupId(*number)])).map(GroupId);
             assert!(groups.of(node).map(|(group, _)| group).eq(named), "{node}");
         }
         assert_eq!(groups.changes(), 532);

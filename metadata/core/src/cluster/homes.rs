@@ -9,9 +9,9 @@
 //!   remove its replica.
 //! * A node that is `Gone` holds nothing, and its id is never reused.
 
-use super::Cluster;
 use super::deltas::Change;
 use super::placement::moves::Placed;
+use super::{Cluster, sets};
 use crate::command::{Move, ViewStep, home};
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -80,7 +80,7 @@ impl Cluster {
             let used = self.nodes.get(&to.0).is_some_and(|node| {
                 node.place == StoragePlace::In && node.record.disks.iter().any(|disk| disk.id == to.1)
             });
-            let Some(row) = self.groups.get(group.0 as usize) else { continue };
+            let Some(row) = self.groups.get(*group) else { continue };
             if !used || !row.placed().may_move(*from, *to) {
                 continue;
             }
@@ -136,7 +136,7 @@ impl Cluster {
         {
             return invalid("the replacement is not an active storage node: add and start it first".into());
         }
-        let needed = self.settings.replicas as usize;
+        let needed = sets::replicas_needed(self) as usize;
         if others + usize::from(successor.is_some_and(|id| !self.nodes.contains_key(&id))) < needed {
             return invalid(format!("{others} storage nodes would be left for {needed} replicas: add one first"));
         }

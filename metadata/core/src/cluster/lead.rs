@@ -6,6 +6,7 @@
 use super::Cluster;
 use super::context::ClusterContext;
 use super::fences::Fences;
+use super::growth;
 use super::heard::Heard;
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
 use super::nodes::Nodes;
@@ -31,7 +32,8 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
-use holdfast_wire::namespace::check_new_volume_name;
+use holdfast_wire::namespace::{Labels, Limits, check_new_volume_name};
+use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::reach::PathReport;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -180,7 +182,10 @@ impl ClusterLead {
                 self.propose_for(cx, asker, ClusterCommand::OpenSession { volume, client, read_only, nonce });
             }
             Request::CreateVolume { name, limits, open, labels } => {
-                self.propose_for(cx, asker, ClusterCommand::CreateVolume { name, limits, open, labels });
+                self.create_volume(cx, asker, name, (limits, open, labels), None);
+            }
+            Request::CreateReplicated { name, limits, open, labels, replicas } => {
+                self.create_volume(cx, asker, name, (limits, open, labels), Some(replicas));
             }
             Request::SetOpenPolicy { name, open } => {
                 self.propose_for(cx, asker, ClusterCommand::SetOpenPolicy { name, open });
@@ -221,7 +226,8 @@ impl ClusterLead {
                 self.propose_on_deleted(cx, asker, ClusterCommand::SetRetention { seconds });
             }
             Request::FenceSession { session } => {
-                if let Err(error) = self.fences.add(cx.replica, waiter, session) {
+                let volume = cx.sessions.get(&session).map(|row| row.volume);
+                if let Err(error) = self.fences.add(cx.replica, waiter, (session, volume)) {
                     cx.refuse(asker, error);
                 }
             }
@@ -306,6 +312,24 @@ impl ClusterLead {
         }
     }
 
+    fn create_volume(
+        &mut self,
+        cx: &mut ClusterContext<'_>,
+        asker: Asker,
+        name: String,
+        settings: (Limits, OpenPolicy, Labels),
+        replicas: Option<u32>,
+    ) {
+        // Its state may lack the pool or the feature level.
+        if replicas.is_some() && !self.is_ready(cx) {
+            return cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() });
+        }
+        match growth::create_volume(self.nodes.liveness(cx), name, settings, replicas) {
+            Ok(command) => self.propose_for(cx, asker, command),
+            Err(error) => cx.refuse(asker, error),
+        }
+    }
+
     fn snapshot_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: SnapshotRequest) {
         let command = match request {
             SnapshotRequest::List { volume, name, after } => {
@@ -362,7 +386,8 @@ impl ClusterLead {
 
     /// Restarts the groups that wait for an operator, if their recovery risks no more than `risk`.
     fn recover_groups(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, risk: Risk) {
-        let accepted = blocked_groups(self.nodes.liveness(cx)).filter(|(_, why)| why.risk <= risk);
+        let accepted = blocked_groups(self.nodes.liveness(cx), cx.replica.machine.groups.iter())
+            .filter(|(_, why)| why.risk <= risk);
         let views: Vec<ViewChange> = accepted.map(|(change, _)| change).collect();
         let replaces =
             views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
@@ -717,13 +742,13 @@ fn settled_snapshot(cx: &ClusterContext<'_>) -> Option<SnapshotCommand> {
 
 /// A group's view, if it has this epoch.
 fn view_at(machine: &Cluster, group: GroupId, epoch: Epoch) -> Option<&View> {
-    let row = machine.groups.get(group.0 as usize)?;
+    let row = machine.groups.get(group)?;
     (row.view.epoch == epoch).then_some(&row.view)
 }
 
 fn answer_view(cx: &mut ClusterContext<'_>, asker: Asker, group: GroupId) {
     let machine = &cx.replica.machine;
-    let result = match machine.groups.get(group.0 as usize) {
+    let result = match machine.groups.get(group) {
         Some(row) => Ok(Response::View { group, view: row.view.clone(), version: machine.version() }),
         None => Err(MetadataError::Invalid { reason: format!("there is no group {group}") }),
     };

@@ -1,26 +1,32 @@
 //! Publishes the cluster map, either whole or as the changes since a version.
 
 use super::Cluster;
-use crate::tables::cluster::GroupRow;
-use holdfast_types::{GroupId, MapVersion};
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_types::{GroupId, MapVersion, SetId};
+use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet, MapUpdate};
 use std::collections::BTreeSet;
 
 impl Cluster {
     /// The complete map.
     pub(crate) fn whole_map(&self) -> ClusterMap {
+        let of_set = |set| {
+            let (views, homes) = self.groups.in_set(set).map(|(_, row)| (row.view.clone(), row.kept())).unzip();
+            GroupSet { views, homes }
+        };
+        let GroupSet { views, homes } = of_set(SetId::DEFAULT);
+        let others = self.groups.sets().filter(|set| *set != SetId::DEFAULT).map(|set| (set, of_set(set)));
         ClusterMap {
             version: self.settings.version,
             feature_level: self.settings.feature_level,
             replicas: self.settings.replicas,
             min_in_sync: self.settings.min_in_sync,
             nodes: self.present().map(|(id, row)| (*id, row.record.clone())).collect(),
-            views: self.groups.iter().map(|row| row.view.clone()).collect(),
-            homes: self.groups.iter().map(GroupRow::kept).collect(),
+            views,
+            homes,
             sessions: self.live.iter().map(|(id, row)| (*id, row.grant)).collect(),
             session_newest: self.settings.session_newest,
             service_term: self.settings.service_term,
             servers: self.addresses(),
+            added: self.has_grown().then(|| AddedGroups { formed: self.settings.groups, sets: others.collect() }),
         }
     }
 

@@ -19,6 +19,7 @@ mod fences;
 mod formation;
 mod gone;
 pub(crate) mod groups;
+mod growth;
 mod heard;
 pub(crate) mod homes;
 pub(crate) mod lead;
@@ -37,6 +38,7 @@ mod runs;
 mod schedules;
 pub(crate) mod scheduling;
 pub(crate) mod servers;
+pub(crate) mod sets;
 mod slow;
 pub(crate) mod snapshots;
 mod source;
@@ -64,7 +66,9 @@ use deltas::{Change, Deltas};
 use events::EventList;
 use families::Families;
 use groups::Groups;
-use holdfast_types::{GroupId, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, VolumeId};
+use holdfast_types::{
+    GroupId, GroupRange, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, VolumeId,
+};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::level::Level;
@@ -110,13 +114,32 @@ impl Cluster {
     fn record_of(&self, snapshot: &Snapshot) -> VolumeRecord {
         let layer = self.families.get(snapshot.family).and_then(|family| family.layer(snapshot.id)).unwrap_or_default();
         let record = self.new_record(snapshot.id, &snapshot.full_name(), (snapshot.limits, OpenPolicy::default()));
-        VolumeRecord { origin: Some((snapshot.family, layer)), ..record }
+        VolumeRecord { origin: Some((snapshot.family, layer)), groups: self.range_of(snapshot.family).groups, ..record }
     }
 
-    /// The pool's capacity after replication, in bytes.
-    pub(crate) fn pool_bytes(&self) -> u64 {
-        let disks = self.present().flat_map(|(_, node)| &node.record.disks);
-        disks.map(|disk| disk.capacity).sum::<u64>() / u64::from(self.settings.replicas.max(1))
+    /// The groups that the pool was formed with.
+    pub(crate) fn formed(&self) -> GroupRange {
+        GroupRange { set: SetId::DEFAULT, groups: self.settings.groups }
+    }
+
+    /// Whether groups were added since the pool was formed.
+    pub(crate) fn has_grown(&self) -> bool {
+        self.groups.len() > self.settings.groups as usize
+    }
+
+    /// The groups of a family's chunks.
+    pub(crate) fn range_of(&self, family: VolumeId) -> GroupRange {
+        GroupRange::of(family, self.settings.groups)
+    }
+
+    /// A set's target number of replicas.
+    pub(crate) fn replicas(&self, set: SetId) -> u32 {
+        set.replicas().unwrap_or(self.settings.replicas)
+    }
+
+    /// A group's writes wait if fewer members are in sync.
+    fn min_in_sync(&self, group: GroupId) -> usize {
+        group.set().min_in_sync().unwrap_or(self.settings.min_in_sync) as usize
     }
 
     /// Records a new map version, and the delta from the previous one.
@@ -201,7 +224,7 @@ impl Cluster {
             changes.extend(self.take_for_granted(&change.nodes));
         }
         for wanted in &changes {
-            let Some(row) = self.groups.get(wanted.group.0 as usize) else { continue };
+            let Some(row) = self.groups.get(wanted.group) else { continue };
             if row.view.epoch != wanted.epoch {
                 continue;
             }
@@ -227,8 +250,9 @@ impl Cluster {
 
     /// Records a group's last writable view if its `next` view takes no writes, and drops the record if it does.
     fn note_last_writable(&mut self, txn: &mut Txn<'_>, group: GroupId, next: &View, steps: &[ViewStep]) {
-        let is_writable = |view: &View| view.in_sync.len() >= self.settings.min_in_sync as usize;
-        let before = &self.groups[group.0 as usize].view;
+        let needed = self.min_in_sync(group);
+        let is_writable = |view: &View| view.in_sync.len() >= needed;
+        let before = &self.groups.get(group).expect("the group's view is being changed").view;
         if is_writable(next) {
             if self.last_writable.remove(&group).is_some() {
                 txn.remove(rows::last_writable(group));
@@ -250,8 +274,7 @@ impl Cluster {
     fn is_behind(&self, evidence: &NodeEvidence) -> bool {
         let mut held = evidence.disks.iter().flat_map(|disk| &disk.groups);
         evidence.map_seen > self.version()
-            || held
-                .any(|(group, last)| self.groups.get(group.0 as usize).is_some_and(|row| last.epoch > row.view.epoch))
+            || held.any(|(group, last)| self.groups.get(*group).is_some_and(|row| last.epoch > row.view.epoch))
     }
 
     /// Applies a change and returns the node's new row, or `None` if it is unchanged. A removed node stays removed.
@@ -279,7 +302,7 @@ impl Cluster {
     fn take_for_granted(&self, nodes: &[NodeRecord]) -> Vec<ViewChange> {
         let incarnations: Vec<MemberId> = nodes.iter().flat_map(members).collect();
         let mut changes = Vec::new();
-        for (group, row) in self.groups.iter().enumerate() {
+        for (group, row) in self.groups.iter() {
             let now =
                 |old: &MemberId| incarnations.iter().find(|new| home(**new) == home(*old)).copied().unwrap_or(*old);
             let kept: Vec<MemberId> = row.view.in_sync.iter().map(now).collect();
@@ -291,7 +314,7 @@ impl Cluster {
                     steps.push(ViewStep::Add { member: *old });
                     steps.push(ViewStep::Promote { member: *old });
                 }
-                changes.push(ViewChange { group: GroupId(group as u32), epoch: row.view.epoch, steps });
+                changes.push(ViewChange { group, epoch: row.view.epoch, steps });
             }
         }
         changes
@@ -315,19 +338,21 @@ impl Cluster {
         self.settings.feature_level = feature_level;
         self.settings.groups = views.len() as u32;
         let changed = MapVersion(context.index.0);
-        for (number, view) in views.iter().enumerate() {
-            // The primary's disk comes first, which makes it the preferred primary.
-            let mut homes = vec![home(view.primary)];
-            homes.extend(view.in_sync.iter().map(|member| home(*member)).filter(|place| *place != home(view.primary)));
-            let row = GroupRow { view: view.clone(), changed, homes, leaving: Vec::new() };
-            txn.put(rows::group(GroupId(number as u32)), &row);
-            self.groups.push(row);
+        for (group, view) in self.formed().ids().zip(views) {
+            let row = GroupRow::new(view.clone(), changed);
+            txn.put(rows::group(group), &row);
+            self.groups.put(group, row);
         }
         self.publish(txn, context, Change::default());
         // Fields that no delta carries have changed.
         self.deltas.forget();
         if self.volume_named(volume).is_none() {
-            self.create_volume(txn, volume, Default::default(), &Labels::new())?;
+            self.create_volume(
+                txn,
+                volume,
+                (Default::default(), OpenPolicy::default(), self.formed()),
+                &Labels::new(),
+            )?;
         }
         Ok(Response::Done)
     }

@@ -10,7 +10,7 @@ use super::slow::Slow;
 use super::status::{observe, with_sessions};
 use super::steps::{ViewPlanner, blocked_groups};
 use super::watch::{LOOK_TICKS, Watch};
-use super::{Cluster, members, source};
+use super::{Cluster, growth, members, source};
 use crate::api::{Caller, ticks};
 use crate::command::{ClusterCommand, NodeChange, ViewChange, ViewStep, home};
 use crate::health::Observation;
@@ -41,6 +41,8 @@ pub(super) struct Nodes {
     rebuild: Rebuild,
     /// When primaries were last moved for balance.
     balanced: u64,
+    /// When the vacant sets were last examined.
+    tended: u64,
     /// Whether an event or elapsed time may have changed any node's health.
     dirty: bool,
 }
@@ -187,6 +189,13 @@ impl Nodes {
                 return Some(ClusterCommand::Update { nodes: Vec::new(), views });
             }
         }
+        // At most once for each look, because it reads every volume.
+        if live.ticks >= self.tended + LOOK_TICKS {
+            self.tended = live.ticks;
+            if let Some(command) = growth::tend_vacant(live) {
+                return Some(command);
+            }
+        }
         form_pool(live, cx.builds)
     }
 
@@ -206,7 +215,7 @@ impl Nodes {
         let live = self.liveness(cx);
         let impaired = self.slow.path_faults().filter(|(node, _)| !live.is_silent(*node));
         DiskFaults {
-            blocked: source::summary(blocked_groups(live).map(|(_, why)| why)),
+            blocked: source::summary(blocked_groups(live, live.machine.groups.iter()).map(|(_, why)| why)),
             refused: self.heartbeats.admission().refusals(live.ticks).into_iter().chain(impaired).collect(),
         }
     }

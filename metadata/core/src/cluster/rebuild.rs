@@ -11,10 +11,11 @@ use super::liveness::Liveness;
 use super::placement::moves::{Pace, Placed, Plan, plan};
 use super::placement::{Disk, LEVELS, Place, PlacementState, Topology, named_domain};
 use super::progress::{Progress, Stock};
+use super::sets;
 use super::slow::Slow;
 use crate::api::ticks;
 use crate::command::Move;
-use crate::tables::cluster::{GroupRow, NodeRow};
+use crate::tables::cluster::NodeRow;
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
 use std::collections::BTreeMap;
@@ -187,10 +188,17 @@ impl Rebuild {
         if self.rests.as_ref() == Some(&question) {
             return Vec::new();
         }
-        let topology = Topology::new(question.disks.clone(), machine.groups.len(), machine.settings.replicas);
-        let groups: Vec<Placed<'_>> = machine.groups.iter().map(GroupRow::placed).collect();
         let pace = Pace { per_node: live.config.limits.moves_per_node, at_once: MOVES_AT_ONCE };
-        let mut found = plan(&topology, &groups, pace, calm);
+        let mut found = Plan::default();
+        for range in sets::all(machine) {
+            for part in sets::parts(machine, range) {
+                let topology = Topology::new(question.disks.clone(), part.len(), machine.replicas(range.set));
+                let first = range.set.group(part.start);
+                let rows = machine.groups.starting_at(first).take(part.len());
+                let groups: Vec<Placed<'_>> = rows.map(|(_, row)| row.placed()).collect();
+                found.add(first, plan(&topology, &groups, pace, calm));
+            }
+        }
         let moves = std::mem::take(&mut found.moves);
         self.plan = found;
         self.rests = moves.is_empty().then_some(question);

@@ -108,7 +108,7 @@ impl Cluster {
                 if self.credentials.created_by(&node).count() >= NODE_VOLUMES_MAX {
                     return Err(invalid(format!("a node has at most {NODE_VOLUMES_MAX} volumes of its own")));
                 }
-                let created = self.create_volume(txn, name, (*limits, *open), labels)?;
+                let created = self.create_volume(txn, name, (*limits, *open, self.formed()), labels)?;
                 self.credentials.set_creator(txn, self.settings.volume_newest, &node);
                 return Ok(created);
             }

@@ -24,7 +24,7 @@ use crate::api::{Caller, Counters, ticks};
 use crate::command::{ViewStep, home};
 use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::NODE_TTL;
-use holdfast_types::{MemberId, NodeId};
+use holdfast_types::{GroupId, MemberId, NodeId};
 use holdfast_wire::admin::{SlowIn, Slowness};
 use holdfast_wire::reach::PathReport;
 use std::collections::{BTreeMap, BTreeSet};
@@ -316,8 +316,13 @@ impl Slow {
     }
 
     /// Removes slow and hung members, as long as enough others serve for writes to continue.
-    pub(super) fn slow_to_leave(&self, live: Liveness<'_>, row: &GroupRow, steps: &[ViewStep]) -> Vec<ViewStep> {
-        let needed = live.machine.settings.min_in_sync as usize;
+    pub(super) fn slow_to_leave(
+        &self,
+        live: Liveness<'_>,
+        (group, row): (GroupId, &GroupRow),
+        steps: &[ViewStep],
+    ) -> Vec<ViewStep> {
+        let needed = live.machine.min_in_sync(group);
         let mut serving = self.left(live, row, steps, &[DiskHealth::Serves]);
         let mut leave = Vec::new();
         let hangs = |member: &MemberId| live.health(*member) == DiskHealth::Hangs;
@@ -339,14 +344,13 @@ impl Slow {
     pub(super) fn is_better_without(
         &self,
         live: Liveness<'_>,
-        row: &GroupRow,
+        (group, row): (GroupId, &GroupRow),
         steps: &[ViewStep],
         place: Place,
     ) -> bool {
         // A member that a new leader has not heard from yet was alive a moment ago.
         let there = [DiskHealth::Serves, DiskHealth::Unknown];
-        self.is_late(live, place)
-            && self.left(live, row, steps, &there).len() >= live.machine.settings.min_in_sync as usize
+        self.is_late(live, place) && self.left(live, row, steps, &there).len() >= live.machine.min_in_sync(group)
     }
 
     /// Whether a disk is likely to delay writes.

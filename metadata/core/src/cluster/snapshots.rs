@@ -133,9 +133,10 @@ fn clone(
     let (_, mut family) = listed(cluster, snapshot)?;
     let (id, layer) = (cluster.settings.volume_newest.next(), family.layer(snapshot).unwrap_or(SnapshotNumber(0)));
     family.branch_from(snapshot, id).map_err(full)?;
-    cluster.create_volume(txn, name, (limits, open), labels)?;
+    cluster.create_volume(txn, name, (limits, open, cluster.formed()), labels)?;
     let mut entry = cluster.volumes[&id].clone();
     entry.record.origin = Some((family.id, layer));
+    entry.record.groups = cluster.range_of(family.id).groups;
     let record = entry.record.clone();
     cluster.put_volume(txn, entry);
     publish(cluster, txn, context, family, Some(nonce));

@@ -4,13 +4,15 @@
 //!   needs it for `statfs(2)`, and the next leader needs it until it has heard from every node.
 //! * Each byte is stored on `replicas` disks. A disk receives writes in proportion to the groups placed on it, so the
 //!   available space is what can be written until the first disk is full.
+//! * A volume's figures depend on its set's number of replicas, and on the disks that its own groups are on.
 //! * A dead node has no free space and receives no writes.
 //! * Mounts see the space of deleted volumes as free, because the leader purges those for a writer that needs it.
 
-use super::Cluster;
 use super::heard::Heard;
+use super::placement::Place;
+use super::{Cluster, sets};
 use crate::api::{Effect, ticks};
-use holdfast_types::{NodeId, ServerId};
+use holdfast_types::{GroupRange, NodeId, ServerId, VolumeId};
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use std::collections::BTreeMap;
@@ -26,20 +28,26 @@ const SHORT_BYTES: u64 = 1 << 30;
 /// This server's knowledge of the pool's space.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    /// The last value computed or received.
+    /// The last value computed or received, for the groups that the pool was formed with.
     known: Option<PoolSpace>,
+    /// The same for the other ranges that a volume may have.
+    others: Vec<(GroupRange, PoolSpace)>,
     said: u64,
-    /// The bytes in deleted volumes.
+    /// The bytes in all replicas of deleted volumes.
     deleted: u64,
 }
 
 impl Space {
     /// Answers questions about space. `heard` is each node's last heartbeat, if this server leads shard 0.
-    pub(crate) fn gauge<'a>(&self, machine: &'a Cluster, heard: Option<&'a BTreeMap<NodeId, Heard>>) -> PoolGauge<'a> {
-        PoolGauge { machine, heard, known: self.known, deleted: self.deleted }
+    pub(crate) fn gauge<'a>(
+        &'a self,
+        machine: &'a Cluster,
+        heard: Option<&'a BTreeMap<NodeId, Heard>>,
+    ) -> PoolGauge<'a> {
+        PoolGauge { machine, heard, stored: self, range: machine.formed() }
     }
 
-    /// Stores the bytes in deleted volumes.
+    /// Stores the bytes in all replicas of deleted volumes.
     pub(crate) fn set_deleted(&mut self, bytes: u64) {
         self.deleted = bytes;
     }
@@ -49,73 +57,118 @@ impl Space {
         self.known = Some(space);
     }
 
+    /// Stores the values for the other ranges.
+    pub(crate) fn hear_others(&mut self, spaces: Vec<(GroupRange, PoolSpace)>) {
+        self.others = spaces;
+    }
+
     /// As leader of shard 0, sends the current value to the other servers when it is due.
-    pub(crate) fn tick(&mut self, gauge: PoolGauge<'_>, me: ServerId, now: u64, out: &mut Vec<Effect>) {
+    pub(crate) fn tick(
+        &mut self,
+        (machine, heard): (&Cluster, Option<&BTreeMap<NodeId, Heard>>),
+        me: ServerId,
+        now: u64,
+        out: &mut Vec<Effect>,
+    ) {
         // The first value goes out at once: until then, each `close` waits for its data.
         if self.known.is_some() && now < self.said + SAY_TICKS {
             return;
         }
         self.said = now;
-        let Some(space) = gauge.measure() else { return };
-        self.known = Some(space);
-        let others = gauge.machine.servers.keys().copied().filter(|to| *to != me);
-        out.extend(others.map(|to| Effect::Send { to, message: PeerMessage::Space(space) }));
+        let measure = |range| space(machine, heard?, range);
+        let Some(formed) = measure(machine.formed()) else { return };
+        let sizes = |all: GroupRange| sets::parts(machine, all).map(move |part| GroupRange { groups: part.end, ..all });
+        let ranges = sets::all(machine).flat_map(sizes).filter(|range| *range != machine.formed());
+        self.known = Some(formed);
+        self.others = ranges.filter_map(|range| Some((range, measure(range)?))).collect();
+        for to in machine.servers.keys().copied().filter(|to| *to != me) {
+            out.push(Effect::Send { to, message: PeerMessage::Space(formed) });
+            if !self.others.is_empty() {
+                out.push(Effect::Send { to, message: PeerMessage::Spaces(self.others.clone()) });
+            }
+        }
     }
 }
 
-/// Computes the pool's space on demand.
+/// Computes the pool's space on demand, as the volumes in one range of groups see it.
 #[derive(Clone, Copy)]
 pub(crate) struct PoolGauge<'a> {
     machine: &'a Cluster,
     heard: Option<&'a BTreeMap<NodeId, Heard>>,
-    known: Option<PoolSpace>,
-    deleted: u64,
+    stored: &'a Space,
+    range: GroupRange,
 }
 
 impl PoolGauge<'_> {
+    /// The gauge for the volumes of a family.
+    pub(crate) fn of(self, family: VolumeId) -> Self {
+        Self { range: self.machine.range_of(family), ..self }
+    }
+
     /// The pool's space, as far as this server knows.
     pub(crate) fn space(&self) -> PoolSpace {
-        let PoolSpace { total, free, available } = self.measure().or(self.known).unwrap_or_else(|| {
-            // The leader is new and no value has arrived yet.
-            let total = self.machine.pool_bytes();
+        let PoolSpace { total, free, available } = self.measure().unwrap_or_else(|| {
+            // The leader or the range is new, and no value has arrived yet.
+            let total = capacity(self.machine, self.range);
             PoolSpace { total, free: total, available: total }
         });
-        let more = self.deleted.min(total.saturating_sub(free));
+        let more = (self.stored.deleted / replicas(self.machine, self.range)).min(total.saturating_sub(free));
         PoolSpace { total, free: free + more, available: available + more }
     }
 
     /// The space that each of so many sessions may count on, or 0 while the pool's space is unknown. Half is held back
     /// for sessions that write without asking, and for disks that fill unevenly.
     pub(crate) fn share(&self, sessions: usize) -> u64 {
-        self.measure().or(self.known).map_or(0, |space| space.available / 2 / sessions.max(1) as u64)
+        self.measure().map_or(0, |space| space.available / 2 / sessions.max(1) as u64)
     }
 
-    /// `None` unless the pool is formed, and this server leads shard 0 and has heard from all live nodes.
+    /// The current value if this server leads shard 0 and has heard from all live nodes, or else the last one.
     fn measure(&self) -> Option<PoolSpace> {
-        space(self.machine, self.heard.filter(|_| self.machine.settings.groups > 0)?)
+        let other = || self.stored.others.iter().find(|(range, _)| *range == self.range).map(|(_, space)| *space);
+        let known = || if self.range == self.machine.formed() { self.stored.known } else { other() };
+        self.heard.and_then(|heard| space(self.machine, heard, self.range)).or_else(known)
     }
 }
 
-/// The pool's space, or `None` unless every live node is among those heard.
-pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> Option<PoolSpace> {
-    let kept = machine.groups.kept();
-    let groups = machine.groups.len() as u64;
+/// The space of the volumes in a range, or `None` unless the pool is formed and every live node is among those heard.
+pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: GroupRange) -> Option<PoolSpace> {
+    if machine.groups.is_empty() {
+        return None;
+    }
     let (mut free, mut available) = (0_u64, u64::MAX);
     for (node, row) in machine.present() {
         if !row.record.alive {
             continue;
         }
         for disk in heard.get(node)?.disks.iter().filter(|disk| !disk.failed) {
-            free = free.saturating_add(disk.free);
-            let here = kept.get(&(*node, disk.id)).map_or(0, |kept| kept.homes);
+            if serves(machine, (*node, disk.id), range) {
+                free = free.saturating_add(disk.free);
+            }
+            let here = machine.groups.homes_on((*node, disk.id), range);
             if here > 0 {
-                available = available.min(times(disk, groups, u64::from(here)));
+                available = available.min(times(disk, range.groups.into(), here.into()));
             }
         }
     }
-    let total = machine.pool_bytes();
-    let free = (free / u64::from(machine.settings.replicas.max(1))).min(total);
+    let total = capacity(machine, range);
+    let free = (free / replicas(machine, range)).min(total);
     Some(PoolSpace { total, free, available: available.min(free) })
+}
+
+/// The capacity of a range's disks after replication, in bytes.
+fn capacity(machine: &Cluster, range: GroupRange) -> u64 {
+    let disks = machine.present().flat_map(|(node, row)| row.record.disks.iter().map(move |disk| (*node, disk)));
+    let disks = disks.filter(|(node, disk)| serves(machine, (*node, disk.id), range));
+    disks.map(|(_, disk)| disk.capacity).sum::<u64>() / replicas(machine, range)
+}
+
+/// Whether a disk counts towards a range's size. For the groups that the pool was formed with, every disk does.
+fn serves(machine: &Cluster, place: Place, range: GroupRange) -> bool {
+    range == machine.formed() || machine.groups.homes_on(place, range) > 0
+}
+
+fn replicas(machine: &Cluster, range: GroupRange) -> u64 {
+    machine.replicas(range.set).max(1).into()
 }
 
 /// The bytes of file data to remove so that no disk in use is about to refuse writes. 0 if none is.
@@ -131,7 +184,7 @@ pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> u
     missing.max().map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
-/// The bytes that the pool can take before this disk is full. The disk holds `here` of the pool's `groups` groups.
+/// The bytes that the pool can take before this disk is full. The disk holds `here` of a volume's `groups` groups.
 fn times(disk: &DiskState, groups: u64, here: u64) -> u64 {
     let room = disk.free.saturating_sub(disk.reserve);
     let bytes = u128::from(room) * u128::from(groups) / u128::from(here.max(1));

@@ -1,15 +1,15 @@
 //! The cluster status, as shard 0's leader reports it.
 
-use super::Cluster;
 use super::heard::{DISK_HANGS_MS, DiskHealth};
 use super::liveness::Liveness;
 use super::rebuild::Rebuild;
 use super::slow::Slow;
 use super::space::space;
+use super::{Cluster, sets};
 use crate::health::{Absence, DiskFacts, Observation};
 use crate::tables::cluster::{GroupRow, NodeRow};
 use crate::tables::session::{Phase, SessionRow};
-use holdfast_types::{GroupId, MemberId, NodeId, SessionId};
+use holdfast_types::{GroupId, MemberId, NodeId, SessionId, SetId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
 use holdfast_wire::health::GroupState;
 use holdfast_wire::metadata::DiskState;
@@ -21,18 +21,24 @@ const DEGRADED_SHOWN: usize = 32;
 /// The state of the pool, without sessions and builds.
 pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Observation {
     let machine = live.machine;
-    let groups: Vec<GroupState> = machine.groups.iter().map(|row| group_state(live, row)).collect();
-    let is_degraded = |(_, state): &(u32, &GroupState)| !matches!(state, GroupState::Healthy | GroupState::Moving);
-    let degraded = || (0..).zip(&groups).filter(is_degraded);
+    let vacant = sets::vacant(machine);
+    let state = |(group, row): (GroupId, &GroupRow)| {
+        if vacant.contains(&group.set()) { GroupState::Healthy } else { group_state(live, group, row) }
+    };
+    let groups: Vec<GroupState> = machine.groups.iter().map(state).collect();
+    let is_degraded = |(_, state): &(GroupId, &GroupState)| !matches!(state, GroupState::Healthy | GroupState::Moving);
+    let degraded = || machine.groups.iter().map(|(group, _)| group).zip(&groups).filter(is_degraded);
+    let blocked = degraded().filter(|(group, state)| **state == GroupState::Blocked && group.set() != SetId::DEFAULT);
+    let blocked_elsewhere = blocked.map(|(group, _)| group).collect();
     let gone = machine.nodes.iter().filter(|(_, row)| row.place == StoragePlace::Gone);
     let status = ClusterStatus {
         cluster: live.config.cluster,
         version: machine.version(),
         replicas: machine.settings.replicas,
-        groups_total: machine.settings.groups,
+        groups_total: groups.len() as u32,
         groups_degraded: degraded().count() as u32,
         groups_waiting: groups.iter().filter(|state| **state == GroupState::Blocked).count() as u32,
-        degraded: degraded().take(DEGRADED_SHOWN).map(|(number, _)| GroupId(number)).collect(),
+        degraded: degraded().take(DEGRADED_SHOWN).map(|(group, _)| group).collect(),
         metadata: machine.server_records(),
         storage: machine.present().map(|(_, row)| storage_status(live, slow, rebuild, row)).collect(),
         storage_gone: gone.map(|(id, _)| *id).collect(),
@@ -48,7 +54,8 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
     };
     Observation {
         groups,
-        pool: space(machine, live.heard()).filter(|_| !machine.groups.is_empty()),
+        blocked_elsewhere,
+        pool: space(machine, live.heard(), machine.formed()),
         disks: disks.map(|(node, disk)| ((node, disk.id), facts(disk))).collect(),
         absences: down.map(|node| (node.id, absence(live, node.id))).collect(),
         level: machine.level(),
@@ -56,15 +63,15 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
     }
 }
 
-fn group_state(live: Liveness<'_>, row: &GroupRow) -> GroupState {
-    let (view, settings) = (&row.view, &live.machine.settings);
+fn group_state(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> GroupState {
+    let (view, replicas) = (&row.view, live.machine.replicas(group.set()) as usize);
     let health = || view.in_sync.iter().map(|member| live.health(*member));
     let is_down = health().all(|health| health == DiskHealth::Gone)
         || health().any(|health| health == DiskHealth::OtherIncarnation);
-    match view.in_sync.len() as u32 {
-        in_sync if is_down || in_sync < settings.min_in_sync => GroupState::Blocked,
-        in_sync if in_sync < settings.replicas && view.syncing.is_empty() => GroupState::Degraded,
-        in_sync if in_sync < settings.replicas => GroupState::Rebuilding,
+    match view.in_sync.len() {
+        in_sync if is_down || in_sync < live.machine.min_in_sync(group) => GroupState::Blocked,
+        in_sync if in_sync < replicas && view.syncing.is_empty() => GroupState::Degraded,
+        in_sync if in_sync < replicas => GroupState::Rebuilding,
         _ if view.syncing.is_empty() && row.leaving.is_empty() => GroupState::Healthy,
         _ => GroupState::Moving,
     }

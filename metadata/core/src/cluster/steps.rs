@@ -96,7 +96,7 @@ impl ViewPlanner {
             self.reforming.remove(&group);
             let gone = health.iter().filter(|(_, health)| !stays(health) && *health != DiskHealth::Hangs);
             steps.extend(gone.map(|(member, _)| ViewStep::Remove { member: *member }));
-            steps.extend(slow.slow_to_leave(live, row, &steps));
+            steps.extend(slow.slow_to_leave(live, (group, row), &steps));
             let departing = departing(live, row);
             steps.extend(if departing.is_empty() { self.returning(live, slow, group, row, &steps) } else { departing });
             steps.extend(slow.lead_elsewhere(live, row, &steps));
@@ -138,7 +138,7 @@ impl ViewPlanner {
                 continue;
             }
             let Some(incarnation) = heard.usable(*disk) else { continue };
-            if slow.is_better_without(live, row, before, (*node, *disk)) {
+            if slow.is_better_without(live, (group, row), before, (*node, *disk)) {
                 continue;
             }
             let member = MemberId { node: *node, disk: *disk, incarnation };
@@ -166,14 +166,14 @@ impl ViewPlanner {
         reporter: MemberId,
         silent: &[MemberId],
     ) -> Option<MemberId> {
-        let view = &live.machine.groups.get(group.0 as usize)?.view;
-        let needed = live.machine.settings.min_in_sync as usize;
+        let view = &live.machine.groups.get(group)?.view;
+        let needed = live.machine.min_in_sync(group);
         if member != reporter && slow.is_impaired(reporter.node) {
             return None;
         }
         if reporter == view.primary && member != reporter && view.in_sync.contains(&member) {
             if view.in_sync.len() <= needed {
-                return on_smaller_side(live, view, member, silent);
+                return on_smaller_side(live, (view, needed), member, silent);
             }
             let unheard = |other: &&MemberId| **other == member || silent.contains(other);
             let unheard: Vec<&MemberId> = view.in_sync.iter().filter(unheard).collect();
@@ -187,12 +187,12 @@ impl ViewPlanner {
     /// Whether a report justifies an eviction. A backup is evicted on the primary's report. The primary is evicted on
     /// two members' reports, or on one if it is also silent. The view must keep `min_in_sync` members.
     fn may_evict(&mut self, live: Liveness<'_>, group: GroupId, member: MemberId, reporter: MemberId) -> bool {
-        let Some(row) = live.machine.groups.get(group.0 as usize) else { return false };
+        let Some(row) = live.machine.groups.get(group) else { return false };
         let view = &row.view;
         if !view.has(member) || !view.has(reporter) {
             return false;
         }
-        let needed = live.machine.settings.min_in_sync as usize;
+        let needed = live.machine.min_in_sync(group);
         let spared = view.syncing.contains(&member) || view.in_sync.len() > needed;
         if member == reporter {
             // A primary with a damaged replica asks for its own eviction.
@@ -218,8 +218,12 @@ impl ViewPlanner {
 /// If the primary cannot reach `member`, nothing commits, so no syncing member can be promoted either. The view must
 /// first shrink to the side of the partition that has `min_in_sync` members, counting syncing ones. Every in-sync
 /// member holds all acknowledged data, so either side can resync its own.
-fn on_smaller_side(live: Liveness<'_>, view: &View, member: MemberId, silent: &[MemberId]) -> Option<MemberId> {
-    let needed = live.machine.settings.min_in_sync as usize;
+fn on_smaller_side(
+    live: Liveness<'_>,
+    (view, needed): (&View, usize),
+    member: MemberId,
+    silent: &[MemberId],
+) -> Option<MemberId> {
     let serves = |other: &MemberId| is_on_time(live, other.node) && live.health(*other) == DiskHealth::Serves;
     let (far, near): (Vec<_>, Vec<_>) = view.members().filter(serves).partition(|other| silent.contains(other));
     if !far.contains(&member) || !near.contains(&view.primary) {
@@ -266,9 +270,12 @@ fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
     Candidates { group, row, last_writable: machine.last_writable.get(&group), presence, unchecked }.verdict()
 }
 
-/// The groups that wait for an operator, each with the view change that restarts it.
-pub(super) fn blocked_groups(live: Liveness<'_>) -> impl Iterator<Item = (ViewChange, BlockedGroups)> {
-    (0..).map(GroupId).zip(live.machine.groups.iter()).filter_map(move |(group, row)| {
+/// Those of `groups` that wait for an operator, each with the view change that restarts it.
+pub(super) fn blocked_groups<'a>(
+    live: Liveness<'a>,
+    groups: impl Iterator<Item = (GroupId, &'a GroupRow)>,
+) -> impl Iterator<Item = (ViewChange, BlockedGroups)> {
+    groups.filter_map(move |(group, row)| {
         let Verdict::Blocked { step, why } = verdict(live, group, row) else { return None };
         Some((ViewChange { group, epoch: row.view.epoch, steps: vec![step] }, why))
     })

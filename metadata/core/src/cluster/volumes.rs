@@ -6,7 +6,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::cluster::{self as rows, VolumeEntryRow};
 use crate::txn::Txn;
-use holdfast_types::{ShardId, SnapshotNumber, VolumeId};
+use holdfast_types::{GroupRange, ShardId, SnapshotNumber, VolumeId};
 use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -75,7 +75,7 @@ impl Cluster {
         &mut self,
         txn: &mut Txn<'_>,
         name: &str,
-        (limits, open): (Limits, OpenPolicy),
+        (limits, open, range): (Limits, OpenPolicy, GroupRange),
         labels: &Labels,
     ) -> Applied<Response> {
         sound(check_volume_name(name))?;
@@ -91,9 +91,9 @@ impl Cluster {
         if self.families.with_full_name(name).is_some() {
             return Err(Fail::Refused(MetadataError::SnapshotExists { name: name.into() }));
         }
-        let id = self.settings.volume_newest.next();
+        self.settings.volume_newest = self.settings.volume_newest.next();
+        let id = range.volume(self.settings.volume_newest, self.settings.groups);
         let record = self.new_record(id, name, (limits, open));
-        self.settings.volume_newest = id;
         txn.put(rows::settings(), &self.settings);
         let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels: labels.clone() };
         self.put_volume(txn, row);
@@ -104,7 +104,7 @@ impl Cluster {
         VolumeRecord {
             id,
             name: name.into(),
-            groups: self.settings.groups,
+            groups: self.range_of(id).groups,
             placement_version: PLACEMENT_VERSION,
             snapshot: SnapshotNumber(0),
             origin: None,

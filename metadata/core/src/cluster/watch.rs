@@ -12,7 +12,7 @@
 //! The full scan should find nothing new (`Counters::views_overlooked` stays 0). It exists so that a bug in the other
 //! triggers causes only a delay, not a group that is neglected forever.
 
-use super::groups;
+use super::groups::{self, Groups};
 use super::heard::DISK_HANGS_MS;
 use super::liveness::Liveness;
 use super::slow::Slow;
@@ -64,7 +64,7 @@ pub(super) struct Watch {
     /// Groups that wait for a heartbeat, or for more members after a power loss.
     waiting: BTreeSet<GroupId>,
     /// The next group in the full scan.
-    turn: usize,
+    turn: GroupId,
 }
 
 impl Watch {
@@ -94,11 +94,11 @@ impl Watch {
     }
 
     /// The next groups in the full scan.
-    fn take_turns(&mut self, groups: usize) -> impl Iterator<Item = GroupId> + use<> {
-        let first = self.turn;
-        let turns = TURNS.min(groups);
-        self.turn = (first + turns) % groups.max(1);
-        (first..first + turns).map(move |number| GroupId((number % groups) as u32))
+    fn take_turns(&mut self, groups: &Groups) -> Vec<GroupId> {
+        let round = groups.starting_at(self.turn).chain(groups.iter()).map(|(group, _)| group);
+        let turns: Vec<GroupId> = round.take(TURNS.min(groups.len())).collect();
+        self.turn = turns.last().map_or(self.turn, |last| last.next());
+        turns
     }
 
     /// The view changes called for by `nodes`, changed rows and ended waits. `all` means that `nodes` lists every node.
@@ -119,7 +119,7 @@ impl Watch {
         changes.extend(due.iter().filter_map(|group| self.look_at(live, slow, planner, *group)));
         let found = changes.len();
         if all && live.ticks.is_multiple_of(LOOK_TICKS) {
-            let turns = self.take_turns(live.machine.groups.len()).filter(|group| !due.contains(group));
+            let turns = self.take_turns(&live.machine.groups).into_iter().filter(|group| !due.contains(group));
             changes.extend(turns.filter_map(|group| self.look_at(live, slow, planner, group)));
         }
         counters.views_overlooked += (changes.len() - found) as u64;
@@ -133,7 +133,7 @@ impl Watch {
         let mut due = std::mem::take(&mut self.due);
         match self.seen.and_then(|seen| machine.groups_changed_since(seen)) {
             Some(changed) => due.extend(changed),
-            None => due.extend((0..machine.groups.len() as u32).map(GroupId)),
+            None => due.extend(machine.groups.iter().map(|(group, _)| group)),
         }
         self.seen = Some(machine.version());
         for &node in nodes {
@@ -152,7 +152,7 @@ impl Watch {
     /// Examining a group reads the current state of all its nodes. If that differs from a node's recorded state, drops
     /// the record, so that the node's groups are examined again even if the state reverts in the meantime.
     fn forget_passing(&mut self, live: Liveness<'_>, slow: &Slow, due: &BTreeSet<GroupId>, but: &BTreeSet<NodeId>) {
-        let rows = due.iter().map(|group| &live.machine.groups[group.0 as usize]);
+        let rows = due.iter().filter_map(|group| live.machine.groups.get(*group));
         let others: BTreeSet<NodeId> = rows.flat_map(groups::nodes).filter(|node| !but.contains(node)).collect();
         for node in others {
             if self.stood.get(&node).is_some_and(|stood| *stood != node_health(live, slow, node)) {
@@ -169,7 +169,7 @@ impl Watch {
         planner: &mut ViewPlanner,
         group: GroupId,
     ) -> Option<ViewChange> {
-        let row = &live.machine.groups[group.0 as usize];
+        let row = live.machine.groups.get(group)?;
         let mut waits = false;
         let steps = planner.steps(live, slow, group, row, &mut waits);
         if waits || planner.is_reforming(group) {

@@ -51,6 +51,7 @@ codes! {
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
     GroupsDegraded "groups_degraded" Degraded "The data in these groups survives fewer further failures.";
     GroupsBlocked "groups_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up.";
+    VolumeBlocked "volume_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up. Volumes with another number of replicas are not affected.";
     GroupsNeedRecovery "groups_need_recovery" Unavailable "Reads and writes in these groups wait.";
     Rebuilding "rebuilding" Notice "The copying takes some disk and network bandwidth.";
     PoolNearlyFull "pool_nearly_full" Warning "Writes will fail with ENOSPC once any one disk is full.";

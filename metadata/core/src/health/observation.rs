@@ -1,6 +1,6 @@
 //! The input of the health model, and the names of its subjects.
 
-use holdfast_types::{DiskId, NodeId, ServerId};
+use holdfast_types::{DiskId, GroupId, NodeId, ServerId};
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
@@ -24,6 +24,8 @@ pub struct Observation {
     pub faults: DiskFaults,
     /// The state of each group.
     pub groups: Vec<GroupState>,
+    /// The blocked groups outside the default set, ascending.
+    pub blocked_elsewhere: Vec<GroupId>,
     /// The pool's space.
     pub pool: Option<PoolSpace>,
     /// The disks of the nodes that this leader has heard from.
@@ -61,6 +63,7 @@ impl Observation {
             status,
             faults: DiskFaults::default(),
             groups: Vec::new(),
+            blocked_elsewhere: Vec::new(),
             pool: None,
             disks: BTreeMap::new(),
             reports: BTreeMap::new(),

@@ -2,10 +2,10 @@
 
 use super::code::Code;
 use super::observation::{Absence, Observation, disk_subject, node_subject, some_of};
-use holdfast_types::{DiskId, NodeId, readable};
+use holdfast_types::{DiskId, NodeId, SetId, readable};
 use holdfast_wire::admin::{DiskStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::evidence::{BlockedGroups, Risk};
-use holdfast_wire::health::{CLUSTER, Finding, Severity};
+use holdfast_wire::health::{CLUSTER, Finding, Severity, volume_subject};
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -130,7 +130,8 @@ fn damage(seen: &Observation, node: &StorageStatus, disk: DiskId) -> Option<Find
 /// The findings about groups. They name the nodes and disks among `faults` that can be the cause.
 fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
     let status = &seen.status;
-    let (all, degraded, blocked) = (status.groups_total, status.groups_degraded, status.groups_waiting);
+    let (all, degraded) = (status.groups_total, status.groups_degraded);
+    let blocked = status.groups_waiting.saturating_sub(seen.blocked_elsewhere.len() as u32);
     if all == 0 {
         let summary = "the pool is not formed yet: some storage nodes have not joined";
         let action = "Start every storage node that `holdfast init` wrote: holdfast storage --config FILE";
@@ -148,7 +149,7 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
         [] => format!("Wait until {follow}"),
         causes => format!("Bring back {}. Then wait until {follow}", some_of(causes)),
     };
-    let mut findings = Vec::new();
+    let mut findings = blocked_volumes(seen, &action);
     if blocked > 0 {
         let summary = format!("{blocked} groups have too few members in sync: their writes wait");
         findings.push(Code::GroupsBlocked.finding(CLUSTER, summary, &action));
@@ -156,6 +157,26 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
     if degraded > 0 {
         let summary = format!("{degraded} of {all} groups have too few replicas");
         findings.push(Code::GroupsDegraded.finding(CLUSTER, summary, action));
+    }
+    findings
+}
+
+/// The findings about blocked groups outside the default set: one for each volume that has chunks in them.
+fn blocked_volumes(seen: &Observation, action: &str) -> Vec<Finding> {
+    let below = |group| seen.blocked_elsewhere.partition_point(|other| *other < group);
+    let of_volume = seen.volumes.iter().filter_map(|volume| {
+        let (replicas, subject) = (volume.record.replicas()?, volume_subject(&volume.record.name));
+        let (set, groups) = (SetId(replicas), volume.record.groups);
+        let blocked = below(set.group(groups)) - below(set.group(0));
+        let summary =
+            format!("{subject} (replicas={replicas}): {blocked} of its {groups} groups have too few members in sync");
+        (blocked > 0).then(|| Code::VolumeBlocked.finding(subject, summary, action))
+    });
+    let mut findings: Vec<Finding> = of_volume.collect();
+    if findings.is_empty() && !seen.blocked_elsewhere.is_empty() {
+        let blocked = seen.blocked_elsewhere.len();
+        let summary = format!("{blocked} groups that only snapshots or deleted volumes may use have too few members");
+        findings.push(Finding { severity: Severity::Warning, ..Code::VolumeBlocked.finding(CLUSTER, summary, action) });
     }
     findings
 }

@@ -87,7 +87,9 @@ impl Changes {
 fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
     let is_valid = |name| cluster.credentials.named(name).is_some_and(|(_, row)| row.standing == Standing::Valid);
     match request {
-        Request::CreateVolume { name, .. } => cluster.volume_named(name).is_some(),
+        Request::CreateVolume { name, .. } | Request::CreateReplicated { name, .. } => {
+            cluster.volume_named(name).is_some()
+        }
         Request::DeleteVolume { name, .. } => cluster.volume_named(name).is_none(),
         Request::UndeleteVolume { volume, name } => cluster.volume_named(name).is_some_and(|now| now.id == *volume),
         Request::PurgeVolume { volume } => {
@@ -152,6 +154,11 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             ("backup_target_set", format!("backup target {name}"), what)
         }
         Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
+        Request::CreateReplicated { name, limits, replicas, .. } => (
+            "volume_created",
+            volume_subject(name),
+            format!("was created with {} and replicas={replicas}", shown(*limits)),
+        ),
         Request::CreateVolume { name, limits, .. } => {
             ("volume_created", volume_subject(name), format!("was created with {}", shown(*limits)))
         }

@@ -17,7 +17,8 @@ mod tracker;
 mod usage;
 
 pub(crate) use own::Condition;
-pub(crate) use usage::{deleted, usage, used};
+use usage::deleted;
+pub(crate) use usage::{deleted_replicas, usage, used};
 
 use crate::api::{Caller, Effect, ticks};
 use crate::clock::Clock;

@@ -7,7 +7,7 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use crate::volumes::Volumes;
 use holdfast_store::Batch;
-use holdfast_types::VolumeId;
+use holdfast_types::{SetId, VolumeId};
 use holdfast_wire::health::VolumeUse;
 use std::collections::BTreeMap;
 
@@ -31,6 +31,15 @@ pub(crate) fn deleted(cluster: &Cluster, volumes: &Replica<Volumes>) -> DeletedU
     let bytes =
         rows.keys().filter_map(|id| used(volumes, *id)).fold(0, |sum: u64, (bytes, _)| sum.saturating_add(bytes));
     DeletedUse { volumes: rows.len() as u64, bytes }
+}
+
+/// The bytes in all replicas of the deleted volumes.
+pub(crate) fn deleted_replicas(cluster: &Cluster, volumes: &Replica<Volumes>) -> u64 {
+    let stored = cluster.deleted.rows().iter().filter_map(|(id, row)| {
+        let replicas = cluster.replicas(SetId::of(row.entry.record.family()));
+        Some(used(volumes, *id)?.0.saturating_mul(replicas.into()))
+    });
+    stored.fold(0, u64::saturating_add)
 }
 
 /// A volume's bytes and inodes, or `None` if its row is unreadable.

@@ -18,7 +18,7 @@ use super::leap::Leap;
 use crate::cluster::placement::Place;
 use crate::command::home;
 use crate::tables::cluster::GroupRow;
-use holdfast_types::{Epoch, GroupId, MemberId, NodeId, OpNumber};
+use holdfast_types::{Epoch, GroupId, MapVersion, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::HeldByNode;
 use holdfast_wire::map::{ClusterMap, View};
 use std::collections::BTreeMap;
@@ -30,6 +30,7 @@ pub(super) struct Known<'a> {
     /// The disks with data of each group, and the number of each disk's last operation.
     pub(super) holders: BTreeMap<GroupId, Vec<(MemberId, OpNumber)>>,
     pub(super) leap: Leap,
+    /// Of the default set.
     pub(super) replicas: usize,
 }
 
@@ -52,19 +53,33 @@ pub(super) fn holders(held: &BTreeMap<NodeId, HeldByNode>) -> BTreeMap<GroupId, 
 }
 
 impl Known<'_> {
+    /// A stand-in for the row of a group that was added after the backup of shard 0, and whether the newest map has the
+    /// group. If it does not, the members are a guess among `disks`, which has one disk of each node.
+    pub(super) fn added(&self, group: GroupId, disks: &[MemberId]) -> Option<(GroupRow, bool)> {
+        if let Some(view) = self.newest.and_then(|map| map.view(group)) {
+            let row = GroupRow::new(view.clone(), MapVersion(0));
+            return Some((GroupRow { homes: Vec::new(), ..row }, true));
+        }
+        let replicas = group.set().replicas().map_or(self.replicas, |replicas| replicas as usize);
+        let turn = disks.iter().cycle().skip(group.number() as usize % disks.len().max(1));
+        let mut in_sync: Vec<MemberId> = turn.take(replicas.min(disks.len())).copied().collect();
+        let primary = *in_sync.first()?;
+        in_sync.sort_unstable();
+        Some((GroupRow::new(View { epoch: Epoch(0), primary, in_sync, syncing: Vec::new() }, MapVersion(0)), false))
+    }
+
     /// A group after the restore, or `None` if its epoch would overflow.
     pub(super) fn regroup(&self, group: GroupId, before: &GroupRow) -> Option<Regrouped> {
-        let number = group.0 as usize;
-        let newest = self.newest.and_then(|map| Some((map.views.get(number)?, map.homes.get(number)?)));
+        let newest = self.newest.and_then(|map| Some((map.view(group)?, map.homes_of(group))));
         let (view, kept) = match newest {
-            Some((view, kept)) if view.epoch >= before.view.epoch => (view.clone(), kept.clone()),
+            Some((view, kept)) if view.epoch >= before.view.epoch => (view.clone(), kept.to_vec()),
             Some(_) | None => (before.view.clone(), before.kept()),
         };
         let none = Vec::new();
         let holders = self.holders.get(&group).unwrap_or(&none);
         let written = holders.iter().map(|(_, last)| last.epoch).max().unwrap_or_default();
         let epoch = Epoch(self.leap.epoch(view.epoch.max(written).0)?);
-        let (homes, mut leaving) = self.homes(before, &view, kept);
+        let (homes, mut leaving) = self.homes(group, before, &view, kept);
         let compared = written > view.epoch;
         let (mut next, mut unknown) = (View { epoch, ..view.clone() }, false);
         if compared {
@@ -87,7 +102,7 @@ impl Known<'_> {
     }
 
     /// Splits a map's single list of a group's disks into homes and former homes.
-    fn homes(&self, before: &GroupRow, view: &View, kept: Vec<Place>) -> (Vec<Place>, Vec<Place>) {
+    fn homes(&self, group: GroupId, before: &GroupRow, view: &View, kept: Vec<Place>) -> (Vec<Place>, Vec<Place>) {
         let same = |places: &[Place]| {
             let mut sorted = places.to_vec();
             sorted.sort_unstable();
@@ -100,9 +115,10 @@ impl Known<'_> {
         let in_sync = |place: &Place| view.in_sync.iter().any(|member| home(*member) == *place);
         let mut ordered = kept;
         ordered.sort_by_key(|place| (*place != home(view.primary), !in_sync(place)));
+        let replicas = group.set().replicas().map_or(self.replicas, |replicas| replicas as usize);
         let (mut homes, mut leaving) = (Vec::<Place>::new(), Vec::new());
         for place in ordered {
-            if homes.len() < self.replicas && homes.iter().all(|other| other.0 != place.0) {
+            if homes.len() < replicas && homes.iter().all(|other| other.0 != place.0) {
                 homes.push(place);
             } else {
                 leaving.push(place);

@@ -37,7 +37,8 @@ use bytes::Bytes;
 use groups::Known;
 use holdfast_store::{Batch, KeyRange, MemoryTable, StoreError, Table, View};
 use holdfast_types::{
-    GroupId, InodeId, LogIndex, MapVersion, NodeId, ServerId, SessionId, ShardId, Term, Timestamp, VolumeId,
+    GroupId, GroupRange, InodeId, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId, Term,
+    Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, ServerPlace, StoragePlace};
 use holdfast_wire::family::Family;
@@ -280,8 +281,9 @@ impl Survey {
         plan.check_server(machine.settings.version)?;
         let leap = Leap::between(plan.created, plan.now)
             .ok_or(RestoreError::Clock { created: plan.created.seconds, now: plan.now.seconds })?;
-        let groups = machine.groups.len();
-        let newer = |held: &&HeldByNode| held.map.version > machine.settings.version && held.map.views.len() == groups;
+        let newer = |held: &&HeldByNode| {
+            held.map.version > machine.settings.version && held.map.formed() == machine.settings.groups
+        };
         let newest = plan.held.iter().filter(|(_, held)| newer(held)).max_by_key(|(_, held)| held.map.version);
         let maps = || plan.held.values().map(|held| &held.map);
         // Leap from the highest value that the backup or any storage node knows.
@@ -306,7 +308,6 @@ impl Survey {
             cluster: Batch::new(),
             outcome: Outcome {
                 learned_from: newest.map(|(node, _)| *node),
-                groups,
                 sessions: self.attached,
                 ..Outcome::default()
             },
@@ -424,26 +425,19 @@ impl Restoration {
         // The upgrade may have been finalized after the backup, and the disks then hold records of the higher level.
         let levels = plan.held.values().map(|held| held.map.feature_level).filter(|_| settings.groups > 0);
         settings.feature_level = levels.fold(settings.feature_level, u32::max);
-        let newest_volume = settings.volume_newest.max(survey.volumes.keys().max().copied().unwrap_or_default());
+        let newest_volume =
+            settings.volume_newest.max(survey.volumes.keys().map(|id| id.serial()).max().unwrap_or_default());
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
         batch.put(rows::settings(), settings.encode());
-        for (id, row) in nodes(&machine, newest) {
-            batch.put(rows::node(id), row.encode());
-        }
+        let nodes = nodes(&machine, newest);
+        nodes.iter().for_each(|(id, row)| batch.put(rows::node(*id), row.encode()));
         let known = Known {
             newest,
             holders: groups::holders(&plan.held),
             leap: self.leap,
             replicas: settings.replicas as usize,
         };
-        for (number, row) in machine.groups.iter().enumerate() {
-            let group = GroupId(number as u32);
-            let mut regrouped = known.regroup(group, row).ok_or(RestoreError::Exhausted("epoch"))?;
-            regrouped.row.changed = version;
-            batch.put(rows::group(group), regrouped.row.encode());
-            self.outcome.compared.extend(regrouped.compared.then_some(group));
-            self.outcome.unknown.extend(regrouped.unknown.then_some(group));
-        }
+        self.groups(survey, (&machine, &nodes), &known, &mut batch)?;
         if !self.outcome.unknown.is_empty() && !plan.accept_unknown {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
@@ -452,6 +446,34 @@ impl Restoration {
             batch.put(rows::server(id), row.encode());
         }
         self.cluster = batch;
+        Ok(())
+    }
+
+    /// Builds the rows of the backup's groups, and of those that only the newest map or a volume of shard 1 knows.
+    fn groups(
+        &mut self,
+        survey: &Survey,
+        (machine, nodes): (&Cluster, &BTreeMap<NodeId, NodeRow>),
+        known: &Known<'_>,
+        batch: &mut Batch,
+    ) -> Result<(), RestoreError> {
+        let mut all: BTreeSet<GroupId> = machine.groups.iter().map(|(group, _)| group).collect();
+        all.extend(known.newest.into_iter().flat_map(ClusterMap::groups).map(|(group, _)| group));
+        let families = survey.volumes.values().map(VolumeRecord::family).chain(survey.families.keys().copied());
+        let ranges: BTreeSet<GroupRange> = families.map(|family| machine.range_of(family)).collect();
+        all.extend(ranges.into_iter().flat_map(GroupRange::ids));
+        let present = nodes.values().filter(|row| row.place != StoragePlace::Gone);
+        let disks: Vec<MemberId> = present.filter_map(|row| crate::cluster::members(&row.record).next()).collect();
+        self.outcome.groups = all.len();
+        for group in all {
+            let row = machine.groups.get(group).map(|row| (row.clone(), true)).or_else(|| known.added(group, &disks));
+            let (row, is_known) = row.ok_or_else(|| RestoreError::Rows("no storage node has a disk".into()))?;
+            let mut regrouped = known.regroup(group, &row).ok_or(RestoreError::Exhausted("epoch"))?;
+            regrouped.row.changed = MapVersion(self.at[0].index.0);
+            batch.put(rows::group(group), regrouped.row.encode());
+            self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
+            self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));
+        }
         Ok(())
     }
 
@@ -501,7 +523,7 @@ fn nodes(machine: &Cluster, newest: Option<&ClusterMap>) -> BTreeMap<NodeId, Nod
 fn volumes(machine: &Cluster, survey: &Survey) -> BTreeMap<VolumeId, VolumeEntryRow> {
     let mut entries = machine.volumes.clone();
     for (id, record) in survey.volumes.iter().filter(|(id, _)| !machine.deleted.rows().contains_key(id)) {
-        let deleting = *id <= machine.settings.volume_newest;
+        let deleting = id.serial() <= machine.settings.volume_newest;
         entries.entry(*id).or_insert_with(|| VolumeEntryRow {
             record: record.clone(),
             deleting,

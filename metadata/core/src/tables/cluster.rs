@@ -33,11 +33,11 @@ pub(crate) struct SettingsRow {
     pub(crate) feature_level: u32,
     pub(crate) replicas: u32,
     pub(crate) min_in_sync: u32,
-    /// 0 until the pool is formed.
+    /// The number of groups that the pool was formed with; 0 until then.
     pub(crate) groups: u32,
     /// The highest session id issued.
     pub(crate) session_newest: SessionId,
-    /// The highest volume id issued.
+    /// The highest serial number of a volume id.
     pub(crate) volume_newest: VolumeId,
     /// The newest known term of shard 1's leader, which purges and trims chunks.
     pub(crate) service_term: Term,
@@ -68,6 +68,14 @@ pub(crate) struct GroupRow {
 }
 
 impl GroupRow {
+    /// A new group, at home on the disks of its first view.
+    pub(crate) fn new(view: View, changed: MapVersion) -> Self {
+        // The primary's disk comes first, which makes it the preferred primary.
+        let others = view.in_sync.iter().filter(|member| **member != view.primary);
+        let homes = std::iter::once(&view.primary).chain(others).map(|member| (member.node, member.disk)).collect();
+        Self { view, changed, homes, leaving: Vec::new() }
+    }
+
     /// The disks whose replicas must be kept.
     pub(crate) fn kept(&self) -> Vec<(NodeId, DiskId)> {
         self.homes.iter().chain(&self.leaving).copied().collect()

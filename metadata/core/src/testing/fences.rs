@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const CLUSTER: ShardId = ShardId::CLUSTER;
 
-fn begin_fence(world: &mut World, session: SessionId) -> u64 {
+pub(super) fn begin_fence(world: &mut World, session: SessionId) -> u64 {
     let leader = world.leader(CLUSTER).unwrap();
     let request = envelope(CLUSTER, SessionId::NONE, Request::FenceSession { session });
     world.ask_until(leader, Caller::Admin, request, Duration::from_secs(60))

@@ -37,6 +37,7 @@ mod resumes;
 mod rollback;
 mod room;
 mod sessions;
+mod sets;
 mod slow;
 mod snapshots;
 mod sources;
@@ -382,7 +383,8 @@ impl World {
                 leaving: node.leaving,
                 round_trip_us: Some(node.round_trip_us),
             };
-            let extensions = sources::evidence(&node, self.core(leader).cluster.machine.groups.len());
+            let extensions =
+                sources::evidence(&node, self.core(leader).cluster.machine.groups.iter().map(|(id, _)| id));
             let request = Request::HeartbeatV2 { heartbeat, extensions };
             self.ask_as(leader, Caller::Storage(NodeId(id)), envelope(ShardId::CLUSTER, SessionId::NONE, request));
         }

@@ -5,7 +5,7 @@ use super::figures::{figure, is_long};
 use super::{Storage, World, envelope};
 use crate::api::{Caller, ticks};
 use holdfast_types::limits::NODE_TTL;
-use holdfast_types::{GroupId, NodeId, SessionId, ShardId};
+use holdfast_types::{NodeId, SessionId, ShardId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::map::{ClusterMap, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -17,7 +17,7 @@ const OUT_AFTER: Duration = Duration::from_secs(20);
 const SECOND: u64 = ticks(Duration::from_secs(1));
 
 /// A pool of 16 groups with three replicas that has been idle for a while.
-fn pool(nodes: u64) -> World {
+pub(super) fn pool(nodes: u64) -> World {
     labelled(nodes, 3, |_| Vec::new())
 }
 
@@ -50,7 +50,7 @@ fn labelled(nodes: u64, replicas: u32, labels: impl Fn(u64) -> Vec<(String, Stri
     world
 }
 
-fn place(world: &mut World, node: u64, place: StoragePlace) -> Result<Response, MetadataError> {
+pub(super) fn place(world: &mut World, node: u64, place: StoragePlace) -> Result<Response, MetadataError> {
     world.admin(Request::PlaceStorage { node: NodeId(node), place })
 }
 
@@ -60,7 +60,7 @@ fn rehomed(world: &World) -> u64 {
 
 /// Advances time while primaries resync their members. Returns the fewest in-sync members that any group had, and the
 /// most members that any node was resyncing.
-fn work(world: &mut World, seconds: u64) -> (usize, usize) {
+pub(super) fn work(world: &mut World, seconds: u64) -> (usize, usize) {
     let (mut fewest, mut most) = (usize::MAX, 0);
     for tick in 0..seconds * SECOND {
         world.tick();
@@ -82,7 +82,7 @@ fn work(world: &mut World, seconds: u64) -> (usize, usize) {
 
 /// Every running primary promotes its running members.
 fn promote(world: &mut World, now: &ClusterMap) {
-    for (number, view) in now.views.iter().enumerate() {
+    for (group, view) in now.groups() {
         let incarnations = |world: &World, node: NodeId| world.storage.get(&node.0).is_some_and(|node| node.alive);
         let Some(member) = view.syncing.iter().copied().find(|member| incarnations(world, member.node)) else {
             continue;
@@ -90,7 +90,7 @@ fn promote(world: &mut World, now: &ClusterMap) {
         if incarnations(world, view.primary.node)
             && let Some(leader) = world.leader(CLUSTER)
         {
-            let request = Request::Promote { group: GroupId(number as u32), epoch: view.epoch, member };
+            let request = Request::Promote { group, epoch: view.epoch, member };
             world.ask_as(leader, Caller::Storage(view.primary.node), envelope(CLUSTER, SessionId::NONE, request));
         }
     }

@@ -38,7 +38,7 @@ pub(super) fn plan() -> Plan {
     }
 }
 
-fn survey(rows: &Rows) -> Survey {
+pub(super) fn survey(rows: &Rows) -> Survey {
     let mut survey = Survey::default();
     for (shard, rows) in SHARDS.iter().zip(rows) {
         rows.iter().for_each(|(key, value)| survey.row(*shard, key, value).unwrap());

@@ -16,12 +16,12 @@ use std::time::Duration;
 const ROOT: InodeId = InodeId::ROOT;
 const VOLUMES: ShardId = ShardId::VOLUMES;
 
-fn admin(world: &mut World, request: Request) -> Result<Response, MetadataError> {
+pub(super) fn admin(world: &mut World, request: Request) -> Result<Response, MetadataError> {
     let shard = if let Request::Snapshot(request) = &request { request.shard() } else { ShardId::CLUSTER };
     world.call_as(Caller::Admin, envelope(shard, SessionId::NONE, request)).result
 }
 
-fn ask(world: &mut World, request: SnapshotRequest) -> Result<Response, MetadataError> {
+pub(super) fn ask(world: &mut World, request: SnapshotRequest) -> Result<Response, MetadataError> {
     admin(world, Request::Snapshot(Box::new(request)))
 }
 
@@ -30,7 +30,7 @@ fn nonce(world: &mut World) -> u128 {
     u128::from(world.requests) << 64 | 2
 }
 
-fn mount(world: &mut World, volume: &str) -> (SessionId, VolumeRecord) {
+pub(super) fn mount(world: &mut World, volume: &str) -> (SessionId, VolumeRecord) {
     let (client, read_only, nonce) = (ClientRecord::default, volume.contains('@'), nonce(world));
     let request = Request::OpenSession { volume: volume.into(), client: client(), read_only, nonce };
     let opened = world.call(ShardId::CLUSTER, SessionId::NONE, request);
@@ -39,7 +39,7 @@ fn mount(world: &mut World, volume: &str) -> (SessionId, VolumeRecord) {
     (session, volume)
 }
 
-fn unmount(world: &mut World, session: SessionId) {
+pub(super) fn unmount(world: &mut World, session: SessionId) {
     world.call(VOLUMES, session, Request::Detach).unwrap();
     world.run(25);
 }
@@ -71,7 +71,7 @@ fn obey(world: &mut World, session: SessionId) -> Option<u64> {
     paused
 }
 
-fn new_snapshot(world: &mut World, volume: VolumeId, name: &str) -> NewSnapshot {
+pub(super) fn new_snapshot(world: &mut World, volume: VolumeId, name: &str) -> NewSnapshot {
     NewSnapshot { volume, name: name.into(), labels: Default::default(), nonce: nonce(world) }
 }
 

@@ -10,13 +10,13 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 
 /// What a node reports: it crashed in each earlier incarnation, and holds the same operations of every group.
-pub(super) fn evidence(node: &Storage, groups: usize) -> Extensions {
+pub(super) fn evidence(node: &Storage, groups: impl Iterator<Item = GroupId>) -> Extensions {
     let Some(count) = node.holds else { return Extensions::default() };
     let earlier = (1..node.incarnation)
         .map(|record| IncarnationRecord { incarnation: Incarnation(record), closed: false })
         .collect();
     let last = OpNumber { epoch: Epoch(1), count: OpCount(count) };
-    let groups = (0..groups as u32).map(|group| (GroupId(group), last)).collect();
+    let groups = groups.map(|group| (group, last)).collect();
     let disks = vec![DiskEvidence { disk: DiskId(0), earlier, groups }];
     Extensions::default().with(&NodeEvidence { map_seen: Default::default(), disks })
 }

@@ -363,6 +363,9 @@ impl VolumesLead {
                 Request::InspectVersions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
                     .map(Response::InodeVersions)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
+                Request::InspectInodes { .. } if cx.cluster.machine.has_grown() => {
+                    Err(MetadataError::Invalid { reason: holdfast_wire::compat::OLD_FSCK.into() })
+                }
                 Request::InspectInodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
                     .map(Response::Inodes)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
@@ -399,7 +402,8 @@ impl VolumesLead {
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let row = live(&txn, session)?;
         let pool = if *query == Query::StatVolume {
-            (cx.pool.space(), cx.pool.share(cx.volumes.machine.sessions().len()))
+            let pool = cx.pool.of(txn.place_of(row.volume)?.0);
+            (pool.space(), pool.share(cx.volumes.machine.sessions().len()))
         } else {
             (PoolSpace::default(), 0)
         };

@@ -16,7 +16,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use crate::txn::Txn;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, GroupId, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{ChunkIndex, GroupId, GroupRange, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
 use std::collections::BTreeSet;
 
@@ -33,9 +33,9 @@ pub(super) fn question(
     (asked, ChunkOp::End { volume, inode, generation, from: ChunkIndex(from), session })
 }
 
-/// Groups of the chunks `[first, end)` of a file.
+/// Groups of the chunks `[first, end)` of a file, in a pool that was formed with `groups` groups.
 pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, groups: u32) -> BTreeSet<GroupId> {
-    let end = end.min(first.saturating_add(u64::from(groups)));
+    let end = end.min(first.saturating_add(u64::from(GroupRange::of(volume, groups).groups)));
     (first..end).map(|index| GroupId::of(volume, inode, ChunkIndex(index), groups)).collect()
 }
 

@@ -25,6 +25,7 @@ mod measuring;
 mod opens;
 pub(crate) mod pending;
 mod purge;
+pub(crate) mod queues;
 mod recount;
 mod recount_queue;
 mod reply_cache;

@@ -16,13 +16,13 @@
 use super::context::VolumesContext;
 use super::lengths::{self, groups_of};
 use super::pending::{Purpose, ReadFor, Work};
+use super::queues::first_rows;
 use super::surveys::{Survey, Surveys};
 use super::takeovers::Claim;
 use crate::api::{ChunkFailure, Effect, ticks};
 use crate::command::{Content, FamilyCommand, Measured, Trimmed, VolumesCommand};
 use crate::ops::{in_the_way, reserve_waits};
 use crate::replies::Waiter;
-use crate::tables::Key;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
@@ -30,8 +30,8 @@ use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
-    ChunkIndex, ChunkKey, Generation, GroupId, InjectedBug, InodeId, Instant, Sequence, SessionId, SnapshotNumber,
-    VolumeId,
+    ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId,
+    SnapshotNumber, VolumeId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::family::Held as HeldSpace;
@@ -231,8 +231,8 @@ impl Cleaner {
             Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &op, Finding::Measured(file)) }))
         });
         // A table that cannot be read halts the replica at its next command.
-        let trims = txn.prefix(Key::of(purge::TRIM).done(), limit).unwrap_or_default();
-        let purges = txn.prefix(Key::of(purge::PURGE).done(), limit).unwrap_or_default();
+        let trims = first_rows(&txn, purge::TRIM, limit).unwrap_or_default();
+        let purges = first_rows(&txn, purge::PURGE, limit).unwrap_or_default();
         let trims = trims.iter().filter_map(|(key, value)| {
             let (volume, inode) = purge::trim_of(key);
             let (family, layer) = txn.place_of(volume).ok()?;
@@ -250,7 +250,10 @@ impl Cleaner {
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
             let (survey, op) = Survey::begin(row, cx.now);
-            (Target::Family(row.family.id), ask_each((0..groups).map(GroupId), &op, Finding::Surveyed(survey)))
+            (
+                Target::Family(row.family.id),
+                ask_each(GroupRange::of(row.family.id, groups).ids(), &op, Finding::Surveyed(survey)),
+            )
         });
         let is_new = |target: &Target| {
             !self.jobs.contains_key(target) && !self.done.contains_key(target) && !self.reported.contains(target)
@@ -293,7 +296,7 @@ impl Cleaner {
             Target::Trim(volume, inode) if cx.config.bugs.has(InjectedBug::TrimSkipped) => nothing_of(volume, inode),
             _ => op,
         };
-        let Some(row) = cx.cluster.machine.groups.get(group.0 as usize) else { return };
+        let Some(row) = cx.cluster.machine.groups.get(group) else { return };
         let member = row.view.primary;
         // Require the current map version, which includes both the view and this leader's term.
         // This server's shard 0 may lag its shard 1, and an older family would lack a snapshot.
@@ -539,7 +542,7 @@ fn nothing_of(volume: VolumeId, inode: InodeId) -> ChunkOp {
 }
 
 fn volume_job(volume: VolumeId, groups: u32) -> Job {
-    ask_each((0..groups).map(GroupId), &ChunkOp::DeleteVolume { volume }, Finding::Nothing)
+    ask_each(GroupRange::of(volume, groups).ids(), &ChunkOp::DeleteVolume { volume }, Finding::Nothing)
 }
 
 /// Removes the rows of volumes that shard 0 has deleted.

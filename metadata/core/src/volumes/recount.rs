@@ -128,7 +128,7 @@ impl Recounter {
             && let Some((group, from)) = job.unasked.pop()
         {
             let cluster = &cx.cluster.machine;
-            let view = cluster.groups.get(group.0 as usize).map(|row| &row.view);
+            let view = cluster.groups.get(group).map(|row| &row.view);
             let Some((view, node)) = view.and_then(|view| Some((view, cluster.nodes.get(&view.primary.node)?))) else {
                 return self.give_up();
             };

@@ -108,7 +108,7 @@ impl Snapshotting {
         }
         let cluster = &cx.cluster.machine;
         let Some(family) = cluster.volumes.get(&new.volume).map(|row| row.record.family()) else {
-            let error = match new.volume > cluster.settings.volume_newest {
+            let error = match new.volume.serial() > cluster.settings.volume_newest {
                 true => MetadataError::Unavailable { reason: "the volume is not known here yet; try again".into() },
                 false => MetadataError::NoVolume { name: format!("of id {}", new.volume.0) },
             };

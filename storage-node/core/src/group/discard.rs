@@ -20,13 +20,13 @@ impl Group {
     /// Whether the map allows removing this disk's replica.
     fn may_discard(&self, ctx: &Ctx<'_>) -> bool {
         let place = (self.base.me.node, self.base.me.disk);
-        let number = self.base.group.0 as usize;
-        let (Some(view), Some(homes)) = (ctx.map.views.get(number), ctx.map.homes.get(number)) else { return false };
+        let group = self.base.group;
+        let (Some(view), homes) = (ctx.map.view(group), ctx.map.homes_of(group)) else { return false };
         matches!(self.role, Role::Outside)
             && !homes.is_empty()
             && !homes.contains(&place)
             && !view.members().any(|member| (member.node, member.disk) == place)
-            && view.in_sync.len() >= ctx.map.replicas as usize
+            && view.in_sync.len() >= ctx.map.replicas_of(group)
     }
 
     /// Handles a tick outside the view. Returns whether the group needs the next tick too.

@@ -121,14 +121,14 @@ impl Pipeline {
 
     /// Returns the refusal for clients if too few members are in sync to acknowledge anything.
     pub(crate) fn too_few(&self, base: &Base, ctx: &Ctx<'_>) -> Option<Refusal> {
-        let few = base.view.in_sync.len() < ctx.map.min_in_sync as usize;
+        let few = base.view.in_sync.len() < ctx.map.min_in_sync_of(base.group);
         few.then(|| Refusal::NotServing { reason: self.reason(base, ctx) })
     }
 
     /// Whether the window and the view allow another operation.
     pub(crate) fn may_number(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         let limits = &ctx.config.limits;
-        base.view.in_sync.len() >= ctx.map.min_in_sync as usize
+        base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)
             && self.ops.len() < limits.window_ops
             && self.window_bytes < limits.window_bytes
     }
@@ -146,10 +146,10 @@ impl Pipeline {
 
     /// A human-readable reason why requests are waiting.
     pub(crate) fn reason(&self, base: &Base, ctx: &Ctx<'_>) -> String {
-        let (have, need) = (base.view.in_sync.len(), ctx.map.min_in_sync);
+        let (have, need) = (base.view.in_sync.len(), ctx.map.min_in_sync_of(base.group));
         match self.phase {
             Phase::Draining | Phase::Querying(_) | Phase::Repairing => "reconciling after a view change".into(),
-            Phase::Serving if have < need as usize => format!("{have} members in sync, writes need {need}"),
+            Phase::Serving if have < need => format!("{have} members in sync, writes need {need}"),
             Phase::Serving if self.solo_stopped(base, ctx) => "no recent contact with the metadata leader".into(),
             Phase::Serving => "waiting for members".into(),
         }
@@ -157,7 +157,7 @@ impl Pipeline {
 
     /// Whether clients are blocked until this group's repairs finish.
     pub(crate) fn is_urgent(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        !self.is_serving() || base.view.in_sync.len() < ctx.map.min_in_sync as usize
+        !self.is_serving() || base.view.in_sync.len() < ctx.map.min_in_sync_of(base.group)
     }
 
     /// Numbers a mark, unless the group accepts writes and has never had an operation. Returns the greatest count

@@ -270,7 +270,7 @@ impl Reads {
     /// Whether clients should retry a read of unrepaired blocks, because an absent or silent member may have them. The
     /// wait is bounded, since that member may never return.
     fn worth_waiting(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) -> bool {
-        let some_away = verified.unsure || base.view.members().count() < ctx.map.replicas as usize;
+        let some_away = verified.unsure || base.view.members().count() < ctx.map.replicas_of(base.group);
         let away = &mut self.away;
         if verified.left.is_empty() || !some_away {
             away.remove(&verified.chunk);

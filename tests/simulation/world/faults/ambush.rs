@@ -127,7 +127,7 @@ impl Sim {
     /// Keeps a change that is in flight to a primary from reaching the next primary.
     fn send_half(&mut self, primary: Actor, group: GroupId) {
         let Some(map) = self.leaders_map() else { return };
-        let (Some(view), Some(homes)) = (map.view(group), map.homes.get(group.0 as usize)) else { return };
+        let (Some(view), homes) = (map.view(group), map.homes_of(group)) else { return };
         let leads = self.nodes.iter().any(|node| node.actor == primary && node.id == view.primary.node);
         let next = homes
             .iter()

@@ -37,7 +37,7 @@ export function groupsPanel(status) {
 }
 
 function map(states, chosen) {
-  // About four times as wide as high. The number of groups is a power of two, so the rows are full.
+  // About four times as wide as high.
   const columns = Math.max(32, 2 ** Math.floor(Math.log2(states.length) / 2 + 1));
   const rows = Math.ceil(states.length / columns);
   const corner = (group) => `M${group % columns} ${Math.floor(group / columns)}`;
@@ -97,7 +97,9 @@ function progress(rebuild) {
 
 function details(group, { name, meaning }) {
   const feed = read("placement");
-  const title = h("b", {}, `Group ${group} is ${name}: ${meaning}. `);
+  const own = feed.current && feed.value.others?.[group - feed.value.groups.length + feed.value.others.length];
+  const label = own ? `${own[0]}, for volumes with ${plural(own[1], "replica")},` : group;
+  const title = h("b", {}, `Group ${label} is ${name}: ${meaning}. `);
   if (!feed.current || !feed.value.groups[group])
     return [title, !feed.loading && `Its disks are unknown: ${feed.reason}`];
   const disk = (index) => `node ${feed.value.disks[index][0]} disk ${feed.value.disks[index][1]}`;

@@ -92,6 +92,17 @@ impl Plan {
     pub(crate) fn waiting(&self) -> u32 {
         self.lost + self.draining + self.crowded + self.uneven
     }
+
+    /// Adds the plan of other groups, whose numbers count from `first`.
+    pub(crate) fn add(&mut self, first: GroupId, other: Self) {
+        self.moves.extend(other.moves.into_iter().map(|one| Move { group: GroupId(first.0 + one.group.0), ..one }));
+        self.lost += other.lost;
+        self.draining += other.draining;
+        self.crowded += other.crowded;
+        self.uneven += other.uneven;
+        self.under_way += other.under_way;
+        other.filling.into_iter().for_each(|(place, homes)| *self.filling.entry(place).or_default() += homes);
+    }
 }
 
 /// The search for moves.
@@ -139,6 +150,10 @@ impl Search<'_> {
         for (number, group) in self.groups.iter().enumerate() {
             let (mut lost, mut filling) = (0u32, 0u32);
             let first = wanted.len();
+            // Nothing is copied from a lost disk, so such a group must not hold up the moves of others.
+            let is_kept = |disk: usize| self.topology.disks[disk].stand != PlacementState::Out;
+            let has_source = !group.view.syncing.is_empty()
+                || group.view.in_sync.iter().any(|member| self.topology.find(home(*member)).is_some_and(is_kept));
             for place in group.homes {
                 let found = self.topology.find(*place);
                 let stand = found.map_or(PlacementState::Out, |disk| self.topology.disks[disk].stand);
@@ -162,8 +177,10 @@ impl Search<'_> {
                 let copied =
                     stand == PlacementState::In || group.view.syncing.iter().any(|member| home(*member) == *place);
                 if !here && copied && matches!(stand, PlacementState::In | PlacementState::Keeps) {
-                    *self.taking.entry(place.0).or_default() += 1;
-                    *self.giving.entry(group.view.primary.node).or_default() += 1;
+                    if has_source {
+                        *self.taking.entry(place.0).or_default() += 1;
+                        *self.giving.entry(group.view.primary.node).or_default() += 1;
+                    }
                     *self.plan.filling.entry(*place).or_default() += 1;
                     filling += 1;
                 }
