@@ -88,7 +88,7 @@ async fn wait(cluster: &Cluster, started: Instant) -> Result<()> {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (scrubs, _, groups) = ask(cluster, &AdminRequest::ScrubStatus).await?;
-        let elapsed = started.elapsed().as_secs();
+        let (groups, elapsed) = (groups.len(), started.elapsed().as_secs());
         let ended = |scrub: &GroupScrub| {
             scrub.running.is_none() && scrub.due > 0 && scrub.last.is_some_and(|(ago, _)| ago <= elapsed)
         };
