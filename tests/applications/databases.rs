@@ -79,6 +79,9 @@ fn postgresql_passes_pgbench_and_its_checks() {
 
 /// Two servers on one data directory destroy it. PostgreSQL's lock file means nothing on another host, and operators
 /// remove it when it is in their way. Here the open policy keeps the servers apart.
+///
+/// The policy covers only open files, and PostgreSQL keeps none open that a second server needs before it writes. The
+/// first host therefore holds the control file open, as docs/mounting.md advises.
 #[test]
 fn a_second_postgresql_is_refused_without_its_lock_file() {
     if !can_mount("a_second_postgresql_is_refused_without_its_lock_file", &PROGRAMS) {
@@ -91,6 +94,7 @@ fn a_second_postgresql_is_refused_without_its_lock_file() {
     rustix::fs::setxattr(&folder, "holdfast.open", b"exclusive", XattrFlags::empty()).expect("set");
     let (here, there) = (local_folder(), local_folder());
     let server = Postgres::create(&folder, here.path());
+    let control = std::fs::File::open(folder.join("data/global/pg_control")).expect("opened");
     server.start();
     server.run(&["pgbench", "-i", "-q", "-s", "1"]).expect("pgbench -i");
 
@@ -99,15 +103,26 @@ fn a_second_postgresql_is_refused_without_its_lock_file() {
     let other = Postgres::of(&cluster.mounted(second).path().join("db"), there.path());
     let refused = std::thread::scope(|scope| {
         let load = scope.spawn(|| server.run(&["pgbench", "-c", "2", "-T", "10"]));
-        std::thread::sleep(std::time::Duration::from_secs(2));
+        until("pgbench to commit", LIMIT, || {
+            let rows = server.run(&["psql", "-At", "-c", "SELECT count(*) FROM pgbench_history"])?;
+            anyhow::ensure!(rows.trim() != "0", "the history is empty");
+            Ok(())
+        })
+        .expect("in time");
+        // The postmaster would shut down if it saw that its lock file is gone. pgbench's connections keep working.
+        let suspended = server.suspend_postmaster();
         std::fs::remove_file(other.pid_file()).expect("the lock file is removed");
-        let refused = other.try_start().expect_err("the data is in use");
+        let refused = other.try_start();
         std::fs::write(server.pid_file(), &lock).expect("the lock file is restored");
+        drop(suspended);
+        let refused = refused.expect_err("the data is in use");
         let said = load.join().expect("no panic").expect("pgbench");
         assert!(said.contains("number of failed transactions: 0"), "{said}");
         format!("{refused:#}")
     });
-    assert!(refused.contains("Device or resource busy"), "{refused}");
+    // A server opens the control file before it changes anything.
+    assert!(refused.contains("pg_control\": Device or resource busy"), "{refused}");
+    drop(control);
     server.check();
     server.stop("fast").expect("stopped");
     // The directory is no longer in use.

@@ -4,16 +4,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::command::{find, must, quote, shell};
 
 /// The PostgreSQL programs that the tests use.
 pub const PROGRAMS: [&str; 4] = ["initdb", "pgbench", "pg_amcheck", "runuser"];
 /// The timeout for each of those programs.
 const LIMIT: Duration = Duration::from_secs(180);
+/// How many lines of the server's log a failed test prints.
+const LOG_TAIL_LINES: usize = 40;
 /// A query that checks whether pgbench's totals agree.
 const TOTALS: &str = "SELECT sum(abalance) = (SELECT sum(bbalance) FROM pgbench_branches) AND sum(abalance) = (SELECT sum(delta) FROM pgbench_history) FROM pgbench_accounts";
 
-/// A server, run by user `postgres`; stopped when dropped.
+/// A server, run by user `postgres`; stopped when dropped. A failed test prints the end of its log.
 #[derive(Debug)]
 pub struct Postgres {
     data: PathBuf,
@@ -68,7 +72,7 @@ impl Postgres {
     /// When it does not start, with its log.
     pub fn try_start(&self) -> anyhow::Result<()> {
         let options = format!("-c listen_addresses= -c unix_socket_directories={}", self.socket.display());
-        let (data, log) = (self.data.to_string_lossy(), self.socket.join("log"));
+        let (data, log) = (self.data.to_string_lossy(), self.log_file());
         let words = ["pg_ctl", "-D", &data, "-l", &log.to_string_lossy(), "-w", "-t", "120", "-o", &options, "start"];
         match self.run(&words) {
             Ok(_) => Ok(()),
@@ -87,6 +91,31 @@ impl Postgres {
     /// The file that names the server's process.
     pub fn pid_file(&self) -> PathBuf {
         self.data.join("postmaster.pid")
+    }
+
+    fn log_file(&self) -> PathBuf {
+        self.socket.join("log")
+    }
+
+    /// Suspends the postmaster until the result is dropped. Open connections keep working, and new ones wait.
+    ///
+    /// A running postmaster reads [`Self::pid_file`] once a minute, and shuts down if it is missing or names another
+    /// process.
+    ///
+    /// # Panics
+    /// When the server does not run, or does not stop.
+    pub fn suspend_postmaster(&self) -> Suspended {
+        let text = std::fs::read_to_string(self.pid_file()).expect("the server runs");
+        let number: i32 = text.lines().next().and_then(|line| line.parse().ok()).expect("a process id");
+        let suspended = Suspended(Pid::from_raw(number).expect("a process id"));
+        kill_process(suspended.0, Signal::STOP).expect("signalled");
+        crate::until("the postmaster to stop", LIMIT, || {
+            let status = std::fs::read_to_string(format!("/proc/{number}/status"))?;
+            anyhow::ensure!(status.contains("State:\tT"), "{status}");
+            Ok(())
+        })
+        .expect("in time");
+        suspended
     }
 
     /// Checks the tables against each other and their indexes after pgbench runs. The server must be running.
@@ -111,8 +140,24 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = std::fs::read_to_string(self.log_file()).unwrap_or_default();
+            let tail: Vec<&str> = log.lines().skip(log.lines().count().saturating_sub(LOG_TAIL_LINES)).collect();
+            println!("end of the log of PostgreSQL in {}:\n    {}", self.data.display(), tail.join("\n    "));
+        }
         if self.pid_file().exists() {
             let _ = self.stop("immediate");
         }
+    }
+}
+
+/// A suspended postmaster; resumed when dropped, also in a panic.
+#[derive(Debug)]
+#[must_use]
+pub struct Suspended(Pid);
+
+impl Drop for Suspended {
+    fn drop(&mut self) {
+        let _ = kill_process(self.0, Signal::CONT);
     }
 }
