@@ -53,6 +53,10 @@ impl Payload {
 
     pub fn append(&mut self, pieces: Vec<Bytes>) {
         self.length += pieces.iter().map(Bytes::len).sum::<usize>();
+        let mut pieces = pieces.into_iter();
+        if self.first.is_empty() && self.rest.is_empty() {
+            self.first = pieces.next().unwrap_or_default();
+        }
         self.rest.extend(pieces);
     }
 
@@ -145,5 +149,20 @@ impl Writer {
             1..=SCRATCH_BYTES_MAX => self.segments.push(self.scratch.split().freeze()),
             _ => self.segments.push(std::mem::take(&mut self.scratch).freeze()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_piece_needs_no_list_and_later_pieces_keep_their_order() {
+        let mut payload = Payload::from(Bytes::new());
+        payload.append(vec![Bytes::from_static(b"a")]);
+        assert!(payload.rest.is_empty(), "plain transport would copy it");
+        payload.append(vec![Bytes::from_static(b"b"), Bytes::from_static(b"c")]);
+        assert_eq!(payload.len(), 3);
+        assert_eq!(payload.joined().first, "abc");
     }
 }
