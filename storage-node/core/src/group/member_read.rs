@@ -86,7 +86,7 @@ impl MemberReads {
         ctx.map.level() >= Level::V2
             && base.view.in_sync.contains(&base.me)
             // Only the primary knows whether a view that takes no writes may answer reads yet.
-            && base.view.in_sync.len() >= ctx.map.min_in_sync as usize
+            && base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)
             && base.settled.epoch == base.view.epoch
             && base.settled > self.reconciled_from
             && self.map_needed <= ctx.map.version

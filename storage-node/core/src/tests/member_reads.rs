@@ -1,12 +1,13 @@
 //! The guards of a read at a member other than the primary, one by one.
 
-use super::rig::{BYTE, CHUNK, Rig, view};
+use super::rig::{BYTE, CHUNK, Rig, SESSION, view};
 use crate::local::Origin;
 use holdfast_types::checksum::piece_sums;
-use holdfast_types::{Epoch, OpCount, OpNumber, Term};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest, Refusal};
+use holdfast_types::{ChunkKey, Epoch, GroupRange, OpCount, OpNumber, SetId, Term};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::{GroupBody, GroupChange, GroupMessage};
 use holdfast_wire::level::Level;
+use holdfast_wire::map::{AddedGroups, GroupSet, SessionGrant};
 
 const PRIMARY: u64 = 2;
 const STREAM: u64 = 1;
@@ -94,6 +95,25 @@ fn a_member_that_may_lack_acknowledged_writes_refuses() {
     ] {
         let id = read(&mut rig, true);
         assert_eq!(rig.answers.get(&id), Some(&ChunkAnswer::Refused(Refusal::NotPrimary)), "{what}");
+    }
+}
+
+#[test]
+fn a_member_serves_only_with_a_majority_of_its_own_sets_replicas() {
+    for (set, default_min, served) in [(SetId(2), 3, true), (SetId(5), 2, false)] {
+        let mut rig = in_sync();
+        let (group, volume) = (set.group(0), GroupRange { set, groups: 1 }.volume(CHUNK.volume, 1));
+        let groups = GroupSet { views: vec![view(2, &[PRIMARY, 1], &[])], homes: vec![Vec::new()] };
+        rig.map.added = Some(AddedGroups { formed: 1, sets: [(set, groups)].into() });
+        rig.map.min_in_sync = default_min;
+        rig.map.sessions.insert(SESSION, SessionGrant { volume, read_only: false });
+        rig.publish();
+        let idle = rig.message(PRIMARY, GroupBody::Idle { stream: STREAM, position: 0 });
+        rig.deliver(GroupMessage { group, settled: number(0), ..idle }, b"");
+        let op = ChunkOp::Read { chunk: ChunkKey { volume, ..CHUNK }, offset: 0, length: 1 };
+        let id = rig.ask(ChunkRequest { group, term: Term(1), ..rig.request(0, op) });
+        rig.sync();
+        assert_eq!(is_served(&rig, id), Some(served), "{set:?}");
     }
 }
 
