@@ -22,6 +22,9 @@ const SPREAD_BYTES_MIN: u64 = 64 * KIB;
 /// A member is slow if its reads take this long, and `SLOW_FACTOR` times as long as the primary's. By eye: two seeks.
 const SLOW: Duration = Duration::from_millis(20);
 const SLOW_FACTOR: u32 = 4;
+/// Replaces `SLOW` for large reads on this host. They wait behind the mount's read-ahead, and the primary gets none to
+/// compare them with. By eye: the default read-ahead at 40 MiB/s.
+const SLOW_LARGE: Duration = Duration::from_millis(200);
 /// The newest read has this fraction of the weight in a node's average latency.
 const SMOOTHING: u32 = 8;
 /// How long a member is avoided. The time doubles with each fault that soon follows another.
@@ -125,12 +128,14 @@ impl Routing {
         }
     }
 
-    /// A node has served a read of a group whose primary is on `primary`.
-    pub fn on_read(&mut self, now: Instant, node: NodeId, primary: NodeId, took: Duration) {
+    /// A node has served a read of `length` bytes in a group whose primary is on `primary`.
+    pub fn on_read(&mut self, now: Instant, node: NodeId, primary: NodeId, length: u32, took: Duration) {
+        let is_local_large = self.distance(node) <= Distance::Host && u64::from(length) >= SPREAD_BYTES_MIN;
+        let slow = if is_local_large { SLOW_LARGE } else { SLOW };
         let usual = self.standings.get(&primary).map_or(Duration::ZERO, |standing| standing.latency);
         let standing = self.standings.entry(node).or_default();
         standing.latency = (standing.latency * (SMOOTHING - 1) + took) / SMOOTHING;
-        if node != primary && took.min(standing.latency) > SLOW.max(usual * SLOW_FACTOR) {
+        if node != primary && took.min(standing.latency) > slow.max(usual * SLOW_FACTOR) {
             self.avoid(now, node);
         }
     }
@@ -244,10 +249,22 @@ mod tests {
         for (primary_ms, node) in [(1, 1), (100, 2)] {
             let mut routing = routing(&map, "boot-2/1", None);
             for _ in 0..20 {
-                routing.on_read(at(0), NodeId(1), NodeId(1), Duration::from_millis(primary_ms));
-                routing.on_read(at(0), NodeId(2), NodeId(1), Duration::from_millis(100));
+                routing.on_read(at(0), NodeId(1), NodeId(1), SMALL, Duration::from_millis(primary_ms));
+                routing.on_read(at(0), NodeId(2), NodeId(1), SMALL, Duration::from_millis(100));
             }
             assert_eq!(chosen(&routing, at(0), &map, SMALL), [node]);
+        }
+    }
+
+    #[test]
+    fn the_queue_of_its_own_read_ahead_does_not_drive_a_mount_from_its_host() {
+        let map = map();
+        for (took_ms, stays) in [(50, true), (400, false)] {
+            let mut routing = routing(&map, "boot-2/1", None);
+            for _ in 0..20 {
+                routing.on_read(at(0), NodeId(2), NodeId(1), LARGE, Duration::from_millis(took_ms));
+            }
+            assert_eq!(chosen(&routing, at(0), &map, LARGE) == [2], stays, "{took_ms} ms");
         }
     }
 }

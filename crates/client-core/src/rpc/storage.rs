@@ -355,7 +355,9 @@ fn falls_back<T>(
     let is_member = replica == Replica::Member;
     match result.as_ref().map(|reply| (&reply.answer, reply.intact)) {
         Ok((ChunkAnswer::Data { .. }, true)) => {
-            routing.on_read(now, node, view.primary.node, now.since(sent));
+            if let ChunkOp::Read { length, .. } = request.op {
+                routing.on_read(now, node, view.primary.node, length, now.since(sent));
+            }
             return false;
         }
         Ok((ChunkAnswer::Done { number }, _)) => routing.on_acknowledged(map, request.group, number.epoch),
