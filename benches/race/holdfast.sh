@@ -12,6 +12,17 @@ on() {
     nsenter "--net=/run/netns/host-$1" "${@:2}"
 }
 
+# As `on`, with a boot id of its own unless the mount is on that host. A mount recognizes its host's nodes by that id.
+apart() {
+    if [ "$1" = "$MOUNT_HOST" ]; then
+        on "$@"
+    else
+        cat /proc/sys/kernel/random/uuid >"$LAB/boot-$1"
+        # shellcheck disable=SC2016 # The inner shell expands these.
+        on "$1" unshare --mount sh -c 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"' "$LAB/boot-$1" "${@:2}"
+    fi
+}
+
 case $1 in
 start)
     ip link add br0 up type bridge
@@ -24,9 +35,8 @@ start)
     done
     on 1 "$HOLDFAST" init "$LAB/cluster" --address 10.77.0.1 --address 10.77.0.2 --address 10.77.0.3
     for n in 1 2 3; do
-        for role in metadata storage; do
-            on $n "$HOLDFAST" $role --config "$LAB/cluster/$role-$n/config.toml" &
-        done
+        on $n "$HOLDFAST" metadata --config "$LAB/cluster/metadata-$n/config.toml" &
+        apart $n "$HOLDFAST" storage --config "$LAB/cluster/storage-$n/config.toml" &
     done
     wait_for on 4 "$HOLDFAST" admin status
     ;;
