@@ -48,7 +48,7 @@ mod counter {
     pub const REPLIES: usize = 20;
     /// A futex that counts the replies that the kernel has received.
     pub const COMMITTED: usize = 24;
-    /// A thread waits on `COMMITTED`.
+    /// The threads that wait on `COMMITTED`. One that was killed meanwhile only causes needless wake-up calls.
     pub const AWAITED: usize = 28;
     /// The slots' state words.
     pub const STATES: usize = 64;
@@ -333,7 +333,7 @@ impl Queue {
     /// Records that the kernel has the replies up to this value of [`Self::replies`].
     pub fn committed(&self, replies: u32) {
         self.counter(counter::COMMITTED).store(replies, SeqCst);
-        if self.counter(counter::AWAITED).swap(0, SeqCst) != 0 {
+        if self.counter(counter::AWAITED).load(SeqCst) != 0 {
             wake(self.counter(counter::COMMITTED));
         }
     }
@@ -345,8 +345,9 @@ impl Queue {
             if committed.wrapping_sub(wanted).cast_signed() >= 0 || self.is_closed() {
                 return;
             }
-            self.counter(counter::AWAITED).store(1, SeqCst);
+            self.counter(counter::AWAITED).fetch_add(1, SeqCst);
             wait(self.counter(counter::COMMITTED), committed, Some(CLOSED_CHECK));
+            self.counter(counter::AWAITED).fetch_sub(1, SeqCst);
         }
     }
 

@@ -72,4 +72,13 @@ fn a_notification_waits_until_the_kernel_has_the_earlier_replies() {
         }
         queue.committed(1);
     });
+    assert_eq!(queue.counter(counter::AWAITED).load(SeqCst), 0);
+}
+
+#[test]
+fn a_thread_that_is_about_to_sleep_is_still_awaited_after_a_commit() {
+    let (_rings, queue) = rings();
+    queue.counter(counter::AWAITED).fetch_add(1, SeqCst);
+    queue.committed(0);
+    assert_eq!(queue.counter(counter::AWAITED).load(SeqCst), 1, "the next commit must wake it");
 }
