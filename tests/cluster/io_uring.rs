@@ -1,4 +1,4 @@
-//! What is particular to FUSE over io_uring. Where the kernel offers it, all other tests that mount use it too.
+//! What is particular to FUSE over io_uring.
 
 use anyhow::ensure;
 use holdfast_tests::metrics::{get, value};
@@ -69,6 +69,14 @@ fn queues(cluster: &mut Cluster, mount: usize) -> f64 {
     value(&get(address, "/metrics").expect("metrics"), "holdfast_client_io_uring_queues").expect("a value")
 }
 
+/// A cluster, and a mount that has asked for io_uring.
+fn start() -> (Cluster, usize) {
+    let mut cluster =
+        Cluster::start(&Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() }).expect("a cluster");
+    let mount = cluster.mount_on("client", "io_uring").expect("mounted");
+    (cluster, mount)
+}
+
 /// A cluster and a mount that uses io_uring, or else the test is skipped.
 fn mounted(name: &str) -> Option<(Cluster, usize)> {
     if !can_mount(name, &["python3"]) {
@@ -78,9 +86,7 @@ fn mounted(name: &str) -> Option<(Cluster, usize)> {
         skip(name, "the kernel does not offer FUSE over io_uring");
         return None;
     }
-    let mut cluster =
-        Cluster::start(&Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() }).expect("a cluster");
-    let mount = cluster.mount().expect("mounted");
+    let (mut cluster, mount) = start();
     if queues(&mut cluster, mount) == 0.0 {
         let log = cluster.mounted(mount).process().log();
         skip(name, log.lines().find(|line| line.contains("uses /dev/fuse")).expect("the mount says why"));
@@ -110,6 +116,21 @@ fn with_relay_stopped(cluster: &mut Cluster, mount: usize, act: impl FnOnce()) {
 }
 
 #[test]
+fn a_mount_that_asks_for_io_uring_uses_it_or_says_why_not() {
+    if !can_mount("io_uring::a_mount_that_asks_for_io_uring_uses_it_or_says_why_not", &[]) {
+        return;
+    }
+    let (mut cluster, mount) = start();
+    let file = cluster.mounted(mount).path().join("file");
+    std::fs::write(&file, "data").expect("written");
+    assert_eq!(std::fs::read(&file).expect("read"), b"data");
+    let has_queues = queues(&mut cluster, mount) > 0.0;
+    cluster.mounted(mount).unmount().expect("unmounts");
+    let log = cluster.mounted(mount).process().log();
+    assert_ne!(has_queues, log.contains("uses /dev/fuse"), "{log}");
+}
+
+#[test]
 fn killed_workers_fail_no_call_and_lose_no_mapped_write() {
     let Some((mut cluster, mount)) = mounted("io_uring::killed_workers_fail_no_call_and_lose_no_mapped_write") else {
         return;
@@ -128,7 +149,7 @@ fn killed_workers_fail_no_call_and_lose_no_mapped_write() {
     }
     let last = busy.ask("stop");
     drop(busy);
-    let other = cluster.mount_on("client", "noio_uring").expect("mounted");
+    let other = cluster.mount().expect("mounted");
     assert_eq!(queues(&mut cluster, other), 0.0);
     for file in last.split(' ') {
         let (name, round) = file.split_once('=').unwrap_or_else(|| panic!("a call failed: {last}"));

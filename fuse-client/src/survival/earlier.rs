@@ -65,11 +65,11 @@ impl Surviving {
         let session = Session::negotiate_rings(channel, caching, |channel| {
             prepared.insert(PreparedRings::new(&self.keeper, channel)).is_ok()
         })?;
-        let rings = prepared.map(|prepared| prepared?.start()).transpose().unwrap_or_else(|reason| {
-            tracing::info!(%reason, "the kernel offers FUSE over io_uring, but this mount uses /dev/fuse");
-            None
-        });
-        Ok(session.with_rings(rings))
+        let rings = prepared
+            .unwrap_or_else(|| Err(std::io::Error::other("it needs Linux 6.14 with fuse.enable_uring=1")))
+            .and_then(PreparedRings::start)
+            .inspect_err(|reason| tracing::warn!(%reason, "cannot use FUSE over io_uring; this mount uses /dev/fuse"));
+        Ok(session.with_rings(rings.ok()))
     }
 
     /// Makes the mount resumable. Call this before serving any request.

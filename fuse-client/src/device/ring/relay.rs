@@ -61,7 +61,7 @@ impl Relay {
                 if let Some(mut pump) = Pump::start(queue.clone(), device.clone(), &started, &report) {
                     let error = pump.run();
                     if !is_end_of_mount(&error, &device) {
-                        tracing::error!(%error, "an io_uring queue has failed; unmounting. Mount with noio_uring");
+                        tracing::error!(%error, "an io_uring queue has failed; unmounting. Mount without io_uring");
                         failed();
                     }
                 }
