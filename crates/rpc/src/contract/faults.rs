@@ -230,7 +230,7 @@ async fn a_panicking_handler_costs_its_connection_and_no_other(way: Way) {
 
 async fn silence_ends_a_connection_and_heartbeats_prevent_it(way: Way) {
     let idle_timeout = Duration::from_millis(400);
-    let heartbeat = Duration::from_millis(80);
+    let heartbeat = Duration::from_millis(50);
     let world = World::start_with(way, ServerOptions { idle_timeout, heartbeat, ..ServerOptions::default() }).await;
     let lively = world.peer_with(PeerOptions { heartbeat, idle_timeout, ..PeerOptions::default() });
     // Sends no heartbeat within the server's idle timeout.
