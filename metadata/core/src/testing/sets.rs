@@ -124,8 +124,12 @@ fn a_large_pool_gives_new_volumes_more_groups_and_old_mounts_can_use_them() {
         delta.views.iter().map(|(group, _)| group.set().0).collect::<BTreeSet<_>>()
     };
     assert_eq!((sets(as_released(changes.clone()).unwrap()), sets(changes)), ([0].into(), [0, 1].into()));
-    let inspect = envelope(ShardId::VOLUMES, SessionId::NONE, Request::InspectInodes { inodes: Vec::new() });
-    assert!(world.call_as(Caller::Admin, inspect).result.unwrap_err().to_string().contains("use the new binary"));
+    let mut inspect = |inodes| {
+        let request = envelope(ShardId::VOLUMES, SessionId::NONE, Request::InspectInodes { inodes });
+        world.call_as(Caller::Admin, request).result
+    };
+    assert!(inspect(vec![(main.id, InodeId::ROOT)]).unwrap_err().to_string().contains("use the new binary"));
+    assert!(inspect(Vec::new()).is_ok(), "a backup of the metadata sends this");
 }
 
 #[test]

@@ -363,7 +363,8 @@ impl VolumesLead {
                 Request::InspectVersions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
                     .map(Response::InodeVersions)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
-                Request::InspectInodes { .. } if cx.cluster.machine.has_grown() => {
+                // A backup of the metadata asks about no inode, only to learn the leader's log index.
+                Request::InspectInodes { inodes } if !inodes.is_empty() && cx.cluster.machine.has_grown() => {
                     Err(MetadataError::Invalid { reason: holdfast_wire::compat::OLD_FSCK.into() })
                 }
                 Request::InspectInodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
