@@ -250,3 +250,22 @@ fn a_blocked_sets_purges_do_not_hide_those_of_another() {
     let sets: Vec<u32> = rows.iter().map(|(key, _)| SetId::of(crate::tables::purge::purge_of(key).0).0).collect();
     assert_eq!(sets, [1, 1, 2]);
 }
+
+#[test]
+fn unanswered_requests_to_one_set_leave_room_for_another() {
+    let mut world = World::new(1, 3, |config| config.limits.chunk_requests_in_flight = 2).when_formed();
+    let volumes = [("one", 1), ("two", 2)].map(|(name, replicas)| {
+        let record = create(&mut world, name, Some(replicas)).unwrap();
+        let (session, _) = mount(&mut world, name);
+        unmount(&mut world, session);
+        record
+    });
+    world.chunks.clear();
+    world.chunks_stuck = true;
+    for record in &volumes {
+        purge(&mut world, record);
+        world.run(40);
+    }
+    let sets: Vec<u32> = world.chunks.iter().map(|request| request.group.set().0).collect();
+    assert_eq!(sets, [1, 1, 2, 2]);
+}

@@ -31,7 +31,7 @@ use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
-    ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId,
+    ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId, SetId,
     SnapshotNumber, VolumeId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
@@ -291,17 +291,26 @@ impl Cleaner {
         let limit = cx.config.limits.chunk_requests_in_flight;
         let resting = |group: &GroupId| self.rest_until.get(group).is_some_and(|until| cx.ticks < *until);
         let mut chosen: BTreeMap<GroupId, (Target, ChunkOp)> = BTreeMap::new();
+        // The limit applies to each set, and separately to its retries, so that unresponsive groups starve no others.
+        let class = |group: &GroupId| (group.set(), self.rest_until.contains_key(group));
+        let mut used: BTreeMap<(SetId, bool), usize> = BTreeMap::new();
+        for request in self.in_flight.values() {
+            *used.entry(class(&request.group)).or_default() += 1;
+        }
         for (target, job) in self.jobs.iter().take_while(|(target, _)| is_burst || target.is_waited_for()) {
-            if self.in_flight.len() + chosen.len() >= limit {
-                break;
-            }
             for (group, ops) in &job.left {
-                if !self.busy.contains(group)
+                // A job's groups are all in one set.
+                if used.get(&(group.set(), false)).is_some_and(|count| *count >= limit) {
+                    break;
+                }
+                let count = used.entry(class(group)).or_default();
+                if *count < limit
+                    && !self.busy.contains(group)
                     && !resting(group)
                     && !chosen.contains_key(group)
                     && let Some(op) = ops.front()
-                    && self.in_flight.len() + chosen.len() < limit
                 {
+                    *count += 1;
                     chosen.insert(*group, (*target, op.clone()));
                 }
             }
