@@ -51,15 +51,15 @@ impl Fences {
         }
         self.waiting.retain(|fence| fence.waiter.asker != waiter.asker);
         let volume = replica.machine.live.get(&session).map(|row| row.grant.volume).or(volume);
-        let record = volume.and_then(|volume| snapshots::record(&replica.machine, volume));
-        let set = record.map(|record| SetId::of(record.family()));
+        let set = set_of(&replica.machine, volume);
         self.waiting.push(FenceWaiter { waiter, session, version: None, set });
         Ok(())
     }
 
-    /// Queues a request whose change of rights is in this map version.
-    pub(super) fn add_committed(&mut self, waiter: Waiter, version: MapVersion) {
-        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version: Some(version), set: None });
+    /// Queues a request whose change of rights is in the current map. `volume` is the only one that it concerns.
+    pub(super) fn add_committed(&mut self, machine: &Cluster, waiter: Waiter, volume: Option<VolumeId>) {
+        let (version, set) = (Some(machine.version()), set_of(machine, volume));
+        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version, set });
     }
 
     /// Notes which fences are committed, and returns the sessions whose fence is not.
@@ -102,10 +102,14 @@ impl Fences {
     }
 }
 
+fn set_of(machine: &Cluster, volume: Option<VolumeId>) -> Option<SetId> {
+    snapshots::record(machine, volume?).map(|record| SetId::of(record.family()))
+}
+
 /// Whether all storage nodes refuse the sessions that ended at or before `version`.
 ///
-/// That holds once every member of every view in `set` has acknowledged both `version` and its current view. A member that
-/// was removed meanwhile then has no peer left that would accept its operations.
+/// That holds once every member of every view in `set` has acknowledged both `version` and its current view. A
+/// member that was removed meanwhile then has no peer left that would accept its operations.
 fn is_settled(live: Liveness<'_>, version: MapVersion, set: Option<SetId>) -> bool {
     first_unsettled(live, version, set).is_none()
 }

@@ -51,7 +51,7 @@ enum Purpose {
     /// Once it is applied, the caller gets the group's current view.
     ShowView(Asker, GroupId),
     /// Once it is applied, the caller waits until the storage nodes have the map of that moment.
-    Enforce(Waiter),
+    Enforce(Waiter, Option<VolumeId>),
     /// The leader's own work.
     Own(Work),
 }
@@ -453,7 +453,8 @@ impl ClusterLead {
             AccessCommand::Publish { publication, .. } => publication.as_ref().is_none_or(|given| given.read_only),
             other => matches!(other, AccessCommand::Revoke { .. }),
         };
-        let purpose = if takes_rights { Purpose::Enforce(waiter) } else { Purpose::Answer(waiter.asker) };
+        let volume = if let AccessCommand::Publish { volume, .. } = &command { Some(*volume) } else { None };
+        let purpose = if takes_rights { Purpose::Enforce(waiter, volume) } else { Purpose::Answer(waiter.asker) };
         self.propose(cx, purpose, ClusterCommand::Access(command));
     }
 
@@ -502,10 +503,12 @@ impl ClusterLead {
 
     fn proposed(&mut self, cx: &mut ClusterContext<'_>, purpose: Purpose, outcome: Outcome) {
         match (purpose, outcome) {
-            (Purpose::Enforce(waiter), Outcome::Applied(output)) if output.result.is_ok() && self.is_ready(cx) => {
-                self.fences.add_committed(waiter, cx.replica.machine.version());
+            (Purpose::Enforce(waiter, volume), Outcome::Applied(output))
+                if output.result.is_ok() && self.is_ready(cx) =>
+            {
+                self.fences.add_committed(&cx.replica.machine, waiter, volume);
             }
-            (Purpose::Enforce(waiter), Outcome::Applied(output)) => {
+            (Purpose::Enforce(waiter, _), Outcome::Applied(output)) => {
                 cx.refuse(waiter.asker, output.result.err().unwrap_or(MetadataError::NotLeader { hint: None }));
             }
             (Purpose::Own(Work::Age), Outcome::Applied(output)) => {
