@@ -10,6 +10,7 @@
 //! * A node that is `Gone` holds nothing, and its id is never reused.
 
 use super::deltas::Change;
+use super::placement::Place;
 use super::placement::moves::Placed;
 use super::{Cluster, sets};
 use crate::command::{Move, ViewStep, home};
@@ -17,7 +18,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::cluster::{self as rows, GroupRow, NodeRow};
 use crate::txn::Txn;
-use holdfast_types::{GroupId, NodeId};
+use holdfast_types::{GroupId, NodeId, SetId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::metadata::{MetadataError, Response};
 
@@ -84,11 +85,12 @@ impl Cluster {
             if !used || !row.placed().may_move(*from, *to) {
                 continue;
             }
+            let is_needless = self.is_needless(*group, row, *from);
             let mut row = row.clone();
             let at = row.homes.iter().position(|place| place == from).expect("the move names an existing home");
             row.homes[at] = *to;
             row.leaving.retain(|place| place != to);
-            row.leaving.push(*from);
+            row.leaving.extend((!is_needless).then_some(*from));
             row.settle();
             txn.put(rows::group(*group), &row);
             change.homes.push((*group, row.kept()));
@@ -99,6 +101,16 @@ impl Cluster {
             self.publish(txn, context, change);
         }
         Response::Done
+    }
+
+    /// Whether a home on a drained node never got the group's data. As a former home it would hold up the drain for as
+    /// long as the group is lost. The default set keeps such homes, as release 0.1.0 does when it applies the move.
+    fn is_needless(&self, group: GroupId, row: &GroupRow, place: Place) -> bool {
+        let mut former = self.last_writable.get(&group).into_iter().flat_map(|last| &last.members);
+        group.set() != SetId::DEFAULT
+            && row.placed().is_left_behind()
+            && self.nodes.get(&place.0).is_some_and(|node| node.place != StoragePlace::In)
+            && former.all(|member| home(*member) != place)
     }
 
     /// Sets a storage node's placement state.

@@ -269,3 +269,21 @@ fn unanswered_requests_to_one_set_leave_room_for_another() {
     let sets: Vec<u32> = world.chunks.iter().map(|request| request.group.set().0).collect();
     assert_eq!(sets, [1, 1, 2, 2]);
 }
+
+#[test]
+fn a_lost_group_does_not_hold_up_the_drain_of_its_new_home() {
+    let mut world = pool(5);
+    create(&mut world, "scratch", Some(1)).unwrap();
+    world.storage.get_mut(&2).unwrap().alive = false;
+    work(&mut world, 45);
+    let map = world.map();
+    let (lost, _) = map.groups().find(|(_, view)| view.primary.node == NodeId(2)).unwrap();
+    let drained = map.homes_of(lost)[0].0;
+    assert_ne!(drained, NodeId(2));
+    place(&mut world, drained.0, StoragePlace::Draining).unwrap();
+    work(&mut world, 25);
+    let map = world.map();
+    assert!(map.groups().all(|(group, _)| map.homes_of(group).iter().all(|place| place.0 != drained)));
+    assert!(map.homes_of(lost).iter().any(|place| place.0 == NodeId(2)), "its only replica is kept");
+    world.check();
+}

@@ -1,6 +1,6 @@
 //! Plans the next moves of homes. In order of priority: lost disks, draining disks, failure domains, balance.
 //!
-//! * A group has one move at a time, unless the target of that move is lost too.
+//! * A group has one move at a time, unless the source or the target of that move is lost.
 //! * A node receives and sends a bounded number of groups at a time, so that recovery does not cause the next failure.
 //! * Balancing waits until nothing else is left to do.
 
@@ -41,6 +41,11 @@ impl Placed<'_> {
     /// Whether every home is in sync and no former home remains.
     pub(crate) fn is_settled(&self) -> bool {
         self.leaving.is_empty() && self.is_at_home()
+    }
+
+    /// Whether all members of the view are on former homes.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.view.members().all(|member| !self.homes.contains(&home(member)))
     }
 
     /// Whether a home may move between two disks. A node must never hold a group twice.
@@ -151,9 +156,7 @@ impl Search<'_> {
             let (mut lost, mut filling) = (0u32, 0u32);
             let first = wanted.len();
             // Nothing is copied from a lost disk, so such a group must not hold up the moves of others.
-            let is_kept = |disk: usize| self.topology.disks[disk].stand != PlacementState::Out;
-            let has_source = !group.view.syncing.is_empty()
-                || group.view.in_sync.iter().any(|member| self.topology.find(home(*member)).is_some_and(is_kept));
+            let has_source = self.has_source(group);
             for place in group.homes {
                 let found = self.topology.find(*place);
                 let stand = found.map_or(PlacementState::Out, |disk| self.topology.disks[disk].stand);
@@ -193,6 +196,13 @@ impl Search<'_> {
         wanted
     }
 
+    /// Whether a group's homes can be filled.
+    fn has_source(&self, group: &Placed<'_>) -> bool {
+        let is_kept = |disk: usize| self.topology.disks[disk].stand != PlacementState::Out;
+        !group.view.syncing.is_empty()
+            || group.view.in_sync.iter().any(|member| self.topology.find(home(*member)).is_some_and(is_kept))
+    }
+
     /// Moves homes off lost and draining disks.
     fn replace(&mut self, wanted: Vec<(u32, u32, Place)>) {
         for (_, number, from) in wanted {
@@ -202,7 +212,9 @@ impl Search<'_> {
             let group = &self.groups[number as usize];
             let lost =
                 self.topology.find(from).is_none_or(|disk| self.topology.disks[disk].stand == PlacementState::Out);
-            if !lost && !group.is_settled() {
+            // The last move of a group without a source never ends.
+            let is_stranded = group.is_left_behind() && !self.has_source(group);
+            if !(lost || is_stranded || group.is_settled()) {
                 continue;
             }
             if let Some(to) = self.target(number, from, |_, _| true) {
