@@ -14,7 +14,7 @@ use crate::api::{Effect, TICK, ticks};
 use crate::command::{ClusterCommand, Purge};
 use crate::report::Report;
 use crate::tables::deleted::DeletedRow;
-use holdfast_types::{NodeId, VolumeId, prng, readable};
+use holdfast_types::{NodeId, SetId, VolumeId, prng, readable};
 use holdfast_wire::deletion::{DeletedPage, DeletedVolume};
 use holdfast_wire::events::{Actor, ClusterEvent, Phase};
 use holdfast_wire::extensions::Extensions;
@@ -29,6 +29,8 @@ const DELETED_MAX: usize = 10_000;
 const LOOK_TICKS: u64 = ticks(Duration::from_millis(500));
 /// How long freed space takes to show in heartbeats, and at the primaries of the groups.
 const SETTLE_TICKS: u64 = ticks(Duration::from_secs(3));
+/// How long a purge delays further ones if its set is blocked. By then the other groups should have freed their share.
+const BLOCKED_TICKS: u64 = ticks(Duration::from_secs(60));
 /// The clock is recorded after 1 % of the shortest retention that is left, within these bounds.
 const RECORD_MS: (u64, u64) = (1_000, 10_000);
 /// The most volumes in one command, each with its event.
@@ -50,6 +52,8 @@ struct Freeing {
     volumes: BTreeSet<VolumeId>,
     /// The tick from which heartbeats show all of their space, unless one is still being removed.
     until: u64,
+    /// The tick at which the wait began.
+    since: u64,
 }
 
 /// The leader's in-memory state of the deleted volumes.
@@ -122,7 +126,7 @@ impl Retention {
     fn decide(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Option<ClusterCommand> {
         let (machine, clock_ms) = (&cx.replica.machine, self.clock_ms(cx));
         let rows = machine.deleted.rows();
-        self.follow_purges(machine, cx.clock.ticks());
+        self.follow_purges(machine, heard, cx.clock.ticks());
         self.holds_data = rows.keys().any(|id| (cx.used)(*id).0 > 0);
         self.examined = rows.len();
         let expired = rows.values().filter(|row| row.left_ms(clock_ms) == 0);
@@ -181,17 +185,31 @@ impl Retention {
         if !volumes.is_empty() {
             let earlier = self.freeing.take().into_iter().flat_map(|freeing| freeing.volumes);
             volumes.extend(earlier.filter(|id| cx.replica.machine.volumes.contains_key(id)));
-            self.freeing = Some(Freeing { volumes, until: cx.clock.ticks() + SETTLE_TICKS });
+            let since = cx.clock.ticks();
+            self.freeing = Some(Freeing { volumes, until: since + SETTLE_TICKS, since });
         }
     }
 
-    fn follow_purges(&mut self, machine: &Cluster, tick: u64) {
-        let Some(Freeing { volumes, until }) = &mut self.freeing else { return };
-        if volumes.iter().any(|id| machine.volumes.get(id).is_some_and(|row| row.deleting)) {
+    fn follow_purges(&mut self, machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, tick: u64) {
+        let Some(Freeing { volumes, until, since }) = &mut self.freeing else { return };
+        let deleting = volumes.iter().filter_map(|id| machine.volumes.get(id)).filter(|row| row.deleting);
+        let sets: BTreeSet<SetId> = deleting.map(|row| SetId::of(row.record.family())).collect();
+        let is_recent = tick < *since + BLOCKED_TICKS;
+        if sets.into_iter().any(|set| is_recent || set == SetId::DEFAULT || !is_blocked(machine, heard, set)) {
             *until = tick + SETTLE_TICKS;
         }
         self.freeing.take_if(|freeing| tick >= freeing.until);
     }
+}
+
+/// Whether a group of a set takes no writes, so that no purge in that set can end.
+fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
+    machine.groups.in_set(set).any(|(group, row)| {
+        let primary = row.view.primary;
+        row.view.in_sync.len() < machine.min_in_sync(group)
+            || machine.nodes.get(&primary.node).is_none_or(|node| !node.record.alive)
+            || heard.get(&primary.node).is_some_and(|node| node.usable(primary.disk) != Some(primary.incarnation))
+    })
 }
 
 /// The volumes beyond the limit: the oldest of those that never had a file, and then of the others.
