@@ -522,7 +522,7 @@ impl ClusterLead {
             }
             (Purpose::ShowView(asker, group), Outcome::Applied(_)) => answer_view(cx, asker, group),
             (
-                Purpose::Answer(asker) | Purpose::ShowView(asker, _) | Purpose::Enforce(Waiter { asker, .. }),
+                Purpose::Answer(asker) | Purpose::ShowView(asker, _) | Purpose::Enforce(Waiter { asker, .. }, _),
                 Outcome::Lost | Outcome::Wait,
             ) => {
                 let reason = "leadership was lost before the command was applied".into();
