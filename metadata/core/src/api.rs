@@ -131,7 +131,7 @@ pub struct Limits {
     pub snapshot_part_bytes: usize,
     /// Parts of a snapshot in flight to one server.
     pub snapshot_parts_in_flight: u32,
-    /// Purge and trim requests to storage nodes in flight.
+    /// Purge and trim requests in flight to each set of groups. As many retries may be in flight besides.
     pub chunk_requests_in_flight: usize,
     /// Maximum requests waiting to be proposed. Further requests are told to retry.
     pub proposals_waiting: usize,
