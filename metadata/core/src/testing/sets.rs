@@ -3,7 +3,7 @@
 use super::fences::begin_fence;
 use super::rebuild::{place, pool, work};
 use super::snapshots::{admin, ask, mount, new_snapshot, unmount};
-use super::{RESERVE, World, envelope, levels, restore};
+use super::{RESERVE, World, deleted, envelope, levels, restore};
 use crate::api::Caller;
 use crate::restore::RestoreError;
 use holdfast_types::{Generation, GroupRange, InodeId, MapVersion, NodeId, SessionId, SetId, ShardId};
@@ -124,8 +124,12 @@ fn a_large_pool_gives_new_volumes_more_groups_and_old_mounts_can_use_them() {
         delta.views.iter().map(|(group, _)| group.set().0).collect::<BTreeSet<_>>()
     };
     assert_eq!((sets(as_released(changes.clone()).unwrap()), sets(changes)), ([0].into(), [0, 1].into()));
-    let inspect = envelope(ShardId::VOLUMES, SessionId::NONE, Request::InspectInodes { inodes: Vec::new() });
-    assert!(world.call_as(Caller::Admin, inspect).result.unwrap_err().to_string().contains("use the new binary"));
+    let mut inspect = |inodes| {
+        let request = envelope(ShardId::VOLUMES, SessionId::NONE, Request::InspectInodes { inodes });
+        world.call_as(Caller::Admin, request).result
+    };
+    assert!(inspect(vec![(main.id, InodeId::ROOT)]).unwrap_err().to_string().contains("use the new binary"));
+    assert!(inspect(Vec::new()).is_ok(), "a backup of the metadata sends this");
 }
 
 #[test]
@@ -245,4 +249,58 @@ fn a_blocked_sets_purges_do_not_hide_those_of_another() {
     let rows = crate::volumes::queues::first_rows(&txn, crate::tables::purge::PURGE, 2).unwrap();
     let sets: Vec<u32> = rows.iter().map(|(key, _)| SetId::of(crate::tables::purge::purge_of(key).0).0).collect();
     assert_eq!(sets, [1, 1, 2]);
+}
+
+#[test]
+fn unanswered_requests_to_one_set_leave_room_for_another() {
+    let mut world = World::new(1, 3, |config| config.limits.chunk_requests_in_flight = 2).when_formed();
+    let volumes = [("one", 1), ("two", 2)].map(|(name, replicas)| {
+        let record = create(&mut world, name, Some(replicas)).unwrap();
+        let (session, _) = mount(&mut world, name);
+        unmount(&mut world, session);
+        record
+    });
+    world.chunks.clear();
+    world.chunks_stuck = true;
+    for record in &volumes {
+        purge(&mut world, record);
+        world.run(40);
+    }
+    let sets: Vec<u32> = world.chunks.iter().map(|request| request.group.set().0).collect();
+    assert_eq!(sets, [1, 1, 2, 2]);
+}
+
+#[test]
+fn a_lost_group_does_not_hold_up_the_drain_of_its_new_home() {
+    let mut world = pool(5);
+    create(&mut world, "scratch", Some(1)).unwrap();
+    world.storage.get_mut(&2).unwrap().alive = false;
+    work(&mut world, 45);
+    let map = world.map();
+    let (lost, _) = map.groups().find(|(_, view)| view.primary.node == NodeId(2)).unwrap();
+    let drained = map.homes_of(lost)[0].0;
+    assert_ne!(drained, NodeId(2));
+    place(&mut world, drained.0, StoragePlace::Draining).unwrap();
+    work(&mut world, 25);
+    let map = world.map();
+    assert!(map.groups().all(|(group, _)| map.homes_of(group).iter().all(|place| place.0 != drained)));
+    assert!(map.homes_of(lost).iter().any(|place| place.0 == NodeId(2)), "its only replica is kept");
+    world.check();
+}
+
+#[test]
+fn a_purge_in_a_blocked_set_delays_an_early_purge_only_for_a_while() {
+    let mut world = World::new(1, 3, |_| {}).when_formed();
+    let scratch = create(&mut world, "scratch", Some(1)).unwrap();
+    let (session, _) = mount(&mut world, "scratch");
+    unmount(&mut world, session);
+    deleted::fill_and_delete(&mut world, 1 << 30);
+    world.storage.get_mut(&2).unwrap().alive = false;
+    world.chunks_stuck = true;
+    purge(&mut world, &scratch);
+    world.storage.get_mut(&1).unwrap().free = RESERVE;
+    work(&mut world, 30);
+    assert_eq!(deleted::listed(&mut world).len(), 1, "the purge may still free enough");
+    work(&mut world, 40);
+    assert!(deleted::listed(&mut world).is_empty());
 }
