@@ -10,6 +10,7 @@
 //! * It runs outside the core's lock, and only if the runtime has another worker.
 //! * It leaves a slow disk to the reader threads.
 //! * The [`Watchdog`] makes another worker take over the sockets and timers.
+//! * A blocked worker cannot complete the reads that it started for other disks. Reader threads repeat those.
 
 use super::pool::ReadPool;
 use super::reads::{ReadContext, ReadJob};
@@ -23,12 +24,14 @@ use holdfast_storage_core::Input;
 use holdfast_types::Instant;
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::Sleep;
 
 /// Most reads and bytes in one round. Copying and verifying them takes about half a millisecond.
 const ROUND_READS_MAX: usize = 64;
@@ -36,6 +39,8 @@ const ROUND_BYTES_MAX: usize = 2 << 20;
 /// A disk is slow while an operation is older than this, and for `PAUSE` after a round has taken as long.
 const SLOW: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_secs(2);
+/// A read on the ring is repeated at this age. A rotating disk works through a full ring in less time.
+const OVERDUE: Duration = Duration::from_secs(2);
 /// The watchdog's period: a tenth of the time after which a silent node counts as dead.
 const WATCH: Duration = Duration::from_millis(250);
 
@@ -80,6 +85,8 @@ pub(super) struct Lane {
     in_flight: BTreeMap<ReadId, InFlight>,
     bytes_in_flight: usize,
     paused_until: Instant,
+    /// Fires no later than the oldest read in flight is overdue.
+    timer: Pin<Box<Sleep>>,
     watchdog: Watchdog,
     /// Dropped last, so that whoever joins the reader threads knows that the lane has released the store.
     pool: Arc<ReadPool>,
@@ -93,10 +100,15 @@ impl Lane {
             return None;
         }
         let (jobs, queue) = unbounded_channel();
-        let (ring, in_flight, paused_until) = (context.reader.read_ring(), BTreeMap::new(), Instant(0));
-        let mut lane = Self { queue, context, ring, in_flight, bytes_in_flight: 0, paused_until, watchdog, pool };
+        let mut lane = Self::new(queue, context, pool, watchdog);
         tokio::spawn(std::future::poll_fn(move |task| lane.round(task)));
         Some(jobs)
+    }
+
+    fn new(queue: UnboundedReceiver<ReadJob>, context: ReadContext, pool: Arc<ReadPool>, watchdog: Watchdog) -> Self {
+        let (ring, in_flight, paused_until) = (context.reader.read_ring(), BTreeMap::new(), Instant(0));
+        let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
+        Self { queue, context, ring, in_flight, bytes_in_flight: 0, paused_until, timer, watchdog, pool }
     }
 
     /// Reporting comes last: a task that it wakes waits for this thread, and must not wait behind a disk.
@@ -109,6 +121,7 @@ impl Lane {
         for (id, buffer) in self.ring.as_mut().map(|ring| ring.poll_completed(task)).unwrap_or_default() {
             done.extend(self.completed(id, buffer));
         }
+        self.repeat_overdue(task);
         if !done.is_empty() {
             (self.context.report)(done);
         }
@@ -167,8 +180,24 @@ impl Lane {
         self.in_flight.insert(id, InFlight { job, later, since, queued_bytes: self.bytes_in_flight });
     }
 
+    /// Gives the overdue reads to the reader threads. The ring keeps their buffers until the kernel is done with them.
+    fn repeat_overdue(&mut self, task: &mut Context<'_>) {
+        while let Some((&id, oldest)) = self.in_flight.first_key_value() {
+            let left = OVERDUE.saturating_sub(now().since(oldest.since));
+            if left.is_zero() {
+                self.paused_until = now() + PAUSE;
+                self.completed(id, None);
+            } else if self.timer.as_mut().poll(task).is_ready() {
+                self.timer.as_mut().reset(tokio::time::Instant::now() + left);
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Ends a read on the ring, unless it was overdue and has ended already.
     fn completed(&mut self, id: ReadId, buffer: Option<Buffer>) -> Option<Input> {
-        let InFlight { job, later, since, queued_bytes } = self.in_flight.remove(&id).expect("started here");
+        let InFlight { job, later, since, queued_bytes } = self.in_flight.remove(&id)?;
         self.bytes_in_flight -= later.bytes();
         let (at, mut reads) = (now(), lock(&self.context.vitals.reads));
         reads.end(since);
@@ -182,5 +211,47 @@ impl Lane {
         };
         add(&self.context.metrics.counters.ring_reads, 1);
         Some(self.context.ended(&job, Ok(outcome)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::tests::{LIMIT, Running, read, store, write};
+    use holdfast_journal::{Buffers, IoBackend, Part};
+    use holdfast_storage_core::local::{LocalOutcome, Ticket};
+    use holdfast_store::MemoryTable;
+    use std::os::fd::AsFd;
+
+    /// A read from an empty pipe stands for one whose worker is blocked.
+    #[test]
+    fn a_read_that_the_ring_does_not_complete_goes_to_the_reader_threads() {
+        let directory = tempfile::tempdir().expect("a directory for the test");
+        let running = Running::start(vec![store(directory.path(), IoBackend::IoUring, MemoryTable::new())], 2);
+        assert!(running.all(vec![write(1, vec![7; 300_000])])[0].is_ok());
+        let (disk, entered) = (&running.disks[0], running.runtime.enter());
+        let context = ReadContext {
+            reader: disk.reader(),
+            vitals: Arc::clone(&disk.vitals),
+            report: Arc::new(|inputs: Vec<Input>| assert!(inputs.is_empty(), "a reader thread reports it")),
+            metrics: Arc::clone(&running.metrics),
+        };
+        let watchdog = Watchdog::start(Handle::current()).expect("a thread");
+        let mut lane = Lane::new(unbounded_channel().1, context, Arc::clone(&disk.pool), watchdog);
+        drop(entered);
+        let Some(ring) = lane.ring.as_mut() else { return };
+        let (pipe, _writer) = io::pipe().expect("a pipe");
+        let part = Part { file: pipe.as_fd(), offset: 0, within: 0..1 };
+        let id = ring.start(Buffers::default().take(1), &[part]).expect("started");
+        let job = ReadJob { ticket: Ticket(9), command: read(1, 300_000), given: std::time::Instant::now() };
+        let Attempt::Later(later) = disk.reader.attempt(&job.command) else { panic!("a first large read is direct") };
+        let since = Instant(now().0 - (OVERDUE - SLOW).as_nanos() as u64);
+        lane.bytes_in_flight = later.bytes();
+        lane.in_flight.insert(id, InFlight { job, later, since, queued_bytes: 0 });
+        running.runtime.spawn(std::future::poll_fn(move |task| lane.round(task)));
+        let ended = running.reports.recv_timeout(LIMIT).expect("it ends");
+        let Input::LocalDone { result: Ok(LocalOutcome::Data { bytes, .. }), .. } = ended else { panic!("it failed") };
+        assert!(bytes == vec![7u8; 300_000]);
+        running.end();
     }
 }

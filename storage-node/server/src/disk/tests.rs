@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::RwLock;
 
 /// Only a failing test waits this long.
-const LIMIT: Duration = Duration::from_secs(60);
+pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
 fn chunk(inode: u64) -> ChunkKey {
     ChunkKey {
@@ -32,7 +32,7 @@ fn chunk(inode: u64) -> ChunkKey {
     }
 }
 
-fn write(count: u64, bytes: Vec<u8>) -> LocalCommand {
+pub(super) fn write(count: u64, bytes: Vec<u8>) -> LocalCommand {
     let number = OpNumber { epoch: Epoch(1), count: OpCount(count) };
     let origin = Origin { session: SessionId(1), sequence: Sequence(count), contended: false, ends: false };
     let (sums, bytes) = (piece_sums(0, &bytes), Bytes::from(bytes));
@@ -40,11 +40,11 @@ fn write(count: u64, bytes: Vec<u8>) -> LocalCommand {
     LocalCommand::Apply(LocalOp { group: GroupId(0), number, settled: OpNumber::default(), origin, change })
 }
 
-fn read(inode: u64, length: u32) -> LocalCommand {
+pub(super) fn read(inode: u64, length: u32) -> LocalCommand {
     LocalCommand::Read { group: GroupId(0), chunk: chunk(inode), offset: 0, length }
 }
 
-fn store(path: &Path, backend: IoBackend, index: impl Table + 'static) -> Store {
+pub(super) fn store(path: &Path, backend: IoBackend, index: impl Table + 'static) -> Store {
     let directory = DirectoryDisk::open_with(path, Syncing::Real, backend).expect("opened");
     let owner = DiskIdentity { cluster: ClusterId(7), node: NodeId(1), disk: DiskId(0) };
     let space = holdfast_journal::Space { total: 512 << 20, ..directory.space().expect("known") };
@@ -52,18 +52,18 @@ fn store(path: &Path, backend: IoBackend, index: impl Table + 'static) -> Store 
 }
 
 /// Disks with their workers, and what they report.
-struct Running {
-    disks: Vec<Disk>,
+pub(super) struct Running {
+    pub disks: Vec<Disk>,
     threads: Threads,
-    metrics: Arc<Metrics>,
-    reports: Receiver<Input>,
+    pub metrics: Arc<Metrics>,
+    pub reports: Receiver<Input>,
     /// Reports wait while this is locked for writing.
     reporting: Arc<RwLock<()>>,
-    runtime: tokio::runtime::Runtime,
+    pub runtime: tokio::runtime::Runtime,
 }
 
 impl Running {
-    fn start(stores: Vec<Store>, workers: usize) -> Self {
+    pub fn start(stores: Vec<Store>, workers: usize) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let metrics = Arc::new(Metrics::register(&mut Registry::default(), Duration::from_secs(1)));
@@ -79,7 +79,7 @@ impl Running {
     }
 
     /// Starts all commands at once on the first disk, and returns their results in order.
-    fn all(&self, commands: Vec<LocalCommand>) -> Vec<Result<LocalOutcome, LocalError>> {
+    pub fn all(&self, commands: Vec<LocalCommand>) -> Vec<Result<LocalOutcome, LocalError>> {
         let count = commands.len();
         for (ticket, command) in commands.into_iter().enumerate() {
             self.disks[0].start(Ticket(ticket as u64), command, Default::default());
@@ -96,7 +96,7 @@ impl Running {
         ended.into_values().collect()
     }
 
-    fn end(self) {
+    pub fn end(self) {
         drop(self.disks);
         self.threads.join();
     }
