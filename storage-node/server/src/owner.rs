@@ -109,6 +109,8 @@ impl Owner {
 
     /// Works until the queue is empty, or the share is done and a task takes over.
     fn work(&self) {
+        // Declared first, so that frames are encrypted and written after the core's lock is released.
+        let _cork = holdfast_rpc::Cork::insert();
         let mut work = Work { owner: self, done: false };
         let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut batch, mut done) = (VecDeque::new(), 0);

@@ -180,10 +180,13 @@ impl MemberReads {
     /// Refuses the reads whose round is overdue, and resends it for the others. Returns whether reads are left.
     pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
         let (now, patience) = (ctx.now, ctx.config.limits.resend);
-        let is_late = |read: &mut ReadOp| !self.rounds.is_confirmed(read.round) && now.since(read.arrived) >= patience;
-        for (_, read) in self.open.extract_if(.., |_, read| is_late(read)) {
-            ctx.refuse(read.id, Refusal::NotServing { reason: "a member has not confirmed the view".into() });
-        }
+        self.open.retain(|_, read| {
+            let is_late = !self.rounds.is_confirmed(read.round) && now.since(read.arrived) >= patience;
+            if is_late {
+                ctx.refuse(read.id, Refusal::NotServing { reason: "a member has not confirmed the view".into() });
+            }
+            !is_late
+        });
         if self.open.values().all(|read| self.rounds.is_confirmed(read.round)) {
             self.rounds.abandon();
         }
@@ -199,10 +202,13 @@ impl MemberReads {
     /// Refuses the reads of ended sessions.
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
         let map = ctx.map;
-        let has_ended = |session| session != SessionId::SERVICE && map.session(session).is_none();
-        for (_, read) in self.open.extract_if(.., |_, read| has_ended(read.session)) {
-            ctx.refuse(read.id, Refusal::SessionEnded);
-        }
+        self.open.retain(|_, read| {
+            let has_ended = read.session != SessionId::SERVICE && map.session(read.session).is_none();
+            if has_ended {
+                ctx.refuse(read.id, Refusal::SessionEnded);
+            }
+            !has_ended
+        });
     }
 
     /// Refuses all reads in flight, because their era has ended.
