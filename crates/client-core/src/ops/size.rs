@@ -67,11 +67,13 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
 }
 
 /// Whether a file's next size commit may join a batch: its writes are over and durable, and a write lease keeps the
-/// commit from waiting for another session, which would hold up the whole batch.
+/// commit from waiting for another session, which would hold up the whole batch. A reclaim of space waits only for
+/// the commits that have begun, so none is batched meanwhile.
 fn is_batched(cx: &Mount, inode: InodeId) -> bool {
     let is_finished = |file: &File| !file.open.has_writers() && file.data.is_clean() && file.queue.is_idle();
     cx.files.get(inode).is_some_and(is_finished)
         && !cx.log.changes(inode)
+        && !cx.space.reclaim.is_active()
         && cx.leases.covered(inode, Rights::DEFER_SIZE)
         && cx.metadata.cluster.has_level_2()
 }

@@ -2,7 +2,7 @@
 
 use super::early::{ROOT, WRITE, create, early, made};
 use super::world::{World, name};
-use crate::{Call, Notice, OpenMode, Reply};
+use crate::{Call, Input, Notice, OpenMode, Reply};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
@@ -72,6 +72,20 @@ fn a_file_is_removed_locally_while_its_size_waits_for_a_batch() {
     world.at_once(Call::Unlink { parent: ROOT, name: name("f1") }).expect("removed");
     world.run_for(Duration::from_millis(100));
     assert_committed(&world, &files[..1]);
+}
+
+#[test]
+fn a_reclaim_of_space_does_not_wait_for_a_batch() {
+    let mut world = early(4, false);
+    let files = write_files(&mut world, 2);
+    world.run_until("both are stored", |world| world.service.chunks.len() == 2);
+    world.run_for(Duration::from_millis(2));
+    assert!(world.service.inodes[&files[1]].bound > 0);
+    let mount = world.core.mount();
+    mount.space.reclaim.on_refused(&mut mount.sink, &mut mount.files, files[0]);
+    world.step(Input::Tick);
+    world.run_for(Duration::from_millis(2));
+    assert_committed(&world, &files);
 }
 
 #[test]
