@@ -400,10 +400,11 @@ impl ReadLeases {
         self.sessions.get(&session).is_some_and(|holder| !holder.recalls.is_empty())
     }
 
-    /// Drops the sessions that are gone.
+    /// Drops the sessions that are gone, and the cooldowns that only their changes have caused.
     pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
         self.sessions.retain(|session, _| exists(*session));
         self.unrenewed.retain(|session| exists(*session));
+        self.cooldowns.retain(|_, cooldown| cooldown.by.is_none_or(&exists));
     }
 
     /// Expires leases, recalls and cooldowns. Returns how many sessions have lost their leases.
@@ -524,5 +525,27 @@ impl ReadLeases {
         if let Some(largest) = sessions().max_by_key(|(_, holder)| holder.count).map(|(session, _)| *session) {
             self.clear(largest, now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cooldown_ends_with_the_session_that_caused_it() {
+        let ([writer, reader, next], place) = ([1, 2, 3].map(SessionId), (VolumeId(1), InodeId(5)));
+        let (mut leases, limits) = (ReadLeases::default(), Limits::default());
+        for session in [writer, reader, next] {
+            leases.renew(session, 0, 0);
+        }
+        assert!(leases.grant(reader, place, 0, &limits, false));
+        let mut change = leases.new_change(writer, place.0, Vec::new());
+        change.inodes.insert(place.1);
+        assert_eq!(leases.recall_for(&change, (0, 20)).len(), 1);
+        leases.retain(|session| session != reader);
+        assert!(!leases.grant(next, place, 1, &limits, false));
+        leases.retain(|session| session == next);
+        assert!(leases.grant(next, place, 1, &limits, false));
     }
 }
