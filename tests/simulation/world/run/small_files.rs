@@ -5,7 +5,7 @@ use super::crossing::{make, run_told};
 use super::exchange::WRITES;
 use super::{Failure, Outcome, Sim};
 use crate::blocks::{SLOT_BYTES, fill};
-use holdfast_client_core::{Call, Reply};
+use holdfast_client_core::{Call, Config, Reply};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
@@ -72,6 +72,8 @@ fn run_round(sim: &mut Sim, round: usize, reader: usize) -> Result<(), String> {
 /// [`Failure`]: a call failed or took too long, or a check has failed.
 pub fn run_small_files(seed: u64, hosts: usize) -> Result<Outcome, Failure> {
     run_told(seed, OVER_BY, |sim| {
+        // Without asynchronous operations, a mount beside another has only delegations, and batches no sizes.
+        sim.clients[WRITER].tune = |config| Config { early_changes: 100, ..config };
         (0..hosts).try_for_each(|host| sim.come_to_stay(host))?;
         (0..ROUNDS).try_for_each(|round| run_round(sim, round, hosts - 1))
     })
