@@ -39,6 +39,8 @@ pub(crate) type Store = ChunkStore<Medium>;
 /// Most changes and bytes in one batch. A batch of this size takes a few milliseconds.
 const BATCH_OPS_MAX: usize = 1024;
 const BATCH_BYTES_MAX: usize = 16 << 20;
+/// The age of an operation at which its disk counts as too slow for reads on the event loop.
+pub(crate) const SLOW: Duration = Duration::from_millis(100);
 /// How often an idle disk looks at its space and whether a checkpoint is due.
 const CHORES: Duration = NODE_HEARTBEAT;
 /// Interval between checkpoints of a dirty store. It bounds replay at a restart, and how long freed space is unused.
@@ -97,11 +99,12 @@ impl Disk {
     }
 }
 
-/// Starts the workers of all disks. Must be called within a tokio runtime.
+/// Starts the workers of all disks. `slow` is usually [`SLOW`]. Must be called within a tokio runtime.
 pub(crate) fn start(
     stores: Vec<(DiskId, Store)>,
     report: &Report,
     metrics: &Arc<Metrics>,
+    slow: Duration,
 ) -> io::Result<(Vec<Disk>, Threads)> {
     let watchdog = Watchdog::start(tokio::runtime::Handle::current())?;
     let (mut disks, mut threads) = (Vec::new(), Threads { disks: Vec::new(), readers: Vec::new() });
@@ -120,6 +123,7 @@ pub(crate) fn start(
             vitals: Arc::clone(&vitals),
             report: Arc::clone(&report),
             metrics: Arc::clone(&metrics),
+            slow,
         };
         let pool = Arc::new(ReadPool::start(id, &context, &mut threads.readers)?);
         let lane = Lane::start(context.clone(), Arc::clone(&pool), watchdog.clone());

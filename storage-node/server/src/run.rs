@@ -279,7 +279,7 @@ impl Node {
         let map_file = Arc::new(MapFile::new(directories.clone()));
         let lineage =
             Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
-        let (disks, threads) = disk::start(stores, &report, &metrics)?;
+        let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
         let control = Arc::new(Control::new(identity, &config.metadata, ServersFile::new(directories))?);
         let audit = Arc::new(Audit::new(Arc::clone(&control)));

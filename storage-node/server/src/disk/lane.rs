@@ -36,8 +36,7 @@ use tokio::time::Sleep;
 /// Most reads and bytes in one round. Copying and verifying them takes about half a millisecond.
 const ROUND_READS_MAX: usize = 64;
 const ROUND_BYTES_MAX: usize = 2 << 20;
-/// A disk is slow while an operation is older than this, and for `PAUSE` after a round has taken as long.
-const SLOW: Duration = Duration::from_millis(100);
+/// How long a disk counts as slow after a round that reached [`ReadContext::slow`].
 const PAUSE: Duration = Duration::from_secs(2);
 /// A read on the ring is repeated at this age. A rotating disk works through a full ring in less time.
 const OVERDUE: Duration = Duration::from_secs(2);
@@ -148,7 +147,7 @@ impl Lane {
     fn start_all(&mut self, jobs: Vec<ReadJob>, done: &mut Vec<Input>) {
         let begun = now();
         let oldest = lock(&self.context.vitals.reads).oldest(begun).max(self.context.vitals.oldest());
-        if oldest >= SLOW || begun < self.paused_until {
+        if oldest >= self.context.slow || begun < self.paused_until {
             return jobs.into_iter().for_each(|job| self.pool.give(job, None));
         }
         self.watchdog.arm();
@@ -165,7 +164,7 @@ impl Lane {
             }
         }
         lock(&self.context.vitals.reads).end(begun);
-        if now().since(begun) >= SLOW {
+        if now().since(begun) >= self.context.slow {
             self.paused_until = now() + PAUSE;
         }
     }
@@ -235,6 +234,7 @@ mod tests {
             vitals: Arc::clone(&disk.vitals),
             report: Arc::new(|inputs: Vec<Input>| assert!(inputs.is_empty(), "a reader thread reports it")),
             metrics: Arc::clone(&running.metrics),
+            slow: LIMIT,
         };
         let watchdog = Watchdog::start(Handle::current()).expect("a thread");
         let mut lane = Lane::new(unbounded_channel().1, context, Arc::clone(&disk.pool), watchdog);
@@ -245,7 +245,7 @@ mod tests {
         let id = ring.start(Buffers::default().take(1), &[part]).expect("started");
         let job = ReadJob { ticket: Ticket(9), command: read(1, 300_000), given: std::time::Instant::now() };
         let Attempt::Later(later) = disk.reader.attempt(&job.command) else { panic!("a first large read is direct") };
-        let since = Instant(now().0 - (OVERDUE - SLOW).as_nanos() as u64);
+        let since = Instant(now().0 - (OVERDUE * 9 / 10).as_nanos() as u64);
         lane.bytes_in_flight = later.bytes();
         lane.in_flight.insert(id, InFlight { job, later, since, queued_bytes: 0 });
         running.runtime.spawn(std::future::poll_fn(move |task| lane.round(task)));

@@ -36,6 +36,8 @@ pub(super) struct ReadContext {
     pub vitals: Arc<Vitals>,
     pub report: Report,
     pub metrics: Arc<Metrics>,
+    /// While an operation is this old, the event loop leaves the disk to the reader threads.
+    pub slow: std::time::Duration,
 }
 
 impl ReadContext {

@@ -73,7 +73,9 @@ impl Running {
             drop(held_up.read());
             inputs.into_iter().for_each(|input| drop(sender.send(input)));
         });
-        let started = runtime.block_on(async { start((0..).map(DiskId).zip(stores).collect(), &report, &metrics) });
+        // No disk counts as slow, so a busy machine cannot change which thread serves a read.
+        let stores = (0..).map(DiskId).zip(stores).collect();
+        let started = runtime.block_on(async { start(stores, &report, &metrics, LIMIT) });
         let (disks, threads) = started.expect("threads");
         Self { disks, threads, metrics, reports, reporting, runtime }
     }
