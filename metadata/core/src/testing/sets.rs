@@ -169,6 +169,25 @@ fn a_lost_node_blocks_only_the_volume_that_had_one_replica() {
 }
 
 #[test]
+fn unpublishing_waits_only_for_the_volumes_own_set() {
+    let mut world = pool(4);
+    let scratch = create(&mut world, "scratch", Some(1)).unwrap();
+    let node = world.storage.get_mut(&2).unwrap();
+    (node.failed, node.deaf) = (true, true);
+    work(&mut world, 5);
+    let (_, main) = mount(&mut world, "main");
+    let leader = world.leader(ShardId::CLUSTER).unwrap();
+    let asked = [main.id, scratch.id].map(|volume| {
+        let request = Request::PublishVolume { volume, node: "host".into(), publication: None, if_label: None };
+        let request = envelope(ShardId::CLUSTER, SessionId::NONE, request);
+        world.ask_until(leader, Caller::Admin, request, std::time::Duration::from_secs(60))
+    });
+    world.run(20);
+    let answers = asked.map(|asked| world.take(asked).map(|answer| answer.result));
+    assert!(matches!(answers, [Some(Ok(Response::Fenced { .. })), None]), "{answers:?}");
+}
+
+#[test]
 fn only_sets_that_hold_data_keep_nodes_in_the_pool() {
     let mut world = pool(4);
     create(&mut world, "scratch", Some(1)).unwrap();
