@@ -122,9 +122,9 @@ fn scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing()
     std::fs::rename(&moved, &key).expect("renamed");
     lab.run("schedule set main --backups daily=2");
     wait("a success that leaves no snapshot and no session", || {
-        ensure!(
-            lab.column("schedule list", "state") == ["waiting"] && lab.json("schedule list")[0]["next_in_seconds"] != 0
-        );
+        // One answer must show both: a task that is due also waits, and then runs.
+        let task = &lab.json("schedule list")[0];
+        ensure!(task["state"] == "waiting" && task["next_in_seconds"].as_u64() > Some(0), "{task}");
         ensure!(lab.json("snapshot list --quick") == json!([]) && lab.json("sessions") == json!([]));
         Ok(())
     });

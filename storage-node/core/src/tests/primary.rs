@@ -40,12 +40,15 @@ fn number(epoch: u64, count: u64) -> OpNumber {
 #[test]
 fn a_node_is_idle_only_without_pending_work() {
     let mut rig = Rig::serving(&[1], &[]);
+    rig.map.min_in_sync = 1;
+    rig.publish();
     rig.tick(50);
     assert!(rig.core.is_idle());
-    rig.ask(rig.writing(1));
+    let write = rig.ask(rig.writing(1));
     rig.tick(50);
     assert!(!rig.core.is_idle());
     rig.sync();
+    assert!(is_done(&rig, write));
     rig.tick(50);
     assert!(rig.core.is_idle());
 }
