@@ -171,10 +171,12 @@ fn a_lost_node_blocks_only_the_volume_that_had_one_replica() {
 #[test]
 fn unpublishing_waits_only_for_the_volumes_own_set() {
     let mut world = pool(4);
-    let scratch = create(&mut world, "scratch", Some(1)).unwrap();
-    let node = world.storage.get_mut(&2).unwrap();
-    (node.failed, node.deaf) = (true, true);
-    work(&mut world, 5);
+    let scratch = create(&mut world, "scratch", Some(2)).unwrap();
+    // Some groups of two lose all their members. Every group of three keeps one.
+    for node in [2, 3] {
+        world.storage.get_mut(&node).unwrap().alive = false;
+    }
+    work(&mut world, 10);
     let (_, main) = mount(&mut world, "main");
     let leader = world.leader(ShardId::CLUSTER).unwrap();
     let asked = [main.id, scratch.id].map(|volume| {
