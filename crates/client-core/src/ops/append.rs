@@ -33,7 +33,8 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
         Err(error) => return fail_all(cx, inode, &error),
     }
     let (limit, ends) = (file.base().size_bound, || file.queue.append_ends(file.length()));
-    if file.is_blocked() {
+    // A recall does not hold these appends back, because it waits for them.
+    if file.fresh.is_unverified() || file.queue.has_data_change() {
         // A waiting truncate comes first. The reservation is released, and another one follows.
     } else if ends().next().is_none_or(|end| end <= limit) {
         write_within(cx, inode, limit);
