@@ -156,6 +156,12 @@ fn a_late_zombie_renewal_does_not_panic_the_leader() {
     run(1037, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
 
+/// Regression: during an unmount, queued appends and the recall of their file waited for each other.
+#[test]
+fn an_unmount_finishes_the_appends_of_a_recalled_file() {
+    run(3339, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
 /// Regression: under a write lease, a seek took an outdated size reservation from the name cache, and the client
 /// dropped the size of data that it had synced.
 #[test]

@@ -2,7 +2,7 @@
 
 use super::fake::Service;
 use super::world::{World, config, name};
-use crate::{Call, Config, HandleId};
+use crate::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_types::InodeId;
 use std::time::Duration;
 
@@ -57,6 +57,33 @@ fn a_file_that_others_want_is_returned_when_all_of_it_is_published_and_calls_wai
         // If lost messages have taken a second, the write has asked for the file again.
         let is_delegated = world.service.delegated.contains_key(&inode);
         assert!(is_delegated || world.service.inodes[&inode].bound == 0, "seed {seed}: no reservation is held");
+    }
+}
+
+/// The appends queue for a reservation. Meanwhile a write brings a delegation, which is recalled at once.
+/// An unmount then ends the right to buffer.
+#[test]
+fn queued_appends_finish_when_their_file_is_recalled() {
+    for seed in 0..2 {
+        let (mut world, inode, other) = delegated(seed);
+        world.write(other, 0, vec![9; 100]).expect("buffered");
+        (world.service.wants_back, world.service.delegates) = (true, false);
+        world.run_until("it is returned", |world| !world.service.delegated.contains_key(&inode));
+        let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
+        let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
+        world.run_for(Duration::from_secs(3));
+        (world.service.delegates, world.service.aborts) = (true, 1);
+        let appends = [1, 2, 3].map(|byte| world.start(write(handle, 0, byte)));
+        world.start(write(other, 0, 9));
+        world.run_for(Duration::from_secs(5));
+        assert!(world.service.delegated.contains_key(&inode), "the recall waits for the appends");
+        let unmount = world.start(Call::Unmount);
+        world.service.aborts = 0;
+        for append in appends {
+            world.wait(append).expect("appended");
+        }
+        world.wait(unmount).expect("unmounted");
+        assert_eq!(world.service.content(inode), [[9; 100], [1; 100], [2; 100], [3; 100]].concat(), "seed {seed}");
     }
 }
 
