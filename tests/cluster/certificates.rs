@@ -168,7 +168,12 @@ fn a_token_admits_one_host_once_and_only_to_its_own_cluster() -> Result<()> {
         let line = key.lines().nth(1).context("no key")?;
         Ok::<_, anyhow::Error>(run(Command::new("grep").args(["-rqF", "-e", line]).arg(path), LIMIT)?.success)
     };
-    assert!(holds_key(&home(&cluster, "metadata-2"))? && !holds_key(&backup)? && !holds_key(&node)?);
+    // A new metadata server gets the key from its peers, in the background.
+    until("the second metadata server to store the key", LIMIT, || {
+        ensure!(holds_key(&home(&cluster, "metadata-2"))?, "no file has it");
+        Ok(())
+    })?;
+    assert_eq!((holds_key(&backup)?, holds_key(&node)?), (false, false));
     assert_eq!(shell(&format!("find {}/*/data -perm /077", quote(home(&cluster, ""))), LIMIT)?, "");
     Ok(())
 }

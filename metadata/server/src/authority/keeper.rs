@@ -285,8 +285,10 @@ impl Keeper {
             if let Some(Answer::Custody(theirs)) =
                 renewal::ask(&peer, Request::Exchange(Box::new(own.clone()), report)).await
             {
+                // A member shares keys only from level 2. A server that has yet to apply that level cannot use them.
+                let is_behind = theirs.signing.is_some() && !self.is_enabled();
                 self.merge(*theirs);
-                is_current |= leader == Some(id);
+                is_current |= leader == Some(id) && !is_behind;
             }
         }
         let mut state = self.state();
