@@ -4,12 +4,10 @@
 //! * [`disk`]: a trait for one directory of files, so that tests can substitute a simulated disk.
 //! * [`directory`]: the real disk. [`io_backend`] decides whether it uses io_uring.
 //! * [`memory`]: the simulated disk. It tracks which data is durable, and can lose power at any call.
-//! * [`buffers`]: a pool of aligned read buffers.
 //! * [`private`]: keeps a data directory unreadable to other local users.
 //!
 //! All calls block, except those of [`ReadRing`]. A caller that must not wait makes them on a dedicated thread.
 
-pub mod buffers;
 #[cfg(test)]
 mod contract;
 pub mod directory;
@@ -22,9 +20,9 @@ mod refusal;
 pub mod shortage;
 mod uring;
 
-pub use buffers::{Buffer, Buffers};
 pub use directory::{DirectoryDisk, Syncing};
 pub use disk::{Disk, DiskFile, Space};
+pub use holdfast_buffers::{Buffer, Buffers};
 pub use io_backend::{IoBackend, IoChoice, IoUnavailable};
 pub use log::{Journal, JournalConfig, JournalError, Position, ReplayError, Usage};
 pub use memory::MemoryDisk;

@@ -1,6 +1,6 @@
 //! Reads frames from a byte stream. A large body is read directly into its own buffer; small ones share a buffer.
 
-use crate::buffers::Buffer;
+use crate::buffers::POOL;
 use crate::cork::Cork;
 use bytes::{Bytes, BytesMut};
 use holdfast_wire::frame::{FrameError, HEADER_BYTES, Header};
@@ -61,7 +61,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
         // Delayed frames must not wait for a long read.
         Cork::flush();
-        let (mut body, mut filled) = (Buffer::new(length), self.buffer.len());
+        let (mut body, mut filled) = (POOL.take(length), self.buffer.len());
         body[..filled].copy_from_slice(&self.buffer);
         self.buffer.clear();
         while filled < length {
@@ -71,7 +71,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
             progress();
         }
-        Ok(body.freeze())
+        Ok(Bytes::from_owner(body))
     }
 
     async fn fill(&mut self, length: usize, progress: impl Fn()) -> Result<(), ReadError> {

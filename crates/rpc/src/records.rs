@@ -10,8 +10,9 @@
 //! * No byte is handed out before its record is authenticated, and only `close_notify` ends the stream cleanly.
 //! * An idle connection holds no buffer.
 
-use crate::buffers::Buffer;
+use crate::buffers::POOL;
 use crate::segments::Segments;
+use holdfast_buffers::Buffer;
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter, OutboundChunks,
     OutboundPlainMessage,
@@ -287,7 +288,7 @@ impl<R: AsyncRead + Unpin> Opener<R> {
 
     /// Reads more of the records. All decrypted bytes must have been handed out.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let buffer = self.buffer.get_or_insert_with(|| Buffer::new(BUFFER_BYTES));
+        let buffer = self.buffer.get_or_insert_with(|| POOL.take(BUFFER_BYTES));
         if self.sealed.is_empty() || self.sealed.start + RECORD_BYTES_MAX > BUFFER_BYTES {
             buffer.copy_within(self.sealed.clone(), 0);
             self.sealed = 0..self.sealed.len();

@@ -517,7 +517,7 @@ impl Shared {
                 let error = RpcError::Deadline { peer: self.name(), sent: call.sent, waited: call.waited };
                 call.completion.run(Err(error));
             }
-            buffers::release_idle(now);
+            buffers::POOL.release_idle(now);
             if let Some(reason) = self.check_silence() {
                 return reason;
             }

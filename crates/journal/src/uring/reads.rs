@@ -8,7 +8,7 @@
 //! * *Completions are never lost.* At most [`ENTRIES`] are in flight, and the completion queue holds twice as many.
 
 use super::{ENTRIES, Ring};
-use crate::buffers::Buffer;
+use holdfast_buffers::Buffer;
 use io_uring::{IoUring, opcode, squeue, types};
 use std::collections::BTreeMap;
 use std::io;
@@ -129,8 +129,8 @@ impl Drop for ReadRing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::buffers::Buffers;
     use crate::io_backend::tests::under_a_filter;
+    use holdfast_buffers::Buffers;
     use std::io::Write as _;
     use std::os::fd::AsFd;
 
@@ -156,7 +156,7 @@ mod tests {
     #[tokio::test]
     async fn a_hung_read_delays_no_other_and_its_completion_wakes_the_task() {
         let Ok(mut ring) = ReadRing::new() else { return };
-        let (buffers, file) = (Buffers::default(), digits());
+        let (buffers, file) = (Buffers::new(0), digits());
         let (pipe, mut writer) = io::pipe().expect("a pipe");
         let hung = ring.start(buffers.take(2), &[part(&file, 9, 0..1), part(&pipe, 0, 1..2)]).expect("started");
         let whole = ring.start(buffers.take(4), &[part(&file, 5, 0..2), part(&file, 1, 2..4)]).expect("started");
@@ -171,7 +171,7 @@ mod tests {
     #[tokio::test]
     async fn a_full_or_failed_ring_takes_no_read() {
         let Ok(mut ring) = ReadRing::new() else { return };
-        let (buffers, file) = (Buffers::default(), digits());
+        let (buffers, file) = (Buffers::new(0), digits());
         let start = |ring: &mut ReadRing| ring.start(buffers.take(1), &[part(&file, 0, 0..1)]);
         assert_eq!((0..100).filter_map(|_| start(&mut ring)).count(), ENTRIES as usize);
         while !ring.reads.is_empty() {

@@ -215,7 +215,7 @@ impl<D: Disk> ChunkStore<D> {
     /// and frees unused memory.
     pub fn tick(&mut self) {
         self.journal.shrink();
-        self.shared.buffers.release_idle();
+        self.shared.buffers.release_idle(std::time::Instant::now());
         self.writer.extents.tick();
     }
 

@@ -32,6 +32,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 const JOURNAL_NAME: &str = "journal";
+/// The most that a disk keeps in unused read buffers: enough for the read-ahead of two mounts.
+const FREE_BUFFER_BYTES_MAX: usize = 16 << 20;
 
 impl<D: Disk + Clone> ChunkStore<D> {
     /// Opens a disk's store, or creates one on an empty disk. `table` is the index, used by this disk alone.
@@ -87,7 +89,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
         let shared = Shared {
             disk,
             table: Arc::clone(&table),
-            buffers: Buffers::default(),
+            buffers: Buffers::new(FREE_BUFFER_BYTES_MAX),
             unplaced: AtomicU64::new(0),
             files: Arc::clone(extents.files()),
             placing: RwLock::new(()),

@@ -87,7 +87,7 @@ pub(super) struct Lane {
     /// Fires no later than the oldest read in flight is overdue.
     timer: Pin<Box<Sleep>>,
     watchdog: Watchdog,
-    /// Dropped last, so that whoever joins the reader threads knows that the lane has released the store.
+    /// Dropped last, so that the reader threads end only after the lane has released the store.
     pool: Arc<ReadPool>,
 }
 
@@ -242,7 +242,7 @@ mod tests {
         let Some(ring) = lane.ring.as_mut() else { return };
         let (pipe, _writer) = io::pipe().expect("a pipe");
         let part = Part { file: pipe.as_fd(), offset: 0, within: 0..1 };
-        let id = ring.start(Buffers::default().take(1), &[part]).expect("started");
+        let id = ring.start(Buffers::new(0).take(1), &[part]).expect("started");
         let job = ReadJob { ticket: Ticket(9), command: read(1, 300_000), given: std::time::Instant::now() };
         let Attempt::Later(later) = disk.reader.attempt(&job.command) else { panic!("a first large read is direct") };
         let since = Instant(now().0 - (OVERDUE * 9 / 10).as_nanos() as u64);
