@@ -108,7 +108,12 @@ impl File {
 
     /// Whether reads and writes must wait.
     pub fn is_blocked(&self) -> bool {
-        self.fresh.is_unverified() || self.is_recalled || self.queue.has_data_change()
+        self.is_recalled || self.is_length_unsettled()
+    }
+
+    /// Whether the length may be wrong, or is about to change.
+    pub fn is_length_unsettled(&self) -> bool {
+        self.fresh.is_unverified() || self.queue.has_data_change()
     }
 
     /// Whether any data, or the size that covers it, is not safe yet.

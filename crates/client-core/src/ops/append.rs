@@ -34,7 +34,7 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
     }
     let (limit, ends) = (file.base().size_bound, || file.queue.append_ends(file.length()));
     // A recall does not hold these appends back, because it waits for them.
-    if file.fresh.is_unverified() || file.queue.has_data_change() {
+    if file.is_length_unsettled() {
         // A waiting truncate comes first. The reservation is released, and another one follows.
     } else if ends().next().is_none_or(|end| end <= limit) {
         write_within(cx, inode, limit);

@@ -4,8 +4,8 @@
 //! kernel ◀── io_uring ──▶ relay thread (supervisor) ◀── shared memory, futexes ──▶ serving thread (worker)
 //! ```
 //! The worker submits no io_uring command. The kernel copies a request in the context of the thread that submitted the
-//! fetch, and fails the request if that thread is being killed, whoever holds the ring's descriptor. Each reply is also
-//! a fetch, so the supervisor submits both. A queue's two threads run on its CPU.
+//! fetch, and fails the request if that thread is being killed, even if another process has the ring open. Each reply
+//! is also a fetch, so the supervisor submits both. A queue's two threads run on its CPU.
 //!
 //! * `queue`: the shared memory. `relay`: the supervisor's side. `server`: the worker's side.
 //! * `host`: whether this host and process can use rings. `signals`: the interrupts that the kernel omits.
