@@ -162,6 +162,13 @@ fn an_unmount_finishes_the_appends_of_a_recalled_file() {
     run(3339, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
 
+/// Regression: a newer generation ends a session while the answer to its attach is in flight. The checker must exempt it
+/// like any fenced mount, although its mount call has not returned.
+#[test]
+fn a_session_that_is_superseded_while_it_attaches_counts_as_fenced() {
+    run(3358, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
 /// Regression: under a write lease, a seek took an outdated size reservation from the name cache, and the client
 /// dropped the size of data that it had synced.
 #[test]

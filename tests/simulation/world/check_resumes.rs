@@ -19,13 +19,17 @@ impl Sim {
         let Some(mount) = &self.clients[at].mount else { return };
         let (number, Some(session)) = (mount.number, mount.core.session()) else { return };
         let previous = *self.record.mounts[number].session.get_or_insert(session);
-        if previous == session || !mount.core.is_attached() {
+        if !mount.core.is_attached() {
+            return;
+        }
+        if mount.has_instance() {
+            // The instance's next generation will end this session, or has done so while its attach was answered.
+            self.record.forced.insert(session);
+        }
+        if previous == session {
             return;
         }
         self.stats.resumes += 1;
-        if mount.has_instance() {
-            self.record.forced.insert(session);
-        }
         let ended = self.record.mounts.len();
         self.record.mounts[number].session = Some(session);
         self.record.mounts.push(MountRecord {

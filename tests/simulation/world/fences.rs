@@ -2,7 +2,6 @@
 //!
 //! Such a host may keep serving cached data until its lease expires by its own clock (promise P3).
 
-use super::client::Mount;
 use super::record::CallRecord;
 use super::{AUDITOR, Sim};
 use holdfast_client_core::Reply;
@@ -70,14 +69,10 @@ impl Sim {
     }
 
     /// Records a completed mount.
-    pub(super) fn mounted(&mut self, client: usize, reply: &Reply) {
+    pub(super) fn mounted(&mut self, reply: &Reply) {
         self.stats.mounts += 1;
-        let Reply::Mounted { volume, session, .. } = reply else { return };
+        let Reply::Mounted { volume, .. } = reply else { return };
         self.record.volume = Some(volume.id);
-        if self.clients[client].mount.as_ref().is_some_and(Mount::has_instance) {
-            // The instance's next generation will end this session.
-            self.record.forced.insert(*session);
-        }
     }
 
     /// Whether a session has been ended or detached.

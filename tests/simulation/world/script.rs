@@ -447,7 +447,7 @@ impl Sim {
         let actor = self.clients[at].actor;
         match (&call, &result) {
             (Call::Mount, Ok(reply)) => {
-                self.mounted(at, reply);
+                self.mounted(reply);
                 self.clients[at].script.state = State::Live;
                 let slots = if self.clients[at].script.auditor {
                     self.clients[at].script.audit.push_back(directory(InodeId::ROOT, 0));
