@@ -269,7 +269,18 @@ fn level_2_messages_keep_their_encoding() {
     crate::sets::check(&mut fixtures);
     crate::snapshots::check(&mut fixtures);
     check_size_batch(&mut fixtures);
+    check_chunk_envelope(&mut fixtures);
     fixtures.finish();
+}
+
+fn check_chunk_envelope(fixtures: &mut Fixtures) {
+    use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
+    use holdfast_wire::envelope::{ChunkEnvelope, Enclosed, EnvelopeAnswer};
+    let request = samples::chunk_request(ChunkOp::DeleteVolume { volume: VolumeId(4) });
+    let requests = vec![Enclosed::new(request, 3, holdfast_wire::frame::TraceContext { trace: 6, span: 7 })];
+    fixtures.check("chunk-envelope", &ChunkEnvelope { requests });
+    let answers = [Refusal::NotPrimary, Refusal::NoSpace].map(ChunkAnswer::Refused).to_vec();
+    fixtures.check("chunk-envelope-answer", &EnvelopeAnswer { answers });
 }
 
 fn check_size_batch(fixtures: &mut Fixtures) {

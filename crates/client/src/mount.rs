@@ -17,7 +17,7 @@ use crate::message::{Cause, Message, Trouble};
 use crate::metrics::{Begun, Metrics};
 use crate::options::{CacheInvalidator, MountError, MountOptions, RecoveryJournal};
 use crate::traces::RequestTraces;
-use crate::transport::{Boxed, Outcome, Transport};
+use crate::transport::{Boxed, ChunkSend, Outcome, Transport};
 use crate::waits::{self, Waits};
 use expiries::Expiries;
 use holdfast_client_core::{
@@ -412,9 +412,7 @@ impl Shared {
         if !sends.is_empty() {
             self.expiries.wait();
             let _cork = Cork::insert();
-            for (flight, effect) in sends {
-                self.send_contained(flight, effect);
-            }
+            self.send_contained(sends);
             // Even under a connection's cork: this thread may block next, on a kernel that waits for these requests.
             Cork::flush();
         }
@@ -446,44 +444,48 @@ impl Shared {
         task.abort_handle()
     }
 
-    /// Sends a message. If that panics, tells the core that the server is unreachable.
-    fn send_contained(self: &Arc<Self>, flight: Flight, effect: Effect) {
-        let (unsent, message) = (unsent(&effect), flight.message);
-        if !contained("a message was not sent", || self.send(flight, effect))
-            && let Some((ticket, input)) = unsent
-        {
+    /// Sends a step's messages. If that panics, tells the core that their servers are unreachable, so that it retries.
+    fn send_contained(self: &Arc<Self>, sends: Vec<(Flight, Effect)>) {
+        let all: Vec<_> = sends.iter().filter_map(|(flight, effect)| Some((unsent(effect)?, flight.message))).collect();
+        if contained("a message was not sent", || self.send(sends)) {
+            return;
+        }
+        Cork::flush();
+        for ((ticket, input), message) in all {
             self.waits.ended(ticket, &message, Some(&Trouble::of(Failure::Unreachable)), std::time::Instant::now());
-            Cork::flush();
             self.step(self.lock(), input);
         }
     }
 
-    fn send(self: &Arc<Self>, flight: Flight, effect: Effect) {
-        let (shared, trace) = (Arc::clone(self), flight.trace());
-        match effect {
-            Effect::SendMetadata { ticket, server, envelope, deadline } => {
-                self.waits.sent(ticket, flight.message);
-                let then = move |outcome: Outcome<Answer>| {
-                    if let Ok(Answer { result: Ok(Response::Map(update)), .. }) = &outcome.result {
-                        shared.learn(update);
-                    }
-                    shared.answered(ticket, flight, outcome, |result| Input::MetadataAnswer { ticket, result });
-                };
-                let timeout = deadline.since(now());
-                self.transport.metadata_then(&self.runtime, server, envelope, timeout, trace, Box::new(then));
+    fn send(self: &Arc<Self>, sends: Vec<(Flight, Effect)>) {
+        let mut chunks = Vec::new();
+        for (flight, effect) in sends {
+            let (shared, trace) = (Arc::clone(self), flight.trace());
+            match effect {
+                Effect::SendMetadata { ticket, server, envelope, deadline } => {
+                    self.waits.sent(ticket, flight.message);
+                    let then = move |outcome: Outcome<Answer>| {
+                        if let Ok(Answer { result: Ok(Response::Map(update)), .. }) = &outcome.result {
+                            shared.learn(update);
+                        }
+                        shared.answered(ticket, flight, outcome, |result| Input::MetadataAnswer { ticket, result });
+                    };
+                    let timeout = deadline.since(now());
+                    self.transport.metadata_then(&self.runtime, server, envelope, timeout, trace, Box::new(then));
+                }
+                Effect::SendChunk { ticket, call, deadline } => {
+                    self.metrics.sent(call.route);
+                    self.waits.sent(ticket, flight.message);
+                    let then = move |outcome| {
+                        shared.answered(ticket, flight, outcome, |result| Input::ChunkAnswer { ticket, result })
+                    };
+                    chunks.push(ChunkSend { call, timeout: deadline.since(now()), trace, then: Box::new(then) });
+                }
+                _ => {}
             }
-            Effect::SendChunk { ticket, call, deadline } => {
-                self.metrics.sent(call.route);
-                self.waits.sent(ticket, flight.message);
-                let then = move |outcome| {
-                    shared.answered(ticket, flight, outcome, |result| Input::ChunkAnswer { ticket, result })
-                };
-                let timeout = deadline.since(now());
-                // The transport computes checksums when it seals the call, which is here, outside the lock.
-                self.transport.chunk_then(&self.runtime, call, timeout, trace, Box::new(then));
-            }
-            _ => {}
         }
+        // The transport computes checksums when it seals the calls, which is here, outside the lock.
+        self.transport.chunks_then(&self.runtime, chunks);
     }
 
     /// Records a message's outcome, and gives it to the core.

@@ -14,8 +14,9 @@ use holdfast_rpc::{
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::Build;
-use holdfast_wire::chunk::{self, ChunkAnswer, ChunkRequest};
+use holdfast_wire::chunk::{self, ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::codec;
+use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
@@ -25,8 +26,9 @@ use holdfast_wire::reach::PathReport;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 /// Connections to one storage node: enough that a large write does not hold up a small read.
@@ -47,6 +49,14 @@ pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A callback for an answer. It runs once, on any thread, and must not block.
 pub(crate) type Then<T> = Box<dyn FnOnce(Outcome<T>) + Send>;
 
+/// A request to a storage node, and the callback for its answer.
+pub(crate) struct ChunkSend {
+    pub call: ChunkCall,
+    pub timeout: Duration,
+    pub trace: TraceContext,
+    pub then: Then<ChunkReply>,
+}
+
 /// A server of the cluster.
 #[derive(Clone, Debug)]
 pub enum Member {
@@ -57,6 +67,7 @@ pub enum Member {
 }
 
 /// The result of a request, and what else the transport has learned.
+#[derive(Clone)]
 pub(crate) struct Outcome<T> {
     pub result: Result<T, Failure>,
     /// The server's report of where the time went.
@@ -113,7 +124,7 @@ pub(crate) trait Transport: Send + Sync + 'static {
     /// Adds metadata servers. A known server keeps its address from the cluster file, because the client may reach it
     /// at a different address than the other servers do.
     fn learn(&self, servers: &BTreeMap<ServerId, String>);
-    /// Follows the storage nodes of the map.
+    /// Follows the storage nodes and the feature level of the map.
     fn learn_nodes(&self, _update: &MapUpdate) {}
     /// The known metadata servers.
     fn servers(&self) -> Vec<ServerId> {
@@ -138,15 +149,9 @@ pub(crate) trait Transport: Send + Sync + 'static {
         runtime.spawn(async move { then(answer.await.into()) });
     }
 
-    /// Sends a request to a storage node. Computes the payload's checksums and verifies the reply's.
-    fn chunk_then(
-        &self,
-        runtime: &Handle,
-        call: ChunkCall,
-        timeout: Duration,
-        trace: TraceContext,
-        then: Then<ChunkReply>,
-    );
+    /// Sends the requests of one step to storage nodes. Computes the payloads' checksums and verifies the replies'.
+    /// Small writes to one group may share a call.
+    fn chunks_then(&self, runtime: &Handle, sends: Vec<ChunkSend>);
 }
 
 /// Prepares connections to a cluster, and follows its certificate authority until the transport is dropped. Must be called within a tokio runtime.
@@ -169,7 +174,14 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
     let metadata: Arc<Servers> = Arc::default();
     let servers = Arc::clone(&metadata);
     let paths = PathWatch::new(identity.clone(), Box::new(move |report| report_paths(&servers, report)));
-    let sockets = Sockets { identity, metadata, paths, storage: Mutex::default(), runtime };
+    let sockets = Sockets {
+        identity,
+        metadata,
+        paths,
+        storage: Mutex::default(),
+        has_envelopes: AtomicBool::new(false),
+        runtime,
+    };
     cluster.metadata.iter().try_for_each(|server| sockets.add(server.server(), &server.address))?;
     let servers = Arc::downgrade(&sockets.metadata);
     let peers =
@@ -196,6 +208,8 @@ struct Sockets {
     metadata: Arc<Servers>,
     paths: Arc<PathWatch>,
     storage: Mutex<BTreeMap<NodeId, (String, Peer)>>,
+    /// A map has shown feature level 2.
+    has_envelopes: AtomicBool,
     runtime: Handle,
 }
 
@@ -266,23 +280,22 @@ fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Respons
     })
 }
 
-/// Decodes a storage node's answer and verifies its checksums.
-fn check(node: NodeId, request: &ChunkRequest, answer: Response) -> Outcome<ChunkReply> {
+/// The outcome of a storage node's reply that cannot be decoded.
+fn malformed(node: NodeId, error: &dyn std::error::Error) -> Outcome<ChunkReply> {
+    tracing::warn!(%node, %error, "cannot decode a reply");
+    Outcome::untimed(Err(Failure::Malformed))
+}
+
+/// Verifies the checksums of a storage node's answer.
+fn check(request: &ChunkRequest, message: ChunkAnswer, payload: Bytes, delay: Option<Delay>) -> Outcome<ChunkReply> {
     use chunk::Refusal::{NotPrimary, NotServing, OldMap, WrongEpoch};
-    let message = match codec::decode(&answer.message) {
-        Ok(message) => message,
-        Err(error) => {
-            tracing::warn!(%node, %error, "cannot decode a reply");
-            return Outcome::untimed(Err(Failure::Malformed));
-        }
-    };
     let trouble = match &message {
         ChunkAnswer::Refused(refusal @ (WrongEpoch { .. } | NotPrimary | OldMap { .. } | NotServing { .. })) => {
             Some(Trouble::Refused(refusal.to_string()))
         }
         _ => None,
     };
-    Outcome { result: Ok(ChunkReply::check(request, message, answer.payload)), delay: answer.delay, trouble }
+    Outcome { result: Ok(ChunkReply::check(request, message, payload)), delay, trouble }
 }
 
 /// Reports an unreachable peer after the same delay as [`failed`].
@@ -322,6 +335,9 @@ impl Transport for Sockets {
 
     fn learn_nodes(&self, update: &MapUpdate) {
         self.paths.learn(update);
+        if let MapUpdate::Full(map) = update {
+            self.has_envelopes.fetch_or(map.level() >= Level::V2, Ordering::Relaxed);
+        }
     }
 
     fn learn(&self, servers: &BTreeMap<ServerId, String>) {
@@ -379,30 +395,99 @@ impl Transport for Sockets {
         });
     }
 
-    fn chunk_then(
-        &self,
-        runtime: &Handle,
-        call: ChunkCall,
-        timeout: Duration,
-        trace: TraceContext,
-        then: Then<ChunkReply>,
-    ) {
-        let node = call.node;
-        // The caller may be a FUSE thread, and new connections spawn tasks on the runtime.
-        let entered = runtime.enter();
-        let Ok(peer) = self.storage(node, &call.address) else { return fail_later(runtime, then) };
-        let runtime = runtime.clone();
-        drop(entered);
-        let (request, pieces) = call.seal();
-        let (message, paths) = (codec::encode(&request), Arc::clone(&self.paths));
-        let kind = Kind::Chunk as u16;
-        let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
-        peer.request_pieces_then(frame, pieces, move |answer| match answer {
-            Ok(answer) => then(check(node, &request, answer)),
-            Err(error) => drop(runtime.spawn(async move {
-                paths.suspect(node);
-                then(Outcome::failed(&error).await);
-            })),
-        });
+    fn chunks_then(&self, runtime: &Handle, sends: Vec<ChunkSend>) {
+        let gathers = sends.len() > 1 && self.has_envelopes.load(Ordering::Relaxed);
+        let mut small = Vec::new();
+        for ChunkSend { call, timeout, trace, then } in sends {
+            let node = call.node;
+            // The caller may be a FUSE thread, and new connections spawn tasks on the runtime.
+            let entered = runtime.enter();
+            let Ok(peer) = self.storage(node, &call.address) else {
+                fail_later(runtime, then);
+                continue;
+            };
+            drop(entered);
+            let route = Route { node, peer, paths: Arc::clone(&self.paths), runtime: runtime.clone() };
+            let (request, pieces) = call.seal();
+            let enclosed = Enclosed::new(request, pieces.iter().map(Bytes::len).sum(), trace);
+            let sealed = Sealed { route, enclosed, pieces, timeout, then };
+            if gathers && sealed.enclosed.fits() && matches!(sealed.enclosed.request.op, ChunkOp::Write { .. }) {
+                small.push(sealed);
+            } else {
+                send_alone(sealed);
+            }
+        }
+        for call in envelope::pack(small, |sealed| (sealed.route.node, &sealed.enclosed)) {
+            match call.len() {
+                1 => call.into_iter().for_each(send_alone),
+                _ => send_together(call),
+            }
+        }
     }
+}
+
+/// The way to a storage node.
+#[derive(Clone)]
+struct Route {
+    node: NodeId,
+    peer: Peer,
+    paths: Arc<PathWatch>,
+    runtime: Handle,
+}
+
+/// A request to a storage node, with its checksums.
+struct Sealed {
+    route: Route,
+    enclosed: Enclosed,
+    pieces: Vec<Bytes>,
+    timeout: Duration,
+    then: Then<ChunkReply>,
+}
+
+fn send_alone(Sealed { route, enclosed, pieces, timeout, then }: Sealed) {
+    let Route { node, peer, paths, runtime } = route;
+    let (trace, request) = (enclosed.trace(), enclosed.request);
+    let (kind, message) = (Kind::Chunk as u16, codec::encode(&request));
+    let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
+    peer.request_pieces_then(frame, pieces, move |answer| match answer {
+        Ok(answer) => then(match codec::decode(&answer.message) {
+            Ok(message) => check(&request, message, answer.payload, answer.delay),
+            Err(error) => malformed(node, &error),
+        }),
+        Err(error) => drop(runtime.spawn(async move {
+            paths.suspect(node);
+            then(Outcome::failed(&error).await);
+        })),
+    });
+}
+
+/// Sends requests for one group in an envelope.
+fn send_together(call: Vec<Sealed>) {
+    let Some(Route { node, peer, paths, runtime }) = call.first().map(|first| first.route.clone()) else { return };
+    let deadline = call.iter().map(|sealed| sealed.timeout).min().unwrap_or_default();
+    let requests = call.iter().map(|sealed| sealed.enclosed.clone()).collect();
+    let pieces = call.iter().flat_map(|sealed| sealed.pieces.iter().cloned()).collect();
+    let (kind, message) = (Kind::ChunkEnvelope as u16, codec::encode(&ChunkEnvelope { requests }));
+    let frame = Request { kind, message, payload: Bytes::new(), deadline, trace: TraceContext::default(), lane: None };
+    let sent = Instant::now();
+    peer.request_pieces_then(frame, pieces, move |answer| match answer {
+        Ok(answer) => match envelope::answers(&answer.message, call.len()) {
+            Ok(answers) => {
+                for (Sealed { enclosed, then, .. }, message) in call.into_iter().zip(answers) {
+                    then(check(&enclosed.request, message, Bytes::new(), answer.delay));
+                }
+            }
+            Err(error) => call.into_iter().for_each(|sealed| (sealed.then)(malformed(node, &error))),
+        },
+        // The core would fail the writes, although the node may well take each alone.
+        Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
+            let timeout = deadline.saturating_sub(sent.elapsed());
+            call.into_iter().for_each(|sealed| send_alone(Sealed { timeout, ..sealed }));
+        }
+        Err(error) => drop(runtime.spawn(async move {
+            paths.suspect(node);
+            let failed = Outcome::<ChunkReply>::failed(&error).await;
+            call.into_iter().for_each(|sealed| (sealed.then)(failed.clone()));
+        })),
+    });
 }

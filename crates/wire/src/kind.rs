@@ -18,6 +18,9 @@ pub enum Kind {
     Locate = 6,
     /// A payload that the RPC layer sends back, to test a path.
     Probe = 7,
+    /// [`crate::envelope::ChunkEnvelope`] with a payload, answered by [`crate::envelope::EnvelopeAnswer`]. Data
+    /// transport, feature level 2.
+    ChunkEnvelope = 8,
 }
 
 impl Kind {
@@ -31,6 +34,7 @@ impl Kind {
             5 => Some(Self::Admin),
             6 => Some(Self::Locate),
             7 => Some(Self::Probe),
+            8 => Some(Self::ChunkEnvelope),
             _ => None,
         }
     }

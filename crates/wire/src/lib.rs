@@ -20,6 +20,7 @@ pub mod compat;
 pub mod credential;
 pub mod deletion;
 pub mod early;
+pub mod envelope;
 pub mod events;
 pub mod evidence;
 pub mod extensions;

@@ -164,7 +164,7 @@ impl Handler for Service {
                 Ok(request) => Arrival::Admin(from.caller(), request, respond, self.0.clone()),
                 Err(error) => return unsupported(from, &error, respond),
             },
-            Some(Kind::Chunk | Kind::Group | Kind::Peer | Kind::Locate | Kind::Probe) | None => {
+            Some(Kind::Chunk | Kind::ChunkEnvelope | Kind::Group | Kind::Peer | Kind::Locate | Kind::Probe) | None => {
                 return respond.refuse(Refusal::Unsupported);
             }
         };

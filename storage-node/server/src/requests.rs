@@ -1,6 +1,7 @@
 //! The requests that wait for an answer from the core.
 
-use holdfast_rpc::{Link, Responder};
+use crate::reply::Reply;
+use holdfast_rpc::Link;
 use holdfast_types::SessionId;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Where an answer goes, when the request arrived, and the session if this was its first request on the connection.
-type Waiting = (Responder, Instant, Option<SessionId>);
+type Waiting = (Reply, Instant, Option<SessionId>);
 
 /// Requests that wait for their answer, and the connections of sessions.
 #[derive(Default)]
@@ -29,7 +30,7 @@ impl Requests {
     }
 
     /// Registers a request, and returns its id.
-    pub fn enter(&self, session: SessionId, arrived: Instant, respond: Responder) -> u64 {
+    pub fn enter(&self, session: SessionId, arrived: Instant, respond: Reply) -> u64 {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         let mut first = None;
         if session != SessionId::SERVICE {
@@ -48,7 +49,7 @@ impl Requests {
     /// Removes a request in order to answer it, and returns when it arrived. `None` if its caller has left.
     ///
     /// Unless its session was `admitted`, the request leaves no trace, so made-up sessions cannot fill the table.
-    pub fn take(&self, id: u64, admitted: bool) -> Option<(Responder, Instant)> {
+    pub fn take(&self, id: u64, admitted: bool) -> Option<(Reply, Instant)> {
         let (respond, arrived, first) = self.waiting().remove(&id)?;
         if let Some(session) = first.filter(|_| !admitted) {
             let (link, mut links) = (respond.link(), self.links());

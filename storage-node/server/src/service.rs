@@ -4,14 +4,15 @@ use crate::clock::from_runtime;
 use crate::inspect::Inspector;
 use crate::metrics::{Metrics, add};
 use crate::owner::Owner;
+use crate::reply::Reply;
 use crate::requests::Requests;
-use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal as RpcRefusal, Responder, Role};
+use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal as RpcRefusal, Responder, Role, TraceContext};
 use holdfast_storage_core::Input;
 use holdfast_types::NodeId;
 use holdfast_wire::chunk::ChunkRequest;
-use holdfast_wire::codec;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::kind::Kind;
+use holdfast_wire::{codec, envelope};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -23,10 +24,39 @@ pub(crate) struct Service {
     pub inspector: Arc<Inspector>,
 }
 
+impl Service {
+    /// Gives an envelope's requests to the core together, so that they can share a journal sync.
+    fn handle_envelope(&self, from: &PeerIdentity, incoming: Incoming, respond: Responder) {
+        let opened = match envelope::open(&incoming.message, incoming.payload) {
+            Ok(opened) => opened,
+            Err(error) => {
+                tracing::warn!(%from, %error, "cannot decode a request");
+                return respond.refuse(RpcRefusal::Unsupported);
+            }
+        };
+        add(&self.metrics.counters.envelopes, 1);
+        add(&self.metrics.counters.enveloped_requests, opened.len() as u64);
+        let (arrived, deadline) = (Instant::now(), from_runtime(incoming.deadline));
+        let mut inputs = Vec::with_capacity(opened.len());
+        for (reply, (enclosed, payload)) in Reply::of_envelope(respond, opened.len()).zip(opened) {
+            let (trace, request) = (enclosed.trace(), enclosed.request);
+            let id = self.requests.enter(request.session, arrived, reply);
+            let input = Input::Request { id, from: from.caller(), request, payload, deadline };
+            if trace == TraceContext::default() {
+                inputs.push(input);
+            } else {
+                self.owner.receive(input, trace);
+            }
+        }
+        self.owner.submit(inputs);
+    }
+}
+
 impl Handler for Service {
     fn handle(&self, from: &PeerIdentity, incoming: Incoming, respond: Responder) {
         match Kind::from_u16(incoming.kind) {
             Some(Kind::Chunk) => {}
+            Some(Kind::ChunkEnvelope) => return self.handle_envelope(from, incoming, respond),
             Some(Kind::Admin) => return self.inspector.handle(from.caller(), &incoming.message, respond),
             Some(Kind::Metadata | Kind::Group | Kind::Peer | Kind::Locate | Kind::Probe) | None => {
                 return respond.refuse(RpcRefusal::Unsupported);
@@ -40,7 +70,7 @@ impl Handler for Service {
             }
         };
         let deadline = from_runtime(incoming.deadline);
-        let id = self.requests.enter(request.session, Instant::now(), respond);
+        let id = self.requests.enter(request.session, Instant::now(), Reply::Alone(respond));
         self.owner.receive(
             Input::Request { id, from: from.caller(), request, payload: incoming.payload, deadline },
             incoming.trace,

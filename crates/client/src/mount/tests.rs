@@ -1,10 +1,9 @@
 //! The shell around the core, over a transport without sockets.
 
 use super::{Client, MountError};
-use crate::transport::{Boxed, Outcome as Transported, Then, Transport};
+use crate::transport::{Boxed, ChunkSend, Outcome as Transported, Transport};
 use crate::{Call, ClientError, Config, Notice};
-use holdfast_client_core::{ChunkCall, ChunkReply, Failure, Input};
-use holdfast_rpc::TraceContext;
+use holdfast_client_core::{Failure, Input};
 use holdfast_types::{
     FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, ServerId, SessionId, ShardId, SnapshotNumber,
 };
@@ -138,8 +137,11 @@ impl Transport for StubTransport {
         Box::pin(async { Err(Failure::Unreachable) })
     }
 
-    fn chunk_then(&self, runtime: &Handle, _: ChunkCall, _: Duration, _: TraceContext, then: Then<ChunkReply>) {
-        runtime.spawn(async { then(Transported { result: Err(Failure::Unreachable), delay: None, trouble: None }) });
+    fn chunks_then(&self, runtime: &Handle, sends: Vec<ChunkSend>) {
+        for ChunkSend { then, .. } in sends {
+            runtime
+                .spawn(async { then(Transported { result: Err(Failure::Unreachable), delay: None, trouble: None }) });
+        }
     }
 }
 
