@@ -48,6 +48,7 @@ mod scrub;
 mod self_healing;
 mod shared_tree;
 mod slow;
+mod small_files;
 mod snapshots;
 mod start_order;
 mod storage_disks;

@@ -131,8 +131,11 @@ pub struct Limits {
     pub snapshot_part_bytes: usize,
     /// Parts of a snapshot in flight to one server.
     pub snapshot_parts_in_flight: u32,
-    /// Purge and trim requests in flight to each set of groups. As many retries may be in flight besides.
+    /// Purge and trim requests in flight to each set of groups. A batch of purges counts as one. As many retries may be
+    /// in flight besides.
     pub chunk_requests_in_flight: usize,
+    /// Purge and trim requests after which a leader steps down, because its term has no more sequences.
+    pub chunk_requests_per_term: u32,
     /// Maximum requests waiting to be proposed. Further requests are told to retry.
     pub proposals_waiting: usize,
     /// Map deltas kept in memory for peers that are slightly behind.
@@ -163,6 +166,7 @@ impl Default for Limits {
             snapshot_part_bytes: holdfast_wire::peer::SNAPSHOT_PART_BYTES_MAX,
             snapshot_parts_in_flight: 4,
             chunk_requests_in_flight: 64,
+            chunk_requests_per_term: u32::MAX,
             proposals_waiting: 10_000,
             map_deltas: 256,
             rows_per_command: 512,
@@ -449,6 +453,7 @@ pub enum Effect {
         base: LogPosition,
     },
     /// Send a request without payload to a storage node as session `SERVICE`, then send [`Input::ChunkDone`].
+    /// Changes with the same floor are a batch, and may share an envelope.
     Chunk {
         /// The job id, returned in `ChunkDone`.
         job: u64,

@@ -17,7 +17,7 @@ use crate::log_writer::Job;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
 use crate::pace::{Pace, Timer};
-use crate::peers::Peers;
+use crate::peers::{ChunkJob, Peers};
 use crate::quiet::{Activity, Part, Plan};
 use crate::rebuild_log::RebuildLog;
 use crate::timings::{Answered, RequestTimings, Trigger};
@@ -506,6 +506,7 @@ impl Machine {
         if !holds {
             self.held.drain(..).for_each(|(to, message)| workers.peers.send(to, &message, TraceContext::default()));
         }
+        let mut chunks = Vec::new();
         for (effect, header) in effects {
             match effect {
                 Effect::Persist { shard, ticket, records, must_sync } => {
@@ -532,7 +533,7 @@ impl Machine {
                     answered.into_iter().for_each(|answered| answered.record(error, &self.metrics));
                 }
                 Effect::Chunk { job, member, address, request, .. } => {
-                    workers.peers.chunk(job, member.node, &address, &request);
+                    chunks.push(ChunkJob::new(job, member.node, address, request));
                 }
                 Effect::Report(report) => self.metrics.reported(&report),
                 Effect::Servers { servers, gone } => workers.peers.update(&servers, gone),
@@ -544,6 +545,7 @@ impl Machine {
                 }
             }
         }
+        workers.peers.chunks(chunks);
     }
 }
 

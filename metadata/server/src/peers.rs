@@ -2,10 +2,13 @@
 
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
-use holdfast_rpc::{Address, Identity, Peer, PeerIdentity, PeerOptions, Role, TraceContext, Transport};
+use holdfast_rpc::{
+    Address, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, TraceContext, Transport,
+};
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
+use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
@@ -18,6 +21,21 @@ const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Takes the outcome of a chunk request.
 pub type Deliver = Arc<dyn Fn(Input) + Send + Sync>;
+
+/// A request of the core to a storage node.
+pub struct ChunkJob {
+    id: u64,
+    node: NodeId,
+    address: String,
+    enclosed: Enclosed,
+}
+
+impl ChunkJob {
+    /// `id` returns to the core with the answer.
+    pub fn new(id: u64, node: NodeId, address: String, request: ChunkRequest) -> Self {
+        Self { id, node, address, enclosed: Enclosed::new(request, 0, TraceContext::default()) }
+    }
+}
 
 /// This server's outgoing connections.
 pub struct Peers {
@@ -103,23 +121,17 @@ impl Peers {
         }
     }
 
-    /// Sends a request to a storage node. The reply becomes an input.
-    pub fn chunk(&mut self, job: u64, node: NodeId, address: &str, request: &ChunkRequest) {
-        let deliver = Arc::clone(&self.deliver);
-        let done = move |result| deliver(Input::ChunkDone { job, result });
-        let failed = |reason: String| Err(ChunkFailure { reason });
-        let peer = match self.storage_peer(node, address) {
-            Ok(peer) => peer,
-            Err(reason) => return done(failed(reason)),
-        };
-        peer.call_then(Kind::Chunk as u16, codec::encode(request), Bytes::new(), CHUNK_DEADLINE, move |result| {
-            done(match result {
-                Ok(response) => {
-                    codec::decode::<ChunkAnswer>(&response.message).or_else(|error| failed(error.to_string()))
-                }
-                Err(error) => failed(error.to_string()),
-            });
-        });
+    /// Sends requests to storage nodes, each batch in one call. Every answer becomes an input.
+    pub fn chunks(&mut self, jobs: Vec<ChunkJob>) {
+        // Only the requests of a batch share a floor, and the core makes batches only at feature level 2.
+        for call in envelope::pack(jobs, |job| (job.enclosed.request.floor, &job.enclosed)) {
+            let Some(first) = call.first() else { continue };
+            match self.storage_peer(first.node, &first.address) {
+                Ok(peer) if call.len() > 1 => send_together(&peer, &self.deliver, call),
+                Ok(peer) => call.iter().for_each(|job| send_alone(&peer, &self.deliver, job)),
+                Err(reason) => fail(&self.deliver, &call, &reason),
+            }
+        }
     }
 
     fn storage_peer(&mut self, node: NodeId, address: &str) -> Result<Peer, String> {
@@ -135,5 +147,41 @@ impl Peers {
         let peer = Peer::new(self.identity.clone(), Transport::Tls, vec![parsed], expected, options);
         self.storage.insert(node, (address.to_owned(), peer.clone()));
         Ok(peer)
+    }
+}
+
+fn send_alone(peer: &Peer, deliver: &Deliver, job: &ChunkJob) {
+    let (deliver, message, job) = (Arc::clone(deliver), codec::encode(&job.enclosed.request), job.id);
+    peer.call_then(Kind::Chunk as u16, message, Bytes::new(), CHUNK_DEADLINE, move |result| {
+        let result = match result {
+            Ok(response) => codec::decode::<ChunkAnswer>(&response.message).map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
+        deliver(Input::ChunkDone { job, result: result.map_err(|reason| ChunkFailure { reason }) });
+    });
+}
+
+fn send_together(peer: &Peer, deliver: &Deliver, jobs: Vec<ChunkJob>) {
+    let message = codec::encode(&ChunkEnvelope { requests: jobs.iter().map(|job| job.enclosed.clone()).collect() });
+    let (again, deliver) = (peer.clone(), Arc::clone(deliver));
+    peer.call_then(Kind::ChunkEnvelope as u16, message, Bytes::new(), CHUNK_DEADLINE, move |result| {
+        match result.map(|response| envelope::answers(&response.message, jobs.len())) {
+            Ok(Ok(answers)) => {
+                for (job, answer) in jobs.iter().zip(answers) {
+                    deliver(Input::ChunkDone { job: job.id, result: Ok(answer) });
+                }
+            }
+            Ok(Err(error)) => fail(&deliver, &jobs, &error.to_string()),
+            Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
+                jobs.iter().for_each(|job| send_alone(&again, &deliver, job));
+            }
+            Err(error) => fail(&deliver, &jobs, &error.to_string()),
+        }
+    });
+}
+
+fn fail(deliver: &Deliver, jobs: &[ChunkJob], reason: &str) {
+    for job in jobs {
+        deliver(Input::ChunkDone { job: job.id, result: Err(ChunkFailure { reason: reason.to_owned() }) });
     }
 }

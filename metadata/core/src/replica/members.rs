@@ -185,6 +185,15 @@ impl<M: Machine> Replica<M> {
         }
     }
 
+    /// Ends this leader's term, also if it is the only voter. An election follows.
+    pub(crate) fn step_down(&mut self) {
+        if self.is_leader() {
+            let term = self.node.raft.term;
+            self.node.raft.become_follower(term, raft::INVALID_ID);
+            self.draw_election();
+        }
+    }
+
     /// Whether this message would start a learner at the log's first entry. If so, marks the learner as needing a
     /// snapshot, which the caller sends instead.
     pub(super) fn begins_a_learner(&mut self, message: &Message) -> bool {

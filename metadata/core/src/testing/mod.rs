@@ -29,6 +29,7 @@ mod model;
 mod namespace;
 mod opens;
 mod partitions;
+mod purges;
 mod raft;
 mod rebuild;
 mod released;

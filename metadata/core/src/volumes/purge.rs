@@ -7,6 +7,8 @@
 //! * Trimming a live file is not: a late copy of the request would remove new data. So each group has at most one
 //!   request in flight, each request's floor refuses all earlier ones, and sequences rise from leader to leader. A trim
 //!   ends with a no-op request. Once the group has answered that, it accepts no earlier copy.
+//! * From feature level 2, a batch of purges counts as a group's one request (`dispatch.rs`). Nothing else is batched.
+//! * A leader that has used up its term's sequences steps down.
 //! * A leader that is unaware that it was deposed must not trim a range that its successor has trimmed and clients have
 //!   rewritten. So the map records the leader's term (`service_term`), and a leader sends nothing until it does. Every
 //!   request names that map or a newer one, so the group's members refuse earlier leaders from then on.
@@ -14,14 +16,19 @@
 //!   and foreground requests are not delayed. With a backlog, each burst follows the answers to the last. Clients wait
 //!   for trims, so those are sent at once.
 
+mod dispatch;
+mod jobs;
+
+use self::dispatch::{Answered, Dispatcher};
+use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
 use super::context::VolumesContext;
-use super::lengths::{self, groups_of};
+use super::lengths;
 use super::pending::{Purpose, ReadFor, Work};
 use super::queues::first_rows;
 use super::surveys::{Survey, Surveys};
 use super::takeovers::Claim;
-use crate::api::{ChunkFailure, Effect, ticks};
-use crate::command::{Content, FamilyCommand, Measured, Trimmed, VolumesCommand};
+use crate::api::ChunkFailure;
+use crate::command::{FamilyCommand, Measured, Trimmed, VolumesCommand};
 use crate::ops::{in_the_way, reserve_waits};
 use crate::replies::Waiter;
 use crate::tables::inode::{self, InodeRow};
@@ -29,81 +36,20 @@ use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
-use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{
-    ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId, SetId,
-    SnapshotNumber, VolumeId,
-};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId, SnapshotNumber, VolumeId};
+use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The delay before retrying a group after a failed request.
-const RETRY_TICKS: u64 = ticks(Duration::from_millis(250));
-/// Ticks after which a request without any answer from the shell counts as failed.
-const LOST_TICKS: u64 = ticks(Duration::from_secs(30));
-/// The total weight of the jobs worked on at a time: 1,024 small files, or 64 large ones.
-const WEIGHT_MAX: usize = 1024;
-/// A job weighs as much as it has groups left, up to this.
-const JOB_WEIGHT_MAX: usize = 16;
+/// The total weight of the jobs worked on at a time: 4,096 small files, or 256 large ones. It bounds the batches: with
+/// the default of 256 groups, it holds 16 purges for each.
+const WEIGHT_MAX: usize = 4096;
 /// With more jobs than this, purges do not wait for a tick.
-const BACKLOG_JOBS: usize = WEIGHT_MAX / JOB_WEIGHT_MAX;
-/// A generation that no file ever has: deleting it changes nothing.
-const NO_GENERATION: Generation = Generation(u64::MAX);
-
-/// The subject of a job. Those that clients wait for sort first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Target {
-    Length(VolumeId, InodeId),
-    Trim(VolumeId, InodeId),
-    /// With the layer in which the file was deleted.
-    Purge(Content, SnapshotNumber),
-    Volume(VolumeId),
-    Family(VolumeId),
-}
-
-impl Target {
-    /// Whether a client may be waiting for the job.
-    fn is_waited_for(self) -> bool {
-        matches!(self, Self::Length(..) | Self::Trim(..))
-    }
-}
-
-/// Work on one target: requests by group, in order.
-#[derive(Debug)]
-struct Job {
-    left: BTreeMap<GroupId, VecDeque<ChunkOp>>,
-    result: Finding,
-    /// See [`ChunkRequest::snapshot`].
-    layer: SnapshotNumber,
-}
-
-impl Job {
-    fn weight(&self) -> usize {
-        self.left.len().clamp(1, JOB_WEIGHT_MAX)
-    }
-}
-
-/// The result to commit when a job is done.
-#[derive(Debug)]
-enum Finding {
-    Nothing,
-    Trimmed(TrimRow),
-    Measured(Measured),
-    Surveyed(Survey),
-}
-
-#[derive(Debug)]
-struct InFlight {
-    target: Target,
-    group: GroupId,
-    sent: u64,
-}
-
+const BACKLOG_JOBS: usize = 64;
 /// A reservation that waits for a trim, or for another session's reservation to end.
 #[derive(Debug)]
 struct Held {
@@ -117,14 +63,11 @@ struct Held {
 #[derive(Debug, Default)]
 pub(super) struct Cleaner {
     jobs: BTreeMap<Target, Job>,
-    in_flight: BTreeMap<u64, InFlight>,
-    busy: BTreeSet<GroupId>,
-    rest_until: BTreeMap<GroupId, u64>,
+    dispatcher: Dispatcher,
     done: BTreeMap<Target, Job>,
     surveys: Surveys,
     /// The targets of the `Cleaned` command in flight.
     reported: BTreeSet<Target>,
-    sequence: u32,
     /// Whether a tick has passed, so that the next burst of purges may go.
     ticked: bool,
     /// There may be something to do.
@@ -136,11 +79,6 @@ pub(super) struct Cleaner {
 }
 
 impl Cleaner {
-    /// Whether a job waits only for unresponsive groups.
-    fn is_stuck(&self, job: &Job) -> bool {
-        job.left.keys().all(|group| self.rest_until.contains_key(group))
-    }
-
     /// Makes the next drive scan the queues.
     pub(super) fn rescan(&mut self) {
         (self.look, self.found_new) = (true, true);
@@ -201,9 +139,13 @@ impl Cleaner {
         if !std::mem::take(&mut self.look) {
             return;
         }
+        if self.dispatcher.sequences_left(cx) == 0 {
+            // The next term has new sequences, whichever server leads it.
+            return cx.volumes.step_down();
+        }
         let ticked = std::mem::take(&mut self.ticked);
         drive_dropping(cx);
-        self.forget_lost(cx);
+        self.dispatcher.forget_lost(cx.ticks);
         if !cx.pending.is_busy(Work::Cleaned) {
             // Clear before scanning the queues: a target that was queued again during its report is new work.
             self.reported.clear();
@@ -213,8 +155,8 @@ impl Cleaner {
             let term = cx.volumes.term();
             let said = cx.cluster.machine.settings.service_term;
             if said == term {
-                let is_behind = self.jobs.len() > BACKLOG_JOBS && self.in_flight.is_empty();
-                self.send_chunk_requests(cx, ticked || is_behind);
+                let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
+                self.dispatcher.send(cx, &self.jobs, ticked || is_behind);
             } else if said < term && !self.jobs.is_empty() {
                 cx.forward_lead(term);
             }
@@ -224,11 +166,13 @@ impl Cleaner {
 
     /// Starts jobs for the queue rows that have none.
     fn find_jobs(&mut self, cx: &VolumesContext<'_>) {
-        if !self.found_new {
+        // Every answer in a backlog gets here, so it must not cost a pass over the jobs.
+        let is_full = self.jobs.len() > WEIGHT_MAX / 2 && !self.dispatcher.has_failures();
+        if !self.found_new || is_full {
             return;
         }
         // Jobs stuck on unresponsive groups do not count towards the limit.
-        let weight: usize = self.jobs.values().filter(|job| !self.is_stuck(job)).map(Job::weight).sum();
+        let weight: usize = self.jobs.values().filter(|job| !self.dispatcher.is_stuck(job)).map(Job::weight).sum();
         let mut room = WEIGHT_MAX.saturating_sub(weight);
         // Refill only when half of the room is free, because each refill costs a scan.
         if room < WEIGHT_MAX / 2 {
@@ -274,7 +218,7 @@ impl Cleaner {
             !self.jobs.contains_key(target) && !self.done.contains_key(target) && !self.reported.contains(target)
         };
         // One stuck job is enough to keep retrying an unresponsive group.
-        let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.is_stuck(job);
+        let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.dispatcher.is_stuck(job);
         let due = lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due);
         let fits = |(_, job): &(Target, Job)| {
             let fits = room > 0;
@@ -287,76 +231,6 @@ impl Cleaner {
         self.jobs.extend(found);
     }
 
-    fn send_chunk_requests(&mut self, cx: &mut VolumesContext<'_>, is_burst: bool) {
-        let limit = cx.config.limits.chunk_requests_in_flight;
-        let resting = |group: &GroupId| self.rest_until.get(group).is_some_and(|until| cx.ticks < *until);
-        let mut chosen: BTreeMap<GroupId, (Target, ChunkOp)> = BTreeMap::new();
-        // The limit applies to each set, and separately to its retries, so that unresponsive groups starve no others.
-        let class = |group: &GroupId| (group.set(), self.rest_until.contains_key(group));
-        let mut used: BTreeMap<(SetId, bool), usize> = BTreeMap::new();
-        for request in self.in_flight.values() {
-            *used.entry(class(&request.group)).or_default() += 1;
-        }
-        for (target, job) in self.jobs.iter().take_while(|(target, _)| is_burst || target.is_waited_for()) {
-            for (group, ops) in &job.left {
-                // A job's groups are all in one set.
-                if used.get(&(group.set(), false)).is_some_and(|count| *count >= limit) {
-                    break;
-                }
-                let count = used.entry(class(group)).or_default();
-                if *count < limit
-                    && !self.busy.contains(group)
-                    && !resting(group)
-                    && !chosen.contains_key(group)
-                    && let Some(op) = ops.front()
-                {
-                    *count += 1;
-                    chosen.insert(*group, (*target, op.clone()));
-                }
-            }
-        }
-        for (group, (target, op)) in chosen {
-            self.send_chunk(cx, group, target, op);
-        }
-    }
-
-    fn send_chunk(&mut self, cx: &mut VolumesContext<'_>, group: GroupId, target: Target, op: ChunkOp) {
-        let op = match target {
-            Target::Trim(volume, inode) if cx.config.bugs.has(InjectedBug::TrimSkipped) => nothing_of(volume, inode),
-            _ => op,
-        };
-        let Some(row) = cx.cluster.machine.groups.get(group) else { return };
-        let member = row.view.primary;
-        // Require the current map version, which includes both the view and this leader's term.
-        // This server's shard 0 may lag its shard 1, and an older family would lack a snapshot.
-        let family = cx.volumes.machine.families().get(&op.volume()).map(|row| row.family.version);
-        let (epoch, map_min) = (row.view.epoch, cx.cluster.machine.version().max(family.unwrap_or_default()));
-        let Some(node) = cx.cluster.machine.nodes.get(&member.node) else { return };
-        let address = node.record.address.clone();
-        self.sequence += 1;
-        // Above every sequence of every earlier leader.
-        let sequence = Sequence(cx.volumes.term().0 << 32 | u64::from(self.sequence));
-        let request = ChunkRequest {
-            session: SessionId::SERVICE,
-            sequence,
-            floor: sequence,
-            map_min,
-            term: cx.volumes.term(),
-            snapshot: self.jobs.get(&target).map(|job| job.layer).unwrap_or_default(),
-            group,
-            epoch,
-            contended: false,
-            ends: false,
-            repeated: false,
-            op,
-        };
-        let job = sequence.0;
-        self.busy.insert(group);
-        self.in_flight.insert(job, InFlight { target, group, sent: cx.ticks });
-        cx.counters.chunk_requests += 1;
-        cx.out.push(Effect::Chunk { job, group, member, address, request });
-    }
-
     /// Handles a storage node's answer, or the request's failure.
     pub(super) fn chunk_done(
         &mut self,
@@ -364,20 +238,16 @@ impl Cleaner {
         job: u64,
         result: Result<ChunkAnswer, ChunkFailure>,
     ) {
-        let rest = cx.ticks + RETRY_TICKS;
-        let Some(InFlight { target, group, .. }) = self.in_flight.remove(&job) else { return };
-        self.busy.remove(&group);
-        self.look = true;
         let end = match result {
-            Ok(ChunkAnswer::Done { .. } | ChunkAnswer::Surveyed { .. }) => 0,
-            Ok(ChunkAnswer::End { end }) => end,
-            _ => {
-                self.rest_until.insert(group, rest);
-                return;
-            }
+            Ok(ChunkAnswer::Done { .. } | ChunkAnswer::Surveyed { .. }) => Some(0),
+            Ok(ChunkAnswer::End { end }) => Some(end),
+            _ => None,
         };
-        self.found_new |= self.rest_until.remove(&group).is_some();
-        let Some(work) = self.jobs.get_mut(&target) else { return };
+        let Some(answered) = self.dispatcher.on_answer(cx.ticks, job, end.is_none()) else { return };
+        let Answered { target, group, ends_batch, is_back } = answered;
+        self.look |= ends_batch;
+        self.found_new |= is_back;
+        let (Some(end), Some(work)) = (end, self.jobs.get_mut(&target)) else { return };
         if let Some(ops) = work.left.get_mut(&group) {
             if let (Some(op), Finding::Surveyed(survey), Ok(answer)) = (ops.pop_front(), &mut work.result, result) {
                 ops.extend(survey.on_answer(group, &op, answer));
@@ -398,19 +268,6 @@ impl Cleaner {
         {
             self.done.insert(target, work);
         }
-    }
-
-    /// Expires requests in case the shell fails to answer them, which it should never do.
-    fn forget_lost(&mut self, cx: &VolumesContext<'_>) {
-        let now = cx.ticks;
-        let Self { in_flight, busy, .. } = self;
-        in_flight.retain(|_, request| {
-            let keep = now < request.sent + LOST_TICKS;
-            if !keep {
-                busy.remove(&request.group);
-            }
-            keep
-        });
     }
 
     fn report_done(&mut self, cx: &mut VolumesContext<'_>, ticked: bool) {
@@ -530,50 +387,6 @@ fn inode_of(command: &VolumesCommand) -> Option<InodeId> {
     }
 }
 
-fn purge_job((volume, inode, generation): (VolumeId, InodeId, Generation), row: PurgeRow, groups: u32) -> Job {
-    let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(0) };
-    let touched = groups_of(volume, inode, 0, row.end.div_ceil(CHUNK_BYTES), groups);
-    ask_each(touched, &op, Finding::Nothing)
-}
-
-/// A job that sends the same request to each group.
-fn ask_each(groups: impl IntoIterator<Item = GroupId>, op: &ChunkOp, result: Finding) -> Job {
-    Job {
-        left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(),
-        result,
-        layer: SnapshotNumber(0),
-    }
-}
-
-fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, groups: u32) -> Job {
-    let generation = row.generation;
-    let mut left: BTreeMap<GroupId, VecDeque<ChunkOp>> = BTreeMap::new();
-    let within = row.from % CHUNK_BYTES;
-    if within != 0 {
-        let index = ChunkIndex(row.from / CHUNK_BYTES);
-        let chunk = ChunkKey { volume, inode, generation, index, born: SnapshotNumber(0) };
-        left.entry(GroupId::of(volume, inode, index, groups))
-            .or_default()
-            .push_back(ChunkOp::Cut { chunk, length: within as u32 });
-    }
-    let first = row.from.div_ceil(CHUNK_BYTES);
-    for group in groups_of(volume, inode, first, row.to.div_ceil(CHUNK_BYTES), groups) {
-        let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(first) };
-        left.entry(group).or_default().push_back(op);
-    }
-    left.values_mut().for_each(|ops| ops.push_back(nothing_of(volume, inode)));
-    Job { left, result: Finding::Trimmed(row), layer: SnapshotNumber(0) }
-}
-
-/// A request that removes nothing.
-fn nothing_of(volume: VolumeId, inode: InodeId) -> ChunkOp {
-    ChunkOp::Delete { volume, inode, generation: NO_GENERATION, from: ChunkIndex(0) }
-}
-
-fn volume_job(volume: VolumeId, groups: u32) -> Job {
-    ask_each(GroupRange::of(volume, groups).ids(), &ChunkOp::DeleteVolume { volume }, Finding::Nothing)
-}
-
 /// Removes the rows of volumes that shard 0 has deleted.
 fn drive_dropping(cx: &mut VolumesContext<'_>) {
     let rows = cx.config.limits.rows_per_command as u32;
@@ -591,6 +404,3 @@ fn drive_dropping(cx: &mut VolumesContext<'_>) {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,7 @@
 //! Tests of the requests that make up a job.
 
 use super::*;
+use std::collections::BTreeSet;
 
 #[test]
 fn trim_cuts_the_boundary_chunk_deletes_the_rest_and_fences() {

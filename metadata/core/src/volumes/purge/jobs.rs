@@ -1,0 +1,108 @@
+//! The jobs of chunk removal, and the requests that each consists of.
+
+use crate::command::{Content, Measured};
+use crate::tables::purge::{PurgeRow, TrimRow};
+use crate::volumes::lengths::groups_of;
+use crate::volumes::surveys::Survey;
+use holdfast_types::limits::CHUNK_BYTES;
+use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InodeId, SnapshotNumber, VolumeId};
+use holdfast_wire::chunk::ChunkOp;
+use std::collections::{BTreeMap, VecDeque};
+
+/// A job weighs as much as it has groups left, up to this.
+pub(super) const JOB_WEIGHT_MAX: usize = 16;
+/// A generation that no file ever has: deleting it changes nothing.
+const NO_GENERATION: Generation = Generation(u64::MAX);
+
+/// The subject of a job. Those that clients wait for sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Target {
+    Length(VolumeId, InodeId),
+    Trim(VolumeId, InodeId),
+    /// With the layer in which the file was deleted.
+    Purge(Content, SnapshotNumber),
+    Volume(VolumeId),
+    Family(VolumeId),
+}
+
+impl Target {
+    /// Whether a client may be waiting for the job.
+    pub(super) fn is_waited_for(self) -> bool {
+        matches!(self, Self::Length(..) | Self::Trim(..))
+    }
+}
+
+/// Work on one target: requests by group, in order.
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) left: BTreeMap<GroupId, VecDeque<ChunkOp>>,
+    pub(super) result: Finding,
+    /// See [`holdfast_wire::chunk::ChunkRequest::snapshot`].
+    pub(super) layer: SnapshotNumber,
+}
+
+impl Job {
+    pub(super) fn weight(&self) -> usize {
+        self.left.len().clamp(1, JOB_WEIGHT_MAX)
+    }
+}
+
+/// The result to commit when a job is done.
+#[derive(Debug)]
+pub(super) enum Finding {
+    Nothing,
+    Trimmed(TrimRow),
+    Measured(Measured),
+    Surveyed(Survey),
+}
+
+pub(super) fn purge_job(
+    (volume, inode, generation): (VolumeId, InodeId, Generation),
+    row: PurgeRow,
+    groups: u32,
+) -> Job {
+    let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(0) };
+    let touched = groups_of(volume, inode, 0, row.end.div_ceil(CHUNK_BYTES), groups);
+    ask_each(touched, &op, Finding::Nothing)
+}
+
+/// A job that sends the same request to each group.
+pub(super) fn ask_each(groups: impl IntoIterator<Item = GroupId>, op: &ChunkOp, result: Finding) -> Job {
+    Job {
+        left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(),
+        result,
+        layer: SnapshotNumber(0),
+    }
+}
+
+pub(super) fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, groups: u32) -> Job {
+    let generation = row.generation;
+    let mut left: BTreeMap<GroupId, VecDeque<ChunkOp>> = BTreeMap::new();
+    let within = row.from % CHUNK_BYTES;
+    if within != 0 {
+        let index = ChunkIndex(row.from / CHUNK_BYTES);
+        let chunk = ChunkKey { volume, inode, generation, index, born: SnapshotNumber(0) };
+        left.entry(GroupId::of(volume, inode, index, groups))
+            .or_default()
+            .push_back(ChunkOp::Cut { chunk, length: within as u32 });
+    }
+    let first = row.from.div_ceil(CHUNK_BYTES);
+    for group in groups_of(volume, inode, first, row.to.div_ceil(CHUNK_BYTES), groups) {
+        let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(first) };
+        left.entry(group).or_default().push_back(op);
+    }
+    left.values_mut().for_each(|ops| ops.push_back(nothing_of(volume, inode)));
+    Job { left, result: Finding::Trimmed(row), layer: SnapshotNumber(0) }
+}
+
+/// A request that removes nothing.
+pub(super) fn nothing_of(volume: VolumeId, inode: InodeId) -> ChunkOp {
+    ChunkOp::Delete { volume, inode, generation: NO_GENERATION, from: ChunkIndex(0) }
+}
+
+pub(super) fn volume_job(volume: VolumeId, groups: u32) -> Job {
+    ask_each(GroupRange::of(volume, groups).ids(), &ChunkOp::DeleteVolume { volume }, Finding::Nothing)
+}
+
+#[cfg(test)]
+mod tests;
