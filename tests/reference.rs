@@ -53,7 +53,7 @@ fn words(kind: &str) -> &str {
         "Option<FirstStart>" => "table",
         "ClusterId" => "32 hexadecimal digits",
         "PathBuf" => "path",
-        "u64" | "u32" => "whole number",
+        "u64" | "u32" | "Option<u32>" => "whole number",
         "bool" => "true or false",
         "Size" => "size, \"64 MiB\"",
         "Span" => "duration, \"250 ms\"",

@@ -16,7 +16,7 @@ const SERVES_AFTER_MAX: Duration = Duration::from_secs(30);
 const LOOKED_AT: usize = 2;
 
 fn options() -> Options {
-    Options { power_loss: true, ..Options::default() }
+    Options { power_loss: true, slices: Some(3), ..Options::default() }
 }
 
 fn check(cut: u64, load: usize, report: &Report) {

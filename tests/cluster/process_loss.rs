@@ -15,7 +15,7 @@ fn at_work(name: &str) -> Option<(Cluster, usize, Load)> {
     if !can_mount(name, &[]) {
         return None;
     }
-    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let mut cluster = Cluster::start(&Options { slices: Some(3), ..Options::default() }).expect("a healthy cluster");
     let mount = cluster.mount().expect("mounted");
     let load = Load::start(cluster.mounted(mount).path(), "load").expect("starts");
     Some((cluster, mount, load))
@@ -52,7 +52,7 @@ fn lose(label: &str, choose: impl FnOnce(&Cluster) -> String) {
     if !can_mount(label, &[]) {
         return;
     }
-    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let mut cluster = Cluster::start(&Options { slices: Some(3), ..Options::default() }).expect("a healthy cluster");
     let victim = choose(&cluster);
     ride_out(
         &mut cluster,

@@ -15,7 +15,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 /// Four storage nodes. The time of a rebuild grows with the number of groups, so only `--long` has the default number.
 fn four_nodes() -> Options {
-    Options { storage: 4, groups: Some(groups()), ..Options::default() }
+    Options { storage: 4, groups: Some(groups()), slices: Some(3), ..Options::default() }
 }
 
 fn groups() -> u32 {

@@ -84,7 +84,7 @@ fn scrub_repairs_and_counts_damaged_blocks() {
     }
     let (files, blocks) = if long() { (96, 512) } else { (24, 256) };
     let count = 1_000;
-    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let mut cluster = Cluster::start(&Options { slices: Some(3), ..Options::default() }).expect("a healthy cluster");
     let mount = cluster.mount().expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     for file in 0..files {

@@ -164,7 +164,7 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let options = Options { namespaces: true, more_hosts: 3, ..Options::default() };
+        let options = Options { namespaces: true, more_hosts: 3, slices: Some(3), ..Options::default() };
         let mut cluster = Cluster::start(&options).expect("healthy");
         let witness = cluster.mount_on("client-2", "").expect("mounted");
         let begun = Instant::now();

@@ -51,6 +51,8 @@ pub struct Options {
     pub faults: bool,
     /// Disks of each storage node; they are numbered from 1.
     pub disks: u32,
+    /// Slices of each storage node; the host's default if not given.
+    pub slices: Option<u32>,
     /// The parent of the cluster's folder; [`data_folder`] if not given.
     pub folder: Option<PathBuf>,
 }
@@ -70,6 +72,7 @@ impl Default for Options {
             out_after: None,
             faults: false,
             disks: 1,
+            slices: None,
             folder: None,
         }
     }
@@ -175,16 +178,17 @@ impl Cluster {
 
     /// Adjusts a server's configuration for the test.
     fn configure(&self, name: &str, config: &Path, options: &Options) -> Result<()> {
-        let skip_sync = options.skip_sync && name.starts_with("storage-");
-        let disks = if name.starts_with("storage-") { options.disks } else { 1 };
-        let more_disks = 2..=disks;
-        if !skip_sync && self.network.is_none() && more_disks.is_empty() {
+        let is_storage = name.starts_with("storage-");
+        let (skip_sync, slices) = (options.skip_sync && is_storage, options.slices.filter(|_| is_storage));
+        let more_disks = 2..=if is_storage { options.disks } else { 1 };
+        if !skip_sync && slices.is_none() && self.network.is_none() && more_disks.is_empty() {
             return Ok(());
         }
         let mut table: toml::Table = std::fs::read_to_string(config)?.parse().context("a server's configuration")?;
         if skip_sync {
             table.insert("test-skip-sync".to_string(), toml::Value::Boolean(true));
         }
+        table.extend(slices.map(|count| ("slices".to_string(), toml::Value::Integer(count.into()))));
         for number in more_disks {
             let disks =
                 table.get_mut("disks").and_then(toml::Value::as_array_mut).context("a storage node has disks")?;

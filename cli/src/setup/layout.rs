@@ -255,6 +255,7 @@ fn storage_config(
         certificate: "cert.pem".into(),
         key: "key.pem".into(),
         cache: Size(32 << 20),
+        slices: None,
         telemetry_address: telemetry(telemetry_port),
         slow_operation: SLOW_OPERATION,
         leave_on_stop: true,

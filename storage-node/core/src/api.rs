@@ -82,7 +82,7 @@ impl AddAssign for Counters {
     }
 }
 
-/// Limits of one core. The defaults are estimates, not measurements.
+/// Limits of one node. The defaults are estimates, not measurements.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Unsettled operations of a group.
@@ -232,6 +232,16 @@ pub enum Input {
     },
     /// Whether the metadata leader can free space by purging deleted volumes. Writes to a nearly full disk then wait.
     Reclaimable(bool),
+    /// From [`Effect::Relay`]: a slice has found that the disk failed.
+    DiskFailed {
+        /// Which disk.
+        disk: DiskId,
+    },
+    /// From [`Effect::Relay`]: it is this group's turn to copy a chunk.
+    CopyDue {
+        /// Which group.
+        group: GroupId,
+    },
 }
 
 /// An action for the shell. Effects must start in the order given.
@@ -272,18 +282,21 @@ pub enum Effect {
         /// The request.
         request: Request,
     },
-    /// Get the map (`GetMap { have: core.map_version() }`) from a confirmed leader; it comes back as [`Input::Map`].
+    /// Get the map (`GetMap`, with the version of the newest slice) from a confirmed leader; it comes back as
+    /// [`Input::Map`]. One fetch at a time serves all slices, because each asks again.
     FetchMap {
         /// A version that is known to exist.
         at_least: MapVersion,
     },
-    /// This node has settled, or handed to a newer view, every operation that it numbered for a session that had ended
-    /// as of this map version. Heartbeats carry the highest such version.
+    /// This slice has settled, or handed to a newer view, every operation that it numbered for a session that had ended
+    /// as of this map version. Heartbeats carry what [`crate::combine::Acknowledgements`] makes of it.
     Acknowledged(MapVersion),
     /// Store this record for the next start, as [`Config::scrubbed`]. Not urgent.
     ScrubNoted(Scrubbed),
     /// The session ended: drop its connections.
     SessionEnded(SessionId),
+    /// An input for other slices of this node. Route it like any other.
+    Relay(Box<Input>),
     /// The disk failed and must leave its views. Heartbeats report it.
     DiskFailed {
         /// Which disk.

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 pub fn check(core: &StorageCore) {
     let mut bytes = 0;
     for (id, group) in &core.groups {
+        assert!(core.node_state.slice.owns(*id), "{id} belongs to another slice");
         bytes += check_group(core, *id, group);
     }
     assert_eq!(core.node_state.bytes, bytes, "bytes of open changes are counted");

@@ -1,13 +1,15 @@
 //! The storage node's pure core: views, sequencing, acknowledgement, reconciliation and resync.
 //!
-//! Each node has one [`StorageCore`]. Inputs and time are arguments, and effects are return values ([`api`]). [`local`]
-//! defines the disk commands. Each group has its own state machine (`group`), in the role of `primary` or `member`.
+//! Each node has one [`StorageCore`] per slice of its groups ([`Slices`], [`combine`]). Inputs and time are arguments,
+//! and effects are return values ([`api`]). [`local`] defines the disk commands. Each group has its own state machine
+//! (`group`), in the role of `primary` or `member`.
 
 mod access;
 pub mod api;
 pub mod blocks;
 mod catch_up;
 mod change;
+pub mod combine;
 pub mod contenders;
 mod facts;
 mod families;
@@ -19,9 +21,11 @@ pub mod local;
 mod node;
 mod node_state;
 mod pace;
+mod pacer;
 mod plan;
 mod request;
 mod scrub;
+mod slice;
 mod span;
 #[cfg(test)]
 mod tests;
@@ -30,3 +34,4 @@ pub use api::{Config, Counters, Effect, Input, Limits, Scrubbed};
 pub use catch_up::{CatchUp, Moment};
 pub use lineage::Lineage;
 pub use node::StorageCore;
+pub use slice::{Route, Slices};

@@ -31,13 +31,14 @@ impl Lineage {
         map.version < self.map_seen
     }
 
-    /// The evidence of a node with these disks. `last` gives the last operation that a disk holds of a group.
+    /// The evidence of a node with these disks. `last` gives the last operation that a disk holds of a group, or
+    /// `None` for a group of another slice.
     pub(crate) fn evidence(
         &self,
         node: NodeId,
         disks: &[(DiskId, Incarnation)],
         map: &ClusterMap,
-        last: impl Fn(DiskId, GroupId) -> OpNumber,
+        last: impl Fn(DiskId, GroupId) -> Option<OpNumber>,
     ) -> NodeEvidence {
         let of_disk = |&(disk, incarnation): &(DiskId, Incarnation)| {
             let me = MemberId { node, disk, incarnation };
@@ -46,7 +47,7 @@ impl Lineage {
                 let listed = view.members().find(|member| (member.node, member.disk) == (node, disk));
                 named.extend(listed.map(|member| member.incarnation));
                 if listed.is_some() || map.homes_of(group).contains(&(node, disk)) {
-                    groups.push((group, last(disk, group)));
+                    groups.extend(last(disk, group).map(|last| (group, last)));
                 }
             }
             let records = self.earlier.get(&disk).map_or(&[][..], Vec::as_slice);
@@ -79,7 +80,7 @@ mod tests {
             (1..1000).map(|record| IncarnationRecord { incarnation: Incarnation(record), closed: false }).collect();
         let number = |group: GroupId| OpNumber { epoch: Epoch(1), count: OpCount(u64::from(group.0)) };
         let lineage = Lineage::new(MapVersion(9), [(disk, records)]);
-        let evidence = lineage.evidence(node, &[(disk, Incarnation(1000))], &map, |_, group| number(group));
+        let evidence = lineage.evidence(node, &[(disk, Incarnation(1000))], &map, |_, group| Some(number(group)));
         assert_eq!(evidence.map_seen, MapVersion(9));
         let evidence = evidence.disk(disk).unwrap();
         assert!(evidence.record(Incarnation(7)).is_some() && evidence.record(Incarnation(999)).is_some());

@@ -1,16 +1,18 @@
-//! The node's state machine: holds the cluster map and routes each input to its group.
+//! The state machine of one slice of a node: holds the cluster map and routes each input to its group.
 //!
 //! * Nothing is served before the first map.
 //! * A tick visits only groups with pending work.
-//! * The node acknowledges a map once it has no pending operation of any session that has ended as of that map.
+//! * The slice acknowledges a map once it has no pending operation of any session that has ended as of that map.
 
 use crate::api::{Config, Counters, Effect, Input, Scrubbed};
 use crate::catch_up::CatchUp;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::node_state::{Ctx, NodeState};
+use crate::pacer::{Next, Pacer};
 use crate::request;
 use crate::scrub::Scrubs;
+use crate::slice::{Slice, Slices};
 use bytes::Bytes;
 use holdfast_types::{
     DiskId, GroupId, Incarnation, InjectedBug, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId,
@@ -28,7 +30,7 @@ use std::time::Duration;
 /// A longer gap between ticks means that this node was paused. Twenty times the tick interval.
 const SLEPT: Duration = Duration::from_secs(1);
 
-/// All groups of one storage node.
+/// The groups of one slice of a storage node. [`crate::combine`] turns the reports of all slices into the node's.
 #[derive(Debug)]
 pub struct StorageCore {
     pub(crate) config: Config,
@@ -43,14 +45,31 @@ pub struct StorageCore {
 }
 
 impl StorageCore {
-    /// Creates a core, which serves nothing until it has a map. `groups` is the state that each store recovered.
+    /// Creates the core of an undivided node. It serves nothing until it has a map. `groups` is the state that each
+    /// store recovered.
     pub fn new(config: Config, groups: Vec<(DiskId, GroupState)>, now: Instant) -> Self {
+        Self::of_slice(config, groups, Slice::default(), Pacer::default(), now)
+    }
+
+    /// Like [`Self::new`], with one core for each slice, in the order of their indexes.
+    pub fn sliced(config: &Config, groups: &[(DiskId, GroupState)], slices: Slices, now: Instant) -> Vec<Self> {
+        let core = |(index, pacer)| {
+            let slice = Slice { index, among: slices };
+            let scrubbed = config.scrubbed.iter().filter(|noted| slice.owns(noted.group)).copied().collect();
+            let config = Config { limits: slices.divide(&config.limits), scrubbed, ..config.clone() };
+            let groups = groups.iter().filter(|(_, state)| slice.owns(state.group)).cloned().collect();
+            Self::of_slice(config, groups, slice, pacer, now)
+        };
+        Pacer::for_each_of(slices).into_iter().enumerate().map(core).collect()
+    }
+
+    fn of_slice(config: Config, groups: Vec<(DiskId, GroupState)>, slice: Slice, pacer: Pacer, now: Instant) -> Self {
         let scrubs = Scrubs::new(&config.scrubbed, config.limits.scrub_every, now);
         Self {
             config,
             map: ClusterMap::default(),
             groups: BTreeMap::new(),
-            node_state: NodeState::new(scrubs),
+            node_state: NodeState::new(slice, pacer, scrubs),
             stored: groups.into_iter().map(|(disk, state)| ((disk, state.group), state)).collect(),
             failed: BTreeSet::new(),
             acknowledged: MapVersion(0),
@@ -115,7 +134,8 @@ impl StorageCore {
             Some(group) => group.base.last,
             None => self.stored.get(&(disk, id)).map_or_else(OpNumber::default, |state| state.last),
         };
-        self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, last)
+        let own = |disk, id| self.node_state.slice.owns(id).then(|| last(disk, id));
+        self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, own)
     }
 
     /// Chunks discarded so far from groups that moved elsewhere.
@@ -133,12 +153,12 @@ impl StorageCore {
         (self.node_state.copied_bytes, self.node_state.resyncs.len())
     }
 
-    /// Resync progress reports that are due for the log. Call this on every tick.
+    /// Resync progress reports of the whole node that are due for the log. Call this on every tick.
     pub fn catching_up(&mut self, now: Instant) -> Vec<CatchUp> {
         let (me, map) = (self.config.node, &self.map);
         let lacks = |view: &View, node: NodeId| view.syncing.iter().any(|member| member.node == node);
         let left = |node| map.groups().filter(|(_, view)| view.primary.node == me && lacks(view, node)).count() as u64;
-        self.node_state.resync_progress.look(now, left)
+        self.node_state.pacer.progress(|progress| progress.look(now, left))
     }
 
     /// Whether ticks only have to notice a due scrub. They may then come ten times less often.
@@ -149,6 +169,7 @@ impl StorageCore {
 
     /// Takes one input and appends the effects it calls for, in the order they must start.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
+        let is_tick = matches!(input, Input::Tick);
         match input {
             Input::Tick => self.tick(now, effects),
             Input::Map(update) => self.update(now, update, None, effects),
@@ -184,6 +205,9 @@ impl StorageCore {
                 self.node_state.leader_heard = self.node_state.leader_heard.max(Some(sent_at));
             }
             Input::Reclaimable(is) => self.node_state.reclaimable = is,
+            Input::DiskFailed { disk } => self.disk_failed(now, disk, effects),
+            // The copy begins below.
+            Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
             Input::Space { disk, low } => {
                 let news = if low { self.node_state.low.insert(disk) } else { self.node_state.low.remove(&disk) };
@@ -193,7 +217,7 @@ impl StorageCore {
                 }
             }
         }
-        self.begin_copies(now, effects);
+        self.begin_copies(now, is_tick, effects);
         self.acknowledge(effects);
     }
 
@@ -207,14 +231,21 @@ impl StorageCore {
     }
 
     /// Starts as many queued copies as the limits allow. Runs after every input, since any may have freed capacity.
-    fn begin_copies(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        if !self.node_state.pace.pass(now, &self.config.limits) {
+    fn begin_copies(&mut self, now: Instant, is_tick: bool, effects: &mut Vec<Effect>) {
+        if !self.node_state.pacer.pass(now, &self.config.limits, is_tick) {
             return;
         }
         let (groups, mut ctx) = self.split(now, effects);
-        while let Some(turn) = ctx.node_state.pace.next(&ctx.config.limits) {
-            if let Some(group) = groups.get_mut(&turn.group) {
-                group.begin_copy(&mut ctx, turn);
+        let slice = ctx.node_state.slice;
+        loop {
+            match ctx.node_state.pacer.next(slice, &ctx.config.limits) {
+                Next::Here(turn) => {
+                    if let Some(group) = groups.get_mut(&turn.group) {
+                        group.begin_copy(&mut ctx, turn);
+                    }
+                }
+                Next::Elsewhere(group) => return ctx.effects.push(Effect::Relay(Box::new(Input::CopyDue { group }))),
+                Next::Nothing => return,
             }
         }
     }
@@ -254,7 +285,9 @@ impl StorageCore {
         self.node_state.access.update(&self.map, access);
         let mut ended = false;
         for session in sessions_before.keys().filter(|session| !self.map.sessions.contains_key(session)) {
-            effects.push(Effect::SessionEnded(*session));
+            if self.node_state.slice.index == 0 {
+                effects.push(Effect::SessionEnded(*session));
+            }
             ended = true;
         }
         self.enter_views(now, effects);
@@ -268,7 +301,8 @@ impl StorageCore {
 
     /// Every group enters the epoch of its view.
     fn enter_views(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        for (id, view) in self.map.groups() {
+        let slice = self.node_state.slice;
+        for (id, view) in self.map.groups().filter(|(id, _)| slice.owns(*id)) {
             let me = listed(&self.config, view).filter(|me| !self.failed.contains(&me.disk));
             let moved = |group: &Group| me.is_some_and(|me| me.disk != group.base.me.disk);
             let ctx = &mut Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
@@ -372,7 +406,11 @@ impl StorageCore {
             return;
         }
         if result == Err(LocalError::Failed) {
-            return self.disk_failed(now, disk, effects);
+            self.disk_failed(now, disk, effects);
+            if self.node_state.slice.among != Slices::ONE {
+                effects.push(Effect::Relay(Box::new(Input::DiskFailed { disk })));
+            }
+            return effects.push(Effect::DiskFailed { disk });
         }
         let (groups, mut ctx) = self.split(now, effects);
         if let Some(group) = groups.get_mut(&id).filter(|group| group.base.me.disk == disk) {
@@ -382,12 +420,13 @@ impl StorageCore {
 
     /// Fails all groups on a disk. The outcome of its commands in flight is unknown.
     fn disk_failed(&mut self, now: Instant, disk: DiskId, effects: &mut Vec<Effect>) {
-        self.failed.insert(disk);
+        if !self.failed.insert(disk) {
+            return;
+        }
         let (groups, mut ctx) = self.split(now, effects);
         for group in groups.values_mut().filter(|group| group.base.me.disk == disk) {
             group.fail(&mut ctx);
         }
-        effects.push(Effect::DiskFailed { disk });
     }
 
     /// Reports an exited node that shares a view with this one, so that failover need not wait for a timeout.
@@ -414,7 +453,7 @@ impl StorageCore {
         }
     }
 
-    /// Acknowledges the highest map version up to which all fences are complete on this node.
+    /// Acknowledges the highest map version up to which all fences are complete in this slice.
     fn acknowledge(&mut self, effects: &mut Vec<Effect>) {
         let open = self.node_state.fences.first_key_value().map(|(version, _)| MapVersion(version.0 - 1));
         let passed = open.unwrap_or(self.map.version);

@@ -1,12 +1,12 @@
-//! State that all groups of a node share during a step: time, map, effects, tickets and limits.
+//! State that all groups of a slice share during a step: time, map, effects, tickets and limits.
 
 use crate::access::Access;
 use crate::api::{Config, Counters, Effect};
-use crate::catch_up::Resyncs;
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
-use crate::pace::Pace;
+use crate::pacer::Pacer;
 use crate::scrub::Scrubs;
+use crate::slice::Slice;
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Instant, MapVersion, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
@@ -14,9 +14,10 @@ use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Node-wide bookkeeping.
+/// Bookkeeping across the groups of one slice.
 #[derive(Debug, Default)]
 pub(crate) struct NodeState {
+    pub(crate) slice: Slice,
     next_ticket: u64,
     next_token: u64,
     pub(crate) access: Access,
@@ -34,9 +35,8 @@ pub(crate) struct NodeState {
     pub(crate) counters: Counters,
     /// Bytes of chunk copies sent to other members.
     pub(crate) copied_bytes: u64,
-    /// Rate limit of those copies.
-    pub(crate) pace: Pace,
-    pub(crate) resync_progress: Resyncs,
+    /// Rate limit and progress of the whole node's copies.
+    pub(crate) pacer: Pacer,
     /// Groups whose local replicas are being discarded.
     pub(crate) discarding: BTreeSet<GroupId>,
     /// Chunks discarded so far.
@@ -61,8 +61,8 @@ pub(crate) struct NodeState {
 }
 
 impl NodeState {
-    pub(crate) fn new(scrubs: Scrubs) -> Self {
-        Self { scrubs, ..Self::default() }
+    pub(crate) fn new(slice: Slice, pacer: Pacer, scrubs: Scrubs) -> Self {
+        Self { slice, pacer, scrubs, ..Self::default() }
     }
 
     /// Whether a node with this map waits for a newer one.
@@ -74,7 +74,7 @@ impl NodeState {
     pub(crate) fn asked(&mut self, id: u64, group: GroupId, by_client: bool) {
         self.requests.insert(id, (group, by_client));
         if by_client {
-            self.pace.client_asks();
+            self.pacer.client_asks();
         }
     }
 
@@ -82,7 +82,7 @@ impl NodeState {
     pub(crate) fn answered(&mut self, id: u64) -> Option<GroupId> {
         let (group, by_client) = self.requests.remove(&id)?;
         if by_client {
-            self.pace.client_answered();
+            self.pacer.client_answered();
         }
         Some(group)
     }
@@ -101,7 +101,7 @@ impl Ctx<'_> {
     /// Gives a command to a disk.
     pub(crate) fn local(&mut self, group: GroupId, disk: DiskId, command: LocalCommand) -> Ticket {
         self.node_state.next_ticket += 1;
-        let ticket = Ticket(self.node_state.next_ticket);
+        let ticket = Ticket(self.node_state.slice.id(self.node_state.next_ticket));
         self.node_state.owners.insert(ticket, (group, disk));
         self.effects.push(Effect::Local { disk, ticket, command });
         ticket
@@ -121,7 +121,8 @@ impl Ctx<'_> {
     /// Asks the metadata service to change a view.
     pub(crate) fn ask_view(&mut self, request: Request) {
         self.node_state.next_token += 1;
-        self.effects.push(Effect::AskView { token: self.node_state.next_token, request });
+        let token = self.node_state.slice.id(self.node_state.next_token);
+        self.effects.push(Effect::AskView { token, request });
     }
 
     /// Fetches a map version that is known to exist. Repeated requests for one version are rate-limited.

@@ -140,7 +140,7 @@ pub(crate) struct Pace {
     /// Time of the last update.
     counted: Instant,
     /// Unanswered client requests.
-    open_requests: usize,
+    pub(crate) open_requests: usize,
     /// A client request was open at the last update.
     busy: bool,
     /// Recent fraction of the time with a client request open.
@@ -154,14 +154,9 @@ fn cost(bytes: usize, bytes_per_second: u64) -> i64 {
 }
 
 impl Pace {
-    /// Counts a new client request.
-    pub(crate) fn client_asks(&mut self) {
-        self.open_requests += 1;
-    }
-
-    /// Counts an answered or cancelled client request.
-    pub(crate) fn client_answered(&mut self) {
-        self.open_requests -= 1;
+    /// Whether a turn is queued, or a copy was in flight at the last update.
+    pub(crate) fn is_at_work(&self) -> bool {
+        !self.queues.is_empty() || self.targets.values().any(|target| target.works)
     }
 
     /// The part of the time that clients use, from 0 to 1.
@@ -199,6 +194,8 @@ impl Pace {
 
     /// Updates the load and the credits to `now`. Returns whether any turn is queued.
     pub(crate) fn pass(&mut self, now: Instant, limits: &Limits) -> bool {
+        // Another slice may have read the clock later, and come here first.
+        let now = now.max(self.counted);
         let passed = now.since(self.counted);
         self.counted = now;
         let busy = if self.busy { 1.0 } else { 0.0 };
@@ -221,15 +218,25 @@ impl Pace {
         !self.queues.is_empty()
     }
 
-    /// The next turn, if another copy may start now. The caller takes a [`Self::permit`] when it starts one.
-    pub(crate) fn next(&mut self, limits: &Limits) -> Option<Turn> {
+    /// The next turn, if another copy may start now. It leaves its queue only if the caller `takes` it. The caller
+    /// gets a [`Self::permit`] when it starts the copy.
+    pub(crate) fn next_if(&mut self, limits: &Limits, takes: impl FnOnce(Turn) -> bool) -> Option<Turn> {
         let first = |(key, queue): (&QueueKey, &VecDeque<(u64, Turn)>)| {
             let at = queue.iter().position(|(_, turn)| self.can_go(turn))?;
             Some((!key.1, queue[at].0, *key, at))
         };
         let (_, _, key, at) =
             self.queues.iter().filter(|(key, _)| self.has_room(**key, limits)).filter_map(first).min()?;
-        self.take(key, at).map(|(_, turn)| turn)
+        let (_, turn) = self.queues[&key][at];
+        if takes(turn) {
+            self.take(key, at);
+        }
+        Some(turn)
+    }
+
+    #[cfg(test)]
+    fn next(&mut self, limits: &Limits) -> Option<Turn> {
+        self.next_if(limits, |_| true)
     }
 
     /// Whether the limits allow another copy from this queue.
@@ -404,11 +411,7 @@ mod tests {
         let mut under_way: Vec<(u64, Permit)> = Vec::new();
         pace.want(turn(1, 7));
         for ms in 0..10_000 {
-            if waits(ms) && pace.open_requests == 0 {
-                pace.client_asks();
-            } else if !waits(ms) && pace.open_requests > 0 {
-                pace.client_answered();
-            }
+            pace.open_requests = usize::from(waits(ms));
             under_way.retain(|(end, _)| *end > ms);
             pace.pass(at(ms), limits);
             while let Some(next) = pace.next(limits) {

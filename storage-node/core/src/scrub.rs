@@ -1,4 +1,4 @@
-//! Scrub schedule and rate limit. A node scrubs one group at a time as primary, the most overdue first.
+//! Scrub schedule and rate limit. A slice scrubs one group at a time as primary, the most overdue first.
 //!
 //! * Each disk has a read budget that refills over time. Every scrub read is charged to it, whether this node or
 //!   another primary runs the scrub.

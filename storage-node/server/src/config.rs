@@ -3,6 +3,7 @@
 //! Relative paths are relative to the directory of the file, so that the directory can be copied to its host as it is.
 
 use holdfast_config::{Checked, Nonsense, Size, Span, nonsense, port};
+use holdfast_storage_core::Slices;
 use holdfast_telemetry::http::OFF;
 use holdfast_types::{ClusterId, DiskId, NodeId};
 use holdfast_wire::map::KERNEL_LABEL;
@@ -35,6 +36,10 @@ pub struct Config {
     /// The caches of each disk's index. Default "32 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
+    /// The number of slices into which the node divides its groups. Slices handle requests in parallel. It may change
+    /// at any restart. From 1 to 16. Default: one per two processors, at least 1 and at most 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slices: Option<u32>,
     /// The `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (plain HTTP), or "off". Default "127.0.0.1:0", a free
     /// port that the `ready` line reports. `holdfast init` writes a fixed port.
     #[serde(default = "default_telemetry_address")]
@@ -193,6 +198,12 @@ impl Config {
         NodeId(self.id)
     }
 
+    /// The node's slices: as configured, or the default for this host.
+    pub(crate) fn slices(&self) -> Slices {
+        let default = || Slices::for_processors(std::thread::available_parallelism().map_or(1, usize::from));
+        self.slices.map_or_else(default, |count| Slices::new(count).expect("checked by validate"))
+    }
+
     /// The labels in its heartbeats: the configured ones, and the one by which mounts on its host recognize it.
     pub(crate) fn announced_labels(&self) -> Vec<(String, String)> {
         let kernel = holdfast_rpc::kernel_label().map(|value| (KERNEL_LABEL.to_owned(), value));
@@ -227,6 +238,9 @@ impl Checked for Config {
         }
         if self.cache < Size(1 << 20) {
             return nonsense("cache", format!("{} is less than 1 MiB; write for instance \"64 MiB\"", self.cache));
+        }
+        if let Some(count) = self.slices.filter(|count| Slices::new(*count).is_none()) {
+            return nonsense("slices", format!("{count} is not from 1 to {}", Slices::MAX));
         }
         if self.scrub.every < Span(Duration::from_secs(60)) {
             return nonsense("every", format!("{} is less than a minute", self.scrub.every));
@@ -279,6 +293,7 @@ mod tests {
             certificate: "cert.pem".into(),
             key: "key.pem".into(),
             cache: default_cache(),
+            slices: None,
             listen_address: None,
             telemetry_address: default_telemetry_address(),
             slow_operation: default_slow_operation(),
@@ -309,6 +324,7 @@ mod tests {
         assert_eq!(key(Config { address: "0.0.0.0:4000".into(), ..sample() }), "address");
         assert_eq!(key(Config { telemetry_address: "x".into(), ..sample() }), "telemetry-address");
         assert_eq!(key(Config { cache: Size(9), ..sample() }), "cache");
+        assert_eq!([0, 17].map(|count| key(Config { slices: Some(count), ..sample() })), ["slices"; 2]);
         let scrub = |every, rate| Config { scrub: ScrubConfig { every: Span(every), rate: Size(rate) }, ..sample() };
         assert_eq!(key(scrub(Duration::from_secs(59), 1 << 20)), "every");
         assert_eq!(key(scrub(Duration::from_secs(60), 1)), "rate");

@@ -6,8 +6,8 @@ use crate::metrics::Metrics;
 use crate::owner::Owner;
 use crate::shell::{fetch_map, take_map};
 use crate::status::{Missing, SharedStatus, Vitals};
+use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
-use holdfast_storage_core::{Input, StorageCore};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Incarnation, MapVersion, NodeId};
 use holdfast_wire::deletion::Reclaimable;
@@ -136,7 +136,7 @@ impl Beat {
 
     async fn once(&self) {
         let sent_at = now();
-        let Some(evidence) = self.owner.upgrade().map(|owner| owner.look(StorageCore::evidence)) else { return };
+        let Some(evidence) = self.owner.upgrade().map(|owner| owner.evidence()) else { return };
         let extensions = Extensions::default().with(&evidence).with(&self.disk_reports());
         let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions };
         match self.control.ask(request, NODE_TTL, PATIENCE).await {

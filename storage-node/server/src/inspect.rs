@@ -6,7 +6,6 @@
 
 use crate::audit::Audit;
 use crate::chunk_store::Reader;
-use crate::clock::now;
 use crate::disk::Disk;
 use crate::map_file::MapFile;
 use crate::medium::Medium;
@@ -68,7 +67,7 @@ impl Inspector {
         if begin {
             owner.submit([Input::ScrubNow]);
         }
-        AdminAnswer::Scrubs(owner.look(|core| core.scrubs(now())))
+        AdminAnswer::Scrubs(owner.scrubs())
     }
 
     /// Answers later, from a thread that may wait.

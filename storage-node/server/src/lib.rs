@@ -2,7 +2,7 @@
 //!
 //! * [`chunk_store`]: one disk's journal, extents and index. It is synchronous, so the simulator runs it unchanged.
 //! * `disk`: each disk's writer thread, and its reads on the event loop or on threads.
-//! * `owner`: the one place where the core is stepped and its effects are started.
+//! * `owner`: the one place where the cores of the slices are stepped and their effects are started.
 //! * `service`, `peers`: traffic with clients and other nodes. `control`, `heartbeat`: the metadata service.
 
 pub mod chunk_store;
@@ -27,6 +27,7 @@ mod operators_file;
 mod owner;
 mod paths;
 mod peers;
+mod reply;
 mod requests;
 mod run;
 mod scrub_file;

@@ -50,6 +50,8 @@ counters! {
     scrubs, "Group scrubs completed on this node's disks, including those led by other primaries";
     scrub_differences, "Chunks that a scrub found to differ between members";
     messages, "Messages from other nodes";
+    envelopes, "Calls that carried several small writes or purges of one group";
+    enveloped_requests, "Requests that arrived in envelopes";
     reconciliations, "Reconciliations completed as primary after a view change or a refused change";
     reconciled_copies, "Copies that reconciliation sent to in-sync members whose data differed";
     resyncs_interrupted, "Resyncs from this node that ended early because the member left or was dropped";
@@ -239,42 +241,63 @@ pub(crate) fn add(counter: &Counter, amount: u64) {
     counter.inc_by(amount);
 }
 
-/// Copies what one core reports into the metrics. Owned by the shell.
+/// Adds what one slice's core reports to the node's metrics. Owned by the slice's shell.
 pub(crate) struct CoreTotals {
     metrics: Arc<Metrics>,
-    /// The core's total of copied bytes at the last update.
+    /// What the core reported last.
+    counted: holdfast_storage_core::Counters,
     copied: u64,
+    groups_copied: usize,
+    waiting: usize,
+}
+
+/// Moves a gauge by the change in one slice's part of it.
+fn shift(gauge: &Gauge, part: &mut usize, now: usize) {
+    let before = std::mem::replace(part, now);
+    if now != before {
+        gauge.inc_by(now as i64 - before as i64);
+    }
+}
+
+/// Adds the growth of one slice's total to a counter.
+fn raise(counter: &Counter, before: u64, now: u64) {
+    if now > before {
+        add(counter, now - before);
+    }
+}
+
+impl Drop for CoreTotals {
+    /// The metrics outlive the cores when the node restarts in-process.
+    fn drop(&mut self) {
+        self.waiting(0);
+        self.copied((self.copied, 0));
+    }
 }
 
 impl CoreTotals {
     pub fn new(metrics: Arc<Metrics>) -> Self {
-        Self { metrics, copied: 0 }
+        Self { metrics, counted: Default::default(), copied: 0, groups_copied: 0, waiting: 0 }
     }
 
     /// Records the number of requests in the core.
-    pub fn waiting(&self, requests: usize) {
-        self.metrics.waiting.set(i64::try_from(requests).unwrap_or(i64::MAX));
+    pub fn waiting(&mut self, requests: usize) {
+        shift(&self.metrics.waiting, &mut self.waiting, requests);
     }
 
     /// Updates the metrics from the core's counters.
-    pub fn counted(&self, now: &holdfast_storage_core::Counters) {
-        let counters = &self.metrics.counters;
-        for (counter, now) in [
-            (&counters.reconciliations, now.reconciliations),
-            (&counters.reconciled_copies, now.reconciled_copies),
-            (&counters.resyncs_interrupted, now.resyncs_interrupted),
-            (&counters.strange_messages, now.strange_messages),
-            (&counters.member_reads, now.member_reads),
-        ] {
-            add(counter, now.saturating_sub(counter.get()));
-        }
+    pub fn counted(&mut self, now: holdfast_storage_core::Counters) {
+        let (counters, before) = (&self.metrics.counters, std::mem::replace(&mut self.counted, now));
+        raise(&counters.reconciliations, before.reconciliations, now.reconciliations);
+        raise(&counters.reconciled_copies, before.reconciled_copies, now.reconciled_copies);
+        raise(&counters.resyncs_interrupted, before.resyncs_interrupted, now.resyncs_interrupted);
+        raise(&counters.strange_messages, before.strange_messages, now.strange_messages);
+        raise(&counters.member_reads, before.member_reads, now.member_reads);
     }
 
     /// Records the bytes copied to other members so far, and the number of groups that are resyncing.
     pub fn copied(&mut self, (bytes, groups): (u64, usize)) {
-        let known = std::mem::replace(&mut self.copied, bytes);
-        add(&self.metrics.bytes_copied, bytes.saturating_sub(known));
-        self.metrics.groups_copied.set(i64::try_from(groups).unwrap_or(i64::MAX));
+        raise(&self.metrics.bytes_copied, std::mem::replace(&mut self.copied, bytes), bytes);
+        shift(&self.metrics.groups_copied, &mut self.groups_copied, groups);
     }
 
     /// A scrub has ended.
@@ -300,5 +323,20 @@ mod tests {
         assert_eq!(offences(&registry, "holdfast_storage_"), Vec::<String>::new());
         assert!(text(&registry).contains("holdfast_storage_batches_total 3\n"));
         assert!(metrics.ready().is_err_and(|reason| reason.contains("starting")));
+    }
+
+    #[test]
+    fn totals_are_sums_over_the_slices() {
+        let metrics = Arc::new(Metrics::register(&mut Registry::default(), Duration::from_secs(1)));
+        let mut slices = vec![CoreTotals::new(Arc::clone(&metrics)), CoreTotals::new(Arc::clone(&metrics))];
+        for (slice, count) in [(0, 5), (1, 2), (0, 7)] {
+            slices[slice].waiting(count);
+            slices[slice].copied((count as u64, count));
+            slices[slice].counted(holdfast_storage_core::Counters { member_reads: count as u64, ..Default::default() });
+        }
+        let gauges = || [metrics.waiting.get(), metrics.groups_copied.get()];
+        assert_eq!((gauges(), metrics.bytes_copied.get(), metrics.counters.member_reads.get()), ([9, 9], 9, 9));
+        slices.pop();
+        assert_eq!((gauges(), metrics.bytes_copied.get()), ([7, 7], 9));
     }
 }

@@ -1,43 +1,65 @@
-//! The single owner of the core.
+//! The owner of the node's cores: one for each slice, each with its own queue and lock.
 //!
-//! A caller that submits an input while the owner is idle becomes the worker until the queue is empty. Other callers
-//! only enqueue. This gives one event loop without the two thread hand-overs that a dedicated thread would cost each
-//! write.
+//! A caller that submits an input while its slice is idle becomes that slice's worker until the queue is empty. Other
+//! callers only enqueue. This gives one event loop per slice without the two thread hand-overs that a dedicated thread
+//! would cost each write.
 //!
-//! * Inputs are handled in queue order, and effects start in the order that the core emits them.
+//! * A slice handles inputs in queue order, and effects start in the order that its core emits them.
+//! * An input for all slices enters every queue before the next such input enters any.
 //! * A worker that has done its share hands the rest to a task, so disk threads and connection tasks get back to their
 //!   I/O.
 //! * Nothing here waits: effects are queued for threads, sockets and tasks. Any thread may therefore submit inputs,
-//!   including the runtime's, and an effect may submit the next input without taking a lock twice.
-//! * A panic in the worker leaves the core in an unknown state. The owner is then dead, and the node stops.
+//!   including the runtime's.
+//! * No thread holds the locks of two cores. If an effect submits an input to an idle slice, a task runs that slice.
+//! * A panic in a worker leaves its core in an unknown state. The owner is then dead, and the node stops.
 
 use crate::clock::now;
 use crate::inlet::Inlet;
 use crate::shell::{Shell, say_catching_up};
-use holdfast_rpc::TraceContext;
-use holdfast_storage_core::{Effect, Input, StorageCore};
-use holdfast_wire::admin::HeldByNode;
+use crate::status::lock;
+use holdfast_rpc::{Cork, TraceContext};
+use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
+use holdfast_wire::admin::{GroupScrub, HeldByNode};
+use holdfast_wire::evidence::NodeEvidence;
+use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Mutex, Weak};
 use tokio::sync::watch;
 
-/// Approximate limit on the inputs that one caller handles. They take less time than a sync.
+/// Approximate limit on the inputs of one slice that one caller handles. They take less time than a sync.
 const SHARE: usize = 64;
+const _: () = assert!(Slices::MAX <= u32::BITS, "a set of slices is a bit mask");
 
-/// The core, its shell and its input queue.
+thread_local! {
+    /// This thread is the worker of a slice.
+    static IS_WORKER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// An input with the trace fields of its frame.
+type Queued = (Input, TraceContext);
+
+/// The cores, their shells and their input queues.
 pub(crate) struct Owner {
-    inbox: Mutex<Inbox>,
-    machine: Mutex<Machine>,
+    routing: Slices,
+    slices: Vec<Slice>,
+    /// Held while an input enters all queues.
+    broadcast: Mutex<()>,
     dead: watch::Sender<bool>,
-    idle: watch::Sender<bool>,
+    active: watch::Sender<usize>,
     me: Weak<Owner>,
     runtime: tokio::runtime::Handle,
 }
 
+/// Aligned so that two slices share no cache line.
+#[repr(align(128))]
+struct Slice {
+    inbox: Mutex<Inbox>,
+    machine: Mutex<Machine>,
+}
+
 #[derive(Default)]
 struct Inbox {
-    /// Each with the trace fields of its frame.
-    inputs: VecDeque<(Input, TraceContext)>,
+    inputs: VecDeque<Queued>,
     /// A worker is running and will drain the queue.
     busy: bool,
     closed: bool,
@@ -47,76 +69,139 @@ struct Machine {
     core: StorageCore,
     shell: Shell,
     effects: Vec<Effect>,
+    /// The core has been idle since the last tick.
+    is_idle: bool,
 }
 
-/// Marks the owner dead if the worker panics.
+/// Marks its thread as a worker, and the owner as dead if the worker panics.
 struct Work<'a> {
     owner: &'a Owner,
     done: bool,
 }
 
+impl<'a> Work<'a> {
+    fn begin(owner: &'a Owner) -> Self {
+        IS_WORKER.set(true);
+        Self { owner, done: false }
+    }
+}
+
 impl Drop for Work<'_> {
     fn drop(&mut self) {
+        IS_WORKER.set(false);
         if !self.done {
-            self.owner.inbox().closed = true;
+            self.owner.close_inboxes();
             self.owner.dead.send_replace(true);
         }
     }
 }
 
+impl Slice {
+    /// Queues inputs without running them.
+    fn push(&self, inputs: impl IntoIterator<Item = Queued>) {
+        lock(&self.inbox).extend(inputs);
+    }
+
+    /// Queues inputs. Returns whether the caller has become the worker.
+    fn claim(&self, inputs: impl IntoIterator<Item = Queued>) -> bool {
+        let mut inbox = lock(&self.inbox);
+        inbox.extend(inputs);
+        let is_claimed = !inbox.closed && !inbox.busy && !inbox.inputs.is_empty();
+        inbox.busy |= is_claimed;
+        is_claimed
+    }
+}
+
+impl Inbox {
+    fn extend(&mut self, inputs: impl IntoIterator<Item = Queued>) {
+        if !self.closed {
+            self.inputs.extend(inputs);
+        }
+    }
+}
+
 impl Owner {
-    /// `me` is the owner that is being made. Must be called within a tokio runtime.
-    pub fn new(core: StorageCore, shell: Shell, me: &Weak<Self>) -> Self {
-        let machine = Machine { core, shell, effects: Vec::new() };
+    /// Takes a core and a shell for each of the slices. `me` is the owner that is being made. Must be called within a
+    /// tokio runtime.
+    pub fn new(routing: Slices, parts: impl Iterator<Item = (StorageCore, Shell)>, me: &Weak<Self>) -> Self {
+        let slice = |(core, shell)| {
+            let machine = Machine { core, shell, effects: Vec::new(), is_idle: false };
+            Slice { inbox: Mutex::default(), machine: Mutex::new(machine) }
+        };
+        let slices: Vec<Slice> = parts.map(slice).collect();
+        assert_eq!(slices.len(), routing.count(), "each slice has a core");
         Self {
-            inbox: Mutex::default(),
-            machine: Mutex::new(machine),
+            routing,
+            slices,
+            broadcast: Mutex::default(),
             dead: watch::channel(false).0,
-            idle: watch::channel(false).0,
+            active: watch::channel(routing.count()).0,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
         }
     }
 
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Queues inputs in order, and drains the queue unless another thread is already doing so.
+    /// Queues inputs in order, and drains their queues unless other threads are already doing so.
     pub fn submit(&self, inputs: impl IntoIterator<Item = Input>) {
-        self.queue(inputs.into_iter().map(|input| (input, TraceContext::default())));
+        let inputs = inputs.into_iter().map(|input| (input, TraceContext::default()));
+        if self.routing == Slices::ONE { self.run(0, inputs) } else { self.spread(inputs) }
     }
 
     /// Like [`Self::submit`], for an input that came in a frame with these trace fields.
     pub fn receive(&self, input: Input, header: TraceContext) {
-        self.queue([(input, header)]);
-    }
-
-    fn queue(&self, inputs: impl IntoIterator<Item = (Input, TraceContext)>) {
-        {
-            let mut inbox = self.inbox();
-            if inbox.closed {
-                return;
-            }
-            inbox.inputs.extend(inputs);
-            if inbox.busy || inbox.inputs.is_empty() {
-                return;
-            }
-            inbox.busy = true;
+        match self.routing.route(&input) {
+            Route::One(index) => self.run(index, [(input, header)]),
+            Route::All => self.spread([(input, header)]),
         }
-        self.work();
     }
 
-    /// Works until the queue is empty, or the share is done and a task takes over.
-    fn work(&self) {
+    /// Queues inputs in their slices, and then runs those slices in turn. Other callers may get to them first.
+    fn spread(&self, inputs: impl IntoIterator<Item = Queued>) {
+        let mut touched = 0u32;
+        for queued in inputs {
+            match self.routing.route(&queued.0) {
+                Route::One(index) => {
+                    self.slices[index].push([queued]);
+                    touched |= 1 << index;
+                }
+                Route::All => {
+                    let copies = vec![queued; self.slices.len()];
+                    let _order = lock(&self.broadcast);
+                    self.slices.iter().zip(copies).for_each(|(slice, copy)| slice.push([copy]));
+                    touched = u32::MAX;
+                }
+            }
+        }
+        // The frames of all these slices leave together.
+        let _cork = Cork::insert();
+        for index in (0..self.slices.len()).filter(|index| touched & (1 << index) != 0) {
+            self.run(index, []);
+        }
+    }
+
+    /// Queues inputs in one slice, and drains its queue unless it has a worker.
+    fn run(&self, index: usize, inputs: impl IntoIterator<Item = Queued>) {
+        if !self.slices[index].claim(inputs) {
+            return;
+        }
+        if !IS_WORKER.get() {
+            self.work(index);
+        } else if let Some(owner) = self.me.upgrade() {
+            self.runtime.spawn(async move { owner.work(index) });
+        }
+    }
+
+    /// Works until the slice's queue is empty, or the share is done and a task takes over.
+    fn work(&self, index: usize) {
         // Declared first, so that frames are encrypted and written after the core's lock is released.
-        let _cork = holdfast_rpc::Cork::insert();
-        let mut work = Work { owner: self, done: false };
-        let mut machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let _cork = Cork::insert();
+        let mut work = Work::begin(self);
+        let slice = &self.slices[index];
+        let mut machine = lock(&slice.machine);
         let (mut batch, mut done) = (VecDeque::new(), 0);
         loop {
             {
-                let mut inbox = self.inbox();
+                let mut inbox = lock(&slice.inbox);
                 std::mem::swap(&mut batch, &mut inbox.inputs);
                 if batch.is_empty() {
                     inbox.busy = false;
@@ -127,43 +212,65 @@ impl Owner {
                 {
                     // `busy` stays set, so no other worker starts and the order is kept.
                     inbox.inputs = batch;
-                    self.runtime.spawn(async move { owner.work() });
+                    self.runtime.spawn(async move { owner.work(index) });
                     break;
                 }
             }
             done += batch.len();
             let ticks = batch.iter().any(|(input, _)| matches!(input, Input::Tick));
             machine.run(&mut batch);
-            let is_idle = machine.core.is_idle() && (ticks || *self.idle.borrow());
-            self.idle.send_if_modified(|known| std::mem::replace(known, is_idle) != is_idle);
+            let is_idle = machine.core.is_idle() && (ticks || machine.is_idle);
+            if std::mem::replace(&mut machine.is_idle, is_idle) != is_idle {
+                self.active.send_modify(|active| *active = if is_idle { *active - 1 } else { *active + 1 });
+            }
         }
         work.done = true;
     }
 
-    /// Looks at the core, between two inputs.
+    /// Looks at the first slice's core between two inputs, for what follows from the map alone. Its map is at least as
+    /// new as the one that the node has acknowledged.
     pub fn look<T>(&self, at: impl FnOnce(&StorageCore) -> T) -> T {
-        at(&self.machine.lock().unwrap_or_else(PoisonError::into_inner).core)
+        at(&lock(&self.slices[0].machine).core)
     }
 
-    /// What the core knows and holds, for an administrator.
+    /// Looks at each core in turn.
+    fn look_at_all<T>(&self, at: impl Fn(&StorageCore) -> T) -> Vec<T> {
+        self.slices.iter().map(|slice| at(&lock(&slice.machine).core)).collect()
+    }
+
+    /// The node's evidence, for a heartbeat.
+    pub fn evidence(&self) -> NodeEvidence {
+        combine::evidence(self.look_at_all(StorageCore::evidence))
+    }
+
+    /// What the node knows and holds, for an administrator.
     pub fn held(&self) -> HeldByNode {
-        self.look(StorageCore::held)
+        combine::held(self.look_at_all(StorageCore::held))
     }
 
-    /// Becomes true when the core has panicked.
+    /// Scrub status of the groups that this node is primary of.
+    pub fn scrubs(&self) -> Vec<GroupScrub> {
+        combine::scrubs(self.look_at_all(|core| core.scrubs(now())))
+    }
+
+    /// Becomes true when a core has panicked.
     pub fn dead(&self) -> watch::Receiver<bool> {
         self.dead.subscribe()
     }
 
-    /// Whether the core has been idle since the last tick.
-    pub fn idle(&self) -> watch::Receiver<bool> {
-        self.idle.subscribe()
+    /// The number of cores that have not been idle since the last tick.
+    pub fn active(&self) -> watch::Receiver<usize> {
+        self.active.subscribe()
     }
 
-    /// Stops accepting inputs and releases the shell's resources, so that the node can shut down.
+    fn close_inboxes(&self) {
+        self.slices.iter().for_each(|slice| lock(&slice.inbox).closed = true);
+    }
+
+    /// Stops accepting inputs and releases the shells' resources, so that the node can shut down.
     pub fn close(&self) {
-        self.inbox().closed = true;
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner).shell.close();
+        self.close_inboxes();
+        self.slices.iter().for_each(|slice| lock(&slice.machine).shell.close());
     }
 }
 
@@ -174,7 +281,7 @@ impl Inlet for Owner {
 }
 
 impl Machine {
-    fn run(&mut self, inputs: &mut VecDeque<(Input, TraceContext)>) {
+    fn run(&mut self, inputs: &mut VecDeque<Queued>) {
         for (input, header) in inputs.drain(..) {
             let ticks = matches!(input, Input::Tick);
             self.shell.timings.steps(&input, header);
@@ -182,7 +289,7 @@ impl Machine {
             for effect in self.effects.drain(..) {
                 self.shell.start(effect);
             }
-            if self.shell.map_version() != self.core.map_version() {
+            if self.shell.map_version() < self.core.map_version() {
                 self.shell.map_changed(self.core.map(), self.core.operators());
             }
             if ticks {
@@ -191,6 +298,6 @@ impl Machine {
         }
         self.shell.totals.waiting(self.shell.timings.waiting());
         self.shell.totals.copied(self.core.copied());
-        self.shell.totals.counted(&self.core.counters());
+        self.shell.totals.counted(self.core.counters());
     }
 }

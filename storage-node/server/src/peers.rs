@@ -1,6 +1,7 @@
 //! Connections to other storage nodes: one ordered, one-way stream to each.
 //!
 //! * The first message to a node opens the connection, which is reopened whenever it is lost.
+//! * All slices share the streams. A group's messages keep their order, because one slice sends them all.
 //! * A full queue closes the connection, so that a message is never dropped unnoticed.
 
 use crate::inlet::Inlet;
@@ -15,7 +16,7 @@ use holdfast_wire::kind::Kind;
 use holdfast_wire::map::ClusterMap;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
 /// The most bytes queued for one node. Each group bounds what it sends; this bounds the sum over all groups.
@@ -27,10 +28,15 @@ const PAUSE_MOST: Duration = Duration::from_millis(250);
 pub(crate) struct Peers {
     identity: Identity,
     transport: Transport,
-    addresses: BTreeMap<NodeId, String>,
-    streams: BTreeMap<NodeId, Stream>,
+    table: RwLock<Table>,
     owner: Weak<dyn Inlet>,
     runtime: tokio::runtime::Handle,
+}
+
+#[derive(Default)]
+struct Table {
+    addresses: BTreeMap<NodeId, String>,
+    streams: BTreeMap<NodeId, Stream>,
 }
 
 struct Stream {
@@ -75,16 +81,21 @@ impl Peers {
     /// Streams that end when the owner does. Must be called within a tokio runtime.
     pub fn new(identity: Identity, transport: Transport, owner: Weak<dyn Inlet>) -> Self {
         let runtime = tokio::runtime::Handle::current();
-        Self { identity, transport, addresses: BTreeMap::new(), streams: BTreeMap::new(), owner, runtime }
+        Self { identity, transport, table: RwLock::default(), owner, runtime }
+    }
+
+    fn table(&self) -> RwLockWriteGuard<'_, Table> {
+        self.table.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates the node addresses from the map, and abandons streams to outdated ones.
-    pub fn learn(&mut self, map: &ClusterMap) {
-        self.addresses = map.nodes.values().map(|node| (node.id, node.address.clone())).collect();
-        let moved = |node: &NodeId, stream: &Stream| self.addresses.get(node) != Some(&stream.address);
-        let gone: Vec<NodeId> = self.streams.iter().filter(|(n, s)| moved(n, s)).map(|(n, _)| *n).collect();
+    pub fn learn(&self, map: &ClusterMap) {
+        let mut table = self.table();
+        table.addresses = map.nodes.values().map(|node| (node.id, node.address.clone())).collect();
+        let moved = |node: &NodeId, stream: &Stream| table.addresses.get(node) != Some(&stream.address);
+        let gone: Vec<NodeId> = table.streams.iter().filter(|(n, s)| moved(n, s)).map(|(n, _)| *n).collect();
         for node in gone {
-            if let Some(stream) = self.streams.remove(&node) {
+            if let Some(stream) = table.streams.remove(&node) {
                 stream.retired.store(true, Ordering::Release);
                 // Tell the core here, because the retired stream's events are ignored.
                 if let Some(owner) = self.owner.upgrade() {
@@ -96,11 +107,12 @@ impl Peers {
 
     /// Queues a message for a node. The first message for a node starts connecting to it. Messages are dropped while
     /// the connection is down.
-    pub fn send(&mut self, to: NodeId, message: &GroupMessage, payload: bytes::Bytes, header: TraceContext) {
-        if !self.streams.contains_key(&to) && !self.open(to) {
-            return;
-        }
-        let Some(stream) = self.streams.get(&to) else { return };
+    pub fn send(&self, to: NodeId, message: &GroupMessage, payload: bytes::Bytes, header: TraceContext) {
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(stream) = table.streams.get(&to) else {
+            drop(table);
+            return self.open(to);
+        };
         if stream.peer.link().is_none() {
             return;
         }
@@ -115,14 +127,15 @@ impl Peers {
         }
     }
 
-    fn open(&mut self, to: NodeId) -> bool {
-        let Some(address) = self.addresses.get(&to) else { return false };
+    /// Starts to connect, unless another slice has just done so.
+    fn open(&self, to: NodeId) {
+        let mut table = self.table();
+        let Some(address) = table.addresses.get(&to).filter(|_| !table.streams.contains_key(&to)).cloned() else {
+            return;
+        };
         let parsed: Address = match address.parse() {
             Ok(parsed) => parsed,
-            Err(error) => {
-                tracing::warn!(%to, %error, "the cluster map has an invalid address for this node");
-                return false;
-            }
+            Err(error) => return tracing::warn!(%to, %error, "the cluster map has an invalid address for this node"),
         };
         let retired = Arc::new(AtomicBool::new(false));
         let watcher = Watcher { node: to, retired: Arc::clone(&retired), owner: Weak::clone(&self.owner) };
@@ -137,13 +150,13 @@ impl Peers {
         let expected = Some(PeerIdentity { role: Role::Storage, id: to.0 });
         let _runtime = self.runtime.enter();
         let peer = Peer::new(self.identity.clone(), self.transport, vec![parsed], expected, options);
-        self.streams.insert(to, Stream { address: address.clone(), peer, retired });
-        true
+        table.streams.insert(to, Stream { address, peer, retired });
     }
 
     /// Ends all streams.
-    pub fn close(&mut self) {
-        for stream in std::mem::take(&mut self.streams).into_values() {
+    pub fn close(&self) {
+        let streams = std::mem::take(&mut self.table().streams);
+        for stream in streams.into_values() {
             stream.retired.store(true, Ordering::Release);
         }
     }

@@ -34,6 +34,7 @@ use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{Address, Identity, Role, Server, ServerOptions, Transport};
+use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::GroupState;
 use holdfast_storage_core::{Config as CoreConfig, Input, Limits, Lineage, StorageCore};
 use holdfast_telemetry::http;
@@ -249,7 +250,7 @@ struct Node {
 }
 
 impl Node {
-    /// Assembles the core, disks and connections. `missing` lists the disks that stay closed.
+    /// Assembles the cores, disks and connections. `missing` lists the disks that stay closed.
     /// Must be called within a tokio runtime.
     ///
     /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
@@ -298,25 +299,29 @@ impl Node {
         metrics.stands(Arc::clone(&shared_status));
         let requests = Arc::new(Requests::default());
         let fetching = Arc::new(AtomicBool::new(false));
-        let mut core = StorageCore::new(
-            CoreConfig {
-                node: config.node_id(),
-                disks: incarnations,
-                lineage,
-                seed: prng::mix(config.id ^ now().0 ^ u64::from(std::process::id()) << 32),
-                bugs: InjectedBugs::default(),
-                limits: limits(config),
-                scrubbed: scrubs.kept(),
-            },
-            groups,
-            now(),
-        );
-        core.recall_operators(operators_file.newest());
+        let core_config = CoreConfig {
+            node: config.node_id(),
+            disks: incarnations,
+            lineage,
+            seed: prng::mix(config.id ^ now().0 ^ u64::from(std::process::id()) << 32),
+            bugs: InjectedBugs::default(),
+            limits: limits(config),
+            scrubbed: scrubs.kept(),
+        };
+        let slices = config.slices();
+        let mut cores = StorageCore::sliced(&core_config, &groups, slices, now());
+        cores.iter_mut().for_each(|core| core.recall_operators(operators_file.newest()));
+        let disks: BTreeMap<_, _> = disks.into_iter().map(|disk| (disk.id, Arc::new(disk))).collect();
+        let (acknowledgements, publishing) = (Arc::new(Mutex::new(Acknowledgements::new(slices))), Arc::default());
         let owner = Arc::new_cyclic(|owner: &std::sync::Weak<Owner>| {
-            let shell = Shell {
+            let peers = Arc::new(Peers::new(identity.clone(), Transport::Tls, owner.clone()));
+            let shell = |slice| Shell {
                 node: config.node_id(),
-                disks: disks.into_iter().map(|disk| (disk.id, disk)).collect(),
-                peers: Peers::new(identity.clone(), Transport::Tls, owner.clone()),
+                slice,
+                acknowledgements: Arc::clone(&acknowledgements),
+                publishing: Arc::clone(&publishing),
+                disks: disks.clone(),
+                peers: Arc::clone(&peers),
                 requests: Arc::clone(&requests),
                 control: Arc::clone(&control),
                 shared_status: Arc::clone(&shared_status),
@@ -324,14 +329,14 @@ impl Node {
                 runtime: tokio::runtime::Handle::current(),
                 fetching: Arc::clone(&fetching),
                 map_file: Arc::clone(&map_file),
-                operators_file,
+                operators_file: Arc::clone(&operators_file),
                 audit: Arc::clone(&audit),
                 timings: RequestTimings::new(config.node_id()),
                 totals: CoreTotals::new(Arc::clone(&metrics)),
                 metrics: Arc::clone(&metrics),
                 scrubs: Arc::clone(&scrubs),
             };
-            Owner::new(core, shell, owner)
+            Owner::new(slices, cores.into_iter().zip((0..).map(shell)), owner)
         });
         late.set(Arc::downgrade(&owner)).expect("set once");
         Ok(Self {
@@ -474,7 +479,7 @@ async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
 }
 
 async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
-    let (mut idle, mut slow) = (owner.idle(), tokio::time::Instant::now());
+    let (mut active, mut slow) = (owner.active(), tokio::time::Instant::now());
     loop {
         owner.submit([Input::Tick]);
         if tokio::time::Instant::now() >= slow {
@@ -482,7 +487,7 @@ async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
             owner.submit(requests.take_cancelled().into_iter().map(|id| Input::Cancelled { id }));
             audit.tick();
         }
-        if tokio::time::timeout_at(slow, idle.wait_for(|idle| !*idle)).await.is_ok() {
+        if tokio::time::timeout_at(slow, active.wait_for(|cores| *cores > 0)).await.is_ok() {
             tokio::time::sleep_until(holdfast_rpc::next_beat(TICK)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Starts the core's effects. It makes no decisions and never waits.
+//! Starts the effects of one slice's core. It makes no decisions and never waits.
 
 use crate::audit::{Audit, CHUNK_REFUSED};
 use crate::control::Control;
@@ -10,20 +10,20 @@ use crate::operators_file::OperatorsFile;
 use crate::peers::Peers;
 use crate::requests::Requests;
 use crate::scrub_file::ScrubFile;
-use crate::status::SharedStatus;
+use crate::status::{SharedStatus, lock};
 use crate::timings::{Answered, RequestTimings};
+use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::LocalError;
 use holdfast_storage_core::{CatchUp, Effect, Input, Moment, Scrubbed};
 use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
-use holdfast_wire::codec;
 use holdfast_wire::credential::Operators;
 use holdfast_wire::group::ScrubResult;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 /// Deadline of a request from the core to the leader. The core retries.
@@ -31,11 +31,16 @@ const ASK_DEADLINE: Duration = Duration::from_secs(3);
 /// How long one metadata server may take to answer such a request.
 const ASK_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The destinations of the core's effects.
+/// The destinations of a core's effects. The slices of a node share all but the timings and totals.
 pub(crate) struct Shell {
     pub node: NodeId,
-    pub disks: BTreeMap<DiskId, Disk>,
-    pub peers: Peers,
+    /// The index of its slice.
+    pub slice: usize,
+    pub acknowledgements: Arc<Mutex<Acknowledgements>>,
+    /// Held while a map is published, so that an older one never replaces a newer one.
+    pub publishing: Arc<Mutex<()>>,
+    pub disks: BTreeMap<DiskId, Arc<Disk>>,
+    pub peers: Arc<Peers>,
     pub requests: Arc<Requests>,
     pub control: Arc<Control>,
     pub shared_status: Arc<SharedStatus>,
@@ -53,16 +58,21 @@ pub(crate) struct Shell {
 }
 
 impl Shell {
-    /// The version last passed to `map_changed`.
+    /// The newest version that any slice has published.
     pub fn map_version(&self) -> MapVersion {
-        MapVersion(self.shared_status.map_version.load(Ordering::Relaxed))
+        MapVersion(self.shared_status.map_version.load(Ordering::Acquire))
     }
 
-    /// Publishes the core's new map.
+    /// Publishes the core's new map, unless another slice was first.
     pub fn map_changed(&mut self, map: &ClusterMap, operators: &Operators) {
+        let _publishing = lock(&self.publishing);
+        if map.version <= self.map_version() {
+            return;
+        }
         self.operators_file.take(operators, &self.runtime);
-        self.shared_status.map_version.store(map.version.0, Ordering::Relaxed);
         self.peers.learn(map);
+        // A slice that sees this version goes on at once, and needs the addresses.
+        self.shared_status.map_version.store(map.version.0, Ordering::Release);
         self.map_file.take(map);
         let node = self.node;
         let member = |&(disk, incarnation, _): &(DiskId, Incarnation, _)| MemberId { node, disk, incarnation };
@@ -93,8 +103,10 @@ impl Shell {
                 fetch_map(&self.control, &self.shared_status, Weak::clone(&self.owner), &self.fetching, &self.runtime)
             }
             Effect::Acknowledged(version) => {
-                self.shared_status.acknowledged.fetch_max(version.0, Ordering::Relaxed);
-                self.shared_status.news.notify_one();
+                if let Some(version) = lock(&self.acknowledgements).note(self.slice, version) {
+                    self.shared_status.acknowledged.fetch_max(version.0, Ordering::Relaxed);
+                    self.shared_status.news.notify_one();
+                }
             }
             Effect::ScrubNoted(noted) => {
                 self.scrubs.note(&noted);
@@ -104,6 +116,7 @@ impl Shell {
                 }
             }
             Effect::SessionEnded(session) => self.requests.end_session(session),
+            Effect::Relay(input) => self.tell(*input),
             Effect::DiskFailed { disk } => {
                 if let Some(disk) = self.disks.get(&disk) {
                     disk.vitals.failed.store(true, Ordering::Relaxed);
@@ -125,7 +138,7 @@ impl Shell {
             if refusal == Some(&Refusal::Forbidden) {
                 self.audit.refused(respond.link().peer().caller(), CHUNK_REFUSED);
             }
-            respond.send_timed(codec::encode(answer), payload, answered.as_ref().map(Answered::delay));
+            respond.send(answer, payload, answered.as_ref().map(Answered::delay));
         }
         if refusal == Some(&Refusal::SessionEnded) {
             add(&self.metrics.counters.ended_sessions_refused, 1);

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 
 /// The node's status, shared with the heartbeat task.
 pub(crate) struct SharedStatus {
-    /// The core's map.
+    /// The newest map of any slice. The other slices have it in their queues.
     pub map_version: AtomicU64,
     /// The highest map version whose fences have all passed.
     pub acknowledged: AtomicU64,

@@ -151,7 +151,7 @@ impl Sim {
         match question.purpose {
             Purpose::Heartbeat { sent_at } => {
                 if let Ok(Response::HeardV2 { version, .. }) = result {
-                    let behind = version > process.core.map_version();
+                    let behind = version > process.cores.map_version();
                     process.gauges.heard(self.world.local_now(actor), sent_at);
                     self.node_input(at, Input::LeaderHeard { sent_at });
                     if behind {
@@ -183,14 +183,14 @@ impl Sim {
     pub(super) fn fetch_map(&mut self, at: usize) {
         let Some(process) = &self.nodes[at].process else { return };
         if process.control.count(|purpose| *purpose == Purpose::Fetch) == 0 {
-            let have = process.core.map_version();
+            let have = process.cores.map_version();
             self.ask(at, Purpose::Fetch, Request::GetMapV2 { have, wait: false }, (ASK_DEADLINE, PATIENCE));
         }
     }
 
     pub(super) fn follow_map(&mut self, at: usize) {
         let Some(process) = &self.nodes[at].process else { return };
-        let have = process.core.map_version();
+        let have = process.cores.map_version();
         self.ask(at, Purpose::Follow, Request::GetMapV2 { have, wait: true }, (MAP_WAIT, MAP_WAIT));
     }
 
@@ -231,7 +231,7 @@ impl Sim {
         };
         let purpose = Purpose::Heartbeat { sent_at };
         let request =
-            Request::HeartbeatV2 { heartbeat, extensions: Extensions::default().with(&process.core.evidence()) };
+            Request::HeartbeatV2 { heartbeat, extensions: Extensions::default().with(&process.cores.evidence()) };
         self.ask(at, purpose, request, (NODE_TTL, PATIENCE));
     }
 }

@@ -39,6 +39,7 @@ mod replicas;
 mod run;
 mod script;
 mod setup;
+mod slices;
 mod slow;
 mod snapshots;
 mod stats;
@@ -105,6 +106,10 @@ enum Local {
     /// A server's history has been written to disk.
     HistoryDone(Box<holdfast_metadata_core::History>),
     NodeTick,
+    /// A stalled slice of a node takes inputs again.
+    SliceResumes {
+        slice: usize,
+    },
     Beat,
     FollowMap,
     Chores,
@@ -477,6 +482,7 @@ impl Sim {
     fn node_local(&mut self, at: usize, what: Local) {
         match what {
             Local::NodeTick => self.node_tick(at),
+            Local::SliceResumes { slice } => self.slice_resumes(at, slice),
             Local::Beat => self.beat(at),
             Local::FollowMap => self.follow_map(at),
             Local::Chores => self.chores(at),

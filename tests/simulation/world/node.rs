@@ -5,13 +5,14 @@ use super::control::Control;
 use super::faults::Restores;
 use super::net::Body;
 use super::replicas::rot_key;
+use super::slices::Cores;
 use super::slow::Gauges;
 use super::{Local, Phase, Sim};
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
-use holdfast_storage_core::{Config, Effect, Input, Lineage, Scrubbed, StorageCore};
+use holdfast_storage_core::{Config, Effect, Input, Lineage, Scrubbed, Slices, StorageCore};
 use holdfast_storage_server::chunk_store::{CheckpointJob, ChunkStore, DiskIdentity, StoreOptions};
 use holdfast_store::MemoryTable;
 use holdfast_types::prng::{Prng, mix};
@@ -48,7 +49,7 @@ pub(super) struct Node {
 
 /// The state that a crash loses.
 pub(super) struct Process {
-    pub(super) core: StorageCore,
+    pub(super) cores: Cores,
     pub(super) store: ChunkStore<MemoryDisk>,
     pub(super) incarnation: Incarnation,
     queue: VecDeque<(Ticket, LocalOp)>,
@@ -151,9 +152,11 @@ impl Sim {
             limits: self.setup.storage_limits.clone(),
             scrubbed: node.noted.values().copied().collect(),
         };
-        let groups = store.groups().into_iter().map(|group| (DISK, group)).collect();
+        let groups: Vec<_> = store.groups().into_iter().map(|group| (DISK, group)).collect();
+        let count = if self.setup.sliced { [3, 2, 3, 1][(id.0 + node.starts) as usize % 4] } else { 1 };
+        let slices = Slices::new(count).expect("a valid count");
         node.process = Some(Process {
-            core: StorageCore::new(config, groups, now),
+            cores: Cores::new(slices, StorageCore::sliced(&config, &groups, slices, now)),
             store,
             incarnation,
             queue: VecDeque::new(),
@@ -181,8 +184,10 @@ impl Sim {
     /// Crashes a node, interrupting its disk writes.
     pub(super) fn crash_node(&mut self, at: usize, loss: Loss) {
         let Some(mut process) = self.nodes[at].process.take() else { return };
-        self.stats.discarded += process.core.discarded();
-        self.stats.storage += process.core.counters();
+        for core in &process.cores.all {
+            self.stats.discarded += core.discarded();
+            self.stats.storage += core.counters();
+        }
         self.stats.repairs += process.store.reader().damage_totals().repaired;
         if loss == Loss::Power {
             fail_soon(&self.nodes[at].disk, &mut self.prng);
@@ -205,30 +210,58 @@ impl Sim {
         }
     }
 
-    /// Feeds an input to a node's core and executes the effects.
+    /// Feeds an input to the slices that it is for. One of several often stalls before a new map, and sometimes before
+    /// another input.
     pub(super) fn node_input(&mut self, at: usize, input: Input) {
         let actor = self.nodes[at].actor;
         self.note(actor, &input);
-        let now = self.world.local_now(actor);
         let Some(process) = &mut self.nodes[at].process else { return };
-        let mut effects = std::mem::take(&mut self.room.node);
-        process.core.step(now, input, &mut effects);
-        if cfg!(debug_assertions) || self.careful {
-            holdfast_storage_core::invariants::check(&process.core);
+        let one_in = if matches!(input, Input::Map(_) | Input::MapWithAccess(..)) { 2 } else { 50 };
+        let slices = process.cores.queue(input);
+        if slices.len() > 1 && self.prng.chance(1, one_in) {
+            let slice = self.prng.below(slices.len() as u64) as usize;
+            if !std::mem::replace(&mut process.cores.stalled[slice], true) {
+                let stall = Latency::between(Duration::from_micros(20), Duration::from_millis(5));
+                let stall = stall.with_spikes(20, Duration::from_millis(100)).sample(&mut self.prng);
+                self.world.after(actor, stall, Local::SliceResumes { slice });
+            }
         }
-        for effect in effects.drain(..) {
-            self.note_effect(actor, &effect);
-            self.node_effect(at, effect);
-        }
-        self.room.node = effects;
+        slices.for_each(|slice| self.run_slice(at, slice));
+    }
+
+    pub(super) fn slice_resumes(&mut self, at: usize, slice: usize) {
         let Some(process) = &mut self.nodes[at].process else { return };
-        if process.map_told != process.core.map_version() {
-            process.map_told = process.core.map_version();
-            self.stats.maps += 1;
+        process.cores.stalled[slice] = false;
+        self.run_slice(at, slice);
+    }
+
+    /// Steps a slice's core through its queue and executes the effects.
+    fn run_slice(&mut self, at: usize, slice: usize) {
+        let actor = self.nodes[at].actor;
+        while let Some(process) = &mut self.nodes[at].process
+            && let Some(input) = process.cores.take(slice)
+        {
+            let (mut effects, mut relayed) = (std::mem::take(&mut self.room.node), Vec::new());
+            process.cores.all[slice].step(self.world.local_now(actor), input, &mut effects);
+            if cfg!(debug_assertions) || self.careful {
+                holdfast_storage_core::invariants::check(&process.cores.all[slice]);
+            }
+            for effect in effects.drain(..) {
+                self.note_effect(actor, &effect);
+                self.node_effect(at, slice, effect, &mut relayed);
+            }
+            self.room.node = effects;
+            let Some(process) = &mut self.nodes[at].process else { return };
+            if process.map_told != process.cores.map_version() {
+                process.map_told = process.cores.map_version();
+                self.stats.maps += 1;
+            }
+            relayed.into_iter().for_each(|input| self.node_input(at, input));
         }
     }
 
-    fn node_effect(&mut self, at: usize, effect: Effect) {
+    /// Executes an effect. Inputs for other slices wait in `relayed`, so that no core is stepped between its effects.
+    fn node_effect(&mut self, at: usize, slice: usize, effect: Effect, relayed: &mut Vec<Input>) {
         let actor = self.nodes[at].actor;
         let Some(process) = &mut self.nodes[at].process else { return };
         match effect {
@@ -271,9 +304,12 @@ impl Sim {
             }
             Effect::FetchMap { .. } => self.fetch_map(at),
             Effect::Acknowledged(version) => {
-                process.acknowledged = process.acknowledged.max(version);
-                self.beat_once(at);
+                if let Some(version) = process.cores.acknowledgements.note(slice, version) {
+                    process.acknowledged = version;
+                    self.beat_once(at);
+                }
             }
+            Effect::Relay(input) => relayed.push(*input),
             Effect::SessionEnded(session) => {
                 process.requests.retain(|_, request| request.session != session);
             }

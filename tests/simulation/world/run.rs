@@ -98,7 +98,7 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, 
     if seed % SNAPSHOTS_ONE_IN == SNAPSHOTS_ONE_IN - 1 || bug.is_some_and(needs_snapshots) {
         return snapshots::run_with_snapshots(seed, bug, keep);
     }
-    judged(Sim::new(seed, Setup::of(seed, bug), keep), |sim| {
+    judged(Sim::new(seed, Setup::random(seed, bug), keep), |sim| {
         sim.begin_all();
         sim.run_to_the_end()
     })
@@ -226,7 +226,7 @@ impl Sim {
         map.groups().all(|(group, view)| {
             let node = &self.nodes[view.primary.node.0 as usize - 1];
             let Some(process) = &node.process else { return false };
-            let scrubs = process.core.scrubs(self.world.local_now(node.actor));
+            let scrubs = process.cores.scrubs(self.world.local_now(node.actor));
             let of_group = scrubs.into_iter().find(|scrub| scrub.group == group);
             let since = self.world.now().since(healed).as_secs();
             of_group.is_some_and(|scrub| scrub.last.is_some_and(|(ago, _)| ago + 1 < since))
@@ -234,7 +234,7 @@ impl Sim {
     }
 
     fn check_cores(&self) -> Result<(), String> {
-        let cores = self.nodes.iter().filter_map(|node| node.process.as_ref()).map(|process| &process.core);
+        let cores = self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|process| &process.cores.all);
         cores.clone().for_each(holdfast_storage_core::invariants::check);
         holdfast_storage_core::invariants::one_primary(cores)?;
         self.check_beliefs()
@@ -280,7 +280,7 @@ impl Sim {
     /// overwritten, and both other members were lost before a read or scrub found it. The block's content is then lost
     /// and the run ends. [`super::Totals::missing`] checks that such runs are rare.
     pub(super) fn stands_still(&mut self, reason: String) -> Result<(), String> {
-        let mut cores = self.nodes.iter().filter_map(|node| node.process.as_ref()).map(|process| &process.core);
+        let mut cores = self.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.cores.all);
         if !cores.any(|core| core.damaged_for_good().next().is_some()) {
             return Err(reason);
         }
@@ -359,8 +359,10 @@ impl Sim {
             self.totals.add_server(&counters);
         }
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
-            self.stats.discarded += process.core.discarded();
-            self.stats.storage += process.core.counters();
+            for core in &process.cores.all {
+                self.stats.discarded += core.discarded();
+                self.stats.storage += core.counters();
+            }
             self.stats.repairs += process.store.reader().damage_totals().repaired;
         }
         self.stats.calls = self.record.calls.iter().filter(|call| call.returned.is_some()).count() as u64;

@@ -68,6 +68,8 @@ pub(super) struct Setup {
     pub(super) rots: bool,
     /// One node restarts from older copies of its disk.
     pub(super) restores: bool,
+    /// Storage nodes have up to three slices, and another number after each restart.
+    pub(super) sliced: bool,
     pub(super) metadata_limits: metadata::Limits,
     pub(super) storage_limits: storage::Limits,
     /// Clients active from the start: three, or one that holds the volume lease for a long time.
@@ -89,6 +91,12 @@ pub(super) struct Setup {
 }
 
 impl Setup {
+    /// The setup of a random run. Three seeds in eleven divide their storage nodes, a period that shares no factor with
+    /// the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs need undivided nodes.
+    pub(super) fn random(seed: u64, bug: Option<InjectedBug>) -> Self {
+        Self { sliced: bug.is_none() && matches!(seed % 11, 2 | 7 | 9), ..Self::of(seed, bug) }
+    }
+
     pub(super) fn of(seed: u64, bug: Option<InjectedBug>) -> Self {
         let mut prng = Prng::new(seed).fork(0x5e70);
         let flavour = Flavour::ALL[(seed % Flavour::ALL.len() as u64) as usize];
@@ -134,6 +142,7 @@ impl Setup {
             out_after: Duration::from_secs(if rebuilds { prng.fork(8).between(2, 8) } else { 600 }),
             rots,
             restores: crashes && !rots,
+            sliced: false,
             metadata_limits,
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },

@@ -10,11 +10,13 @@ use super::{Group, Role};
 use crate::group::base::Tag;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
 use crate::node_state::Ctx;
+use crate::slice::Slices;
 
-/// Chunks removed per tick, in one disk batch: a few hundred per second.
-const CHUNKS_AT_ONCE: u32 = 16;
-/// Groups that a node discards at the same time.
+/// Chunks that a node removes per tick: a few hundred per second.
+const CHUNKS_AT_ONCE: usize = 32;
+/// Groups that a node discards at the same time, unless it has more slices.
 const GROUPS_AT_ONCE: usize = 2;
+const _: () = assert!(CHUNKS_AT_ONCE >= Slices::MAX as usize, "each slice removes at least one chunk");
 
 impl Group {
     /// Whether the map allows removing this disk's replica.
@@ -39,9 +41,12 @@ impl Group {
         if self.base.applying > 0 || self.base.has(Tag::DiscardList) {
             return true;
         }
-        if ctx.node_state.discarding.contains(&group) || ctx.node_state.discarding.len() < GROUPS_AT_ONCE {
+        let slices = ctx.node_state.slice.among.count();
+        let groups = GROUPS_AT_ONCE.div_ceil(slices);
+        if ctx.node_state.discarding.contains(&group) || ctx.node_state.discarding.len() < groups {
             ctx.node_state.discarding.insert(group);
-            let command = LocalCommand::List { group, range: KeyRange::ALL, limit: CHUNKS_AT_ONCE };
+            let limit = (CHUNKS_AT_ONCE / (groups * slices)) as u32;
+            let command = LocalCommand::List { group, range: KeyRange::ALL, limit };
             self.base.local(ctx, command, Tag::DiscardList);
         }
         true

@@ -113,7 +113,7 @@ impl StreamOut {
     /// Tells the pacer that the stream was abandoned. Its copies may still be queued on the way to the member.
     pub(crate) fn give_up(&self, ctx: &mut Ctx<'_>) {
         if self.copies > 0 && self.stuck.is_none() {
-            ctx.node_state.pace.gave_up(self.member, ctx.now, &ctx.config.limits);
+            ctx.node_state.pacer.pace(|pace| pace.gave_up(self.member, ctx.now, &ctx.config.limits));
         }
     }
 
@@ -137,7 +137,9 @@ impl StreamOut {
             self.copies += 1;
             ctx.node_state.copied_bytes += payload.len() as u64;
             if base.view.syncing.contains(&self.member) {
-                ctx.node_state.resync_progress.copied(self.member.node, payload.len() as u64, ctx.now);
+                ctx.node_state
+                    .pacer
+                    .progress(|progress| progress.copied(self.member.node, payload.len() as u64, ctx.now));
             }
         } else {
             self.operation_bytes += payload.len();
@@ -161,7 +163,7 @@ impl StreamOut {
             if let Some((_, left)) = item.copy {
                 self.copies -= 1;
                 let took = ctx.now.since(left);
-                ctx.node_state.pace.arrived(self.member, bytes, took, ctx.now, &ctx.config.limits);
+                ctx.node_state.pacer.pace(|pace| pace.arrived(self.member, bytes, took, ctx.now, &ctx.config.limits));
             } else {
                 self.operation_bytes -= bytes;
                 self.acked_count = self.acked_count.max(item.number.count);

@@ -162,7 +162,7 @@ impl Primary {
         if (repair.is_done() && holds_all) || ctx.config.bugs.has(InjectedBug::PromotedEarly) {
             repair.be_counted();
             ctx.node_state.counters.promotions += 1;
-            ctx.node_state.resync_progress.caught_up(member.node);
+            ctx.node_state.pacer.progress(|progress| progress.caught_up(member.node));
             self.pipeline.promoting.insert(member, ctx.now - ctx.config.limits.ask_again);
             self.ask_promotion(base, ctx, member);
         } else if no_copies

@@ -14,6 +14,7 @@ mod random;
 mod repairs;
 mod rig;
 mod scenarios;
+mod slices;
 mod store;
 mod world;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// The most copy bytes that a node has in flight to one target.
 fn under_way(world: &World, node: usize) -> usize {
-    world.nodes[node].core.as_ref().map_or(0, |core| core.node_state.pace.most_under_way())
+    world.nodes[node].core.as_ref().map_or(0, |core| core.node_state.pacer.most_under_way())
 }
 
 /// Starts the resync of a member that missed changes to eight chunks. Returns the world, the primary and the member.

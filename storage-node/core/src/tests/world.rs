@@ -300,7 +300,7 @@ impl World {
             crate::invariants::check(core);
             let most = 2 * (self.limits.copy_bytes + CHUNK_MAX);
             assert!(
-                core.node_state.pace.most_under_way() <= most,
+                core.node_state.pacer.most_under_way() <= most,
                 "copies to a node are bounded for all groups together"
             );
         }
@@ -354,6 +354,7 @@ impl World {
             Effect::ScrubNoted(noted) => drop(self.nodes[index].noted.insert(noted.group, noted)),
             Effect::SessionEnded(_) => {}
             Effect::DiskFailed { .. } => panic!("no disk fails here"),
+            Effect::Relay(_) => panic!("these nodes have one slice"),
         }
     }
 

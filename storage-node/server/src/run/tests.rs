@@ -169,6 +169,7 @@ fn config(home: &Path, node: u64, metadata: &str) -> Config {
         certificate: home.join("cert.pem"),
         key: home.join("key.pem"),
         cache: holdfast_config::Size(8 << 20),
+        slices: Some(3),
         listen_address: None,
         telemetry_address: "off".into(),
         slow_operation: holdfast_config::Span(Duration::from_secs(1)),

@@ -15,7 +15,7 @@ const NAMESPACE: std::ops::RangeInclusive<u8> = 0x01..=0x05;
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_with_snapshots(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    judged(Sim::new(seed, Setup::of(seed, bug), keep), |sim| {
+    judged(Sim::new(seed, Setup::random(seed, bug), keep), |sim| {
         sim.hire_operator();
         sim.spawn(plan::take_snapshots);
         if seed.is_multiple_of(4) {

@@ -1,0 +1,72 @@
+//! Combines what a node's slices report into what the node reports.
+//!
+//! The slices may be at different maps. Each reports its own groups as of its own map, which is what an undivided node
+//! with that map would report of them.
+
+use crate::slice::Slices;
+use holdfast_types::MapVersion;
+use holdfast_wire::admin::{GroupScrub, HeldByNode};
+use holdfast_wire::evidence::NodeEvidence;
+
+/// The map version that each slice has acknowledged. The node acknowledges the lowest: a fence is complete only when
+/// no slice can still accept or settle an operation of the session.
+#[derive(Debug)]
+pub struct Acknowledgements(Vec<MapVersion>);
+
+impl Acknowledgements {
+    /// No slice has acknowledged a map yet.
+    pub fn new(slices: Slices) -> Self {
+        Self(vec![MapVersion(0); slices.count()])
+    }
+
+    /// Takes a slice's [`crate::Effect::Acknowledged`]. Returns the node's version if that has risen.
+    pub fn note(&mut self, slice: usize, version: MapVersion) -> Option<MapVersion> {
+        let before = self.lowest();
+        self.0[slice] = version;
+        self.lowest().filter(|lowest| Some(*lowest) > before)
+    }
+
+    fn lowest(&self) -> Option<MapVersion> {
+        self.0.iter().copied().min()
+    }
+}
+
+/// The node's evidence, from that of each slice.
+pub fn evidence(slices: impl IntoIterator<Item = NodeEvidence>) -> NodeEvidence {
+    let add = |mut node: NodeEvidence, slice: NodeEvidence| {
+        node.map_seen = node.map_seen.max(slice.map_seen);
+        for (disk, part) in node.disks.iter_mut().zip(slice.disks) {
+            assert_eq!(disk.disk, part.disk, "all slices list the same disks");
+            disk.earlier.extend(part.earlier);
+            disk.earlier.sort_by_key(|record| record.incarnation);
+            disk.earlier.dedup();
+            disk.groups.extend(part.groups);
+            disk.groups.sort_by_key(|(group, _)| *group);
+        }
+        node
+    };
+    slices.into_iter().reduce(add).unwrap_or_default()
+}
+
+/// What the node holds: the groups of all slices, and the newest of their maps.
+///
+/// # Panics
+/// If there is no slice.
+pub fn held(slices: impl IntoIterator<Item = HeldByNode>) -> HeldByNode {
+    let add = |mut node: HeldByNode, slice: HeldByNode| {
+        if slice.map.version > node.map.version {
+            node.map = slice.map;
+        }
+        node.groups.extend(slice.groups);
+        node.groups.sort_by_key(|held| (held.group, held.member.disk));
+        node
+    };
+    slices.into_iter().reduce(add).expect("a node has a slice")
+}
+
+/// The scrub status of all slices, by group.
+pub fn scrubs(slices: impl IntoIterator<Item = Vec<GroupScrub>>) -> Vec<GroupScrub> {
+    let mut scrubs: Vec<GroupScrub> = slices.into_iter().flatten().collect();
+    scrubs.sort_by_key(|scrub| scrub.group);
+    scrubs
+}
