@@ -7,7 +7,8 @@
 //!
 //! * An envelope only saves frames. The node checks, applies and answers each request as if it had come alone, so some
 //!   may succeed while others are refused.
-//! * All requests are for one group, so a stuck group delays no other. They share the frame's deadline.
+//! * All requests are for one group, so a stuck group delays no other. They share the frame's deadline, and one that
+//!   waits for its chunk delays the reply to all, by 3 s at most.
 //! * A node refuses an invalid envelope as unsupported, and so does one that does not know envelopes. No request has
 //!   then had an effect, and the sender sends each alone.
 

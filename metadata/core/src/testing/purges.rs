@@ -3,7 +3,7 @@
 use super::{World, name, storage};
 use crate::api::{ChunkFailure, Input, ticks};
 use holdfast_types::{Generation, InodeId, SessionId};
-use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
 use holdfast_wire::envelope::REQUESTS_MAX;
 use holdfast_wire::namespace::{Mutation, NewNode, SetAttributes};
 use std::collections::BTreeSet;
@@ -73,6 +73,17 @@ fn purges_of_one_group_go_in_one_batch_but_trims_go_alone() {
         last = batch;
     }
     world.check();
+}
+
+#[test]
+fn a_trim_overtakes_a_backlog_of_purges() {
+    let (mut world, session, inodes, first) = busy_group(2200);
+    unlink(&mut world, session, 2..inodes.len());
+    let set = SetAttributes { size: Some(4), ..SetAttributes::default() };
+    world.mutate(session, Mutation::SetAttributes { inode: inodes[1], set }).unwrap();
+    succeed(&mut world, &first);
+    let next = sent(&mut world);
+    assert!(matches!(next[..], [ChunkRequest { op: ChunkOp::Cut { length: 4, .. }, .. }]), "{next:?}");
 }
 
 #[test]

@@ -43,10 +43,11 @@ use holdfast_wire::family::branch;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
-/// The total weight of the jobs worked on at a time: 4,096 small files, or 256 large ones. It bounds the batches: with
-/// the default of 256 groups, it holds 16 purges for each.
+/// The total weight of the purges in progress, and that of the trims: 4,096 small files, or 256 large ones. It bounds
+/// the batches: with the default of 256 groups, it holds 16 purges for each.
 const WEIGHT_MAX: usize = 4096;
 /// With more jobs than this, purges do not wait for a tick.
 const BACKLOG_JOBS: usize = 64;
@@ -72,16 +73,22 @@ pub(super) struct Cleaner {
     ticked: bool,
     /// There may be something to do.
     look: bool,
-    /// Whether the queues may have rows that have no job yet.
-    found_new: bool,
+    unscanned: Unscanned,
     held: Vec<Held>,
     held_reads: Vec<(Waiter, SessionId, InodeId)>,
+}
+
+/// Which queues may have rows that have no job yet.
+#[derive(Debug, Default)]
+struct Unscanned {
+    waited_for: bool,
+    purges: bool,
 }
 
 impl Cleaner {
     /// Makes the next drive scan the queues.
     pub(super) fn rescan(&mut self) {
-        (self.look, self.found_new) = (true, true);
+        (self.look, self.unscanned) = (true, Unscanned { waited_for: true, purges: true });
     }
 
     /// What each member of a family alone holds, if a survey has begun within `age_max`. Otherwise starts one.
@@ -106,7 +113,9 @@ impl Cleaner {
     /// Handles the completion of one of the leader's own commands.
     pub(super) fn work_done(&mut self, work: Work) {
         self.look = true;
-        self.found_new |= work == Work::Cleaned;
+        if work == Work::Cleaned {
+            self.rescan();
+        }
     }
 
     /// Handles an applied mutation, which may have released a reservation that another one waits for.
@@ -164,24 +173,42 @@ impl Cleaner {
         self.report_done(cx, ticked);
     }
 
-    /// Starts jobs for the queue rows that have none.
+    /// Starts jobs for the queue rows that have none. The jobs that clients wait for have their own room, so that a
+    /// backlog of purges does not delay them.
     fn find_jobs(&mut self, cx: &VolumesContext<'_>) {
+        let waited_for = self.jobs.keys().take_while(|target| target.is_waited_for()).count();
+        let room_for_purges = self.unscanned.purges.then(|| self.room(waited_for..self.jobs.len())).flatten();
+        if let Some(room) = self.unscanned.waited_for.then(|| self.room(0..waited_for)).flatten() {
+            self.unscanned.waited_for = self.find_waited_for(cx, room);
+        }
+        if let Some(room) = room_for_purges {
+            self.unscanned.purges = self.find_purges(cx, room);
+        }
+    }
+
+    /// The weight that may join the jobs at these positions. `None` below half of the limit, because each refill costs
+    /// a scan.
+    fn room(&self, positions: Range<usize>) -> Option<usize> {
         // Every answer in a backlog gets here, so it must not cost a pass over the jobs.
-        let is_full = self.jobs.len() > WEIGHT_MAX / 2 && !self.dispatcher.has_failures();
-        if !self.found_new || is_full {
-            return;
+        if positions.len() > WEIGHT_MAX / 2 && !self.dispatcher.has_failures() {
+            return None;
         }
         // Jobs stuck on unresponsive groups do not count towards the limit.
-        let weight: usize = self.jobs.values().filter(|job| !self.dispatcher.is_stuck(job)).map(Job::weight).sum();
-        let mut room = WEIGHT_MAX.saturating_sub(weight);
-        // Refill only when half of the room is free, because each refill costs a scan.
-        if room < WEIGHT_MAX / 2 {
-            return;
-        }
+        let jobs = self.jobs.values().take(positions.end).skip(positions.start);
+        let weight: usize = jobs.filter(|job| !self.dispatcher.is_stuck(job)).map(Job::weight).sum();
+        WEIGHT_MAX.checked_sub(weight).filter(|room| *room >= WEIGHT_MAX / 2)
+    }
+
+    /// How many rows of a queue a scan must read to fill `room`.
+    fn rows_for(&self, room: usize) -> usize {
+        room + self.jobs.len() + self.done.len() + self.reported.len()
+    }
+
+    /// Starts length queries and trims. Returns whether more may be queued.
+    fn find_waited_for(&mut self, cx: &VolumesContext<'_>, room: usize) -> bool {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let groups = cx.cluster.machine.settings.groups;
-        let limit = room + self.jobs.len() + self.done.len() + self.reported.len();
         let lengths = cx.volumes.machine.unmeasured().iter().filter_map(|((volume, inode), session)| {
             let row: InodeRow = txn.get(&inode::key(*volume, *inode)).ok()??;
             let (family, layer) = txn.place_of(*volume).ok()?;
@@ -190,8 +217,7 @@ impl Cleaner {
             Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &op, Finding::Measured(file)) }))
         });
         // A table that cannot be read halts the replica at its next command.
-        let trims = first_rows(&txn, purge::TRIM, limit).unwrap_or_default();
-        let purges = first_rows(&txn, purge::PURGE, limit).unwrap_or_default();
+        let trims = first_rows(&txn, purge::TRIM, self.rows_for(room)).unwrap_or_default();
         let trims = trims.iter().filter_map(|(key, value)| {
             let (volume, inode) = purge::trim_of(key);
             let (family, layer) = txn.place_of(volume).ok()?;
@@ -200,6 +226,15 @@ impl Cleaner {
                 Job { layer, ..trim_job((family, inode), decode(key, value).ok()?, groups) },
             ))
         });
+        self.start_jobs(lengths.chain(trims), room)
+    }
+
+    /// Starts purges of files and volumes, and surveys. Returns whether more may be queued.
+    fn find_purges(&mut self, cx: &VolumesContext<'_>, room: usize) -> bool {
+        let nothing = Batch::new();
+        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
+        let groups = cx.cluster.machine.settings.groups;
+        let purges = first_rows(&txn, purge::PURGE, self.rows_for(room)).unwrap_or_default();
         let purges = purges.iter().filter_map(|(key, value)| {
             let (content, layer) = (purge::purge_of(key), purge::layer_of(key));
             let row: PurgeRow = decode(key, value).ok()?;
@@ -214,21 +249,25 @@ impl Cleaner {
                 ask_each(GroupRange::of(row.family.id, groups).ids(), &op, Finding::Surveyed(survey)),
             )
         });
+        let surveys: Vec<_> = surveys.collect();
+        self.start_jobs(purges.chain(volumes).chain(surveys), room)
+    }
+
+    /// Starts the queued jobs that are new, as far as they fit. Returns whether they have filled the room.
+    fn start_jobs(&mut self, queued: impl Iterator<Item = (Target, Job)>, mut room: usize) -> bool {
         let is_new = |target: &Target| {
             !self.jobs.contains_key(target) && !self.done.contains_key(target) && !self.reported.contains(target)
         };
         // One stuck job is enough to keep retrying an unresponsive group.
         let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.dispatcher.is_stuck(job);
-        let due = lengths.chain(trims).chain(purges).chain(volumes).chain(surveys).filter(is_due);
         let fits = |(_, job): &(Target, Job)| {
             let fits = room > 0;
             room = room.saturating_sub(job.weight());
             fits
         };
-        let found: Vec<_> = due.take_while(fits).collect();
-        // The scan may have stopped before the end of the queues.
-        self.found_new = room == 0;
+        let found: Vec<_> = queued.filter(is_due).take_while(fits).collect();
         self.jobs.extend(found);
+        room == 0
     }
 
     /// Handles a storage node's answer, or the request's failure.
@@ -246,7 +285,9 @@ impl Cleaner {
         let Some(answered) = self.dispatcher.on_answer(cx.ticks, job, end.is_none()) else { return };
         let Answered { target, group, ends_batch, is_back } = answered;
         self.look |= ends_batch;
-        self.found_new |= is_back;
+        if is_back {
+            self.rescan();
+        }
         let (Some(end), Some(work)) = (end, self.jobs.get_mut(&target)) else { return };
         if let Some(ops) = work.left.get_mut(&group) {
             if let (Some(op), Finding::Surveyed(survey), Ok(answer)) = (ops.pop_front(), &mut work.result, result) {
