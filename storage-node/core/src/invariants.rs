@@ -19,7 +19,7 @@ pub fn check(core: &StorageCore) {
         assert!(core.node_state.slice.owns(*id), "{id} belongs to another slice");
         bytes += check_group(core, *id, group);
     }
-    assert_eq!(core.node_state.bytes, bytes, "bytes of open changes are counted");
+    assert_eq!(core.node_state.shared.bytes_here(), bytes, "bytes of open changes are counted");
     assert!(core.acknowledged() <= core.map_version(), "no map is acknowledged before it is there");
 }
 

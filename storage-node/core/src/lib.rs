@@ -21,10 +21,10 @@ pub mod local;
 mod node;
 mod node_state;
 mod pace;
-mod pacer;
 mod plan;
 mod request;
 mod scrub;
+mod shared_limits;
 mod slice;
 mod span;
 #[cfg(test)]

@@ -9,9 +9,9 @@ use crate::catch_up::CatchUp;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::node_state::{Ctx, NodeState};
-use crate::pacer::{Next, Pacer};
 use crate::request;
 use crate::scrub::Scrubs;
+use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Slice, Slices};
 use bytes::Bytes;
 use holdfast_types::{
@@ -48,28 +48,34 @@ impl StorageCore {
     /// Creates the core of an undivided node. It serves nothing until it has a map. `groups` is the state that each
     /// store recovered.
     pub fn new(config: Config, groups: Vec<(DiskId, GroupState)>, now: Instant) -> Self {
-        Self::of_slice(config, groups, Slice::default(), Pacer::default(), now)
+        Self::of_slice(config, groups, Slice::default(), SharedLimits::undivided(now), now)
     }
 
     /// Like [`Self::new`], with one core for each slice, in the order of their indexes.
     pub fn sliced(config: &Config, groups: &[(DiskId, GroupState)], slices: Slices, now: Instant) -> Vec<Self> {
-        let core = |(index, pacer)| {
+        let core = |(index, shared)| {
             let slice = Slice { index, among: slices };
             let scrubbed = config.scrubbed.iter().filter(|noted| slice.owns(noted.group)).copied().collect();
-            let config = Config { limits: slices.divide(&config.limits), scrubbed, ..config.clone() };
+            let config = Config { scrubbed, ..config.clone() };
             let groups = groups.iter().filter(|(_, state)| slice.owns(state.group)).cloned().collect();
-            Self::of_slice(config, groups, slice, pacer, now)
+            Self::of_slice(config, groups, slice, shared, now)
         };
-        Pacer::for_each_of(slices).into_iter().enumerate().map(core).collect()
+        SharedLimits::for_each_of(slices, now).into_iter().enumerate().map(core).collect()
     }
 
-    fn of_slice(config: Config, groups: Vec<(DiskId, GroupState)>, slice: Slice, pacer: Pacer, now: Instant) -> Self {
+    fn of_slice(
+        config: Config,
+        groups: Vec<(DiskId, GroupState)>,
+        slice: Slice,
+        shared: SharedLimits,
+        now: Instant,
+    ) -> Self {
         let scrubs = Scrubs::new(&config.scrubbed, config.limits.scrub_every, now);
         Self {
             config,
             map: ClusterMap::default(),
             groups: BTreeMap::new(),
-            node_state: NodeState::new(slice, pacer, scrubs),
+            node_state: NodeState::new(slice, shared, scrubs),
             stored: groups.into_iter().map(|(disk, state)| ((disk, state.group), state)).collect(),
             failed: BTreeSet::new(),
             acknowledged: MapVersion(0),
@@ -148,9 +154,9 @@ impl StorageCore {
         self.node_state.counters
     }
 
-    /// Bytes copied to other members so far, and the number of groups that this node is resyncing as primary.
+    /// Bytes copied to other members so far, and the number of groups that this slice is resyncing as primary.
     pub fn copied(&self) -> (u64, usize) {
-        (self.node_state.copied_bytes, self.node_state.resyncs.len())
+        (self.node_state.copied_bytes, self.node_state.shared.resyncs_here())
     }
 
     /// Resync progress reports of the whole node that are due for the log. Call this on every tick.
@@ -158,13 +164,14 @@ impl StorageCore {
         let (me, map) = (self.config.node, &self.map);
         let lacks = |view: &View, node: NodeId| view.syncing.iter().any(|member| member.node == node);
         let left = |node| map.groups().filter(|(_, view)| view.primary.node == me && lacks(view, node)).count() as u64;
-        self.node_state.pacer.progress(|progress| progress.look(now, left))
+        self.node_state.shared.progress(|progress| progress.look(now, left))
     }
 
     /// Whether ticks only have to notice a due scrub. They may then come ten times less often.
     pub fn is_idle(&self) -> bool {
         let state = &self.node_state;
-        state.active.is_empty() && state.scrubs.running().is_none() && !state.lacks_map(self.map.version)
+        let scrubs = state.scrubs.running().is_some() || state.shared.awaits_scrub_turn();
+        state.active.is_empty() && !scrubs && !state.lacks_map(self.map.version)
     }
 
     /// Takes one input and appends the effects it calls for, in the order they must start.
@@ -232,13 +239,13 @@ impl StorageCore {
 
     /// Starts as many queued copies as the limits allow. Runs after every input, since any may have freed capacity.
     fn begin_copies(&mut self, now: Instant, is_tick: bool, effects: &mut Vec<Effect>) {
-        if !self.node_state.pacer.pass(now, &self.config.limits, is_tick) {
+        if !self.node_state.shared.pass(now, &self.config.limits, is_tick) {
             return;
         }
         let (groups, mut ctx) = self.split(now, effects);
         let slice = ctx.node_state.slice;
         loop {
-            match ctx.node_state.pacer.next(slice, &ctx.config.limits) {
+            match ctx.node_state.shared.next(slice, &ctx.config.limits) {
                 Next::Here(turn) => {
                     if let Some(group) = groups.get_mut(&turn.group) {
                         group.begin_copy(&mut ctx, turn);
@@ -488,16 +495,17 @@ impl StorageCore {
     }
 }
 
-/// Starts the next due scrub if none is running.
+/// Starts the next due scrub if none is running on the node.
 fn scrub_next(groups: &mut BTreeMap<GroupId, Group>, ctx: &mut Ctx<'_>) {
-    ctx.node_state.scrubs.refill(ctx.now, ctx.config.limits.scrub_rate);
+    let (now, rate) = (ctx.now, ctx.config.limits.scrub_rate);
+    ctx.node_state.shared.scrub_budgets(|budgets| budgets.refill(now, rate));
     let runs = |group: &GroupId| groups.get(group).is_some_and(|group| group.scrub().1.is_some());
     if ctx.node_state.scrubs.running().as_ref().is_some_and(runs) {
         return;
     }
     let may = |group: GroupId| groups.get(&group).is_some_and(|group| group.scrub().0);
-    let next = ctx.node_state.scrubs.next(ctx.now, may);
-    let now = ctx.now;
+    let due = ctx.node_state.scrubs.next(now, may);
+    let next = ctx.node_state.shared.take_scrub_turn(ctx.node_state.slice, due);
     ctx.node_state.scrubs.begins(next, now);
     if let Some(group) = next.and_then(|next| groups.get_mut(&next)) {
         group.begin_scrub(ctx);

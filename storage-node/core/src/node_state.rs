@@ -4,8 +4,8 @@ use crate::access::Access;
 use crate::api::{Config, Counters, Effect};
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
-use crate::pacer::Pacer;
 use crate::scrub::Scrubs;
+use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Instant, MapVersion, NodeId};
@@ -26,22 +26,18 @@ pub(crate) struct NodeState {
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.
     requests: BTreeMap<u64, (GroupId, bool)>,
-    /// Bytes of changes that wait or are unsettled.
-    pub(crate) bytes: usize,
     /// Groups that want ticks.
     pub(crate) active: BTreeSet<GroupId>,
-    /// Groups that hold a resync slot: a general one (`None`) or, if clients are blocked, one of the target node's.
-    pub(crate) resyncs: BTreeMap<GroupId, Option<NodeId>>,
     pub(crate) counters: Counters,
     /// Bytes of chunk copies sent to other members.
     pub(crate) copied_bytes: u64,
-    /// Rate limit and progress of the whole node's copies.
-    pub(crate) pacer: Pacer,
+    /// The limits of the whole node.
+    pub(crate) shared: SharedLimits,
     /// Groups whose local replicas are being discarded.
     pub(crate) discarding: BTreeSet<GroupId>,
     /// Chunks discarded so far.
     pub(crate) discarded: u64,
-    /// Scrub schedule and rate limit.
+    /// Scrub schedule.
     pub(crate) scrubs: Scrubs,
     /// Disks that are nearly full.
     pub(crate) low: BTreeSet<DiskId>,
@@ -61,8 +57,8 @@ pub(crate) struct NodeState {
 }
 
 impl NodeState {
-    pub(crate) fn new(slice: Slice, pacer: Pacer, scrubs: Scrubs) -> Self {
-        Self { slice, pacer, scrubs, ..Self::default() }
+    pub(crate) fn new(slice: Slice, shared: SharedLimits, scrubs: Scrubs) -> Self {
+        Self { slice, shared, scrubs, ..Self::default() }
     }
 
     /// Whether a node with this map waits for a newer one.
@@ -74,7 +70,7 @@ impl NodeState {
     pub(crate) fn asked(&mut self, id: u64, group: GroupId, by_client: bool) {
         self.requests.insert(id, (group, by_client));
         if by_client {
-            self.pacer.client_asks();
+            self.shared.client_asks();
         }
     }
 
@@ -82,7 +78,7 @@ impl NodeState {
     pub(crate) fn answered(&mut self, id: u64) -> Option<GroupId> {
         let (group, by_client) = self.requests.remove(&id)?;
         if by_client {
-            self.pacer.client_answered();
+            self.shared.client_answered();
         }
         Some(group)
     }

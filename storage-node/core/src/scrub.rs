@@ -1,5 +1,6 @@
-//! Scrub schedule and rate limit. A slice scrubs one group at a time as primary, the most overdue first.
+//! Scrub schedule and rate limit. A node scrubs one group at a time as primary, the most overdue first.
 //!
+//! * Each slice has the schedule of its groups. The slices share the [`ScrubTurn`] and the [`Budgets`].
 //! * Each disk has a read budget that refills over time. Every scrub read is charged to it, whether this node or
 //!   another primary runs the scrub.
 //! * A group's first scrub is due at a random point in the first period, to spread the load. The shell stores that
@@ -30,23 +31,28 @@ struct Schedule {
     due: Instant,
 }
 
-/// A node's scrub schedule and disk budgets.
+/// A group whose scrub is due. The most overdue one sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Due {
+    since: Instant,
+    group: GroupId,
+}
+
+/// A slice's scrub schedule.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubs {
     groups: BTreeMap<GroupId, Schedule>,
-    /// The group that this node scrubs as its primary.
+    /// The group that this slice scrubs as its primary.
     running: Option<GroupId>,
     began: Instant,
     /// When a scrub of all groups was last requested.
     asked: Option<Instant>,
-    budgets: BTreeMap<DiskId, i64>,
-    refilled: Instant,
 }
 
 impl Scrubs {
     /// Builds the schedule from the stored records.
     pub(crate) fn new(kept: &[Scrubbed], every: Duration, now: Instant) -> Self {
-        let mut scrubs = Self { refilled: now, ..Self::default() };
+        let mut scrubs = Self::default();
         for Scrubbed { group, age, result, .. } in kept {
             let due = now + pause_after(*result, every).saturating_sub(*age);
             let schedule = Schedule { last: result.map(|result| (now, *age, result)), due };
@@ -78,9 +84,9 @@ impl Scrubs {
     }
 
     /// The most overdue group among those that `may` allows.
-    pub(crate) fn next(&self, now: Instant, may: impl Fn(GroupId) -> bool) -> Option<GroupId> {
+    pub(crate) fn next(&self, now: Instant, may: impl Fn(GroupId) -> bool) -> Option<Due> {
         let due = self.groups.iter().filter(|(group, schedule)| schedule.due <= now && may(**group));
-        due.min_by_key(|(group, schedule)| (schedule.due, **group)).map(|(group, _)| *group)
+        due.map(|(group, schedule)| Due { since: schedule.due, group: *group }).min()
     }
 
     /// A scrub of the group ended, here or under another primary.
@@ -98,7 +104,7 @@ impl Scrubs {
         }
     }
 
-    /// The group that this node scrubs as its primary.
+    /// The group that this slice scrubs as its primary.
     pub(crate) fn running(&self) -> Option<GroupId> {
         self.running
     }
@@ -109,30 +115,86 @@ impl Scrubs {
         self.began = now;
     }
 
-    /// Refills the disk budgets.
-    pub(crate) fn refill(&mut self, now: Instant, bytes_per_second: u64) {
-        let share = |time: Duration| (bytes_per_second as f64 * time.as_secs_f64()) as i64;
-        let (more, most) = (share(now.since(self.refilled)), share(BURST));
-        self.refilled = now;
-        self.budgets.values_mut().for_each(|budget| *budget = budget.saturating_add(more).min(most));
-    }
-
-    /// Whether a disk may be read now.
-    pub(crate) fn may_read(&mut self, disk: DiskId) -> bool {
-        *self.budgets.entry(disk).or_insert(1) > 0
-    }
-
-    /// Charges a read to the disk's budget.
-    pub(crate) fn spend(&mut self, disk: DiskId, bytes: u64) {
-        let budget = self.budgets.entry(disk).or_default();
-        *budget = budget.saturating_sub_unsigned(bytes);
-    }
-
     /// The age and result of the group's last scrub, and the time until its next one.
     pub(crate) fn of(&self, group: GroupId, now: Instant) -> (Option<(Duration, ScrubResult)>, Duration) {
         let Some(schedule) = self.groups.get(&group) else { return (None, Duration::ZERO) };
         let last = schedule.last.map(|(at, before, result)| (now.since(at) + before, result));
         (last, schedule.due.since(now))
+    }
+}
+
+/// Which slice runs the node's one scrub. More at once would divide the budgets until their checks timed out.
+#[derive(Debug, Default)]
+pub(crate) struct ScrubTurn {
+    holder: Option<usize>,
+    /// The most overdue group of each slice that waits, as of its last tick.
+    waiting: BTreeMap<usize, Due>,
+}
+
+impl ScrubTurn {
+    /// Ends the slice's turn, if it had it, and returns the group that it may scrub now. A slice calls this on every
+    /// tick at which it runs no scrub, so a turn or a claim that it no longer needs lasts one tick at most.
+    pub(crate) fn take(&mut self, slice: usize, due: Option<Due>) -> Option<GroupId> {
+        self.holder = self.holder.filter(|holder| *holder != slice);
+        self.waiting.remove(&slice);
+        let due = due?;
+        if self.holder.is_some() || self.waiting.values().any(|other| *other < due) {
+            self.waiting.insert(slice, due);
+            return None;
+        }
+        self.holder = Some(slice);
+        Some(due.group)
+    }
+}
+
+/// The read budgets of a node's disks.
+#[derive(Debug, Default)]
+pub(crate) struct Budgets {
+    disks: BTreeMap<DiskId, Budget>,
+    refilled: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Budget {
+    bytes: i64,
+    /// How often a refill has ended a debt.
+    round: u64,
+}
+
+/// The round in which a reader was refused, if it waits.
+#[derive(Debug, Default)]
+pub(crate) struct BudgetWait(Option<u64>);
+
+impl Budgets {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { disks: BTreeMap::new(), refilled: now }
+    }
+
+    /// Adds the time since the last refill. A slice may bring an earlier `now` than the one before it.
+    pub(crate) fn refill(&mut self, now: Instant, bytes_per_second: u64) {
+        let share = |time: Duration| (bytes_per_second as f64 * time.as_secs_f64()) as i64;
+        let (more, most) = (share(now.since(self.refilled)), share(BURST));
+        self.refilled = self.refilled.max(now);
+        for budget in self.disks.values_mut() {
+            let bytes = budget.bytes.saturating_add(more).min(most);
+            budget.round += u64::from(budget.bytes <= 0 && bytes > 0);
+            budget.bytes = bytes;
+        }
+    }
+
+    /// Whether a disk may be read now. When a debt ends, each reader that waited gets one read, even if a slice that
+    /// ticks earlier has already spent the budget again.
+    pub(crate) fn may_read(&mut self, disk: DiskId, wait: &mut BudgetWait) -> bool {
+        let budget = self.disks.entry(disk).or_insert(Budget { bytes: 1, round: 0 });
+        let may = budget.bytes > 0 || wait.0.is_some_and(|round| round < budget.round);
+        wait.0 = (!may).then_some(budget.round);
+        may
+    }
+
+    /// Charges a read to the disk's budget.
+    pub(crate) fn spend(&mut self, disk: DiskId, bytes: u64) {
+        let budget = self.disks.entry(disk).or_default();
+        budget.bytes = budget.bytes.saturating_sub_unsigned(bytes);
     }
 }
 
@@ -167,21 +229,25 @@ mod tests {
         let third = Scrubs::new(&[kept(hour, Some(result)), kept(2 * hour, None)], WEEK, at(0));
         assert_eq!(third.of(GroupId(3), at(10)).0, Some((hour + Duration::from_secs(10), result)));
         let missed = Scrubs::new(&[kept(2 * WEEK, None)], WEEK, at(0));
-        assert_eq!(missed.next(at(0), |_| true), Some(GroupId(3)), "what was missed while it was away is due at once");
+        assert_eq!(
+            missed.next(at(0), |_| true).map(|due| due.group),
+            Some(GroupId(3)),
+            "what was missed while it was away is due at once"
+        );
     }
 
     #[test]
-    fn scrubs_run_oldest_first_within_the_disks_rate() {
+    fn scrubs_run_oldest_first() {
         let mut scrubs = Scrubs::new(&[], WEEK, at(0));
         for group in 0..9 {
             scrubs.meet(GroupId(group), WEEK, 1, at(0));
         }
         assert_eq!(scrubs.next(at(0), |group| scrubs.of(group, at(0)).1 > Duration::ZERO), None);
         let first = (0..9).map(GroupId).min_by_key(|group| scrubs.of(*group, at(0)).1);
-        assert_eq!(scrubs.next(at(604_800), |_| true), first);
+        assert_eq!(scrubs.next(at(604_800), |_| true).map(|due| due.group), first);
         scrubs.all_due(at(1));
         assert_eq!(
-            scrubs.next(at(2), |group| group.0 > 4 && scrubs.of(group, at(0)).1 > Duration::ZERO),
+            scrubs.next(at(2), |group| group.0 > 4 && scrubs.of(group, at(0)).1 > Duration::ZERO).map(|due| due.group),
             Some(GroupId(5))
         );
         scrubs.begins(Some(GroupId(5)), at(3));
@@ -191,15 +257,23 @@ mod tests {
         scrubs.begins(Some(GroupId(5)), at(6));
         scrubs.ended(GroupId(5), ScrubResult::default(), WEEK, at(7));
         assert_eq!(scrubs.of(GroupId(5), at(7)).1, WEEK);
+    }
 
-        let (disk, mut read) = (DiskId(1), 0);
-        for ms in 0..10_000 {
-            scrubs.refill(Instant(ms * 1_000_000), 1 << 20);
-            while scrubs.may_read(disk) {
-                scrubs.spend(disk, 4 << 20);
-                read += 4;
+    #[test]
+    fn readers_share_a_disks_rate_evenly_although_one_always_asks_first() {
+        let (disk, mut budgets) = (DiskId(1), Budgets::new(at(0)));
+        let mut readers = [(BudgetWait::default(), 0), (BudgetWait::default(), 0)];
+        for tick in 1..=2_000 {
+            // The second reader's slice has read the clock earlier.
+            for ((wait, read), lag_ms) in readers.iter_mut().zip([0, 40]) {
+                budgets.refill(Instant((tick * 50 - lag_ms) * 1_000_000), 1 << 20);
+                if budgets.may_read(disk, wait) {
+                    budgets.spend(disk, 4 << 20);
+                    *read += 4;
+                }
             }
         }
-        assert!((8..=16).contains(&read), "{read} MiB in 10 s at 1 MiB/s");
+        let read = readers.map(|(_, read)| read);
+        assert!(read.iter().all(|read| (44..=56).contains(read)), "{read:?} MiB in 100 s at 1 MiB/s");
     }
 }

@@ -6,7 +6,7 @@
 //!   same maps, and a delta that fits the newest slice's map fits each other slice's when its turn comes.
 //! * The first slice alone emits the effects that concern no group: `SessionEnded` and `ReportGone`.
 
-use crate::api::{Input, Limits};
+use crate::api::Input;
 use holdfast_types::GroupId;
 use holdfast_types::prng::mix;
 
@@ -29,7 +29,7 @@ pub enum Route {
 impl Slices {
     /// An undivided node.
     pub const ONE: Self = Self(1);
-    /// The most slices. Each one's part of [`Limits::node_bytes`] still holds a group's whole window.
+    /// The most slices. Chosen by eye: each one steps through every tick and every map.
     pub const MAX: u32 = 16;
 
     /// `None` unless `count` is from 1 to [`Self::MAX`].
@@ -81,16 +81,6 @@ impl Slices {
             | Input::Space { .. }
             | Input::Reclaimable(_)
             | Input::DiskFailed { .. } => Route::All,
-        }
-    }
-
-    /// One slice's part of a node's limits. The limits of copies stay whole, because the slices share one pacer.
-    pub(crate) fn divide(self, limits: &Limits) -> Limits {
-        Limits {
-            node_bytes: limits.node_bytes.div_ceil(self.count()),
-            resyncs: limits.resyncs.div_ceil(self.count()),
-            scrub_rate: limits.scrub_rate.div_ceil(self.0.into()),
-            ..limits.clone()
         }
     }
 }

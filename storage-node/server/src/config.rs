@@ -36,8 +36,9 @@ pub struct Config {
     /// The caches of each disk's index. Default "32 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
-    /// The number of slices into which the node divides its groups. Slices handle requests in parallel. It may change
-    /// at any restart. From 1 to 16. Default: one per two processors, at least 1 and at most 8.
+    /// The number of slices into which the node divides its groups. Slices handle requests in parallel and share the
+    /// limits of the node, such as the scrub rate. The number may change at any restart. From 1 to 16. Default: one per
+    /// two processors, at least 1 and at most 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slices: Option<u32>,
     /// The `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (plain HTTP), or "off". Default "127.0.0.1:0", a free

@@ -178,11 +178,11 @@ impl Admission {
                 self.waiting_reads.push_back(waiting);
             }
             Wanted::Change(change, _) => {
-                let bytes = change.bytes();
-                if self.waiting.len() >= limits.waiting_requests || ctx.node_state.bytes + bytes > limits.node_bytes {
+                if self.waiting.len() >= limits.waiting_requests
+                    || !ctx.node_state.shared.reserve_bytes(change.bytes(), limits)
+                {
                     return Err(busy());
                 }
-                ctx.node_state.bytes += bytes;
                 self.waiting.push_back(waiting);
             }
         }
@@ -207,7 +207,7 @@ impl Admission {
             }
             Ok(LocalOutcome::Contended { made: Made::Stands | Made::Cut }) => {
                 // Replicate a mark instead, so the reply waits until all counted members hold what this disk holds.
-                ctx.node_state.bytes -= waiting.bytes();
+                ctx.node_state.shared.release_bytes(waiting.bytes());
                 waiting.wanted = Wanted::Change(Change::Mark, Span::Nothing);
                 waiting.lookup = Lookup::Done;
                 return true;
@@ -217,7 +217,7 @@ impl Admission {
             Err(error) => refusal(error),
         };
         if let Some(waiting) = self.waiting.remove(at) {
-            ctx.node_state.bytes -= waiting.bytes();
+            ctx.node_state.shared.release_bytes(waiting.bytes());
             ctx.refuse(waiting.id, refused);
         }
         false
@@ -283,7 +283,7 @@ impl Admission {
         self.waiting.retain(|waiting| {
             let is_stale = is_stale(waiting);
             if is_stale {
-                ctx.node_state.bytes -= waiting.bytes();
+                ctx.node_state.shared.release_bytes(waiting.bytes());
                 ctx.refuse(waiting.id, Refusal::StaleSequence);
             }
             !is_stale
@@ -339,7 +339,7 @@ impl Admission {
                 Ok(None) => at += 1,
                 Err(refusal) => {
                     let Some(waiting) = self.waiting.remove(at) else { break };
-                    ctx.node_state.bytes -= waiting.bytes();
+                    ctx.node_state.shared.release_bytes(waiting.bytes());
                     ctx.refuse(waiting.id, refusal);
                 }
             }
@@ -463,7 +463,7 @@ impl Admission {
             queue.retain(|waiting| {
                 let goes = which(waiting.id, waiting.origin.session, waiting.expires);
                 if goes {
-                    ctx.node_state.bytes -= waiting.bytes();
+                    ctx.node_state.shared.release_bytes(waiting.bytes());
                     taken.push(waiting.id);
                 }
                 !goes

@@ -4,6 +4,7 @@ use crate::group::base::{Base, Tag};
 use crate::group::verification::{Verifications, Verified};
 use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
+use crate::scrub::BudgetWait;
 use holdfast_types::ChunkKey;
 use holdfast_wire::group::{CHECK_CHUNKS_MAX, CheckedChunk};
 use std::collections::VecDeque;
@@ -17,6 +18,7 @@ struct ScrubBatch {
     todo: VecDeque<ChunkKey>,
     current: Option<ChunkKey>,
     done: Vec<CheckedChunk>,
+    wait: BudgetWait,
 }
 
 /// The checks in progress. They end with their era.
@@ -44,8 +46,8 @@ impl Checks {
             return;
         }
         base.forget(|tag| tag == Tag::ScrubBatchList);
-        let (todo, done) = (VecDeque::new(), Vec::new());
-        self.scrub_batch = Some(ScrubBatch { id, through: range.last, listed: false, todo, current: None, done });
+        let (todo, done, wait) = (VecDeque::new(), Vec::new(), BudgetWait::default());
+        self.scrub_batch = Some(ScrubBatch { id, through: range.last, listed: false, todo, current: None, done, wait });
         let command = LocalCommand::List { group: base.group, range, limit: CHECK_CHUNKS_MAX as u32 };
         base.local(ctx, command, Tag::ScrubBatchList);
     }
@@ -93,7 +95,7 @@ impl Checks {
         if scrub_batch.todo.is_empty() {
             return self.scrub_batch.take().map(|scrub_batch| (scrub_batch.id, scrub_batch.through, scrub_batch.done));
         }
-        if ctx.node_state.scrubs.may_read(base.me.disk) {
+        if ctx.node_state.shared.scrub_budgets(|budgets| budgets.may_read(base.me.disk, &mut scrub_batch.wait)) {
             scrub_batch.current = scrub_batch.todo.pop_front();
             if let Some(chunk) = scrub_batch.current {
                 self.verifications.check(base, ctx, chunk);

@@ -235,7 +235,7 @@ impl Pipeline {
     pub(crate) fn finish_op(&mut self, ctx: &mut Ctx<'_>, op: PendingOp, refusal: Option<Refusal>) {
         let bytes = op.change.bytes();
         self.window_bytes -= bytes;
-        ctx.node_state.bytes -= bytes;
+        ctx.node_state.shared.release_bytes(bytes);
         if self.index.get(&op.origin.key()) == Some(&op.number.count) {
             self.index.remove(&op.origin.key());
         }

@@ -156,7 +156,7 @@ impl Primary {
         self.nudged.clear();
         self.adoptions.end();
         self.scrub = Scrub::default();
-        ctx.node_state.resyncs.remove(&base.group);
+        ctx.node_state.shared.release_resync_slot(base.group);
     }
 
     /// This disk finished one of its own operations.
@@ -328,7 +328,7 @@ impl Primary {
         self.here.remove(&member);
         ctx.node_state.counters.resyncs_interrupted += u64::from(self.repairs.abandon(member));
         if self.repairs.of.is_empty() {
-            ctx.node_state.resyncs.remove(&base.group);
+            ctx.node_state.shared.release_resync_slot(base.group);
         }
         self.pump(base, ctx);
     }

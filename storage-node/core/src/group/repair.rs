@@ -206,7 +206,7 @@ impl Repairs {
     pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         for (member, repair) in &mut self.of {
             for copying in repair.copying.values_mut().filter(|copying| ctx.now.since(copying.began) >= HANGS) {
-                ctx.node_state.pacer.pace(|pace| pace.hangs(&mut copying.permit));
+                ctx.node_state.shared.pace(|pace| pace.hangs(&mut copying.permit));
             }
             if let Step::Asked { question, asked_at, .. } = &mut repair.step
                 && ctx.now.since(*asked_at) >= ctx.config.limits.resend
@@ -287,7 +287,9 @@ impl Repairs {
         let keeps_up = stream.keeps_up(pipeline.window_bytes, limits);
         if !repair.todo.is_empty() && repair.copying.len() < limits.copies && keeps_up {
             let urgent = pipeline.is_urgent(base, ctx);
-            ctx.node_state.pacer.pace(|pace| pace.want(Turn { group: base.group, from: base.me.disk, member, urgent }));
+            ctx.node_state
+                .shared
+                .pace(|pace| pace.want(Turn { group: base.group, from: base.me.disk, member, urgent }));
         }
     }
 
@@ -319,7 +321,7 @@ impl Repairs {
         let Some(theirs) = repair.todo.remove(at) else { return };
         let chunk = theirs.chunk;
         let length = repair.lengths.get(&chunk).map_or(0, |length| *length as usize);
-        let permit = ctx.node_state.pacer.pace(|pace| pace.permit(turn, length, &ctx.config.limits));
+        let permit = ctx.node_state.shared.pace(|pace| pace.permit(turn, length, &ctx.config.limits));
         *self.held.entry(chunk).or_default() += 1;
         repair.copying.insert(chunk, Copying { theirs, stage: Stage::Held, permit, began: ctx.now });
         self.poll_copies(pipeline, base, ctx);
@@ -374,7 +376,7 @@ impl Repairs {
             runs.insert(from, (run, None));
         }
         let bytes: usize = runs.values().map(|(run, _): &Read| *run as usize).sum();
-        ctx.node_state.pacer.pace(|pace| pace.measured(&mut copying.permit, bytes, &ctx.config.limits));
+        ctx.node_state.shared.pace(|pace| pace.measured(&mut copying.permit, bytes, &ctx.config.limits));
         copying.stage = Stage::Reading { source: Box::new(source), runs };
         self.copy_ready(pipeline, base, ctx, member, chunk)
     }
@@ -433,7 +435,7 @@ impl Repairs {
             ctx.node_state.counters.reconciled_copies += copies.len() as u64;
         }
         let Some(Copying { mut permit, .. }) = repair.copying.remove(&chunk) else { return CopyProgress::Waiting };
-        ctx.node_state.pacer.pace(|pace| pace.leaves(&mut permit, &ctx.config.limits));
+        ctx.node_state.shared.pace(|pace| pace.leaves(&mut permit, &ctx.config.limits));
         let permit = Arc::new(permit);
         for change in copies {
             stream.push(base, ctx, number, Origin::MEMBERS, &change, Some(&permit));
@@ -457,7 +459,7 @@ impl Repairs {
             && let Some(Copying { theirs, permit, .. }) = repair.copying.remove(&chunk)
         {
             repair.todo.push_back(theirs);
-            ctx.node_state.pacer.pace(|pace| pace.give_back(permit, &ctx.config.limits));
+            ctx.node_state.shared.pace(|pace| pace.give_back(permit, &ctx.config.limits));
             self.let_go(chunk);
         }
     }

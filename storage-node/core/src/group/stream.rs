@@ -113,7 +113,7 @@ impl StreamOut {
     /// Tells the pacer that the stream was abandoned. Its copies may still be queued on the way to the member.
     pub(crate) fn give_up(&self, ctx: &mut Ctx<'_>) {
         if self.copies > 0 && self.stuck.is_none() {
-            ctx.node_state.pacer.pace(|pace| pace.gave_up(self.member, ctx.now, &ctx.config.limits));
+            ctx.node_state.shared.pace(|pace| pace.gave_up(self.member, ctx.now, &ctx.config.limits));
         }
     }
 
@@ -138,7 +138,7 @@ impl StreamOut {
             ctx.node_state.copied_bytes += payload.len() as u64;
             if base.view.syncing.contains(&self.member) {
                 ctx.node_state
-                    .pacer
+                    .shared
                     .progress(|progress| progress.copied(self.member.node, payload.len() as u64, ctx.now));
             }
         } else {
@@ -163,7 +163,7 @@ impl StreamOut {
             if let Some((_, left)) = item.copy {
                 self.copies -= 1;
                 let took = ctx.now.since(left);
-                ctx.node_state.pacer.pace(|pace| pace.arrived(self.member, bytes, took, ctx.now, &ctx.config.limits));
+                ctx.node_state.shared.pace(|pace| pace.arrived(self.member, bytes, took, ctx.now, &ctx.config.limits));
             } else {
                 self.operation_bytes -= bytes;
                 self.acked_count = self.acked_count.max(item.number.count);

@@ -143,7 +143,7 @@ impl Verifications {
             Err(_) => None,
         };
         let read = found.as_ref().map_or(0, |found| found.bytes);
-        ctx.node_state.scrubs.spend(disk, read);
+        ctx.node_state.shared.scrub_budgets(|budgets| budgets.spend(disk, read));
         verification.bytes += read;
         verification.wanted = found.as_ref().map(|found| found.bad.clone()).unwrap_or_default();
         if verification.looks == 1 {

@@ -80,7 +80,7 @@ impl Primary {
             return;
         }
         let limits = &ctx.config.limits;
-        let (bytes_max, patience, resyncs_max) = (limits.syncing_bytes, limits.member_patience, limits.resyncs);
+        let (bytes_max, patience) = (limits.syncing_bytes, limits.member_patience);
         for member in base.view.syncing.clone() {
             if self.pipeline.promoting.contains_key(&member) {
                 continue;
@@ -100,10 +100,7 @@ impl Primary {
             } else if self.here.contains(&member) {
                 // An urgent resync competes for a slot only with other urgent ones to the same node.
                 let slot = self.pipeline.is_urgent(base, ctx).then_some(member.node);
-                let resyncs = &mut ctx.node_state.resyncs;
-                let taken = resyncs.values().filter(|other| **other == slot).count();
-                if resyncs.contains_key(&base.group) || taken < resyncs_max {
-                    resyncs.entry(base.group).or_insert(slot);
+                if ctx.node_state.shared.take_resync_slot(base.group, slot, &ctx.config.limits) {
                     self.join(base, ctx, member);
                 }
             } else {
@@ -162,7 +159,7 @@ impl Primary {
         if (repair.is_done() && holds_all) || ctx.config.bugs.has(InjectedBug::PromotedEarly) {
             repair.be_counted();
             ctx.node_state.counters.promotions += 1;
-            ctx.node_state.pacer.progress(|progress| progress.caught_up(member.node));
+            ctx.node_state.shared.progress(|progress| progress.caught_up(member.node));
             self.pipeline.promoting.insert(member, ctx.now - ctx.config.limits.ask_again);
             self.ask_promotion(base, ctx, member);
         } else if no_copies

@@ -2,12 +2,13 @@
 
 use super::scenarios::{backups, in_sync, primary, quiet, written};
 use super::world::World;
-use holdfast_types::{GroupId, InjectedBugs, NodeId};
-use std::collections::BTreeMap;
+use crate::api::Limits;
+use crate::shared_limits::SharedLimits;
+use holdfast_types::{GroupId, InjectedBugs};
 
 /// The most copy bytes that a node has in flight to one target.
 fn under_way(world: &World, node: usize) -> usize {
-    world.nodes[node].core.as_ref().map_or(0, |core| core.node_state.pacer.most_under_way())
+    world.nodes[node].core.as_ref().map_or(0, |core| core.node_state.shared.most_under_way())
 }
 
 /// Starts the resync of a member that missed changes to eight chunks. Returns the world, the primary and the member.
@@ -60,9 +61,8 @@ fn a_disks_stuck_copies_do_not_count_against_other_nodes() {
     }
 }
 
-/// A node's resync slots.
-fn slots(world: &mut World, node: usize) -> &mut BTreeMap<GroupId, Option<NodeId>> {
-    &mut world.nodes[node].core.as_mut().expect("it is up").node_state.resyncs
+fn shared(world: &mut World, node: usize) -> &mut SharedLimits {
+    &mut world.nodes[node].core.as_mut().expect("it is up").node_state.shared
 }
 
 #[test]
@@ -74,13 +74,16 @@ fn a_write_blocked_group_resyncs_ahead_of_writable_ones() {
     world.until("one is left", 20_000, |w| in_sync(w) == 1);
     let leads = primary(&world);
     // Two other groups hold all resync slots forever.
-    slots(&mut world, leads).extend([(GroupId(98), None), (GroupId(99), None)]);
+    let stuck = [GroupId(98), GroupId(99)];
+    for group in stuck {
+        assert!(shared(&mut world, leads).take_resync_slot(group, None, &Limits::default()));
+    }
     world.start(others[0]);
     world.until("it takes writes", 20_000, |w| in_sync(w) == 2);
     world.start(others[1]);
     world.run(5_000);
     assert_eq!(in_sync(&world), 2, "now it waits like the others");
-    slots(&mut world, leads).clear();
+    stuck.into_iter().for_each(|group| shared(&mut world, leads).release_resync_slot(group));
     world.until("it is whole", 20_000, |w| in_sync(w) == 3);
     world.settle();
 }

@@ -2,25 +2,27 @@
 
 use super::authority::{DISK, VOLUME};
 use super::rig::{BYTE, CHUNK, SESSION, member, view};
+use super::store::{BLOCK, FakeStore};
 use super::world::at;
 use crate::api::{Config, Effect, Input, Limits};
 use crate::combine::{self, Acknowledgements};
 use crate::lineage::Lineage;
-use crate::local::{GroupState, LocalCommand, LocalError, LocalOutcome, Ticket};
+use crate::local::{GroupState, LocalError, Ticket};
 use crate::node::StorageCore;
 use crate::pace::{Permit, Turn};
-use crate::pacer::{Next, Pacer};
+use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Route, Slice, Slices};
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
-    Epoch, GroupId, Incarnation, InjectedBugs, MapVersion, MemberId, NodeId, OpCount, OpNumber, Sequence,
-    SnapshotNumber, Term,
+    ChunkIndex, ChunkKey, Epoch, GroupId, Incarnation, InjectedBugs, MapVersion, MemberId, NodeId, OpCount, OpNumber,
+    Sequence, SnapshotNumber, Term,
 };
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::credential::Caller;
 use holdfast_wire::evidence::IncarnationRecord;
+use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::map::{ClusterMap, MapUpdate, SessionGrant, View};
 
 const GROUPS: u32 = 8;
@@ -46,20 +48,27 @@ fn full(map: ClusterMap) -> Input {
     Input::Map(MapUpdate::Full(Box::new(map)))
 }
 
+fn chunks_of(group: GroupId) -> impl Iterator<Item = ChunkKey> {
+    let chunks = (0..1024).map(|index| ChunkKey { index: ChunkIndex(index), ..CHUNK });
+    chunks.filter(move |chunk| GroupId::of(chunk.volume, chunk.inode, chunk.index, GROUPS) == group)
+}
+
 /// Node 1, whose disk works only when the test says so.
 struct Node {
     slices: Slices,
     cores: Vec<StorageCore>,
     acknowledgements: Acknowledgements,
     acknowledged: MapVersion,
-    pending: Vec<(Ticket, LocalCommand)>,
+    now_ms: u64,
+    store: FakeStore,
+    pending: Vec<Ticket>,
     others: Vec<Effect>,
 }
 
 impl Node {
-    fn new(count: u32, incarnation: u64, lineage: Lineage, stored: &[GroupState]) -> Self {
+    fn new(count: u32, incarnation: u64, lineage: Lineage, stored: &[GroupState], limits: Limits) -> Self {
         let (slices, disks) = (slices(count), vec![(DISK, Incarnation(incarnation))]);
-        let (bugs, limits) = (InjectedBugs::default(), Limits::default());
+        let bugs = InjectedBugs::default();
         let config = Config { node: NodeId(1), disks, lineage, seed: 0, bugs, limits, scrubbed: Vec::new() };
         let stored: Vec<_> = stored.iter().map(|state| (DISK, state.clone())).collect();
         Self {
@@ -67,6 +76,8 @@ impl Node {
             cores: StorageCore::sliced(&config, &stored, slices, at(NOW_MS)),
             acknowledgements: Acknowledgements::new(slices),
             acknowledged: MapVersion(0),
+            now_ms: NOW_MS,
+            store: FakeStore::default(),
             pending: Vec::new(),
             others: Vec::new(),
         }
@@ -74,9 +85,13 @@ impl Node {
 
     /// Three slices that serve all groups, at map 1.
     fn serving() -> Self {
-        let mut node = Self::new(3, 1, Lineage::default(), &[]);
+        Self::serving_with(3, Limits::default(), alone(1))
+    }
+
+    fn serving_with(count: u32, limits: Limits, map: ClusterMap) -> Self {
+        let mut node = Self::new(count, 1, Lineage::default(), &[], limits);
         node.submit(Input::LeaderHeard { sent_at: at(NOW_MS) });
-        node.submit(full(alone(1)));
+        node.submit(full(map));
         node.sync();
         assert_eq!((node.served(), node.acknowledged), (GROUPS as usize, MapVersion(1)));
         node
@@ -95,11 +110,14 @@ impl Node {
 
     fn step(&mut self, slice: usize, input: Input) {
         let mut effects = Vec::new();
-        self.cores[slice].step(at(NOW_MS), input, &mut effects);
+        self.cores[slice].step(at(self.now_ms), input, &mut effects);
         crate::invariants::check(&self.cores[slice]);
         for effect in effects {
             match effect {
-                Effect::Local { ticket, command, .. } => self.pending.push((ticket, command)),
+                Effect::Local { ticket, command, .. } => {
+                    self.store.give(ticket, command);
+                    self.pending.push(ticket);
+                }
                 Effect::Relay(input) => self.submit(*input),
                 Effect::Acknowledged(version) => {
                     self.acknowledged = self.acknowledgements.note(slice, version).unwrap_or(self.acknowledged);
@@ -109,38 +127,51 @@ impl Node {
         }
     }
 
-    /// Completes all commands as an empty disk would.
+    /// Completes all commands.
     fn sync(&mut self) {
         while !self.pending.is_empty() {
-            let (ticket, command) = self.pending.remove(0);
-            let outcome = match command {
-                LocalCommand::Apply(_) => LocalOutcome::Applied,
-                LocalCommand::ChangesAbove { .. } => LocalOutcome::Changes { changed: Vec::new() },
-                other => panic!("{other:?} was not expected"),
-            };
-            self.submit(Input::LocalDone { ticket, result: Ok(outcome) });
+            let oldest = self.pending.remove(0);
+            for (ticket, result) in self.store.finish(oldest) {
+                self.submit(Input::LocalDone { ticket, result });
+            }
         }
+    }
+
+    fn tick(&mut self) {
+        self.now_ms += 50;
+        self.submit(Input::Tick);
+        self.sync();
+    }
+
+    fn groups_of(&self, slice: usize) -> Vec<GroupId> {
+        (0..GROUPS).map(GroupId).filter(|group| self.slices.of(*group) == slice).collect()
     }
 
     /// Starts a write. Returns its disk command.
     fn write(&mut self) -> Ticket {
+        self.write_to(GroupId(0), 1);
+        *self.pending.first().expect("the write went to the disk")
+    }
+
+    /// Requests a write of one byte.
+    fn write_to(&mut self, group: GroupId, id: u64) {
+        let chunk = chunks_of(group).next().expect("a chunk");
         let request = ChunkRequest {
             session: SESSION,
-            sequence: Sequence(1),
+            sequence: Sequence(id),
             floor: Sequence(0),
             map_min: MapVersion(0),
             term: Term(0),
             snapshot: SnapshotNumber(0),
-            group: GroupId::of(CHUNK.volume, CHUNK.inode, CHUNK.index, GROUPS),
+            group,
             epoch: Epoch(2),
             contended: false,
             ends: false,
             repeated: false,
-            op: ChunkOp::Write { chunk: CHUNK, offset: 0, sums: piece_sums(0, BYTE) },
+            op: ChunkOp::Write { chunk, offset: 0, sums: piece_sums(0, BYTE) },
         };
         let (payload, deadline) = (Bytes::from_static(BYTE), at(2 * NOW_MS));
-        self.submit(Input::Request { id: 1, from: Caller::Client, request, payload, deadline });
-        self.pending.first().expect("the write went to the disk").0
+        self.submit(Input::Request { id, from: Caller::Client, request, payload, deadline });
     }
 
     fn count(&self, which: impl Fn(&Effect) -> bool) -> usize {
@@ -203,7 +234,7 @@ fn restarted(count: u32) -> Node {
         GroupState { group: GroupId(group), last, settled: last, complete: true }
     };
     let stored: Vec<GroupState> = (0..GROUPS).map(state).collect();
-    Node::new(count, 100, Lineage::new(MapVersion(4), [(DISK, records)]), &stored)
+    Node::new(count, 100, Lineage::new(MapVersion(4), [(DISK, records)]), &stored, Limits::default())
 }
 
 #[test]
@@ -230,31 +261,87 @@ fn slices_report_the_evidence_and_groups_of_an_undivided_node() {
 }
 
 #[test]
-fn the_limits_of_the_slices_add_up_to_the_nodes() {
-    let whole = Limits::default();
-    for count in [1, 2, 4, 8] {
-        let node = Node::new(count, 1, Lineage::default(), &[]);
-        let sum = |of: fn(&Limits) -> usize| node.cores.iter().map(|core| of(&core.config.limits)).sum::<usize>();
-        assert_eq!(sum(|limits| limits.node_bytes), whole.node_bytes);
-        assert_eq!(sum(|limits| limits.resyncs), whole.resyncs);
-        assert_eq!(sum(|limits| limits.scrub_rate as usize), whole.scrub_rate as usize);
+fn one_slice_may_hold_all_request_bytes_of_the_node_and_no_more() {
+    let mut node = Node::serving_with(3, Limits { node_bytes: 3, ..Limits::default() }, alone(1));
+    let (stuck, neighbour, other) = (node.groups_of(0)[0], node.groups_of(0)[1], node.groups_of(1)[0]);
+    for (group, id) in [stuck, stuck, neighbour, other].into_iter().zip(1..) {
+        node.write_to(group, id);
     }
-    let least = slices(Slices::MAX).divide(&whole);
-    assert!(least.resyncs > 0 && least.node_bytes >= whole.window_bytes);
+    let is_busy = |answer: &ChunkAnswer| matches!(answer, ChunkAnswer::Refused(Refusal::NotServing { .. }));
+    assert!(matches!(&node.others[..], [.., Effect::Answer { id: 4, answer, .. }] if is_busy(answer)));
+    node.sync();
+    (5..=7).for_each(|id| node.write_to(other, id));
+    node.sync();
+    assert_eq!(node.count(|effect| matches!(effect, Effect::Answer { answer: ChunkAnswer::Done { .. }, .. })), 6);
+}
+
+#[test]
+fn any_slice_may_take_any_resync_slot_of_the_node() {
+    let mut views = vec![view(2, &[1], &[2]); GROUPS as usize];
+    let mut node = Node::serving_with(3, Limits { resyncs: 2, ..Limits::default() }, map(1, views.clone()));
+    let resyncing = |node: &Node| node.cores.iter().map(|core| core.copied().1).collect::<Vec<_>>();
+    let groups = [node.groups_of(0)[0], node.groups_of(0)[1], node.groups_of(1)[0]];
+    for group in groups {
+        // The member announces itself and then answers nothing, so no resync ends.
+        let (epoch, map, settled) = (Epoch(2), MapVersion(1), OpNumber::default());
+        let message =
+            GroupMessage { group, epoch, from: member(2), to: member(1), map, settled, body: GroupBody::Here };
+        node.submit(Input::Peer { from: NodeId(2), message, payload: Bytes::new() });
+        node.tick();
+    }
+    assert_eq!(resyncing(&node), [2, 0, 0]);
+    assert!(!node.cores[1].is_idle(), "the slice that waits gets ticks");
+    views[groups[0].0 as usize] = view(3, &[1], &[]);
+    node.submit(full(map(2, views)));
+    node.tick();
+    assert_eq!(resyncing(&node), [1, 1, 0]);
+}
+
+/// Scrubs four blocks of every group at one block per second. Returns the groups in order, and the time taken in ms.
+fn scrub_all(count: u32) -> (Vec<GroupId>, u64) {
+    let mut node = Node::serving_with(count, Limits { scrub_rate: BLOCK as u64, ..Limits::default() }, alone(1));
+    for group in (0..GROUPS).map(GroupId) {
+        let chunks = chunks_of(group).take(4).map(|chunk| (chunk, vec![7; BLOCK]));
+        node.store.groups.entry(group).or_default().chunks.extend(chunks);
+    }
+    node.submit(Input::ScrubNow);
+    let mut order = Vec::new();
+    while order.len() < GROUPS as usize {
+        assert!(node.now_ms < NOW_MS + 60_000, "only {order:?} were scrubbed in a minute");
+        node.tick();
+        let scrubs = combine::scrubs(node.cores.iter().map(|core| core.scrubs(at(node.now_ms))));
+        assert!(scrubs.iter().filter(|scrub| scrub.running.is_some()).count() <= 1, "one scrub at a time");
+        for scrub in scrubs {
+            if scrub.last.is_none() {
+                assert!(!node.cores[node.slices.of(scrub.group)].is_idle(), "a slice that waits gets ticks");
+            } else if !order.contains(&scrub.group) {
+                order.push(scrub.group);
+            }
+        }
+    }
+    (order, node.now_ms - NOW_MS)
+}
+
+#[test]
+fn slices_scrub_one_group_at_a_time_in_the_nodes_order_and_at_its_whole_rate() {
+    let ((_, whole_ms), (order, sliced_ms)) = (scrub_all(1), scrub_all(3));
+    assert!(whole_ms >= 30_000 && sliced_ms.abs_diff(whole_ms) <= 1_000, "{sliced_ms} ms, undivided {whole_ms} ms");
+    // The first slice begins before the others have seen that their groups are due.
+    assert!(order[1..].is_sorted(), "{order:?}");
 }
 
 #[test]
 fn slices_take_turns_in_one_window_of_copies() {
     let (among, limits) = (slices(2), Limits { copy_bytes: 1, ..Limits::default() });
-    let mut pacers = Pacer::for_each_of(among);
+    let mut shared = SharedLimits::for_each_of(among, at(NOW_MS));
     let groups = [0, 1].map(|index| (0..2).map(GroupId).find(|group| among.of(*group) == index).expect("one each"));
-    for (pacer, group) in pacers.iter_mut().zip(groups) {
-        pacer.pace(|pace| pace.want(Turn { group, from: DISK, member: member(2), urgent: false }));
+    for (slice, group) in shared.iter_mut().zip(groups) {
+        slice.pace(|pace| pace.want(Turn { group, from: DISK, member: member(2), urgent: false }));
     }
     let mut next = |index: usize| -> Result<Permit, Option<GroupId>> {
-        assert!(pacers[index].pass(at(NOW_MS), &limits, false));
-        match pacers[index].next(Slice { index, among }, &limits) {
-            Next::Here(turn) => Ok(pacers[index].pace(|pace| pace.permit(turn, CHUNK_BYTES as usize, &limits))),
+        assert!(shared[index].pass(at(NOW_MS), &limits, false));
+        match shared[index].next(Slice { index, among }, &limits) {
+            Next::Here(turn) => Ok(shared[index].pace(|pace| pace.permit(turn, CHUNK_BYTES as usize, &limits))),
             Next::Elsewhere(group) => Err(Some(group)),
             Next::Nothing => Err(None),
         }

@@ -300,7 +300,7 @@ impl World {
             crate::invariants::check(core);
             let most = 2 * (self.limits.copy_bytes + CHUNK_MAX);
             assert!(
-                core.node_state.pacer.most_under_way() <= most,
+                core.node_state.shared.most_under_way() <= most,
                 "copies to a node are bounded for all groups together"
             );
         }
