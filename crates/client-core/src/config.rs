@@ -30,7 +30,7 @@ pub struct Config {
     pub metadata_cache_entries: usize,
     /// The most bytes of flushes in flight.
     pub flush_bytes_in_flight: u64,
-    /// The most flushes in flight.
+    /// The most flushes in flight. The default is many times the usual number of groups, so that envelopes fill.
     pub flush_requests_in_flight: usize,
     /// The most metadata mutations in flight.
     pub mutations_in_flight: usize,
@@ -78,7 +78,7 @@ impl Config {
             read_cache_bytes: 64 * MIB,
             metadata_cache_entries: 400_000,
             flush_bytes_in_flight: 16 * MIB,
-            flush_requests_in_flight: 256,
+            flush_requests_in_flight: 4096,
             mutations_in_flight: 256,
             early_changes: EARLY_LEFT_MAX,
             read_ahead_bytes: 8 * MIB,
