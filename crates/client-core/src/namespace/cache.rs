@@ -144,6 +144,11 @@ impl NameCache {
         self.nodes.get(&inode).is_some_and(|node| node.directory.is_complete())
     }
 
+    /// The position that an unfinished listing of a directory has reached.
+    pub fn listed_to(&self, inode: InodeId) -> Option<u64> {
+        self.nodes.get(&inode)?.directory.listed_to()
+    }
+
     /// Whether this page is missing from a cached directory, and would begin or continue its listing.
     pub fn extends_listing(&self, inode: InodeId, after: u64, limit: usize) -> bool {
         self.nodes.get(&inode).map(|node| &node.directory).is_some_and(|directory| {

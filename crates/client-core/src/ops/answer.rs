@@ -146,7 +146,7 @@ fn continue_with(
 ) -> Result<(), End> {
     match (tag.purpose, result) {
         (Purpose::Session(_) | Purpose::Prefetch, _) => {}
-        (Purpose::Listing(inode), _) => prefetch::on_listed(cx, inode),
+        (Purpose::Listing(inode, after), _) => prefetch::on_listed(cx, inode, after),
         (Purpose::File(inode, purpose), result) => of_file(cx, inode, purpose, result),
         (Purpose::Reply(id), result) => lookup::reply(cx, id, result),
         (Purpose::Done(id), result) => cx.sink.complete(id, result.map(|_| Reply::Done)),

@@ -82,7 +82,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         Purpose::File(..) | Purpose::SizeBatch(_) | Purpose::AsyncBatch => false,
         Purpose::Session(_)
         | Purpose::Prefetch
-        | Purpose::Listing(_)
+        | Purpose::Listing(..)
         | Purpose::OpenCreated(..)
         | Purpose::Open(..)
         | Purpose::AwaitOpen(..)

@@ -11,9 +11,9 @@ use holdfast_types::InodeId;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Attributes, FileKind, Query};
 
-/// The smallest and the largest directory that is listed to save lookups, in entries. By eye: other requests wait
-/// while the leader lists.
+/// The smallest directory that is listed to save lookups, in entries.
 const LISTED_MIN: u64 = 32;
+/// A larger directory is listed in pages of this many entries. By eye: other requests wait while the leader lists.
 pub(super) const LISTED_MAX: u64 = 4096;
 /// A listing of this many entries costs about as much as one lookup. By eye.
 const ENTRIES_PER_LOOKUP: u64 = 128;
@@ -45,7 +45,7 @@ pub(super) fn listing_for(cx: &mut Mount, query: &Query) -> Option<InodeId> {
     let (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }) = *query else { return None };
     if !cx.walk.is_in_flight(inode) && matches!(query, Query::Lookup { .. }) && saves_lookups(cx, inode) {
         cx.leases.demand.pause(inode, Wait::Unlisted, cx.sink.now());
-        list(cx, inode);
+        list(cx, inode, 0);
     }
     cx.walk.is_in_flight(inode).then_some(inode)
 }
@@ -60,7 +60,8 @@ fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
     // Creates need to know the free names of a leased directory, however small it is.
     let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
     let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
-    is_worth && size <= LISTED_MAX && streak >= 3 + size / ENTRIES_PER_LOOKUP
+    let fits = size <= LISTED_MAX.max(cx.config.metadata_cache_entries as u64 / 4);
+    is_worth && fits && streak >= 3 + size / ENTRIES_PER_LOOKUP
 }
 
 /// Sends the listings that a walk has paid for.
@@ -71,17 +72,24 @@ pub(super) fn advance(cx: &mut Mount) {
             cx.names.peek(inode).is_some_and(is_small) && !cx.names.is_complete(inode) && !cx.log.changes(inode)
         };
         let Some(inode) = cx.walk.next_ahead(cx.sink.now(), is_wanted) else { return };
-        list(cx, inode);
+        list(cx, inode, 0);
     }
 }
 
-fn list(cx: &mut Mount, inode: InodeId) {
-    let limit = (2 * cx.names.peek(inode).map_or(0, |known| known.size) + LISTED_MIN) as u32;
+fn list(cx: &mut Mount, inode: InodeId, after: u64) {
+    let size = cx.names.peek(inode).map_or(0, |known| known.size);
+    let limit = if size <= LISTED_MAX { 2 * size + LISTED_MIN } else { LISTED_MAX } as u32;
     cx.walk.on_sent(inode);
-    request::query(cx, Query::ReadDirectory { inode, after: 0, limit, plus: true }, Purpose::Listing(inode));
+    request::query(cx, Query::ReadDirectory { inode, after, limit, plus: true }, Purpose::Listing(inode, after));
 }
 
-pub(super) fn on_listed(cx: &mut Mount, inode: InodeId) {
+/// Asks for the next page if the cache has kept the one that follows `after`, and wakes the calls that waited.
+pub(super) fn on_listed(cx: &mut Mount, inode: InodeId, after: u64) {
     cx.walk.on_answer(inode);
+    let has_pages = cx.names.peek(inode).is_some_and(|known| known.size > LISTED_MAX);
+    let goes_on = has_pages && cx.leases.cover(cx.now()) != Cover::None;
+    if let Some(next) = cx.names.listed_to(inode).filter(|next| goes_on && *next > after) {
+        list(cx, inode, next);
+    }
     cx.sink.calls.wake(&WaitFor::Listing(inode));
 }

@@ -26,8 +26,8 @@ pub(crate) enum Purpose {
     Done(CallId),
     /// The answer only fills the cache.
     Prefetch,
-    /// A listing that fills the cache. The calls that miss in the directory wait for it.
-    Listing(InodeId),
+    /// A listing that fills the cache, from after this position. The calls that miss in the directory wait for it.
+    Listing(InodeId, u64),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.

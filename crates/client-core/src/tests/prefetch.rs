@@ -69,6 +69,16 @@ fn a_large_directory_is_fetched_once_and_then_cached() {
 }
 
 #[test]
+fn lookups_in_a_large_directory_become_a_listing_in_pages() {
+    let mut world = cold(|world| add_files(world, ROOT, 8300));
+    for n in 0..8300 {
+        world.ask(Call::Lookup { parent: ROOT, name: name(&format!("f{n}")) }).expect("found");
+    }
+    world.ask(Call::Lookup { parent: ROOT, name: name("absent") }).expect_err("it was never made");
+    assert!(world.service.queries < 80, "{} queries for 8,300 lookups", world.service.queries);
+}
+
+#[test]
 fn a_partial_listing_does_not_hide_an_entry_that_a_rename_has_replaced() {
     let mut world = cold(|world| add_files(world, ROOT, 4300));
     page(&mut world, ROOT, 0);
