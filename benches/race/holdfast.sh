@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Holdfast as it is deployed: three server hosts and two client hosts, each a network namespace on a bridge. Every
 # message crosses QUIC or TLS.
-#   start | delay MS | mount | neighbour | snapshots       race.sh runs it, and sets the variables below
+#   start | delay MS | mount | neighbour | snapshots       race.sh runs it, and sets LAB, HOLDFAST and MOUNT_HOST
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
-: "${LAB:?}" "${HOLDFAST:?}" "${MOUNT_HOST:?}" "${MOUNT_OPTIONS:?}"
+: "${LAB:?}" "${HOLDFAST:?}" "${MOUNT_HOST:?}"
 export HOLDFAST_CLUSTER=$LAB/cluster/cluster.toml
 
 on() {
@@ -41,7 +41,7 @@ start)
     wait_for on 4 "$HOLDFAST" admin status
     ;;
 delay) for n in 1 2 3 4 5; do on $n "$(dirname "$0")/delay.py" eth0 "$2"; done ;;
-mount) on "$MOUNT_HOST" "$HOLDFAST" mount main "$LAB/mnt" -o "$MOUNT_OPTIONS" --background ;;
+mount) on "$MOUNT_HOST" "$HOLDFAST" mount main "$LAB/mnt" --background ;;
 snapshots)
     mkdir "$LAB/mnt/history"
     for n in $(seq 100); do

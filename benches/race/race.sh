@@ -6,11 +6,11 @@
 #   --delay-ms MS       delay each packet between hosts, so that a round trip takes twice that long
 #   --idle-seconds S    leave each system idle for S seconds and measure the next S, before and after its benchmark
 #
-# Systems: disk, one-mount, two-hosts, snapshots, storage-host, io-uring, tenfold, gluster, moosefs, ceph. `storage-host`
-# has its mount on a server host. `io-uring` is one-mount with `-o io_uring`. `tenfold` is one-mount at ten times the
-# sizes, with one repeat. `snapshots` is one-mount on a volume that has 100 snapshots, each with changes of its own. In
-# two-hosts, a second host lists the root and writes in its own directory. The contended rows use that host's mount. A
-# peer gets its second mount just before those rows, and one-mount has none.
+# Systems: disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph. `storage-host` has its
+# mount on a server host. `tenfold` is one-mount at ten times the sizes, with one repeat. `snapshots` is one-mount on a
+# volume that has 100 snapshots, each with changes of its own. In two-hosts, a second host lists the root and writes in
+# its own directory. The contended rows use that host's mount. A peer gets its second mount just before those rows, and
+# one-mount has none.
 #
 # Each system runs in its own mount, network and PID namespaces. It reaches no other host, and ends with its benchmark.
 # Its script takes `start` or `mount`, works in the directory $LAB, and mounts on $LAB/mnt unless given a directory.
@@ -42,12 +42,11 @@ measure() {
     # The copy has the name that $programs expects, and a build during the race cannot replace it.
     [ "$name" = "$system" ] || HOLDFAST=$BEFORE
     cp "$HOLDFAST" "$LAB/holdfast"
-    export HOLDFAST=$LAB/holdfast MOUNT_HOST=4 MOUNT_OPTIONS=rw
+    export HOLDFAST=$LAB/holdfast MOUNT_HOST=4
     case $system in
     disk) exec "${bench[@]}" --label "$*" --second "$LAB/mnt" ;;
     one-mount | snapshots) script=$here/holdfast.sh ;;
     storage-host) script=$here/holdfast.sh MOUNT_HOST=1 ;;
-    io-uring) script=$here/holdfast.sh MOUNT_OPTIONS=io_uring ;;
     tenfold)
         script=$here/holdfast.sh
         bench+=(--scale 10 --repeats 1)
@@ -136,17 +135,13 @@ for system in "${systems[@]}"; do
     one-mount-before | two-hosts-before | snapshots-before | storage-host-before | tenfold-before)
         [ -n "$BEFORE" ] || refuse "$system needs --before BINARY"
         ;;
-    io-uring)
-        grep -qsx Y /sys/module/fuse/parameters/enable_uring ||
-            refuse "io-uring needs Linux 6.14 with the module parameter fuse.enable_uring=1"
-        ;;
     gluster | moosefs | ceph)
         for package in ${packages[$system]}; do
             [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
         done
         ;;
     *)
-        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, storage-host, io-uring, tenfold, gluster, moosefs, ceph" >&2
+        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph" >&2
         exit 2
         ;;
     esac

@@ -13,13 +13,7 @@ from pathlib import Path
 PEERS = {"gluster": "GlusterFS", "moosefs": "MooseFS", "ceph": "CephFS"}
 TITLES = {**PEERS, "disk": "local disk"}
 # Each system with the one that it differs from in a single respect. So does every system from its `-before`.
-VARIANTS = (
-    ("storage-host", "one-mount"),
-    ("io-uring", "one-mount"),
-    ("snapshots", "one-mount"),
-    ("one-mount", "disk"),
-    ("two-hosts", "disk"),
-)
+VARIANTS = (("storage-host", "one-mount"), ("snapshots", "one-mount"), ("one-mount", "disk"), ("two-hosts", "disk"))
 MISSING = "–"
 
 # A table's column: its heading, and its cell for each row that has one.
