@@ -4,11 +4,12 @@ use super::open::Record;
 use super::size::WriteAttributes;
 use super::state::File;
 use super::writeback::Flush;
-use crate::journal::{FileRecord, FileState, Journal, Loss};
+use crate::journal::{FileRecord, FileState, Journal, Loss, StoredWrite};
 use crate::lease::Leases;
-use crate::memory::{Key, Kind};
+use crate::memory::{Key, Kind, Memory};
 use bytes::Bytes;
-use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +91,7 @@ fn state_of(file: &File, leases: &Leases) -> FileState {
 }
 
 /// Restores a file that was just added to the table.
-pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestamp>, is_shared: bool) {
+pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestamp>) {
     if state.is_gone {
         file.on_gone();
     } else {
@@ -99,10 +100,7 @@ pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestam
     file.open.note(Record::Maybe, state.is_recorded_writer);
     file.size.set_reserved(state.is_reserved);
     file.size.restore(WriteAttributes { mtime, clear_set_ids: state.clear_set_ids, sparse: state.sparse });
-    // The end of a contended file follows from its journaled writes.
-    if !is_shared || state.delegated.is_some() {
-        file.size.extend(state.uncommitted_end);
-    }
+    file.size.extend(state.uncommitted_end);
     if let Some(error) = state.error {
         file.losses.add(error.into(), false, []);
     }
@@ -119,18 +117,23 @@ pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Ins
     }
 }
 
-/// Turns restored bytes into a contended write that storage has, unless they were overwritten since. Sending them again
-/// could undo another host's write.
-pub(crate) fn restore_stored(file: &mut File, start: u64, data: &Bytes, generation: Generation, sequence: Sequence) {
-    let end = start + data.len() as u64;
-    let (mut at, mut is_same) = (start, start < end);
-    file.data.overlay_dirty(start, end, |from, bytes| {
-        is_same &= from == at && data[(from - start) as usize..][..bytes.len()] == bytes;
-        at = from + bytes.len() as u64;
-    });
-    if is_same && at == end {
-        let flush = file.data.take(start, end, generation);
-        file.restore_stored(generation, end);
-        file.data.push_unconfirmed(Flush { sequence: Some(sequence), ..flush });
+/// Turns restored bytes into a contended write that storage has, except where they were overwritten since. Sending them
+/// again could undo another host's write. Call it for the newest write first.
+pub(crate) fn restore_stored(file: &mut File, memory: &Memory, write: &StoredWrite) {
+    let written = ByteRange::new(write.start, write.start + write.data.len() as u64);
+    let records = memory.all_of(Kind::Bytes, file.inode().0);
+    for (at, piece) in records.flat_map(|(key, value)| value.data.iter().map(|piece| (key.2, piece))) {
+        let part = ByteRange::new(at, at + piece.len() as u64).within(written);
+        if part.is_empty() {
+            continue;
+        }
+        // Storage has the old bytes of an overwritten part, which a punched hole must remove.
+        file.restore_stored(write.chunk.generation, part.end);
+        let slice = |bytes: &Bytes, at: u64| bytes.slice((part.start - at) as usize..(part.end - at) as usize);
+        let dirty: u64 = file.data.dirty().ranges(part).map(ByteRange::bytes).sum();
+        if dirty == part.bytes() && slice(piece, at) == slice(&write.data, write.start) {
+            let flush = file.data.take(part.start, part.end, write.chunk.generation);
+            file.data.push_unconfirmed(Flush { sequence: Some(write.sequence), ..flush });
+        }
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::error::ClientError;
 use crate::memory::{Key, Kind};
-use holdfast_types::{Generation, LogIndex, MapVersion, SessionId};
+use bytes::Bytes;
+use holdfast_types::{ChunkKey, Generation, LogIndex, MapVersion, Sequence, SessionId};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome, VolumeRecord};
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,15 @@ pub(crate) enum CachedReply {
     Zeroed { size: Option<u64> },
     /// It has consumed the report of a lost write.
     Failed { call: String, why: Loss },
+}
+
+/// A contended write that storage has, read back from the record of its request.
+pub(crate) struct StoredWrite {
+    pub sequence: Sequence,
+    pub chunk: ChunkKey,
+    /// Its offset in the file.
+    pub start: u64,
+    pub data: Bytes,
 }
 
 /// A file in use. The time of its last write changes often, and has a record of its own.

@@ -170,7 +170,7 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
     for (Key(_, inode, _), value) in left.memory.of(Kind::File) {
         let Ok(FileRecord { base, state }) = value.read() else { continue };
         let mtime = left.memory.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
-        snapshot::restore(cache::file(cx, &base, LogIndex(0)), &state, mtime, is_shared);
+        snapshot::restore(cache::file(cx, &base, LogIndex(0)), &state, mtime);
         if let Some(seq) = state.delegated.filter(|_| is_shared) {
             cx.leases.table.grant(Scope::Inode(base.inode), Rights::DELEGATION, seq.0, now);
         }
@@ -208,10 +208,10 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         cx.sink.journal.remove(Key(Kind::Change, sequence.0, 0));
         cx.files.get_mut(chunk.inode).into_iter().for_each(|file| file.restore_stored(chunk.generation, end));
     }
-    for (sequence, chunk, start, data) in left.contended {
-        cx.files.snapshots.on_stored(&mut cx.sink.journal, chunk.inode, sequence);
-        let Some(file) = cx.files.touch(chunk.inode) else { continue };
-        snapshot::restore_stored(file, start, &data, chunk.generation, sequence);
+    for write in left.contended.values().rev() {
+        cx.files.snapshots.on_stored(&mut cx.sink.journal, write.chunk.inode, write.sequence);
+        let Some(file) = cx.files.touch(write.chunk.inode) else { continue };
+        snapshot::restore_stored(file, &left.memory, write);
     }
     cx.files.touch_all().for_each(|file| cx.buffer.recount(file));
     for (Key(kind, inode, number), value) in left.memory.of(Kind::RangeLocks).chain(left.memory.of(Kind::WholeLocks)) {

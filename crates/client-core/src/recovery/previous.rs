@@ -2,7 +2,7 @@
 
 use crate::call::{CallId, Reopened};
 use crate::error::ClientError;
-use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, final_result};
+use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, StoredWrite, final_result};
 use crate::memory::{Key, Kind, Memory, Value};
 use crate::rpc::StorageRequest;
 use crate::sink::Sink;
@@ -40,8 +40,7 @@ pub(crate) struct Inheritance {
     pub answered: Vec<Sequence>,
     /// The write leases, once the service has listed them.
     pub leases: Option<Vec<InodeId>>,
-    /// Contended writes that storage has, each with its offset in the file.
-    pub contended: Vec<(Sequence, ChunkKey, u64, Bytes)>,
+    pub contended: BTreeMap<Sequence, StoredWrite>,
     /// The other answered changes, each with the end of what it has stored.
     pub stored: Vec<(Sequence, ChunkKey, u64)>,
     /// Files in the answers. The service may have an open or a reservation on record for them.
@@ -203,8 +202,8 @@ impl Recovery {
     }
 
     fn add_contended(&mut self, sequence: Sequence, op: &ChunkOp, payload: &[Bytes]) {
-        let write = start_of(op).map(|(chunk, start)| (sequence, chunk, start, payload.concat().into()));
-        self.inheritance.contended.extend(write);
+        let write = |(chunk, start)| (sequence, StoredWrite { sequence, chunk, start, data: payload.concat().into() });
+        self.inheritance.contended.extend(start_of(op).map(write));
     }
 
     pub fn needs_renewal(&self) -> bool {

@@ -913,6 +913,7 @@ impl Service {
         }
         let done = ChunkAnswer::Done { number: OpNumber::default() };
         match &request.op {
+            ChunkOp::Write { .. } if self.data_seen.contains(&request.sequence) => (done, Bytes::new()),
             ChunkOp::Write { chunk, offset, sums } => {
                 assert_eq!(*sums, holdfast_types::checksum::piece_sums(*offset, payload), "sums fit the bytes");
                 self.full |= self.pool < payload.len() as u64;
@@ -921,6 +922,7 @@ impl Service {
                     return (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new());
                 }
                 self.check_bound(chunk, u64::from(*offset) + payload.len() as u64);
+                self.data_seen.extend(request.contended.then_some(request.sequence));
                 let bytes = self.chunks.entry(*chunk).or_default();
                 let end = *offset as usize + payload.len();
                 bytes.resize(bytes.len().max(end), 0);

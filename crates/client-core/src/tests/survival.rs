@@ -3,7 +3,7 @@
 use super::fake::Service;
 use super::world::{World, config, name};
 use crate::memory::{Change, Kind};
-use crate::{Call, ClientError, Config, Durability, HandleId, Input, Notice, OpenMode, Reply, ZeroMode};
+use crate::{Call, CallId, ClientError, Config, Durability, HandleId, Input, Notice, OpenMode, Reply, ZeroMode};
 use holdfast_types::prng::Prng;
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId};
 use holdfast_wire::lease::{Recall, Recalled};
@@ -11,6 +11,7 @@ use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{NewNode, RenameMode, SetAttributes};
 use holdfast_wire::resume::FENCED;
+use std::ops::Range;
 use std::time::Duration;
 
 fn survivor(seed: u64, caching: bool) -> World {
@@ -393,4 +394,75 @@ fn a_new_worker_does_not_wait_to_resume_at_level_1() {
     world.service.holds_map = false;
     let result = world.ask(Call::GetAttributes { inode });
     assert!(matches!(&result, Err(ClientError::SessionOver { reason }) if reason.contains("level 2")), "{result:?}");
+}
+
+fn write_call(handle: HandleId, offset: u64, data: Vec<u8>) -> Call {
+    Call::Write { handle, offset, data: data.into(), clear_set_ids: false }
+}
+
+/// Starts a contended write of 300 sevens to a new file, and runs until storage has it.
+fn stored_but_unanswered(world: &mut World) -> (InodeId, HandleId, CallId) {
+    world.mount();
+    let (inode, handle) = world.create("f");
+    let call = world.start(write_call(handle, 0, vec![7; 300]));
+    world.run_until("storage to have the write", |w| !w.service.chunks.is_empty());
+    (inode, handle, call)
+}
+
+/// Overwrites one range of a contended write in flight, and punches a hole in another.
+fn overwrite_and_punch(world: &mut World, overwritten: Range<usize>, punched: Range<usize>) {
+    let (inode, handle, first) = stored_but_unanswered(world);
+    let second = world.start(write_call(handle, overwritten.start as u64, vec![8; overwritten.len()]));
+    let (offset, length) = (punched.start as u64, punched.len() as u64);
+    let punch = world.start(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize });
+    for call in [first, second, punch] {
+        world.wait(call).expect("durable");
+    }
+    let mut expected = vec![7; 300];
+    expected[overwritten].fill(8);
+    expected[punched].fill(0);
+    assert_eq!(world.service.content(inode), expected);
+}
+
+#[test]
+fn a_hole_in_a_partly_overwritten_write_survives_a_restart() {
+    kill_anywhere(|world| overwrite_and_punch(world, 0..100, 150..250), false, 10);
+    kill_anywhere(|world| overwrite_and_punch(world, 250..300, 100..200), false, 10);
+}
+
+#[test]
+fn a_hole_at_the_end_of_a_write_keeps_its_size_after_a_restart() {
+    kill_anywhere(|world| overwrite_and_punch(world, 0..100, 200..300), false, 10);
+    kill_anywhere(|world| overwrite_and_punch(world, 0..0, 0..300), false, 10);
+}
+
+#[test]
+fn a_new_worker_does_not_repeat_the_rest_of_a_partly_overwritten_write() {
+    let mut world = survivor(1, false);
+    let (inode, handle, first) = stored_but_unanswered(&mut world);
+    let second = world.start(write_call(handle, 0, vec![8; 100]));
+    world.kill();
+    // Another host writes over the rest.
+    world.service.chunks.values_mut().for_each(|chunk| chunk[100..300].fill(9));
+    for call in [first, second] {
+        world.wait(call).expect("durable");
+    }
+    assert_eq!(world.service.content(inode), [vec![8; 100], vec![9; 200]].concat());
+}
+
+#[test]
+fn a_hole_in_a_wholly_overwritten_write_survives_two_restarts() {
+    for killed_after in 0..40 {
+        let mut world = survivor(1, false);
+        let (inode, handle, first) = stored_but_unanswered(&mut world);
+        let second = world.start(write_call(handle, 0, vec![8; 300]));
+        let punch = world.start(Call::Zero { handle, offset: 100, length: 100, mode: ZeroMode::KeepSize });
+        world.killed_after = Some(killed_after);
+        world.kill();
+        for call in [first, second, punch] {
+            world.wait(call).expect("durable");
+        }
+        let expected = [vec![8; 100], vec![0; 100], vec![8; 100]].concat();
+        assert!(world.service.content(inode) == expected, "killed again after {killed_after} effects");
+    }
 }
