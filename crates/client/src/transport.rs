@@ -5,6 +5,7 @@ use crate::message::Trouble;
 use crate::paths::PathWatch;
 use bytes::Bytes;
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
+use holdfast_rpc::chunks::{self, Caller, Outgoing};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{
@@ -16,7 +17,7 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{self, ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::codec;
-use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed};
+use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
@@ -28,7 +29,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// Connections to one storage node: enough that a large write does not hold up a small read.
@@ -280,12 +281,6 @@ fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Respons
     })
 }
 
-/// The outcome of a storage node's reply that cannot be decoded.
-fn malformed(node: NodeId, error: &dyn std::error::Error) -> Outcome<ChunkReply> {
-    tracing::warn!(%node, %error, "cannot decode a reply");
-    Outcome::untimed(Err(Failure::Malformed))
-}
-
 /// Verifies the checksums of a storage node's answer.
 fn check(request: &ChunkRequest, message: ChunkAnswer, payload: Bytes, delay: Option<Delay>) -> Outcome<ChunkReply> {
     use chunk::Refusal::{NotPrimary, NotServing, OldMap, WrongEpoch};
@@ -407,87 +402,48 @@ impl Transport for Sockets {
                 continue;
             };
             drop(entered);
-            let route = Route { node, peer, paths: Arc::clone(&self.paths), runtime: runtime.clone() };
+            let caller = ChunkCaller { node, paths: Arc::clone(&self.paths), runtime: runtime.clone(), then };
             let (request, pieces) = call.seal();
             let enclosed = Enclosed::new(request, pieces.iter().map(Bytes::len).sum(), trace);
-            let sealed = Sealed { route, enclosed, pieces, timeout, then };
-            if gathers && sealed.enclosed.fits() && matches!(sealed.enclosed.request.op, ChunkOp::Write { .. }) {
-                small.push(sealed);
+            let one = Outgoing { enclosed, pieces, timeout, caller };
+            if gathers && one.enclosed.fits() && matches!(one.enclosed.request.op, ChunkOp::Write { .. }) {
+                small.push((peer, one));
             } else {
-                send_alone(sealed);
+                chunks::send(&peer, [one]);
             }
         }
-        for call in envelope::pack(small, |sealed| (sealed.route.node, &sealed.enclosed)) {
-            match call.len() {
-                1 => call.into_iter().for_each(send_alone),
-                _ => send_together(call),
-            }
+        for call in envelope::pack(small, |(_, one)| (one.caller.node, &one.enclosed)) {
+            let Some(peer) = call.first().map(|(peer, _)| peer.clone()) else { continue };
+            chunks::send(&peer, call.into_iter().map(|(_, one)| one));
         }
     }
 }
 
-/// The way to a storage node.
-#[derive(Clone)]
-struct Route {
+/// Turns the outcome of a request to a storage node into the core's terms.
+struct ChunkCaller {
     node: NodeId,
-    peer: Peer,
     paths: Arc<PathWatch>,
     runtime: Handle,
-}
-
-/// A request to a storage node, with its checksums.
-struct Sealed {
-    route: Route,
-    enclosed: Enclosed,
-    pieces: Vec<Bytes>,
-    timeout: Duration,
     then: Then<ChunkReply>,
 }
 
-fn send_alone(Sealed { route, enclosed, pieces, timeout, then }: Sealed) {
-    let Route { node, peer, paths, runtime } = route;
-    let (trace, request) = (enclosed.trace(), enclosed.request);
-    let (kind, message) = (Kind::Chunk as u16, codec::encode(&request));
-    let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
-    peer.request_pieces_then(frame, pieces, move |answer| match answer {
-        Ok(answer) => then(match codec::decode(&answer.message) {
-            Ok(message) => check(&request, message, answer.payload, answer.delay),
-            Err(error) => malformed(node, &error),
-        }),
-        Err(error) => drop(runtime.spawn(async move {
-            paths.suspect(node);
-            then(Outcome::failed(&error).await);
-        })),
-    });
-}
+impl Caller for ChunkCaller {
+    fn answered(self, request: &ChunkRequest, answer: ChunkAnswer, payload: Bytes, delay: Option<Delay>) {
+        (self.then)(check(request, answer, payload, delay));
+    }
 
-/// Sends requests for one group in an envelope.
-fn send_together(call: Vec<Sealed>) {
-    let Some(Route { node, peer, paths, runtime }) = call.first().map(|first| first.route.clone()) else { return };
-    let deadline = call.iter().map(|sealed| sealed.timeout).min().unwrap_or_default();
-    let requests = call.iter().map(|sealed| sealed.enclosed.clone()).collect();
-    let pieces = call.iter().flat_map(|sealed| sealed.pieces.iter().cloned()).collect();
-    let (kind, message) = (Kind::ChunkEnvelope as u16, codec::encode(&ChunkEnvelope { requests }));
-    let frame = Request { kind, message, payload: Bytes::new(), deadline, trace: TraceContext::default(), lane: None };
-    let sent = Instant::now();
-    peer.request_pieces_then(frame, pieces, move |answer| match answer {
-        Ok(answer) => match envelope::answers(&answer.message, call.len()) {
-            Ok(answers) => {
-                for (Sealed { enclosed, then, .. }, message) in call.into_iter().zip(answers) {
-                    then(check(&enclosed.request, message, Bytes::new(), answer.delay));
-                }
-            }
-            Err(error) => call.into_iter().for_each(|sealed| (sealed.then)(malformed(node, &error))),
-        },
-        // The core would fail the writes, although the node may well take each alone.
-        Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
-            let timeout = deadline.saturating_sub(sent.elapsed());
-            call.into_iter().for_each(|sealed| send_alone(Sealed { timeout, ..sealed }));
-        }
-        Err(error) => drop(runtime.spawn(async move {
+    fn malformed(self, error: &dyn std::error::Error) {
+        tracing::warn!(node = %self.node, %error, "cannot decode a reply");
+        (self.then)(Outcome::untimed(Err(Failure::Malformed)));
+    }
+
+    fn failed(callers: Vec<Self>, error: RpcError) {
+        let Some(first) = callers.first() else { return };
+        let (node, paths, runtime) = (first.node, Arc::clone(&first.paths), first.runtime.clone());
+        runtime.spawn(async move {
             paths.suspect(node);
             let failed = Outcome::<ChunkReply>::failed(&error).await;
-            call.into_iter().for_each(|sealed| (sealed.then)(failed.clone()));
-        })),
-    });
+            callers.into_iter().for_each(|caller| (caller.then)(failed.clone()));
+        });
+    }
 }

@@ -10,6 +10,7 @@ use holdfast_types::ClusterId;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+mod envelopes;
 mod faults;
 mod order;
 mod strangers;

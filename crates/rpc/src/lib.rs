@@ -19,6 +19,7 @@
 mod buffers;
 mod build;
 pub mod ca;
+pub mod chunks;
 mod connection;
 #[cfg(test)]
 mod contract;

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
+use holdfast_rpc::chunks::{self, Caller, Outgoing};
 use holdfast_rpc::{
-    Address, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, TraceContext, Transport,
+    Address, Delay, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, TraceContext, Transport,
 };
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
-use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed};
+use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
@@ -126,10 +127,14 @@ impl Peers {
         // Only the requests of a batch share a floor, and the core makes batches only at feature level 2.
         for call in envelope::pack(jobs, |job| (job.enclosed.request.floor, &job.enclosed)) {
             let Some(first) = call.first() else { continue };
-            match self.storage_peer(first.node, &first.address) {
-                Ok(peer) if call.len() > 1 => send_together(&peer, &self.deliver, call),
-                Ok(peer) => call.iter().for_each(|job| send_alone(&peer, &self.deliver, job)),
-                Err(reason) => fail(&self.deliver, &call, &reason),
+            let peer = self.storage_peer(first.node, &first.address);
+            let call = call.into_iter().map(|ChunkJob { id, enclosed, .. }| {
+                let caller = JobCaller { job: id, deliver: Arc::clone(&self.deliver) };
+                Outgoing { enclosed, pieces: Vec::new(), timeout: CHUNK_DEADLINE, caller }
+            });
+            match peer {
+                Ok(peer) => chunks::send(&peer, call),
+                Err(reason) => call.for_each(|one| one.caller.fail(reason.clone())),
             }
         }
     }
@@ -150,38 +155,33 @@ impl Peers {
     }
 }
 
-fn send_alone(peer: &Peer, deliver: &Deliver, job: &ChunkJob) {
-    let (deliver, message, job) = (Arc::clone(deliver), codec::encode(&job.enclosed.request), job.id);
-    peer.call_then(Kind::Chunk as u16, message, Bytes::new(), CHUNK_DEADLINE, move |result| {
-        let result = match result {
-            Ok(response) => codec::decode::<ChunkAnswer>(&response.message).map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        deliver(Input::ChunkDone { job, result: result.map_err(|reason| ChunkFailure { reason }) });
-    });
+/// Turns the outcome of a job's request into an input.
+struct JobCaller {
+    job: u64,
+    deliver: Deliver,
 }
 
-fn send_together(peer: &Peer, deliver: &Deliver, jobs: Vec<ChunkJob>) {
-    let message = codec::encode(&ChunkEnvelope { requests: jobs.iter().map(|job| job.enclosed.clone()).collect() });
-    let (again, deliver) = (peer.clone(), Arc::clone(deliver));
-    peer.call_then(Kind::ChunkEnvelope as u16, message, Bytes::new(), CHUNK_DEADLINE, move |result| {
-        match result.map(|response| envelope::answers(&response.message, jobs.len())) {
-            Ok(Ok(answers)) => {
-                for (job, answer) in jobs.iter().zip(answers) {
-                    deliver(Input::ChunkDone { job: job.id, result: Ok(answer) });
-                }
-            }
-            Ok(Err(error)) => fail(&deliver, &jobs, &error.to_string()),
-            Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
-                jobs.iter().for_each(|job| send_alone(&again, &deliver, job));
-            }
-            Err(error) => fail(&deliver, &jobs, &error.to_string()),
-        }
-    });
+impl JobCaller {
+    fn fail(self, reason: String) {
+        (self.deliver)(Input::ChunkDone { job: self.job, result: Err(ChunkFailure { reason }) });
+    }
 }
 
-fn fail(deliver: &Deliver, jobs: &[ChunkJob], reason: &str) {
-    for job in jobs {
-        deliver(Input::ChunkDone { job: job.id, result: Err(ChunkFailure { reason: reason.to_owned() }) });
+impl Caller for JobCaller {
+    /// Each call has the whole of [`CHUNK_DEADLINE`].
+    fn timeout_alone(timeout: Duration, _elapsed: Duration) -> Duration {
+        timeout
+    }
+
+    fn answered(self, _: &ChunkRequest, answer: ChunkAnswer, _: Bytes, _: Option<Delay>) {
+        (self.deliver)(Input::ChunkDone { job: self.job, result: Ok(answer) });
+    }
+
+    fn malformed(self, error: &dyn std::error::Error) {
+        self.fail(error.to_string());
+    }
+
+    fn failed(callers: Vec<Self>, error: RpcError) {
+        callers.into_iter().for_each(|caller| caller.fail(error.to_string()));
     }
 }

@@ -1,0 +1,95 @@
+//! Calls to storage nodes: one chunk request, or several in an [envelope](holdfast_wire::envelope).
+//!
+//! Invariants:
+//! * The caller of each request learns exactly one outcome.
+//! * A request is sent again only after the node has refused its envelope as unsupported, which has no effect.
+//! * No caller can cancel a call, because others may share it. It ends with its reply, deadline or connection.
+
+use crate::delay::Delay;
+use crate::error::{Refusal, RpcError};
+use crate::peer::{Peer, Request};
+use bytes::Bytes;
+use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
+use holdfast_wire::codec;
+use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed};
+use holdfast_wire::frame::TraceContext;
+use holdfast_wire::kind::Kind;
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+/// A request to a storage node.
+pub struct Outgoing<C> {
+    /// The request, with its trace and the length of its payload.
+    pub enclosed: Enclosed,
+    /// The payload.
+    pub pieces: Vec<Bytes>,
+    /// How long the caller waits. An envelope has the shortest timeout of its requests.
+    pub timeout: Duration,
+    /// Takes the outcome.
+    pub caller: C,
+}
+
+/// Takes the outcome of one request. Its methods run where the callback of [`Peer::call_then`] does, and must not block.
+pub trait Caller: Sized + Send + 'static {
+    /// The timeout of a request that is sent alone after its envelope, which had `timeout`, was refused after `elapsed`.
+    fn timeout_alone(timeout: Duration, elapsed: Duration) -> Duration {
+        timeout.saturating_sub(elapsed)
+    }
+
+    /// The node has answered. The payload's checksums are not verified yet.
+    fn answered(self, request: &ChunkRequest, answer: ChunkAnswer, payload: Bytes, delay: Option<Delay>);
+
+    /// The reply cannot be decoded, or has the wrong number of answers. The request may have been executed.
+    fn malformed(self, error: &dyn Error);
+
+    /// The call that these callers shared has got no reply.
+    fn failed(callers: Vec<Self>, error: RpcError);
+}
+
+/// Sends requests in one call. Several must be fit to share an envelope, as those that [`envelope::pack`] has grouped.
+pub fn send<C: Caller>(peer: &Peer, requests: impl IntoIterator<Item = Outgoing<C>>) {
+    let mut requests = requests.into_iter();
+    let Some(first) = requests.next() else { return };
+    match requests.next() {
+        None => send_alone(peer, first),
+        Some(second) => send_together(peer, [first, second].into_iter().chain(requests).collect()),
+    }
+}
+
+fn send_alone<C: Caller>(peer: &Peer, Outgoing { enclosed, pieces, timeout, caller }: Outgoing<C>) {
+    let (trace, request) = (enclosed.trace(), enclosed.request);
+    let (kind, message) = (Kind::Chunk as u16, codec::encode(&request));
+    let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
+    peer.request_pieces_then(frame, pieces, move |reply| match reply {
+        Ok(reply) => match codec::decode(&reply.message) {
+            Ok(answer) => caller.answered(&request, answer, reply.payload, reply.delay),
+            Err(error) => caller.malformed(&error),
+        },
+        Err(error) => C::failed(vec![caller], error),
+    });
+}
+
+fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
+    let deadline = call.iter().map(|one| one.timeout).min().unwrap_or_default();
+    let requests = call.iter().map(|one| one.enclosed.clone()).collect();
+    let pieces = call.iter().flat_map(|one| one.pieces.iter().cloned()).collect();
+    let (kind, message) = (Kind::ChunkEnvelope as u16, codec::encode(&ChunkEnvelope { requests }));
+    let frame = Request { kind, message, payload: Bytes::new(), deadline, trace: TraceContext::default(), lane: None };
+    let (again, sent) = (peer.clone(), Instant::now());
+    peer.request_pieces_then(frame, pieces, move |reply| match reply {
+        Ok(reply) => match envelope::answers(&reply.message, call.len()) {
+            Ok(answers) => {
+                for (one, answer) in call.into_iter().zip(answers) {
+                    one.caller.answered(&one.enclosed.request, answer, Bytes::new(), reply.delay);
+                }
+            }
+            Err(error) => call.into_iter().for_each(|one| one.caller.malformed(&error)),
+        },
+        // The callers would fail the requests, although the node may well take each alone.
+        Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
+            let timeout = C::timeout_alone(deadline, sent.elapsed());
+            call.into_iter().for_each(|one| send_alone(&again, Outgoing { timeout, ..one }));
+        }
+        Err(error) => C::failed(call.into_iter().map(|one| one.caller).collect(), error),
+    });
+}
