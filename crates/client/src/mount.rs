@@ -24,7 +24,7 @@ use holdfast_client_core::{
     Call, CallId, ClientCore, ClientError, Effect, Failure, Input, LostFile, Memory, Notice, PageLease, Reopened,
     Reply, Ticket,
 };
-use holdfast_rpc::Cork;
+use holdfast_rpc::{Cork, Role};
 use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::extensions::Extensions;
@@ -342,6 +342,13 @@ impl Drop for CancelOnDrop<'_> {
     }
 }
 
+/// A message of a step. The send takes `unsent`, and leaves what is needed to fail the message after a panic.
+struct Sending {
+    ticket: Ticket,
+    message: Message,
+    unsent: Option<(Flight, Effect)>,
+}
+
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(|_| exit_after_panic())
@@ -384,11 +391,13 @@ impl Shared {
                     let answer = self.transport.metadata(server, envelope, deadline.since(now()));
                     state_ref.held.insert(ticket, self.hold(ticket, flight, answer));
                 }
-                Effect::SendMetadata { server, ref envelope, .. } => {
-                    sends.push((state_ref.flights.sending(Message::to_metadata(server, envelope)), effect));
+                Effect::SendMetadata { ticket, server, ref envelope, .. } => {
+                    let flight = state_ref.flights.sending(Message::to_metadata(server, envelope));
+                    sends.push(Sending { ticket, message: flight.message, unsent: Some((flight, effect)) });
                 }
-                Effect::SendChunk { ref call, .. } => {
-                    sends.push((state_ref.flights.sending(Message::to_storage(call)), effect))
+                Effect::SendChunk { ticket, ref call, .. } => {
+                    let flight = state_ref.flights.sending(Message::to_storage(call));
+                    sends.push(Sending { ticket, message: flight.message, unsent: Some((flight, effect)) });
                 }
                 // Only long polls need aborting. Other unwanted requests end at their deadlines.
                 Effect::Forget { ticket } => {
@@ -445,19 +454,23 @@ impl Shared {
     }
 
     /// Sends a step's messages. If that panics, tells the core that their servers are unreachable, so that it retries.
-    fn send_contained(self: &Arc<Self>, sends: Vec<(Flight, Effect)>) {
-        let all: Vec<_> = sends.iter().filter_map(|(flight, effect)| Some((unsent(effect)?, flight.message))).collect();
-        if contained("a message was not sent", || self.send(sends)) {
+    fn send_contained(self: &Arc<Self>, mut sends: Vec<Sending>) {
+        if contained("a message was not sent", || self.send(sends.iter_mut().filter_map(|one| one.unsent.take()))) {
             return;
         }
         Cork::flush();
-        for ((ticket, input), message) in all {
+        for Sending { ticket, message, .. } in sends {
             self.waits.ended(ticket, &message, Some(&Trouble::of(Failure::Unreachable)), std::time::Instant::now());
+            let input = if message.to.role == Role::Storage {
+                Input::ChunkAnswer { ticket, result: Err(Failure::Unreachable) }
+            } else {
+                Input::MetadataAnswer { ticket, result: Err(Failure::Unreachable) }
+            };
             self.step(self.lock(), input);
         }
     }
 
-    fn send(self: &Arc<Self>, sends: Vec<(Flight, Effect)>) {
+    fn send(self: &Arc<Self>, sends: impl Iterator<Item = (Flight, Effect)>) {
         let mut chunks = Vec::new();
         for (flight, effect) in sends {
             let (shared, trace) = (Arc::clone(self), flight.trace());
@@ -540,24 +553,6 @@ fn contained(what: &str, work: impl FnOnce()) -> bool {
         tracing::error!(what, "a panic was contained and failed one call; please report it");
     }
     ended
-}
-
-/// The ticket and the input that tell the core that this message could not be sent.
-fn unsent(effect: &Effect) -> Option<(Ticket, Input)> {
-    match effect {
-        Effect::SendMetadata { ticket, .. } => {
-            Some((*ticket, Input::MetadataAnswer { ticket: *ticket, result: Err(Failure::Unreachable) }))
-        }
-        Effect::SendChunk { ticket, .. } => {
-            Some((*ticket, Input::ChunkAnswer { ticket: *ticket, result: Err(Failure::Unreachable) }))
-        }
-        Effect::Remember(_)
-        | Effect::Complete { .. }
-        | Effect::SetTimer { .. }
-        | Effect::Notify(_)
-        | Effect::Expire(_)
-        | Effect::Forget { .. } => None,
-    }
 }
 
 /// Whether the server may hold the request for as long as another owner keeps a lock or an open file.

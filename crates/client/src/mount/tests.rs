@@ -26,6 +26,8 @@ struct Stub {
     lookups: AtomicU64,
     /// Lookups are not answered.
     silent: AtomicBool,
+    /// Sending the next lookup panics.
+    panics: AtomicBool,
 }
 
 struct StubTransport(Arc<Stub>);
@@ -122,6 +124,8 @@ impl Transport for StubTransport {
 
     fn metadata(&self, _: ServerId, envelope: Envelope, timeout: Duration) -> Boxed<Result<Answer, Failure>> {
         let stub = Arc::clone(&self.0);
+        let is_lookup = matches!(envelope.request, Request::Query(Query::Lookup { .. }));
+        assert!(!(is_lookup && stub.panics.swap(false, Ordering::SeqCst)), "a panic on purpose");
         Box::pin(async move {
             let result = tokio::time::timeout(timeout, respond(stub, envelope.request, timeout)).await;
             let result = result.map_err(|_| Failure::TimedOut)?;
@@ -229,6 +233,16 @@ async fn panicking_completion_spares_other_calls() {
     // Ending the session completes all three calls, in one step and in order.
     client.unmount().await.expect("unmounts");
     assert_eq!(receiver.iter().collect::<Vec<_>>(), [("first", true), ("third", true)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_whose_send_panics_is_sent_again() {
+    let stub = Arc::new(Stub::default());
+    let (client, _notices) = Client::start(config("main"), transport(&stub)).await.expect("mounts");
+    stub.panics.store(true, Ordering::SeqCst);
+    let answer = tokio::time::timeout(Duration::from_secs(20), client.ask(lookup("a"))).await.expect("in time");
+    assert_eq!(answer, Err(NamespaceError::NotFound.into()));
+    assert!(!stub.panics.load(Ordering::SeqCst), "the first send has panicked");
 }
 
 /// The test runs itself again, because its process has to exit.
