@@ -176,6 +176,9 @@ impl Cleaner {
     /// Starts jobs for the queue rows that have none. The jobs that clients wait for have their own room, so that a
     /// backlog of purges does not delay them.
     fn find_jobs(&mut self, cx: &VolumesContext<'_>) {
+        if !self.unscanned.waited_for && !self.unscanned.purges {
+            return;
+        }
         let waited_for = self.jobs.keys().take_while(|target| target.is_waited_for()).count();
         let room_for_purges = self.unscanned.purges.then(|| self.room(waited_for..self.jobs.len())).flatten();
         if let Some(room) = self.unscanned.waited_for.then(|| self.room(0..waited_for)).flatten() {
