@@ -139,6 +139,11 @@ impl NameCache {
         Some((entries, end))
     }
 
+    /// The most entries that a listing may bring: a quarter of the cache. A larger page is not kept.
+    pub fn listing_entries_max(&self) -> usize {
+        self.limit / 4
+    }
+
     /// Whether all of a directory's names are cached.
     pub fn is_complete(&self, inode: InodeId) -> bool {
         self.nodes.get(&inode).is_some_and(|node| node.directory.is_complete())
@@ -302,7 +307,7 @@ impl NameCache {
         end: bool,
         at: LogIndex,
     ) {
-        if at >= self.floor_of(inode) && entries.len() <= self.limit / 4 {
+        if at >= self.floor_of(inode) && entries.len() <= self.listing_entries_max() {
             entries.iter().flat_map(|entry| &entry.attributes).for_each(|child| self.put_attributes(child, at));
             self.change(inode, |node| node.directory.put_page(after, entries, end, at));
         }

@@ -47,7 +47,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         if cx.leases.has_volume() || cover == Cover::Read {
             // A large page pays only if the cache serves the next calls from it.
             let is_kept = cx.names.extends_listing(*inode, *after, *limit as usize);
-            let fits = cx.config.metadata_cache_entries as u64 >= 4 * prefetch::LISTED_MAX;
+            let fits = cx.names.listing_entries_max() as u64 >= prefetch::LISTED_MAX;
             let least = if is_kept && fits { prefetch::LISTED_MAX as u32 } else { LIST_ENTRIES };
             (*limit, *plus) = (least.max(*limit), true);
         }

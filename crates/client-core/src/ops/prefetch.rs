@@ -60,7 +60,7 @@ fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
     // Creates need to know the free names of a leased directory, however small it is.
     let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
     let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
-    let fits = size <= LISTED_MAX.max(cx.config.metadata_cache_entries as u64 / 4);
+    let fits = size <= LISTED_MAX.max(cx.names.listing_entries_max() as u64);
     is_worth && fits && streak >= 3 + size / ENTRIES_PER_LOOKUP
 }
 
