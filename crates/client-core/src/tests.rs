@@ -7,6 +7,7 @@ mod caching;
 mod delegations;
 mod early;
 mod fake;
+mod fallocate;
 mod files;
 mod herd;
 mod holes;

@@ -420,26 +420,22 @@ impl<V: Volume> FileSystem<V> {
             self.cache.writes(inode, end);
         }
         let handle = HandleId(handle);
-        let (call, grow_to) = match mode {
-            KEEP_SIZE => (None, None),
-            // Do not zero the last byte: the kernel may hold it in a dirty page, and be writing it back right now.
-            0 if self.writes_back() => {
-                (Some(Call::Zero { handle, offset: end, length: 0, mode: ZeroMode::Extend }), None)
-            }
-            0 => (None, Some(end)),
-            PUNCH_HOLE => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }), None),
-            ZERO_KEEP => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::Clear }), None),
-            ZERO_RANGE => (Some(Call::Zero { handle, offset, length, mode: ZeroMode::Extend }), None),
+        let call = match mode {
+            KEEP_SIZE => None,
+            // An empty range extends the file and changes no byte, which another host may be writing right now.
+            0 => Some(Call::Zero { handle, offset: end, length: 0, mode: ZeroMode::Extend }),
+            PUNCH_HOLE => Some(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }),
+            ZERO_KEEP => Some(Call::Zero { handle, offset, length, mode: ZeroMode::Clear }),
+            ZERO_RANGE => Some(Call::Zero { handle, offset, length, mode: ZeroMode::Extend }),
             _ => return reply.error(Errno::OPNOTSUPP),
         };
-        let then = move |fs: &Arc<Self>, reply: Reply| match (call, grow_to) {
+        let then = move |fs: &Arc<Self>, reply: Reply| match call {
             // Zeroing gives the range's space back to the pool.
-            (Some(call), _) if mode & ZERO_RANGE != 0 => {
+            Some(call) if mode & ZERO_RANGE != 0 => {
                 fs.ask(reply, call, move |fs, reply, _| fs.ask_done(reply, Call::Allocate { handle, offset, length }));
             }
-            (Some(call), _) => fs.ask_done(reply, call),
-            (None, Some(end)) => fs.grow(reply, inode, handle, end),
-            (None, None) => fs.touch(reply, inode),
+            Some(call) => fs.ask_done(reply, call),
+            None => fs.touch(reply, inode),
         };
         let then = move |fs: &Arc<Self>, reply: Reply| {
             fs.drop_privileges(reply, inode, fs.changer(caller, None), then);
@@ -516,17 +512,5 @@ impl<V: Volume> FileSystem<V> {
     fn touch(self: &Arc<Self>, reply: Reply, inode: InodeId) {
         let set = SetAttributes { mtime: Some(SetTime::Now), ..SetAttributes::default() };
         self.ask_done(reply, Call::SetAttributes { inode, set });
-    }
-
-    /// Extends a file to at least `end` bytes. Setting the size could truncate another host's concurrent append, so
-    /// this zeroes the last byte instead, and only if the file is shorter.
-    fn grow(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: HandleId, end: u64) {
-        self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
-            Answered::Attributes(attributes) if attributes.size >= end => fs.touch(reply, inode),
-            Answered::Attributes(_) => {
-                fs.ask_done(reply, Call::Zero { handle, offset: end - 1, length: 1, mode: ZeroMode::Extend });
-            }
-            _ => unexpected(reply),
-        });
     }
 }

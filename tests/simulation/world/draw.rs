@@ -1,8 +1,8 @@
 //! Random arguments for the calls of the client workload.
 
-use super::blocks::{REGION, SLOTS, offset_of};
+use super::blocks::{REGION, SLOT_BYTES, SLOTS, offset_of};
 use bytes::Bytes;
-use holdfast_client_core::Call;
+use holdfast_client_core::{Call, HandleId, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_types::prng::Prng;
 use holdfast_wire::namespace::{SetAttributes, XattrMode};
@@ -46,4 +46,18 @@ pub(super) fn xattr(prng: &mut Prng, inode: InodeId, number: u64) -> Call {
         3 => Call::ListXattrs { inode },
         _ => Call::GetXattr { inode, name },
     }
+}
+
+/// An `fallocate` that may extend the file, and that zeroes a run or no byte.
+pub(super) fn extension(handle: HandleId, prng: &mut Prng) -> Call {
+    let run = run(prng);
+    let length = if prng.chance(1, 2) { (run.end - run.start) * SLOT_BYTES } else { 0 };
+    Call::Zero { handle, offset: offset_of(run.start), length, mode: ZeroMode::Extend }
+}
+
+/// An `fallocate` that punches a hole.
+pub(super) fn hole(handle: HandleId, prng: &mut Prng) -> Call {
+    let run = run(prng);
+    let length = (run.end - run.start) * SLOT_BYTES;
+    Call::Zero { handle, offset: offset_of(run.start), length, mode: ZeroMode::KeepSize }
 }

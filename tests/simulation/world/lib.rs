@@ -262,7 +262,7 @@ impl Sim {
         let clients = (0..4).map(|at| Client {
             actor: actor(&mut world),
             mount: None,
-            script: Script::new(Prng::new(seed).fork(500 + at), at as usize == AUDITOR),
+            script: Script::new(Prng::new(seed).fork(500 + at), at as usize == AUDITOR, setup.extends),
             mounts: 0,
             host: if setup.directed { 0 } else { Prng::new(seed).fork(600 + at).below(6) },
             tune: std::convert::identity,

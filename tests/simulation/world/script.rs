@@ -8,7 +8,7 @@ use super::home::Home;
 use super::locks::Holds;
 use super::{AUDITOR, Local, Phase, Sim};
 use bytes::Bytes;
-use holdfast_client_core::{Call, CallId, ClientError, HandleId, Input, OpenMode, Reply, Seek, ZeroMode};
+use holdfast_client_core::{Call, CallId, ClientError, HandleId, Input, OpenMode, Reply, Seek};
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::lock::Lock;
@@ -57,6 +57,7 @@ pub(super) struct Script {
     /// The auditor's remaining calls.
     pub(super) audit: VecDeque<Call>,
     auditor: bool,
+    extends: bool,
 }
 
 /// A client's mount state.
@@ -73,7 +74,7 @@ pub(super) enum State {
 }
 
 impl Script {
-    pub(super) fn new(prng: Prng, auditor: bool) -> Self {
+    pub(super) fn new(prng: Prng, auditor: bool, extends: bool) -> Self {
         Self {
             prng,
             state: State::Away,
@@ -93,6 +94,7 @@ impl Script {
             appender: Appender::default(),
             audit: VecDeque::new(),
             auditor,
+            extends,
         }
     }
 
@@ -238,11 +240,12 @@ impl Script {
                 inode: self.meeting()?,
                 mode: OpenMode { write: self.prng.chance(1, 2), ..OpenMode::default() },
             },
+            66..70 if self.extends => draw::extension(self.handle()?, &mut self.prng),
             66..80 => self.draw_write(number)?,
             80..95 => self.draw_read()?,
             95..98 => Call::Fsync { inode: self.file()?, handle: None, data_only: self.prng.chance(1, 2) },
             98 => Call::SyncAll,
-            99 => self.draw_zero()?,
+            99 => draw::hole(self.handle()?, &mut self.prng),
             _ => self.draw_lock(slot)?,
         })
     }
@@ -304,12 +307,6 @@ impl Script {
         let meeting = self.files.iter().min().copied().filter(|_| self.prng.chance(2, 3));
         let inode = self.at_home(Home::file).or(meeting).or_else(|| self.file())?;
         Some(self.holds.draw(&mut self.prng, slot, inode))
-    }
-
-    fn draw_zero(&mut self) -> Option<Call> {
-        let (handle, run) = (self.handle()?, draw::run(&mut self.prng));
-        let length = (run.end - run.start) * super::blocks::SLOT_BYTES;
-        Some(Call::Zero { handle, offset: offset_of(run.start), length, mode: ZeroMode::KeepSize })
     }
 }
 

@@ -70,6 +70,8 @@ pub(super) struct Setup {
     pub(super) restores: bool,
     /// Storage nodes have up to three slices, and another number after each restart.
     pub(super) sliced: bool,
+    /// Clients also extend files with `fallocate`.
+    pub(super) extends: bool,
     pub(super) metadata_limits: metadata::Limits,
     pub(super) storage_limits: storage::Limits,
     /// Clients active from the start: three, or one that holds the volume lease for a long time.
@@ -91,10 +93,12 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    /// The setup of a random run. Three seeds in eleven divide their storage nodes, a period that shares no factor with
-    /// the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs need undivided nodes.
+    /// The setup of a random run. Three seeds in eleven divide their storage nodes, and three extend files. That period
+    /// shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs need
+    /// runs with neither.
     pub(super) fn random(seed: u64, bug: Option<InjectedBug>) -> Self {
-        Self { sliced: bug.is_none() && matches!(seed % 11, 2 | 7 | 9), ..Self::of(seed, bug) }
+        let is_among = |residues: [u64; 3]| bug.is_none() && residues.contains(&(seed % 11));
+        Self { sliced: is_among([2, 7, 9]), extends: is_among([1, 4, 7]), ..Self::of(seed, bug) }
     }
 
     pub(super) fn of(seed: u64, bug: Option<InjectedBug>) -> Self {
@@ -143,6 +147,7 @@ impl Setup {
             rots,
             restores: crashes && !rots,
             sliced: false,
+            extends: false,
             metadata_limits,
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },

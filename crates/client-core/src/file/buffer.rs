@@ -105,8 +105,8 @@ impl Buffer {
     }
 
     /// Returns false if the file must wait for its turn.
-    pub fn begin_flush(&mut self, inode: InodeId, bytes: u64) -> bool {
-        if !self.may_flush() {
+    pub fn begin_flush(&mut self, inode: InodeId, bytes: u64, may_wait: bool) -> bool {
+        if may_wait && !self.may_flush() {
             self.throttled.insert(inode);
             return false;
         }

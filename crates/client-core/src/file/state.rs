@@ -414,7 +414,8 @@ impl File {
     }
 
     pub fn await_sync(&mut self, id: CallId, target: u64, data_only: bool, handle: Option<HandleId>, then: Then) {
-        self.syncs.push(Sync { id, target, data_only, end: self.length(), handle, then });
+        let end = self.length().max(self.data.surviving_end());
+        self.syncs.push(Sync { id, target, data_only, end, handle, then });
     }
 
     /// Whether a sync waits for a size commit. With `defers_size` it need not if the service can recover the size. The

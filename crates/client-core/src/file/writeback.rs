@@ -63,7 +63,7 @@ pub(crate) struct WriteBack {
     /// The request in flight confirms this many of them, as far as they end within this size.
     confirming: (usize, u64),
     raced: Vec<Flush>,
-    /// The end of the writes that survived a truncate. The file must be extended to it.
+    /// The file must be extended to this: the end of the writes that survived a truncate, or of an `fallocate`.
     surviving_end: u64,
 }
 
@@ -265,11 +265,15 @@ impl WriteBack {
         self.surviving_end
     }
 
+    pub fn extend_to(&mut self, end: u64) {
+        self.surviving_end = self.surviving_end.max(end);
+    }
+
     pub fn take_surviving_end(&mut self) -> u64 {
         std::mem::take(&mut self.surviving_end)
     }
 
-    /// Whether a write that raced with a truncate has yet to be checked or to extend the file.
+    /// Whether a write that raced with a truncate has yet to be checked, or the file has yet to be extended.
     pub(super) fn has_race(&self) -> bool {
         !self.raced.is_empty() || self.surviving_end > 0
     }
@@ -318,15 +322,10 @@ impl WriteBack {
             if !survived {
                 self.unjournal(flush.start, flush.end);
             } else if flush.generation == generation {
-                self.surviving_end = self.surviving_end.max(flush.end);
+                self.extend_to(flush.end);
                 self.unconfirmed.push(flush);
             }
         }
         oldest
-    }
-
-    #[cfg(test)]
-    pub fn set_surviving_end(&mut self, end: u64) {
-        self.surviving_end = end;
     }
 }

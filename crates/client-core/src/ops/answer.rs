@@ -13,7 +13,7 @@ use crate::payload::ChunkReply;
 use crate::rpc::{MetadataRequest, StorageRequest};
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
-use holdfast_wire::chunk::ChunkAnswer;
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
 use holdfast_wire::lease::Leased;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
@@ -248,7 +248,7 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
             let survived = result.map(|reply| matches!(reply.answer, ChunkAnswer::Made { stands: true }));
             size::on_checked(cx, inode, sequence, survived);
         }
-        StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.is_ok()),
+        StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err()),
     }
     Ok(())
 }
@@ -257,7 +257,7 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
 fn journal_change(cx: &mut Mount, done: &StorageRequest<StoragePurpose>, is_ok: bool) {
     let Some((sequence, chunk)) = done.sequence.zip(done.op.chunk()) else { return };
     match done.tag {
-        StoragePurpose::Replay if !done.is_contended => {}
+        StoragePurpose::Replay if !done.is_contended || matches!(done.op, ChunkOp::Zero { .. }) => {}
         StoragePurpose::Flush { .. } | StoragePurpose::Replay if done.is_contended && is_ok => {
             cx.files.snapshots.on_stored(&mut cx.sink.journal, chunk.inode, sequence);
         }

@@ -4,7 +4,9 @@ use super::mount::Mount;
 use super::{lookup, open, remove};
 use crate::call::{Call, CallId, Durability, Reply};
 use crate::error::ClientError;
-use holdfast_wire::namespace::Outcome;
+use crate::sink::WaitFor;
+use holdfast_types::InodeId;
+use holdfast_wire::namespace::{Outcome, SetAttributes};
 
 /// Returns whether the call is answered or under way by this.
 pub(super) fn answer(cx: &mut Mount, id: CallId, call: &Call) -> bool {
@@ -16,10 +18,19 @@ pub(super) fn answer(cx: &mut Mount, id: CallId, call: &Call) -> bool {
         cx.sink.report_loss(id, ClientError::Dropped);
     } else if let Some(error) = cx.recovery.take_failure(&cx.sink, id) {
         cx.sink.fail(id, error);
+    } else if let Some(inode) = awaits_refresh(cx, id, call) {
+        cx.sink.calls.park(WaitFor::File(inode), id, call.clone());
     } else {
         return answer_again(cx, id, call).is_some();
     }
     true
+}
+
+/// The file of a repeated truncation, if it still has the size from the journal. The reply would show that size.
+fn awaits_refresh(cx: &Mount, id: CallId, call: &Call) -> Option<InodeId> {
+    let Call::SetAttributes { inode, set: SetAttributes { size: Some(_), .. } } = call else { return None };
+    let is_unverified = cx.files.get(*inode).is_some_and(|file| file.fresh.is_unverified());
+    (is_unverified && cx.recovery.has_answer(&cx.sink, id)).then_some(*inode)
 }
 
 fn must_report_drop(cx: &mut Mount, call: &Call, durable: Durability) -> bool {

@@ -138,6 +138,8 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
 pub(super) fn flush_due(cx: &mut Mount, inode: InodeId, policy: &Policy) {
     while let Some(file) = cx.files.get_mut(inode).filter(|_| !cx.pause.is_paused()) {
         let is_urgent = cx.buffer.is_under_pressure() || cx.space.hurries(file);
+        // An append must leave before another host's truncate is known, or it would go to its old offset afterwards.
+        let may_wait = !cx.leases.is_contended(inode) || file.data.dirty().end() <= file.base().size;
         let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
         if awaited.claim || cx.space.has_closers(inode) {
             file.blocks.request_claim();
@@ -146,7 +148,9 @@ pub(super) fn flush_due(cx: &mut Mount, inode: InodeId, policy: &Policy) {
             await_trim(cx, inode);
         }
         match range {
-            Some((start, end)) if cx.buffer.begin_flush(inode, end - start) => flush(cx, inode, start, end, policy),
+            Some((start, end)) if cx.buffer.begin_flush(inode, end - start, may_wait) => {
+                flush(cx, inode, start, end, policy);
+            }
             _ => return,
         }
     }

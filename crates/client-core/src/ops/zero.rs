@@ -5,7 +5,7 @@ use super::purpose::StoragePurpose;
 use super::{cache, request, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
-use crate::file::{Allocated, Change, Content, File, Op, Question, Survey, Then, Zeroing};
+use crate::file::{Allocated, Change, Content, File, Op, Question, Survey, Then, Zeroing, grow};
 use crate::journal::CachedReply;
 use holdfast_types::InodeId;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
@@ -31,23 +31,23 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     if repeated.is_none() && !write::take_space(cx, id, call) {
         return;
     }
+    if let Some(error) = repeated.and_then(|_| cx.recovery.take_zeroing_error(inode)) {
+        return cx.sink.report_loss(id, error);
+    }
     let file = cx.files.touch(inode).expect("a handle keeps its file");
-    match repeated {
-        // The previous worker has zeroed the range. Only the count, the size or the time is left.
+    // If the previous worker has zeroed the range, only the count, the size or the time is left.
+    let zeroing = match repeated {
         Some(None) => {
             free_next(file, Zeroing { id, offset, length, mode });
-            file.await_writes(id, !is_through, Then::Reply(Reply::Done));
+            return file.await_writes(id, !is_through, Then::Reply(Reply::Done));
         }
-        Some(size) => {
-            file.queue.push(Change::Set { id, set: SetAttributes { size, ..Default::default() }, is_part: true })
-        }
-        None => {
-            if is_through {
-                file.fresh.require(file.data.next_number());
-            }
-            file.queue.push(Change::Zero(Zeroing { id, offset, length, mode }));
-        }
+        Some(_) => Zeroing { id, offset: offset + length, length: 0, mode },
+        None => Zeroing { id, offset, length, mode },
+    };
+    if is_through {
+        file.fresh.require(file.data.next_number());
     }
+    file.queue.push(Change::Zero(zeroing));
 }
 
 /// The call has its turn. A large range is surveyed first.
@@ -89,11 +89,18 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     let Some(file) = cx.files.touch(inode) else { return };
     let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
     let (size, is_empty) = ((end > file.length()).then_some(end), offset >= end);
-    if size.is_some() || is_empty {
+    let commits_size = is_through && mode == ZeroMode::Extend;
+    let sets_attributes = !commits_size && (size.is_some() || is_empty);
+    if commits_size {
+        grow(file, end, stamp, cx.sink.now());
+    } else if sets_attributes {
         let set = SetAttributes { size, mtime: is_empty.then_some(SetTime::Now), ..SetAttributes::default() };
         file.queue.push_front(Change::Set { id, set, is_part: true });
     }
     if is_empty {
+        if commits_size {
+            file.await_writes(id, false, Then::Reply(Reply::Done));
+        }
         return;
     }
     if cx.sink.journal.is_on() {
@@ -109,7 +116,7 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     if !parts.is_empty() {
         file.queue.begin(Op::Change { left: parts.len() });
     }
-    if size.is_none() {
+    if !sets_attributes {
         free_next(file, zeroing);
         file.await_writes(id, !is_through, Then::Reply(Reply::Done));
     }

@@ -66,6 +66,8 @@ pub(crate) struct Recovery {
     /// By kernel request: the range of a write, and the size after a zeroing.
     wrote: BTreeMap<u64, (u64, u32)>,
     zeroed: BTreeMap<u64, Option<u64>>,
+    /// By file: why storage has refused the previous worker's zeroing.
+    unzeroed: BTreeMap<InodeId, ClientError>,
 }
 
 impl Recovery {
@@ -189,10 +191,12 @@ impl Recovery {
         self.answers.extend(origin.map(|origin| (origin, (answer.applied, result))));
     }
 
-    pub fn on_chunk_answer<T>(&mut self, done: &StorageRequest<T>, is_ok: bool) {
+    pub fn on_chunk_answer<T>(&mut self, done: &StorageRequest<T>, error: Option<ClientError>) {
         let (sequence, StorageRequest { op, payload, is_contended, .. }) = (done.sequence.unwrap_or_default(), done);
+        let (is_ok, is_zeroing) = (error.is_none(), matches!(op, ChunkOp::Zero { .. }));
         self.unanswered -= 1;
-        if !is_contended {
+        self.unzeroed.extend(op.chunk().filter(|_| is_zeroing).map(|chunk| chunk.inode).zip(error));
+        if !is_contended || is_zeroing {
             let length: usize = payload.iter().map(Bytes::len).sum();
             let end = start_of(op).filter(|_| is_ok).map_or(0, |(_, start)| start + length as u64);
             self.inheritance.stored.extend(op.chunk().map(|chunk| (sequence, chunk, end)));
@@ -250,6 +254,14 @@ impl Recovery {
 
     pub fn take_answer(&mut self, sink: &Sink, id: CallId) -> Option<(LogIndex, Result<Outcome, NamespaceError>)> {
         take(&mut self.answers, || sink.origin(id))
+    }
+
+    pub fn has_answer(&self, sink: &Sink, id: CallId) -> bool {
+        !self.answers.is_empty() && sink.origin(id).is_some_and(|origin| self.answers.contains_key(&origin))
+    }
+
+    pub fn take_zeroing_error(&mut self, inode: InodeId) -> Option<ClientError> {
+        self.unzeroed.remove(&inode)
     }
 
     pub fn take_write(&mut self, sink: &Sink, id: CallId) -> Option<(u64, u32)> {

@@ -88,6 +88,15 @@ impl<T> StorageRequest<T> {
         }
     }
 
+    /// The chunk whose other contended changes it takes turns with.
+    fn turn(&self) -> Option<ChunkKey> {
+        self.op.chunk().filter(|_| self.is_contended)
+    }
+
+    fn is_journaled_at_start(&self) -> bool {
+        self.is_contended || matches!(self.op, ChunkOp::Zero { .. })
+    }
+
     fn journal(&self, journal: &mut Journal) {
         if let Some(sequence) = self.sequence {
             journal.put_with_data(Key(Kind::Change, sequence.0, 0), &(&self.op, self.is_contended), &self.payload);
@@ -149,34 +158,35 @@ impl<T: Copy> StorageRpc<T> {
     /// Starts a request. Returns its sequence if it is a contended change.
     pub fn start(&mut self, journal: &mut Journal, mut request: StorageRequest<T>) -> Option<Sequence> {
         request.sequence = request.op.is_change().then(|| Sequence(journal.issue(Counter::ChunkChange)));
-        if matches!(request.op, ChunkOp::Zero { .. }) {
-            // Even if it must wait for its turn: a new worker does not repeat the call.
+        // Even if it must wait for its turn. A new worker does not repeat a zeroing, and would send a contended write to
+        // the file as it is then, which another host may have truncated.
+        if request.is_journaled_at_start() {
             request.journal(journal);
         }
         let sequence = request.sequence.filter(|_| request.is_contended);
-        let chunk = request.op.chunk().filter(|_| request.is_contended);
-        let number = self.add(request);
-        let is_first = chunk.map(|chunk| self.turns.entry(chunk).or_default()).is_none_or(|turn| {
-            turn.push_back(number);
-            turn.len() == 1
-        });
-        self.due.extend(is_first.then_some(number));
+        self.add(request);
         sequence
     }
 
-    /// Starts a change that the previous worker had sent.
+    /// Starts a change of the previous worker. Call it in the order of their sequences.
     pub fn replay(&mut self, sequence: Sequence, request: StorageRequest<T>) {
-        let number = self.add(StorageRequest { sequence: Some(sequence), was_sent: true, ..request });
-        self.due.push_back(number);
+        // A change that waits for its turn was never sent.
+        let was_sent = request.turn().is_none_or(|chunk| !self.turns.contains_key(&chunk));
+        self.add(StorageRequest { sequence: Some(sequence), was_sent, ..request });
     }
 
-    fn add(&mut self, request: StorageRequest<T>) -> u64 {
+    fn add(&mut self, request: StorageRequest<T>) {
         if let Some(sequence) = request.sequence {
             self.unanswered.entry(request.group).or_default().insert(sequence);
         }
         self.last_number += 1;
-        self.requests.insert(self.last_number, request);
-        self.last_number
+        let number = self.last_number;
+        let is_first = request.turn().map(|chunk| self.turns.entry(chunk).or_default()).is_none_or(|turn| {
+            turn.push_back(number);
+            turn.len() == 1
+        });
+        self.due.extend(is_first.then_some(number));
+        self.requests.insert(number, request);
     }
 
     pub fn next_due(&mut self, now: Instant, map: &ClusterMap) -> Option<Due<T>> {
@@ -197,7 +207,7 @@ impl<T: Copy> StorageRpc<T> {
         let Due { number, target: (node, address, epoch, replica), .. } = due;
         let Some(pending) = self.requests.get_mut(&number) else { return };
         let (ticket, repeated) = (sink.ticket(), std::mem::replace(&mut pending.was_sent, true));
-        if !repeated {
+        if !repeated && !pending.is_journaled_at_start() {
             pending.journal(&mut sink.journal);
         }
         (pending.epoch, pending.attempt, pending.retry_at) = (epoch, Some((node, replica, sink.now())), None);
@@ -308,7 +318,7 @@ impl<T: Copy> StorageRpc<T> {
                 self.unanswered.remove(&done.group);
             }
         }
-        if let Some(chunk) = done.op.chunk().filter(|_| done.is_contended)
+        if let Some(chunk) = done.turn()
             && let Some(turn) = self.turns.get_mut(&chunk)
         {
             turn.retain(|other| *other != number);

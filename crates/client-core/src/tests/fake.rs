@@ -99,6 +99,8 @@ pub struct Service {
     /// The newest floor that each group was told.
     pub floors: BTreeMap<GroupId, Sequence>,
     pub full: bool,
+    /// Storage has no space even for the record of a hole.
+    pub refuses_zeroing: bool,
     /// The volume's limit, and bytes that storage takes yet.
     pub bytes_max: u64,
     pub pool: u64,
@@ -184,6 +186,7 @@ impl Service {
             members_refuse: false,
             floors: BTreeMap::new(),
             full: false,
+            refuses_zeroing: false,
             bytes_max: u64::MAX,
             pool: u64::MAX,
             damaged: 0,
@@ -938,6 +941,7 @@ impl Service {
                 self.set_aside += u64::from(*length);
                 (done, Bytes::new())
             }
+            ChunkOp::Zero { .. } if self.refuses_zeroing => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),
             ChunkOp::Zero { chunk, offset, length } => {
                 if let Some(bytes) = self.chunks.get_mut(chunk) {
                     let end = bytes.len().min((*offset + *length) as usize);

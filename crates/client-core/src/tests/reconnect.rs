@@ -130,3 +130,29 @@ fn an_unmount_that_waits_for_a_refused_resume_fails() {
         assert!(matches!(result, Err(ClientError::SessionOver { .. })), "{killed_after:?}: {result:?}");
     }
 }
+
+/// Stores two requests of a new file without a size commit, and ends the session while a new worker recovers. Returns
+/// the result of the next `fsync`.
+fn stored_and_ended_in_recovery(offsets: [u64; 2]) -> Result<Reply, ClientError> {
+    let mut world = early(1, true);
+    let (inode, _) = make(&mut world, "db", NewNode::File, None);
+    let handle = open(&mut world, inode);
+    world.ask(Call::SyncAll).expect("committed");
+    // The byte in the middle keeps the request at the end from telling storage the size, if that one goes first.
+    world.write(handle, 100, vec![7; 1]).expect("buffered");
+    for offset in offsets {
+        world.write(handle, offset, vec![7; 1 << 20]).expect("buffered");
+        world.run_for(Duration::from_millis(20));
+    }
+    assert_eq!(world.service.inodes[&inode].attributes.size, 0);
+    world.cut = true;
+    world.kill();
+    end(&mut world, Sequence(0));
+    world.ask(fsync(inode, Some(handle)))
+}
+
+#[test]
+fn a_size_that_is_lost_while_a_new_worker_recovers_is_reported() {
+    assert_eq!(stored_and_ended_in_recovery([1 << 20, 0]), DROPPED);
+    assert_eq!(stored_and_ended_in_recovery([0, 1 << 20]), DONE, "the service recovers the size from storage");
+}

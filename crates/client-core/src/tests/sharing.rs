@@ -182,7 +182,7 @@ fn what_stands_beyond_a_cut_by_others_goes_with_a_cut_of_our_own() {
     let row = world.service.inodes.get_mut(&inode).expect("there");
     (row.attributes.size, row.attributes.cuts, row.bound) = (10, 1, 0);
     world.ask(Call::GetAttributes { inode }).expect("asked");
-    world.core.mount().files.get_mut(inode).expect("open").data.set_surviving_end(100_000);
+    world.core.mount().files.get_mut(inode).expect("open").data.extend_to(100_000);
     world.ask(cut(50_000)).expect("longer than 10");
     let held: usize = world.service.chunks.values().map(Vec::len).max().unwrap_or(0);
     assert!(held <= 50_000, "{held} bytes are left");
@@ -352,4 +352,23 @@ fn what_is_written_before_it_is_known_what_others_left_goes_to_what_they_left() 
             assert!(bytes == b"abXYefgh" || bytes == b"abcdefgh", "{bytes:?}");
         }
     }
+}
+
+#[test]
+fn an_append_that_has_its_place_does_not_wait_for_other_files_flushes() {
+    let mut service = Service::new();
+    service.caching = false;
+    let mut world = World::with(1, Config { flush_requests_in_flight: 1, ..config() }, service);
+    world.mount();
+    let ((_, other), (log, _)) = (world.create("other"), world.create("log"));
+    world.write(other, 0, vec![7; 100]).expect("durable");
+    let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode: log, mode }) else { panic!("not opened") };
+    world.hold_chunks = true;
+    let sent = world.sent_chunks;
+    for handle in [other, handle] {
+        world.start(Call::Write { handle, offset: 0, data: vec![8; 10].into(), clear_set_ids: false });
+        world.run_for(Duration::from_millis(100));
+    }
+    assert_eq!(world.sent_chunks - sent, 2);
 }

@@ -14,7 +14,7 @@ use holdfast_wire::resume::FENCED;
 use std::ops::Range;
 use std::time::Duration;
 
-fn survivor(seed: u64, caching: bool) -> World {
+pub(super) fn survivor(seed: u64, caching: bool) -> World {
     let mut service = Service::new();
     service.caching = caching;
     World::with(seed, Config { remember: true, ..config() }, service)
@@ -465,4 +465,39 @@ fn a_hole_in_a_wholly_overwritten_write_survives_two_restarts() {
         let expected = [vec![8; 100], vec![0; 100], vec![8; 100]].concat();
         assert!(world.service.content(inode) == expected, "killed again after {killed_after} effects");
     }
+}
+
+#[test]
+fn no_part_of_an_append_outlives_another_hosts_truncation_during_a_restart() {
+    let mut service = Service::new();
+    service.caching = false;
+    let mut world = World::with(1, Config { remember: true, request_bytes: 4096, ..config() }, service);
+    world.mount();
+    let (inode, _) = world.create("log");
+    let handle = open(&mut world, inode, OpenMode { write: true, append: true, ..OpenMode::default() });
+    world.hold_chunks = true;
+    let append = world.start(write_call(handle, 0, vec![7; 6000]));
+    world.run_until("the first of its two requests", World::are_reads_held);
+    world.kill();
+    let row = world.service.inodes.get_mut(&inode).expect("exists");
+    (row.attributes.generation, row.bound) = (row.attributes.generation.next(), 0);
+    world.service.index += 1;
+    world.release_reads();
+    world.wait(append).expect("it came before the truncation");
+    assert_eq!(world.service.content(inode).len(), 0);
+}
+
+#[test]
+fn a_repeated_truncation_replies_with_the_new_size() {
+    let story = |world: &mut World| {
+        world.mount();
+        let (inode, handle) = world.create("f");
+        world.write(handle, 0, vec![7; 1000]).expect("written");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
+        let set = SetAttributes { size: Some(100), ..Default::default() };
+        let reply = world.ask(Call::SetAttributes { inode, set });
+        assert!(matches!(&reply, Ok(Reply::Attributes(attributes)) if attributes.size == 100), "{reply:?}");
+    };
+    kill_anywhere(story, true, 10);
+    kill_anywhere(story, false, 10);
 }
