@@ -10,5 +10,5 @@ mod writer;
 
 pub use lost::LostFile;
 pub(crate) use records::{CachedReply, FileRecord, FileState, Loss, Origin, OverRecord, SessionRecord, final_result};
-pub(crate) use records::{LEAVING, NUMBERS, OVER, SESSION, StoredWrite};
+pub(crate) use records::{LEAVING, NUMBERS, OVER, SESSION, StoredWrite, WAITING};
 pub(crate) use writer::{Counter, Journal};

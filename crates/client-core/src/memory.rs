@@ -30,7 +30,8 @@ pub enum Kind {
     Mutation,
     /// An unanswered release of the volume lease, by its event.
     Stopped,
-    /// A chunk change that was sent, by its sequence. With 1 as the second number: storage has applied it.
+    /// A chunk change that was sent, by its sequence. With 1 as the second number: storage has applied it. With 2: the
+    /// change waits for its turn, and workers of release 0.1.0, which would send it out of turn, do not read it.
     Change,
     /// A file in use, by its inode.
     File,

@@ -70,6 +70,8 @@ pub(crate) struct Sync {
 #[allow(clippy::large_enum_variant, reason = "few wait at a time, and they are moved, not copied")]
 pub(crate) enum Then {
     Reply(Reply),
+    /// An `fallocate` has extended the file.
+    Grown,
     /// One more file of `Call::SyncAll` is done.
     SyncAll,
     /// One more file of the flush before a snapshot is done.

@@ -443,9 +443,8 @@ impl File {
         done
     }
 
-    /// The syncs that cover a write.
-    pub(super) fn take_syncs_from(&mut self, number: u64) -> Vec<Sync> {
-        self.syncs.extract_if(.., |sync| sync.target >= number).collect()
+    pub fn take_syncs(&mut self, fails: impl Fn(&Sync) -> bool) -> Vec<Sync> {
+        self.syncs.extract_if(.., |sync| fails(sync)).collect()
     }
 
     // ---- metadata operations ----

@@ -213,10 +213,10 @@ impl Files {
         sink: &mut Sink,
     ) -> Option<Vec<Sync>> {
         let file = self.files.get_mut(&inode)?;
-        let failed = file.take_syncs_from(number);
+        let failed = file.take_syncs(|sync| sync.target >= number);
         // An interrupted caller hears nothing, and the caller of a sync of the mount need not be a user of this file.
         let pending = || failed.iter().filter(|sync| sink.calls.is_pending(sync.id));
-        let heard: Vec<&Sync> = pending().filter(|sync| matches!(sync.then, Then::Reply(_))).collect();
+        let heard: Vec<&Sync> = pending().filter(|sync| matches!(sync.then, Then::Reply(_) | Then::Grown)).collect();
         let is_synced = pending().any(|sync| matches!(sync.then, Then::SyncAll));
         let is_acknowledged = file.losses.is_acknowledged(number.max(file.data.synced_below()));
         let writers = self.handles.iter().filter(|(_, open)| is_acknowledged && open.inode == inode && open.mode.write);

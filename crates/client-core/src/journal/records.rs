@@ -12,6 +12,8 @@ pub(crate) const SESSION: Key = Key(Kind::Session, 0, 0);
 pub(crate) const OVER: Key = Key(Kind::Over, 0, 0);
 pub(crate) const LEAVING: Key = Key(Kind::Leaving, 0, 0);
 pub(crate) const NUMBERS: Key = Key(Kind::Numbers, 0, 0);
+/// The second number in the key of a chunk change that waits for its turn.
+pub(crate) const WAITING: u64 = 2;
 
 /// Identifies a call across workers: the number of its kernel request, and the kind of call.
 pub(crate) type Origin = (u64, String);

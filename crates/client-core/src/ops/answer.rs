@@ -10,7 +10,7 @@ use crate::error::{ClientError, End};
 use crate::file::Allocated;
 use crate::memory::{Key, Kind};
 use crate::payload::ChunkReply;
-use crate::rpc::{MetadataRequest, StorageRequest};
+use crate::rpc::{BELOW_FLOOR, MetadataRequest, StorageRequest};
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
@@ -234,7 +234,11 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
     let done = cx.storage.on_answer(&mut cx.sink, cx.metadata.cluster.map(), (ticket, result), is_urgent)?;
     request::send_chunks(cx);
     let Some((done, result)) = done else { return Ok(()) };
-    journal_change(cx, &done, result.is_ok());
+    // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
+    let was_stored = matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. }))
+        && !done.is_contended
+        && result.as_ref().is_err_and(|error| *error == BELOW_FLOOR);
+    journal_change(cx, &done, result.is_ok() || was_stored);
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => write::on_flushed(cx, inode, start, result.map(drop)),
         StoragePurpose::Zero(inode) => zero::on_zeroed(cx, inode, result.map(drop)),
@@ -248,17 +252,19 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
             let survived = result.map(|reply| matches!(reply.answer, ChunkAnswer::Made { stands: true }));
             size::on_checked(cx, inode, sequence, survived);
         }
-        StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err()),
+        StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err().filter(|_| !was_stored)),
     }
     Ok(())
 }
 
-/// A contended write stays in the journal until it is confirmed, and any other replay until its file is restored.
+/// A stored contended write stays in the journal until it is confirmed. The replays that matter to the restored file, a
+/// stored write and a refused zeroing, stay until the file is restored.
 fn journal_change(cx: &mut Mount, done: &StorageRequest<StoragePurpose>, is_ok: bool) {
     let Some((sequence, chunk)) = done.sequence.zip(done.op.chunk()) else { return };
     match done.tag {
-        StoragePurpose::Replay if !done.is_contended || matches!(done.op, ChunkOp::Zero { .. }) => {}
-        StoragePurpose::Flush { .. } | StoragePurpose::Replay if done.is_contended && is_ok => {
+        StoragePurpose::Replay if done.is_zeroing() && !is_ok => {}
+        StoragePurpose::Replay if !done.is_zeroing() && is_ok && !done.is_contended => {}
+        StoragePurpose::Flush { .. } | StoragePurpose::Replay if !done.is_zeroing() && is_ok && done.is_contended => {
             cx.files.snapshots.on_stored(&mut cx.sink.journal, chunk.inode, sequence);
         }
         _ => cx.sink.journal.remove(Key(Kind::Change, sequence.0, 0)),

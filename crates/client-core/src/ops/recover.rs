@@ -205,7 +205,7 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         snapshot::restore_bytes(file, *at, &value.data, since, is_through);
     }
     for (sequence, chunk, end) in left.stored {
-        cx.sink.journal.remove(Key(Kind::Change, sequence.0, 0));
+        cx.sink.journal.forget(Kind::Change, sequence.0);
         cx.files.get_mut(chunk.inode).into_iter().for_each(|file| file.restore_stored(chunk.generation, end));
     }
     for write in left.contended.values().rev() {

@@ -6,6 +6,7 @@ use super::purpose::Purpose;
 use super::{
     async_ops, close, lease, lock, open, pause, prefetch, recover, remove, request, resume, session, size, write,
 };
+use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Sync, Then};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
@@ -88,6 +89,7 @@ fn advance_file(cx: &mut Mount, inode: InodeId) {
 fn finish_sync(cx: &mut Mount, Sync { id, then, .. }: Sync) {
     match then {
         Then::Reply(reply) => cx.sink.complete(id, Ok(reply)),
+        Then::Grown => cx.sink.complete(id, Ok(Reply::Done)),
         Then::SyncAll => cx.buffer.on_file_synced(&mut cx.sink, id, None),
         Then::SnapshotFlush => cx.flush.on_synced(),
         Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, id, *call),

@@ -4,7 +4,7 @@ use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{append, blocks, cache, close, lease, request, setattr, sync, write, zero};
 use crate::error::ClientError;
-use crate::file::{Change, Commit, File, Need, Op, Policy, Step};
+use crate::file::{Change, Commit, File, Need, Op, Policy, Step, Then};
 use crate::lease::{Scope, State};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
@@ -127,7 +127,6 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
     let Some(file) = cx.files.touch(inode) else { return };
     file.queue.finish();
     let is_short = file.base().size_bound < file.size.requested().1;
-    let is_extension_refused = result.is_err() && file.data.take_surviving_end() > 0;
     let error = match result {
         Ok(()) if is_short && is_contended => return file.lose_reservation(),
         Ok(()) => {
@@ -137,16 +136,21 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
             }
             append::SHORT_RESERVATION
         }
-        Err(error) => error,
+        Err(error) => {
+            file.data.take_surviving_end();
+            // After another host's truncate or removal, an `fallocate` counts as made before it.
+            if !matches!(error, ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) {
+                let limit = file.limit();
+                let refused = file.take_syncs(|sync| matches!(sync.then, Then::Grown) && sync.end > limit);
+                refused.iter().for_each(|sync| cx.sink.fail(sync.id, error.clone()));
+            }
+            error
+        }
     };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
         ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx, inode),
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
-        error if is_extension_refused => {
-            let first = file.syncs().iter().filter(|sync| sync.end > file.limit()).map(|sync| sync.target).min();
-            first.into_iter().for_each(|number| sync::lose(cx, inode, number, error.clone()));
-        }
         _ if is_over_limit && !is_final => cx.space.reclaim.on_refused(&mut cx.sink, &mut cx.files, inode),
         _ if is_over_limit && cx.space.take_broken_promise(file) => {
             // The limit was lowered after the writes were acknowledged. No limit refuses an asynchronous operation.

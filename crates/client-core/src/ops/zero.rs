@@ -99,7 +99,7 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     }
     if is_empty {
         if commits_size {
-            file.await_writes(id, false, Then::Reply(Reply::Done));
+            file.await_writes(id, false, Then::Grown);
         }
         return;
     }
@@ -118,7 +118,7 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     }
     if !sets_attributes {
         free_next(file, zeroing);
-        file.await_writes(id, !is_through, Then::Reply(Reply::Done));
+        file.await_writes(id, !is_through, if commits_size { Then::Grown } else { Then::Reply(Reply::Done) });
     }
     cx.buffer.recount(file);
     let base = file.base().clone();

@@ -2,7 +2,7 @@
 
 use crate::call::{CallId, Reopened};
 use crate::error::ClientError;
-use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, StoredWrite, final_result};
+use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, StoredWrite, WAITING, final_result};
 use crate::memory::{Key, Kind, Memory, Value};
 use crate::rpc::StorageRequest;
 use crate::sink::Sink;
@@ -78,7 +78,7 @@ impl Recovery {
             match kind {
                 Kind::Mutation => _ = value.read::<(Option<Origin>, Mutation)>()?,
                 Kind::Stopped => _ = value.read::<Request>()?,
-                Kind::Change if second == 0 => _ = value.read::<(ChunkOp, bool)>()?,
+                Kind::Change if matches!(second, 0 | WAITING) => _ = value.read::<(ChunkOp, bool)>()?,
                 Kind::File => _ = value.read::<FileRecord>()?,
                 Kind::Written => _ = value.read::<Timestamp>()?,
                 Kind::RangeLocks | Kind::WholeLocks => _ = value.read::<Vec<HeldLock>>()?,
@@ -152,11 +152,14 @@ impl Recovery {
             Some((Some(Sequence(key.1)), Request::Mutate(mutation), origin))
         });
         let releases = memory.of(Kind::Stopped).filter_map(|(_, value)| Some((None, value.read().ok()?, None)));
-        let (requests, mut changes) = (mutations.chain(releases).collect::<Vec<_>>(), Vec::new());
-        for (&Key(_, sequence, _), value) in memory.of(Kind::Change).filter(|(key, _)| key.2 == 0) {
-            let Ok((op, is_contended)) = value.read() else { continue };
+        let (requests, mut changes) = (mutations.chain(releases).collect::<Vec<_>>(), Vec::<ChunkChange>::new());
+        for (&Key(_, sequence, slot), value) in memory.of(Kind::Change).filter(|(key, _)| key.2 != 1) {
+            let Ok((op, is_contended)) = value.read::<(ChunkOp, bool)>() else { continue };
             if memory.get(Key(Kind::Change, sequence, 1)).is_some() {
                 self.add_contended(Sequence(sequence), &op, &value.data);
+            } else if slot == WAITING && changes.iter().all(|(_, earlier, ..)| earlier.chunk() != op.chunk()) {
+                // It waits for nothing, so a worker of release 0.1.0 has run since, and has taken over its bytes.
+                self.inheritance.stored.extend(op.chunk().map(|chunk| (Sequence(sequence), chunk, 0)));
             } else {
                 changes.push((Sequence(sequence), op, is_contended, value.data.clone()));
             }
@@ -193,7 +196,7 @@ impl Recovery {
 
     pub fn on_chunk_answer<T>(&mut self, done: &StorageRequest<T>, error: Option<ClientError>) {
         let (sequence, StorageRequest { op, payload, is_contended, .. }) = (done.sequence.unwrap_or_default(), done);
-        let (is_ok, is_zeroing) = (error.is_none(), matches!(op, ChunkOp::Zero { .. }));
+        let (is_ok, is_zeroing) = (error.is_none(), done.is_zeroing());
         self.unanswered -= 1;
         self.unzeroed.extend(op.chunk().filter(|_| is_zeroing).map(|chunk| chunk.inode).zip(error));
         if !is_contended || is_zeroing {

@@ -13,7 +13,7 @@ use super::routing::Routing;
 use crate::config::Config;
 use crate::effect::{Effect, Failure, Ticket};
 use crate::error::{ClientError, End};
-use crate::journal::{Counter, Journal, SessionRecord};
+use crate::journal::{Counter, Journal, SessionRecord, WAITING};
 use crate::memory::{Key, Kind};
 use crate::payload::{ChunkCall, ChunkReply, Replica};
 use crate::sink::{Service, Sink, Timer};
@@ -36,6 +36,9 @@ const MAP_MISMATCHES_FREE: u32 = 6;
 const DAMAGED_READS_MAX: u32 = 6;
 /// The attempts after which a change that is damaged in transit fails.
 const DAMAGED_WRITES_MAX: u32 = 20;
+
+/// The group's floor is above the change, so this session has had its answer before.
+pub(crate) const BELOW_FLOOR: ClientError = ClientError::Protocol { detail: "the write's sequence number is stale" };
 
 const _: () = assert!(CHUNK_BYTES <= u32::MAX as u64, "offsets within a chunk travel as u32");
 
@@ -94,12 +97,17 @@ impl<T> StorageRequest<T> {
     }
 
     fn is_journaled_at_start(&self) -> bool {
-        self.is_contended || matches!(self.op, ChunkOp::Zero { .. })
+        self.is_contended || self.is_zeroing()
     }
 
-    fn journal(&self, journal: &mut Journal) {
+    pub fn is_zeroing(&self) -> bool {
+        matches!(self.op, ChunkOp::Zero { .. })
+    }
+
+    fn journal(&self, journal: &mut Journal, waits: bool) {
         if let Some(sequence) = self.sequence {
-            journal.put_with_data(Key(Kind::Change, sequence.0, 0), &(&self.op, self.is_contended), &self.payload);
+            let key = Key(Kind::Change, sequence.0, if waits { WAITING } else { 0 });
+            journal.put_with_data(key, &(&self.op, self.is_contended), &self.payload);
         }
     }
 }
@@ -161,7 +169,7 @@ impl<T: Copy> StorageRpc<T> {
         // Even if it must wait for its turn. A new worker does not repeat a zeroing, and would send a contended write to
         // the file as it is then, which another host may have truncated.
         if request.is_journaled_at_start() {
-            request.journal(journal);
+            request.journal(journal, self.must_wait(&request) && !request.is_zeroing());
         }
         let sequence = request.sequence.filter(|_| request.is_contended);
         self.add(request);
@@ -171,8 +179,11 @@ impl<T: Copy> StorageRpc<T> {
     /// Starts a change of the previous worker. Call it in the order of their sequences.
     pub fn replay(&mut self, sequence: Sequence, request: StorageRequest<T>) {
         // A change that waits for its turn was never sent.
-        let was_sent = request.turn().is_none_or(|chunk| !self.turns.contains_key(&chunk));
-        self.add(StorageRequest { sequence: Some(sequence), was_sent, ..request });
+        self.add(StorageRequest { sequence: Some(sequence), was_sent: !self.must_wait(&request), ..request });
+    }
+
+    fn must_wait(&self, request: &StorageRequest<T>) -> bool {
+        request.turn().is_some_and(|chunk| self.turns.contains_key(&chunk))
     }
 
     fn add(&mut self, request: StorageRequest<T>) {
@@ -181,11 +192,10 @@ impl<T: Copy> StorageRpc<T> {
         }
         self.last_number += 1;
         let number = self.last_number;
-        let is_first = request.turn().map(|chunk| self.turns.entry(chunk).or_default()).is_none_or(|turn| {
-            turn.push_back(number);
-            turn.len() == 1
-        });
-        self.due.extend(is_first.then_some(number));
+        self.due.extend((!self.must_wait(&request)).then_some(number));
+        if let Some(chunk) = request.turn() {
+            self.turns.entry(chunk).or_default().push_back(number);
+        }
         self.requests.insert(number, request);
     }
 
@@ -208,7 +218,7 @@ impl<T: Copy> StorageRpc<T> {
         let Some(pending) = self.requests.get_mut(&number) else { return };
         let (ticket, repeated) = (sink.ticket(), std::mem::replace(&mut pending.was_sent, true));
         if !repeated && !pending.is_journaled_at_start() {
-            pending.journal(&mut sink.journal);
+            pending.journal(&mut sink.journal, false);
         }
         (pending.epoch, pending.attempt, pending.retry_at) = (epoch, Some((node, replica, sink.now())), None);
         if let Some(old) = pending.ticket.replace(ticket) {
@@ -302,7 +312,7 @@ impl<T: Copy> StorageRpc<T> {
                 Ok(None)
             }
             Verdict::Done(result) => {
-                let done = self.remove(number);
+                let done = self.remove(&mut sink.journal, number);
                 let in_flight = |number| self.requests.get(&number).map(|request| request.ticket.is_some());
                 self.due.extend(self.retries.on_answer(sink.now(), service, number, in_flight));
                 Ok(Some((done, result)))
@@ -310,7 +320,7 @@ impl<T: Copy> StorageRpc<T> {
         }
     }
 
-    fn remove(&mut self, number: u64) -> StorageRequest<T> {
+    fn remove(&mut self, journal: &mut Journal, number: u64) -> StorageRequest<T> {
         let done = self.requests.remove(&number).expect("answered once");
         if let Some((sequence, open)) = done.sequence.zip(self.unanswered.get_mut(&done.group)) {
             open.remove(&sequence);
@@ -322,8 +332,12 @@ impl<T: Copy> StorageRpc<T> {
             && let Some(turn) = self.turns.get_mut(&chunk)
         {
             turn.retain(|other| *other != number);
-            match turn.front() {
-                Some(next) => self.due.extend(self.requests.get(next).filter(|next| !next.was_sent).map(|_| *next)),
+            match turn.front().and_then(|next| Some((*next, self.requests.get(next)?))) {
+                Some((number, next)) => {
+                    journal.remove(Key(Kind::Change, next.sequence.unwrap_or_default().0, WAITING));
+                    next.journal(journal, false);
+                    self.due.push_back(number);
+                }
                 None => drop(self.turns.remove(&chunk)),
             }
         }
@@ -423,7 +437,7 @@ fn judge<T>(
         Refusal::NoSpace => return fail(ClientError::NoSpace),
         Refusal::SessionEnded => return Err(End::Ended("a storage node reports that the session is over".into())),
         Refusal::Unknown => return violation("the outcome of the write is unknown"),
-        Refusal::StaleSequence => return violation("the write's sequence number is stale"),
+        Refusal::StaleSequence => return fail(BELOW_FLOOR),
         Refusal::Forbidden => return fail(ClientError::Refused { reason: refusal.to_string() }),
         Refusal::Malformed => return violation("a storage node rejected the request as invalid"),
     }

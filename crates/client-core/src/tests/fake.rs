@@ -911,6 +911,9 @@ impl Service {
         }
         let floor = self.floors.entry(request.group).or_default();
         *floor = request.floor.max(*floor);
+        if request.op.is_change() && request.sequence < *floor {
+            return (ChunkAnswer::Refused(Refusal::StaleSequence), Bytes::new());
+        }
         if self.stuck == Some(request.group) {
             return (ChunkAnswer::Refused(Refusal::NotServing { reason: "stuck".into() }), Bytes::new());
         }

@@ -3,9 +3,10 @@
 use super::sharing::uncached;
 use super::survival::survivor;
 use super::world::World;
-use crate::{Call, ClientError, HandleId, Reply, ZeroMode};
+use crate::{Call, ClientError, HandleId, Input, Reply, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::NamespaceError;
+use std::time::Duration;
 
 fn extend(handle: HandleId, offset: u64, length: u64) -> Call {
     Call::Zero { handle, offset, length, mode: ZeroMode::Extend }
@@ -81,4 +82,18 @@ fn a_punch_that_storage_refuses_fails_across_two_restarts() {
         world.release_reads();
         assert_eq!(world.wait(call), Err(ClientError::NoSpace), "killed again after {killed_after} effects");
     }
+}
+
+#[test]
+fn a_refused_extension_that_was_interrupted_fails_no_other_call() {
+    let mut world = uncached(1);
+    let (inode, handle) = written(&mut world);
+    world.service.bytes_max = 8192;
+    let mutations = world.service.mutations;
+    let id = world.start(extend(handle, 1 << 20, 0));
+    world.run_until("the reservation to be refused", |w| w.service.mutations > mutations);
+    world.step(Input::Cancel { id });
+    world.run_for(Duration::from_millis(100));
+    world.write(handle, 100, vec![8; 100]).expect("nothing was lost");
+    assert_eq!(world.ask(Call::Fsync { inode, handle: Some(handle), data_only: false }), Ok(Reply::Done));
 }

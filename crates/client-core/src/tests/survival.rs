@@ -467,8 +467,8 @@ fn a_hole_in_a_wholly_overwritten_write_survives_two_restarts() {
     }
 }
 
-#[test]
-fn no_part_of_an_append_outlives_another_hosts_truncation_during_a_restart() {
+/// Starts a contended append that takes two requests. The first is in flight, and the second waits for its turn.
+fn half_sent_append() -> (World, InodeId, CallId) {
     let mut service = Service::new();
     service.caching = false;
     let mut world = World::with(1, Config { remember: true, request_bytes: 4096, ..config() }, service);
@@ -478,6 +478,12 @@ fn no_part_of_an_append_outlives_another_hosts_truncation_during_a_restart() {
     world.hold_chunks = true;
     let append = world.start(write_call(handle, 0, vec![7; 6000]));
     world.run_until("the first of its two requests", World::are_reads_held);
+    (world, inode, append)
+}
+
+#[test]
+fn no_part_of_an_append_outlives_another_hosts_truncation_during_a_restart() {
+    let (mut world, inode, append) = half_sent_append();
     world.kill();
     let row = world.service.inodes.get_mut(&inode).expect("exists");
     (row.attributes.generation, row.bound) = (row.attributes.generation.next(), 0);
@@ -500,4 +506,34 @@ fn a_repeated_truncation_replies_with_the_new_size() {
     };
     kill_anywhere(story, true, 10);
     kill_anywhere(story, false, 10);
+}
+
+/// An earlier recovery got the answer, raised the group's floor, and was cut short.
+#[test]
+fn a_replayed_write_below_the_floor_counts_as_stored() {
+    let mut world = survivor(1, true);
+    world.mount();
+    let (inode, handle) = world.create("f");
+    world.write(handle, 0, vec![7; 1 << 20]).expect("buffered");
+    world.run_until("storage to have the write", |w| !w.service.chunks.is_empty());
+    world.service.floors.values_mut().for_each(|floor| floor.0 += 1);
+    world.kill();
+    world.ask(Call::Zero { handle, offset: 100, length: 100, mode: ZeroMode::KeepSize }).expect("punched");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
+    assert_eq!(world.service.content(inode)[99..201], [vec![7], vec![0; 100], vec![7]].concat());
+}
+
+/// A worker of release 0.1.0 sends all changes that it finds at once, and storage skips one that comes out of turn.
+#[test]
+fn a_write_that_waits_for_its_turn_is_hidden_from_workers_of_the_release() {
+    let mut world = half_sent_append().0;
+    let changes = |world: &World| world.memory.of(Kind::Change).map(|(key, _)| key.2).collect::<Vec<_>>();
+    assert_eq!(changes(&world), [0, 2]);
+    // Such a worker has settled the first one, and left the record that it does not know.
+    let first = *world.memory.of(Kind::Change).next().expect("just seen").0;
+    world.memory.apply(Change::Remove(first));
+    world.kill();
+    world.release_reads();
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(changes(&world), [] as [u64; 0]);
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Instant, Sequence, ServerId};
-use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request};
 use holdfast_wire::namespace::{Attributes, NewNode, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -344,8 +344,9 @@ impl World {
                 }
             }
             Event::ChunkAnswer(ticket, result) => {
-                let done =
-                    result.as_ref().is_ok_and(|r| matches!(r.answer, holdfast_wire::chunk::ChunkAnswer::Done { .. }));
+                let done = result.as_ref().is_ok_and(|reply| {
+                    matches!(reply.answer, ChunkAnswer::Done { .. } | ChunkAnswer::Refused(Refusal::StaleSequence))
+                });
                 if let Some(sequence) = self.outstanding.remove(&ticket)
                     && (done || self.service.full)
                 {
