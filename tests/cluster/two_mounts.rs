@@ -246,6 +246,25 @@ fn appends_from_two_mounts_never_overwrite_each_other() {
 }
 
 #[test]
+fn fallocate_keeps_what_another_mount_appends() {
+    if !can_mount("fallocate_keeps_what_another_mount_appends", &[]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let paths = mounts(&mut cluster).map(|mount| mount.join("log"));
+    let extended = File::create(&paths[0]).expect("created");
+    let mut log = OpenOptions::new().append(true).open(&paths[1]).expect("opened");
+    let appender = std::thread::spawn(move || (0..300).for_each(|_| log.write_all(&[7; 128]).expect("appended")));
+    while !appender.is_finished() {
+        let end = extended.metadata().expect("its size").len() + 16;
+        rustix::fs::fallocate(&extended, rustix::fs::FallocateFlags::empty(), 0, end).expect("extended");
+    }
+    appender.join().expect("wrote everything");
+    let content = std::fs::read(&paths[0]).expect("readable");
+    assert_eq!(content.iter().filter(|byte| **byte == 7).count(), 300 * 128);
+}
+
+#[test]
 fn mapped_pages_are_coherent_after_msync_and_remap() {
     if !can_mount("two_mounts::mapped_pages_are_coherent_after_msync_and_remap", &["python3"]) {
         return;

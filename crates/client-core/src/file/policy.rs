@@ -160,7 +160,9 @@ impl Policy {
     /// Whether a commit leaves none of this mount's bytes beyond the size.
     fn may_release(&self, file: &File) -> bool {
         let size = if self.buffers() { file.stored_end() } else { file.size.uncommitted_end() };
-        file.size.is_reserved() && file.data.is_clean() && !file.data.reaches_beyond(size)
+        // Other hosts wait for the end of a contended file, so overwrites in flight do not delay the release.
+        let is_settled = file.data.is_clean() || (!self.buffers() && file.data.end() <= file.base().size);
+        file.size.is_reserved() && is_settled && !file.data.reaches_beyond(size)
     }
 
     /// `runs_ahead` is an injected bug.

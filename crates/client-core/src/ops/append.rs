@@ -7,8 +7,13 @@ use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose};
 use super::{cache, request, write};
 use crate::error::ClientError;
+use holdfast_types::limits::FILE_BYTES_MAX;
+use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBug, InodeId};
 use holdfast_wire::namespace::NamespaceError;
+
+/// What an append reserves beyond its own end, so that one request is enough if other hosts have appended meanwhile.
+const SLACK_BYTES: u64 = 256 * KIB;
 
 pub(super) const SHORT_RESERVATION: ClientError =
     ClientError::Protocol { detail: "the size reservation is smaller than requested" };
@@ -19,7 +24,7 @@ pub(super) fn begin(cx: &mut Mount, inode: InodeId) {
     }
     let Some(file) = cx.files.get_mut(inode) else { return };
     let end = file.queue.append_ends(file.length()).fold(file.length(), u64::max);
-    let mutation = file.begin_reserve(end, end);
+    let mutation = file.begin_reserve(end.saturating_add(SLACK_BYTES).min(FILE_BYTES_MAX).max(end), end);
     request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::ReserveEnd));
 }
 
@@ -38,7 +43,7 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
         // A waiting truncate comes first. The reservation is released, and another one follows.
     } else if ends().next().is_none_or(|end| end <= limit) {
         write_within(cx, inode, limit);
-    } else if ends().any(|end| end > file.size.requested().0) {
+    } else if ends().any(|end| end > file.size.requested().1) {
         // Another host has appended first. The end stays where it is while this one asks for more.
         begin(cx, inode);
     } else {

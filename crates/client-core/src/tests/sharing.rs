@@ -2,7 +2,7 @@
 
 use super::fake::{GROUPS, Service};
 use super::world::{World, config, name};
-use crate::{Call, ClientError, Config, Input, Notice, OpenMode, Reply};
+use crate::{Call, ClientError, Config, HandleId, Input, Notice, OpenMode, Reply};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, InodeId};
 use holdfast_wire::metadata::Event;
@@ -371,4 +371,37 @@ fn an_append_that_has_its_place_does_not_wait_for_other_files_flushes() {
         world.run_for(Duration::from_millis(100));
     }
     assert_eq!(world.sent_chunks - sent, 2);
+}
+
+fn appender(world: &mut World) -> (InodeId, HandleId, HandleId) {
+    let (inode, plain) = world.create("log");
+    world.write(plain, 0, vec![1; 100]).expect("durable");
+    let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("not opened") };
+    (inode, plain, handle)
+}
+
+#[test]
+fn an_append_after_another_hosts_takes_one_reservation_and_one_commit() {
+    let mut world = uncached(1);
+    let (inode, _, log) = appender(&mut world);
+    world.service.append(inode, &[2; 500]);
+    let mutations = world.service.mutations;
+    assert_eq!(world.write(log, 0, vec![3; 10]), Ok(Reply::Written { offset: 600, length: 10 }));
+    assert_eq!((world.service.mutations - mutations, world.service.inodes[&inode].bound), (2, 0));
+}
+
+#[test]
+fn overwrites_in_flight_do_not_keep_other_hosts_from_the_end() {
+    let mut world = uncached(1);
+    let (inode, plain, log) = appender(&mut world);
+    let set = SetAttributes { size: Some(CHUNK_BYTES), ..SetAttributes::default() };
+    world.ask(Call::SetAttributes { inode, set }).expect("longer");
+    let append = world.start(Call::Write { handle: log, offset: 0, data: vec![3; 10].into(), clear_set_ids: false });
+    world.run_until("storage to have the append", |w| w.service.chunks.len() == 2);
+    let volume = world.core.mount().session.volume().id;
+    world.service.stuck = Some(GroupId::of(volume, inode, ChunkIndex(0), GROUPS));
+    world.start(Call::Write { handle: plain, offset: 0, data: vec![4; 10].into(), clear_set_ids: false });
+    world.wait(append).expect("appended");
+    assert_eq!(world.service.inodes[&inode].bound, 0);
 }
