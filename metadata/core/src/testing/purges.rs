@@ -79,9 +79,13 @@ fn purges_of_one_group_go_in_one_batch_but_trims_go_alone() {
 fn a_trim_overtakes_a_backlog_of_purges() {
     let (mut world, session, inodes, first) = busy_group(2200);
     unlink(&mut world, session, 2..inodes.len());
+    // This refills the jobs, so that the next batch's end leaves no room for more purges.
+    succeed(&mut world, &first);
+    let batch = sent(&mut world);
+    assert_eq!(batch.len(), REQUESTS_MAX);
     let set = SetAttributes { size: Some(4), ..SetAttributes::default() };
     world.mutate(session, Mutation::SetAttributes { inode: inodes[1], set }).unwrap();
-    succeed(&mut world, &first);
+    succeed(&mut world, &batch);
     let next = sent(&mut world);
     assert!(matches!(next[..], [ChunkRequest { op: ChunkOp::Cut { length: 4, .. }, .. }]), "{next:?}");
 }
