@@ -175,3 +175,10 @@ fn a_session_that_is_superseded_while_it_attaches_counts_as_fenced() {
 fn the_name_cache_does_not_revoke_a_size_reservation() {
     run(159, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
+
+/// Regression: a member with a damaged block returned to its group just after a scrub, and the run ended before the
+/// next one.
+#[test]
+fn a_run_waits_for_a_scrub_that_includes_a_returned_member() {
+    run(3969, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}

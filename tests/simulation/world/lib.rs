@@ -209,6 +209,8 @@ struct Sim {
     clients: Vec<Client>,
     director: Actor,
     phase: Phase,
+    /// When a group was last seen degraded, in a run with injected damage.
+    degraded_at: WorldTime,
     calls_left: u32,
     calls_next: u64,
     truth: [Truth; 2],
@@ -282,6 +284,7 @@ impl Sim {
             clients,
             director,
             phase: Phase::Hostile,
+            degraded_at: WorldTime(0),
             calls_next: 0,
             truth: [Truth::new(ShardId::CLUSTER), Truth::new(ShardId::VOLUMES)],
             record: Record::default(),

@@ -194,6 +194,9 @@ impl Sim {
         if self.phase != Phase::Hostile {
             self.consent_to_restart();
             self.check_progress()?;
+            if self.stats.damaged > 0 && self.degraded().is_some() {
+                self.degraded_at = self.world.now();
+            }
         }
         match self.phase {
             Phase::Hostile => {}
@@ -218,11 +221,13 @@ impl Sim {
         Ok(false)
     }
 
-    /// Whether every group has had a full scrub since the last injected damage.
+    /// Whether every group has had a full scrub since the last injected damage. A scrub skips members that are out of
+    /// sync, so only one after the last resync counts.
     fn is_scrubbed(&self) -> bool {
         let Some(map) = self.leaders_map() else { return false };
         // A scrub that ended this long after the last damage also began after it.
-        let healed = WorldTime::after_start(self.setup.hostile) + self.setup.storage_limits.scrub_every;
+        let healed = WorldTime::after_start(self.setup.hostile).max(self.degraded_at);
+        let healed = healed + self.setup.storage_limits.scrub_every;
         map.groups().all(|(group, view)| {
             let node = &self.nodes[view.primary.node.0 as usize - 1];
             let Some(process) = &node.process else { return false };

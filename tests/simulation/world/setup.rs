@@ -94,8 +94,8 @@ pub(super) struct Setup {
 
 impl Setup {
     /// The setup of a random run. Three seeds in eleven divide their storage nodes, and three extend files. That period
-    /// shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs need
-    /// runs with neither.
+    /// shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs
+    /// depend on this choice.
     pub(super) fn random(seed: u64, bug: Option<InjectedBug>) -> Self {
         let is_among = |residues: [u64; 3]| bug.is_none() && residues.contains(&(seed % 11));
         Self { sliced: is_among([2, 7, 9]), extends: is_among([1, 4, 7]), ..Self::of(seed, bug) }
