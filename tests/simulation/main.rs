@@ -24,11 +24,17 @@ fn tracing_does_not_change_a_run() {
     assert_eq!(unwatched.trace, watched.trace);
 }
 
-/// Each seed has at least 2,000 client operations and 20 faults.
+/// Each complete run has at least 2,000 client operations and 20 faults. A run ends early if the faults destroy every
+/// copy of a block, which must stay rare.
 #[test]
 fn a_seed_has_enough_calls_and_faults() {
-    for seed in 1..=10 {
+    let mut ended_early = None;
+    for seed in 1..=11 {
         let totals = run(seed, None, 0).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason)).totals;
+        if totals.stats.lost_to_damage > 0 {
+            assert_eq!(ended_early.replace(seed), None, "seed {seed} ended early too");
+            continue;
+        }
         assert!(totals.stats.calls >= 2_000, "seed {seed} has {} calls", totals.stats.calls);
         assert!(totals.stats.faults >= 20, "seed {seed} has {} faults", totals.stats.faults);
     }

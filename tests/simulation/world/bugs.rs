@@ -5,6 +5,7 @@
 use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::forks::run_fork_in_resync;
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
+use crate::run::zombie::run_write_through_evicted_primary;
 use crate::{Failure, Outcome};
 use holdfast_types::InjectedBug;
 
@@ -20,6 +21,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::ForkNotCompared => Some(run_fork_in_resync),
         InjectedBug::MemberReadUnconfirmed => Some(run_evicted_by_other),
         InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
+        InjectedBug::PeersNotAwaited => Some(run_write_through_evicted_primary),
         _ => None,
     }
 }
@@ -63,7 +65,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::LeaseFromReceipt, 4),
     (InjectedBug::MarginForgotten, 37),
     (InjectedBug::OlderLeasesForgotten, 12),
-    (InjectedBug::PeersNotAwaited, 27),
+    (InjectedBug::PeersNotAwaited, 227),
     (InjectedBug::QueuedBehindRecall, 1),
     (InjectedBug::TrimSkipped, 1),
     (InjectedBug::AppendUnreserved, 1),

@@ -20,6 +20,7 @@ pub(super) mod small_files;
 pub(super) mod snapshots;
 pub(super) mod timing;
 pub(super) mod upgrade;
+pub(crate) mod zombie;
 
 use super::script::State;
 use super::setup::Setup;

@@ -19,7 +19,7 @@ const WITHIN: Duration = Duration::from_secs(5);
 /// The member hears the metadata leader for this long after it has lost its peers. That is too short for it to report
 /// its primary, and long enough for it to serve leased reads after its eviction.
 const LEADER_HEARD: Duration = Duration::from_millis(1_400);
-const GROUP: GroupId = GroupId(0);
+pub(super) const GROUP: GroupId = GroupId(0);
 const READER: usize = 0;
 
 /// Another host writes.
@@ -66,7 +66,7 @@ fn read_after_eviction(sim: &mut Sim, writer: usize) -> Result<(), String> {
 }
 
 /// Creates files until the first chunk of one is in [`GROUP`].
-fn create_in_group(sim: &mut Sim, host: usize) -> Result<(HandleId, InodeId), String> {
+pub(super) fn create_in_group(sim: &mut Sim, host: usize) -> Result<(HandleId, InodeId), String> {
     let (volume, groups) = (sim.record.volume.ok_or("no volume")?, sim.setup.groups);
     for number in 0..200 {
         let name = FileName::new(format!("f{number}").as_bytes()).expect("a valid name");
