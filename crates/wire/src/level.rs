@@ -19,6 +19,8 @@ impl Level {
     pub const V1: Self = Self(1);
     /// Release 0.2.0.
     pub const V2: Self = Self(2);
+    /// The release after 0.2.0.
+    pub const V3: Self = Self(3);
     /// The highest level that this build knows.
     pub const NEWEST: Self = Self::V2;
 
