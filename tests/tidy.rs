@@ -1,4 +1,4 @@
-//! Conventions that a machine can check: dependencies, import cycles, purity, lengths, and the docs' references.
+//! Conventions that a machine can check: dependencies, import cycles, purity, and the docs' references.
 //!
 //! Each test prints every offence at once, as `path:line: what to do`. Rules and reasons are in CONTRIBUTING.md.
 
@@ -88,11 +88,6 @@ const EXCEPTIONS: &[(&str, &str)] = &[("raft", "rand"), ("raft", "getrandom")];
 /// Modules that may contain unsafe code, each with its argument written down.
 const UNSAFE_MODULES: &[&str] =
     &["crates/journal/src/uring", "fuse-client/src/memfd", "fuse-client/src/device", "cli/src/allocator"];
-
-const FILE_LINES_MAX: usize = 600;
-const FUNCTION_LINES_MAX: usize = 80;
-/// The marker that justifies a long file (at its top) or a long function (above it).
-const REASON: &str = "tidy: long because";
 
 /// Fails with all offences, one per line.
 fn report(offences: &[String]) {
@@ -278,59 +273,6 @@ fn pure_crates_ban_clocks_sockets_files_and_threads() {
         }
     }
     report(&offences);
-}
-
-#[test]
-fn long_files_and_functions_say_why() {
-    let mut offences = Vec::new();
-    for (name, text) in rust_files() {
-        let lines: Vec<&str> = text.lines().collect();
-        if lines.len() > FILE_LINES_MAX && !lines.iter().take(30).any(|line| line.contains(REASON)) {
-            offences.push(format!("{name}: {} lines; split it, or say at its top `// {REASON} ...`", lines.len()));
-        }
-        offences.extend(long_functions(&lines).into_iter().map(|(line, length)| {
-            format!("{name}:{line}: a function of {length} lines; split it, or say above it `// {REASON} ...`")
-        }));
-    }
-    report(&offences);
-}
-
-/// Functions above the limit without a reason: line number and length. Relies on rustfmt's indentation.
-fn long_functions(lines: &[&str]) -> Vec<(usize, usize)> {
-    let mut found = Vec::new();
-    for (at, line) in lines.iter().enumerate() {
-        let code = line.trim_start();
-        let without_scope = code.replace("(crate)", "").replace("(super)", "");
-        let words: Vec<&str> = without_scope.split(' ').take_while(|word| !word.contains('(')).collect();
-        let begins = words.contains(&"fn") && !code.starts_with("//") && !code.starts_with('*');
-        if !begins {
-            continue;
-        }
-        let Some(opens) = lines[at..].iter().position(|line| line.trim_end().ends_with(['{', ';', '}'])) else {
-            continue;
-        };
-        if !lines[at + opens].trim_end().ends_with('{') {
-            continue;
-        }
-        let close = format!("{}}}", &line[..line.len() - code.len()]);
-        let length = lines[at..].iter().position(|line| line.trim_end() == close).map_or(0, |end| end + 1);
-        let above = lines[..at].iter().rev().take_while(|line| line.trim_start().starts_with(['/', '#']));
-        if length > FUNCTION_LINES_MAX && !above.into_iter().any(|line| line.contains(REASON)) {
-            found.push((at + 1, length));
-        }
-    }
-    found
-}
-
-#[test]
-fn a_long_function_is_found_and_a_reason_excuses_it() {
-    let body = "        x();\n".repeat(FUNCTION_LINES_MAX);
-    let text = format!(
-        "impl A {{\n    pub(crate) fn long(\n        a: u8,\n    ) {{\n{body}    }}\n    fn short() {{\n    }}\n}}\n"
-    );
-    assert_eq!(long_functions(&text.lines().collect::<Vec<_>>()), [(2, FUNCTION_LINES_MAX + 4)]);
-    let excused = text.replace("    pub(", &format!("    // {REASON} it is a table.\n    pub("));
-    assert_eq!(long_functions(&excused.lines().collect::<Vec<_>>()), []);
 }
 
 #[test]

@@ -1,7 +1,4 @@
 //! One sample of each message, with a different number in each field so that swapped fields are detected.
-// tidy: long because there is one of each message
-
-// tidy: long because it is a list: a sample of every message.
 
 use bytes::Bytes;
 use holdfast_types::{
@@ -197,7 +194,6 @@ pub fn requests() -> Named<Request> {
     all
 }
 
-// tidy: long because it is one table, a few lines for each request
 fn cluster_requests() -> Named<Request> {
     let disk = DiskState {
         id: DiskId(2),
@@ -322,7 +318,6 @@ fn create(node: NewNode) -> Mutation {
     }
 }
 
-// tidy: long because it is one table, a few lines for each mutation
 fn mutations() -> Named<Mutation> {
     let (inode, parent, generation) = (InodeId(500), InodeId(1), Generation(6));
     let set = SetAttributes {

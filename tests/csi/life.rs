@@ -12,7 +12,6 @@ use rustix::process::{Signal, kill_process_group};
 use std::io::Write;
 use tonic::Code;
 
-// tidy: long because it is one life, from its beginning to its end
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_keeps_its_data_through_its_lifecycle() {
     let Some(world) = world("a_volume_keeps_its_data_through_its_lifecycle") else { return };

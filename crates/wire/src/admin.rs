@@ -1,5 +1,4 @@
 //! Admin requests, their answers, and the status records that `holdfast admin` shows.
-// tidy: long because it is a list of messages, with a comment for each field
 
 use crate::group::{KeyRange, ScrubResult};
 use crate::lock::{LockKind, LockSpace};

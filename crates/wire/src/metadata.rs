@@ -7,7 +7,6 @@
 //!
 //! A client sends a request to the presumed leader. Any other server answers [`MetadataError::NotLeader`] with a hint.
 //! [`crate::permission`] says who may send each request.
-// tidy: long because it is a list: every request and answer of the metadata service
 
 use crate::admin::{ServerPlace, StoragePlace};
 use crate::credential::{Credential, CredentialId, MapAccess, NewCredential, Publication};

@@ -2,8 +2,6 @@
 //!
 //! Every mutation is applied exactly once per `(session, sequence)`. Every answer carries the index at which it holds.
 
-// tidy: long because it is a list: every operation on a namespace, each field said
-
 use crate::blocks::Count;
 use crate::chunk::ByteRange;
 use crate::lock::{HeldLock, Lock};

@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 pub struct Server<V>(pub Shared<V>);
 
 impl<V: Volume> Service for Server<V> {
-    // tidy: long because it is one table, a line or two for each operation
     fn serve(&self, request: Request<'_>, reply: Reply) {
         let fs = &self.0;
         let (inode, caller) = (fs.inode_of(request.inode), request.caller);

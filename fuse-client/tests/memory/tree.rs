@@ -141,7 +141,6 @@ impl Tree {
         !self.entries.keys().any(|(parent, _)| *parent == directory)
     }
 
-    // tidy: long because it is one table, a few lines for each call
     pub fn serve(&mut self, call: Call) -> Served {
         match call {
             Call::Mount

@@ -129,7 +129,6 @@ fn not_yet(what: &str) -> MetadataError {
 
 /// Checks what a request names, on the leader of its shard and after [`check_role`]. Where the request repeats what
 /// shard 0 has decided, it gets shard 0's version.
-// tidy: long because it has one arm for each request.
 fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
     let (machine, session) = (&cluster.machine, envelope.session);
     let is_node = |node| match from {

@@ -255,7 +255,6 @@ impl Node {
     ///
     /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
     /// disks start before their owner exists, which is safe because they report nothing before the first command.
-    // tidy: long because it wires every part of a node to the others
     fn assemble(
         config: &Config,
         identity: &Identity,

@@ -1,7 +1,6 @@
 //! An independent model of a volume's namespace: the simplest implementation of POSIX and of the documented messages.
 //!
 //! It shares no code with `metadata/core`, and keeps everything in maps. Times are not modelled.
-// tidy: long because it is one independent model of the namespace, to be read beside the core's operations
 
 use bytes::Bytes;
 use holdfast_metadata_core::inspect::VolumesEntry;
@@ -634,7 +633,6 @@ impl Names {
         Outcome::Early { refused, limited: false }
     }
 
-    // tidy: long because it has one arm for each mutation
     fn change(&mut self, session: SessionId, caching: bool, mutation: &Mutation) -> Result<Outcome> {
         match mutation {
             Mutation::Early { .. } => Err(NamespaceError::Invalid),

@@ -1,7 +1,5 @@
 //! A metadata service and storage in one struct: correct, simple, and strict about what the client must not do.
 
-// tidy: long because it is one service: what each request is answered with, in one place
-
 use super::block_map::BlockMap;
 use bytes::Bytes;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
@@ -485,7 +483,6 @@ impl Service {
         }
     }
 
-    // tidy: long because it is one table, a few lines for each request
     fn plain(&mut self, term: Term, request: &Request) -> Option<Result<Response, MetadataError>> {
         let volume = self.volume();
         Some(Ok(match request {
@@ -645,7 +642,6 @@ impl Service {
         self.bytes_max == u64::MAX || self.making.is_some() || self.charged(length) <= most
     }
 
-    // tidy: long because it is one table, a few lines for each mutation
     fn mutate(&mut self, mutation: &Mutation) -> Result<Outcome, NamespaceError> {
         let attributes = |attributes| Ok(Outcome::Attributes { attributes });
         match mutation {
@@ -886,7 +882,6 @@ impl Service {
 
     // ---- storage ----
 
-    // tidy: long because it has one arm for each request.
     pub fn chunk(&mut self, node: NodeId, request: &ChunkRequest, payload: &[u8]) -> (ChunkAnswer, Bytes) {
         self.map_min.1 = request.map_min;
         let view = &self.map.views[request.group.0 as usize];

@@ -61,7 +61,6 @@ impl Machine for Cluster {
         Ok(machine)
     }
 
-    // tidy: long because it has one arm for each command.
     fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
         let Command::Cluster(command) = command else {
             return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));

@@ -1,7 +1,6 @@
 //! The work of shard 0's leader: requests, fences that wait for storage nodes, and map subscribers.
 //!
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
-// tidy: long because it has an arm for each request of shard 0, and for each of their completions
 
 use super::Cluster;
 use super::context::ClusterContext;
@@ -143,7 +142,6 @@ impl ClusterLead {
     }
 
     /// Handles a request that is valid and allowed.
-    // tidy: long because it has one arm for each request.
     pub(crate) fn request(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, from: Caller, request: Request) {
         let asker = waiter.asker;
         let is_storage = matches!(from, Caller::Storage(_));

@@ -125,7 +125,6 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
 }
 
 /// The event of a request, or `None` if it is about something that does not exist.
-// tidy: long because it has one arm for each request.
 fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
     let volume = |name: &str| cluster.volume_named(name).map(|_| volume_subject(name));
     let deleted = |id| cluster.deleted.rows().get(id).map(|row| volume_subject(&row.entry.record.name));

@@ -135,7 +135,6 @@ fn ask_somebody(world: &mut World, prng: &mut Prng, making: &mut Making) {
     }
 }
 
-// tidy: long because it is one scenario
 fn run(seed: u64, bugs: InjectedBugs, mut staff: Option<Staff>) -> crate::Counters {
     let mut prng = Prng::new(seed);
     let mut world = World::new(3, 3, |config| {

@@ -272,7 +272,6 @@ impl Machine for Volumes {
         Ok(machine)
     }
 
-    // tidy: long because it has one arm for each command.
     fn apply(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, command: &Command) -> Applied<Output> {
         let Command::Volumes(command) = command else {
             return Err(Fail::Broken("the log of shard 1 holds a command for shard 0".into()));

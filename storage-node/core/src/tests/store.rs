@@ -280,7 +280,6 @@ impl FakeStore {
         sums
     }
 
-    // tidy: long because it has one arm for each command.
     fn answer(&self, command: &LocalCommand) -> LocalOutcome {
         let none = StoredGroup::default();
         let stored = |group: &GroupId| self.groups.get(group).unwrap_or(&none);
