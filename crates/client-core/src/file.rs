@@ -19,6 +19,7 @@ mod policy;
 mod queue;
 mod reads;
 mod reclaim;
+pub(crate) mod retained;
 mod seek;
 mod size;
 pub(crate) mod snapshot;

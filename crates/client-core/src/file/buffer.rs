@@ -7,14 +7,23 @@ use crate::config::Config;
 use crate::error::ClientError;
 use crate::sink::Sink;
 use holdfast_types::InodeId;
+use holdfast_types::size::MIB;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
+
+/// With this many retained bytes, files commit their sizes early. Half of the default read cache, which holds the same
+/// bytes.
+const RETAINED_BYTES_HIGH: u64 = 32 * MIB;
+/// Beyond this, files retain no more. It takes many files that grow at once, or a leader that does not answer.
+const RETAINED_BYTES_MAX: u64 = 4 * RETAINED_BYTES_HIGH;
 
 #[derive(Default)]
 pub(crate) struct Buffer {
     /// The memory that dirty bytes and flushes in flight take, and its limit.
     bytes: u64,
     bytes_max: u64,
+    /// The memory that stored bytes take until a committed size covers them.
+    retained: u64,
     /// The bytes and the number of the flushes in flight, and their limits.
     in_flight: (u64, usize),
     in_flight_max: (u64, usize),
@@ -53,6 +62,22 @@ impl Buffer {
         } else {
             self.dirty.insert(file.inode());
         }
+    }
+
+    /// Releases the retained bytes that a file's committed size covers, and keeps the others within the limit.
+    pub fn recount_retained(&mut self, file: &mut File) {
+        file.retained.release(file.base().size, file.size.uncommitted_end());
+        let (before, now) = file.retained.recount();
+        self.retained = self.retained - before + now;
+        if now > before && self.retained > RETAINED_BYTES_MAX {
+            file.retained.give_up();
+            self.retained -= file.retained.recount().0;
+        }
+    }
+
+    /// Whether files are to commit their sizes early, which releases their retained bytes.
+    pub fn retains_much(&self) -> bool {
+        self.retained > RETAINED_BYTES_HIGH
     }
 
     pub fn forget(&mut self, inode: InodeId) {

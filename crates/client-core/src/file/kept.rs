@@ -54,6 +54,10 @@ impl Kept {
         std::mem::take(&mut self.changes)
     }
 
+    pub fn into_pieces(self) -> BTreeMap<u64, Bytes> {
+        self.pieces
+    }
+
     pub fn cost(&self) -> u64 {
         self.pieces.len() as u64 * RECORD_OVERHEAD
     }

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 /// The most that a growing file reserves beyond its end.
 const RESERVE_BYTES: u64 = 64 * MIB;
-/// A stream commits its size at this interval, so that its reservation stays near the size.
-const COMMIT_BYTES: u64 = 512 * MIB;
+/// The least growth for which an open file commits its size early. By eye: a few flushes.
+const COMMIT_BYTES_MIN: u64 = 4 * MIB;
 /// The most dirty segments that one search looks at.
 const SEARCH_MAX: usize = 256;
 
@@ -61,6 +61,8 @@ pub(crate) struct Policy {
     /// This file waits for that.
     pub is_refused: bool,
     pub is_limited: bool,
+    /// Files are to commit their sizes early, which releases their retained bytes.
+    pub retains_much: bool,
     /// The most that it may reserve beyond its need.
     pub spare_bytes: u64,
 }
@@ -132,9 +134,13 @@ impl Policy {
         {
             return true;
         }
+        let is_finished = !file.open.has_writers() && file.data.is_clean();
+        let growth_min = if is_finished { 1 } else { COMMIT_BYTES_MIN };
+        if self.retains_much && self.committable(file) >= size + growth_min {
+            return true;
+        }
         if !file.data.is_clean() {
-            return file.size.uncommitted_end() > size + COMMIT_BYTES
-                && self.committable(file) > size + COMMIT_BYTES / 2;
+            return false;
         }
         // A close releases the reservation by itself.
         let is_closed = !file.open.is_open();

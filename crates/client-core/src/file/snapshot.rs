@@ -101,6 +101,7 @@ pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestam
     file.size.set_reserved(state.is_reserved);
     file.size.restore(WriteAttributes { mtime, clear_set_ids: state.clear_set_ids, sparse: state.sparse });
     file.size.extend(state.uncommitted_end);
+    file.retained.add_missing(state.uncommitted_end);
     if state.is_size_recoverable {
         file.size.on_marked(state.uncommitted_end);
     }

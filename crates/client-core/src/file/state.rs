@@ -7,6 +7,7 @@ use super::losses::FileLosses;
 use super::open::{OpenState, Poll, Record};
 use super::pages::Pages;
 use super::queue::{Change, Op, OpQueue, Sync, Then};
+use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
 use super::writeback::{Flush, WriteBack};
 use crate::call::{CallId, HandleId};
@@ -24,6 +25,7 @@ use std::time::Duration;
 pub(crate) struct File {
     pub open: OpenState,
     pub data: WriteBack,
+    pub retained: Retained,
     pub size: SizeState,
     pub blocks: Blocks,
     pub queue: OpQueue,
@@ -49,6 +51,7 @@ impl File {
         Self {
             open: OpenState::new(now),
             data: WriteBack::new(request_bytes),
+            retained: Retained::default(),
             size: SizeState::new(now),
             blocks: Blocks::default(),
             queue: OpQueue::default(),
@@ -181,6 +184,11 @@ impl File {
     /// The most bytes that are lost if the session ends now, including durable ones beyond the surviving size.
     pub fn unsafe_bytes(&self) -> u64 {
         self.data.volatile_bytes() + self.size.uncommitted_end().saturating_sub(self.surviving_size())
+    }
+
+    /// Whether the mount still has every byte that is lost if the session ends now.
+    pub fn is_replayable(&self) -> bool {
+        self.retained.is_complete_above(self.surviving_size())
     }
 
     pub fn needs_commit(&self, data_only: bool) -> bool {
@@ -349,6 +357,12 @@ impl File {
             let (number, since) = replaced.unwrap_or((self.data.next_number(), now));
             self.insert(length - 1, Bytes::from_static(&[0]), number, since);
         }
+        self.retained.cut(start, end);
+        let stored_end = self.size.uncommitted_end();
+        if self.has_grown() && start < stored_end && stored_end <= end {
+            // A replay must reach the same length.
+            self.retained.push(stored_end - 1, Bytes::from_static(&[0]));
+        }
         self.size.on_zero(&self.base, stamp, now);
         self.data.next_number()
     }
@@ -372,6 +386,7 @@ impl File {
         let counts = self.counts(flush.generation, flush.end);
         if counts {
             self.size.on_stored(&self.base, flush.start, flush.end, flush.since);
+            flush.slices(self.base.size, u64::MAX).for_each(|(at, piece)| self.retained.push(at, piece));
         }
         if counts && flush.is_last && flush.sequence.is_none() {
             self.size.on_marked(flush.end);
@@ -399,6 +414,7 @@ impl File {
     pub fn restore_stored(&mut self, generation: Generation, end: u64) {
         if self.counts(generation, end) {
             self.size.extend(end);
+            self.retained.add_missing(end);
         }
     }
 
@@ -554,6 +570,7 @@ impl File {
         if let Some(size) = set.size {
             self.syncs.iter_mut().for_each(|sync| sync.end = sync.end.min(size));
             self.data.truncate(size);
+            self.retained.cut(size, u64::MAX);
             self.blocks.on_truncate(&self.base, self.data.dirty(), size);
         }
     }

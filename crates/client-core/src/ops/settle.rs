@@ -63,6 +63,7 @@ fn advance_file(cx: &mut Mount, inode: InodeId) {
         file.drop_dirty(ByteRange::new(0, u64::MAX));
         cx.buffer.recount(file);
     }
+    cx.buffer.recount_retained(file);
     if file.is_unrecorded() && !file.is_recalled() && now >= file.open.opened_at() + RECORD_AFTER {
         open::record(cx, inode);
     }

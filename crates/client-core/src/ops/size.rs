@@ -24,6 +24,7 @@ pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
         is_reclaiming: cx.space.reclaim.is_active() || cx.pause.holds_calls(),
         is_refused: cx.space.reclaim.is_refused(inode),
         is_limited: cx.is_limited(),
+        retains_much: cx.buffer.retains_much(),
         spare_bytes: cx.space.spare_bytes(&cx.leases),
     }
 }
