@@ -12,7 +12,7 @@
 //! * Worker restarts: `supervisor`, `survival`, `journal`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
 //! * Traces and `holdfast top`: `activity`.
-//! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `sync`.
+//! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `pool`, `sync`.
 
 pub mod activity;
 mod aftermath;
@@ -36,6 +36,7 @@ mod memfd;
 pub mod mount;
 mod mounted;
 pub mod options;
+mod pool;
 pub mod protection;
 mod run;
 mod snapshot;
