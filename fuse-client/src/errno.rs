@@ -45,6 +45,7 @@ pub fn of_namespace(error: NamespaceError) -> Errno {
         NamespaceError::Deadlock => Errno::DEADLK,
         NamespaceError::TooManyLocks => Errno::NOLCK,
         NamespaceError::Busy => Errno::BUSY,
+        NamespaceError::TextBusy => Errno::TXTBSY,
     }
 }
 

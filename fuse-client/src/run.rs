@@ -400,6 +400,7 @@ async fn heed<V: Volume>(
             // The receiver is gone only when the session is about to end.
             Notice::WriteBack { event } if fs.writes_back() => _ = write_back.send(event),
             Notice::WriteBack { event } => fs.volume().written_back(event),
+            Notice::WriteBackMappings { inode } => fs.write_back_mappings(inode),
             Notice::StartCaching => {
                 tracing::info!("volume lease granted: caching starts");
                 fs.start_caching();

@@ -196,6 +196,26 @@ pub enum Call {
         /// How.
         mode: OpenMode,
     },
+    /// A process is about to run the file. Until the handle is released, other hosts cannot write to it. Fails with
+    /// `TextBusy` if one has it open for writing. Below feature level 3 it does nothing. Reply: `Done`.
+    Execute {
+        /// A handle for reading.
+        handle: HandleId,
+    },
+    /// The `Write` that follows cleans pages of a shared mapping. Reply: `Done`, at once.
+    MappedStore {
+        /// The file.
+        inode: InodeId,
+        /// First byte.
+        offset: u64,
+        /// Bytes.
+        length: u32,
+    },
+    /// The kernel has done what [`crate::Notice::WriteBackMappings`] asked for. Reply: `Done`, at once.
+    MappingsWrittenBack {
+        /// The file.
+        inode: InodeId,
+    },
     /// The last descriptor of a handle is closed. Buffered bytes are not flushed by it. Reply: `Done`, on the spot.
     Release {
         /// The handle; not usable afterwards.
@@ -381,6 +401,9 @@ impl Call {
             | Self::GetAttributes { .. }
             | Self::ReadLink { .. }
             | Self::Open { .. }
+            | Self::Execute { .. }
+            | Self::MappedStore { .. }
+            | Self::MappingsWrittenBack { .. }
             | Self::Release { .. }
             | Self::Flush { .. }
             | Self::Read { .. }

@@ -52,6 +52,8 @@ pub struct Config {
     pub remember: bool,
     /// The kernel caches answers on a shared volume too, and the shell carries out [`crate::Effect::Expire`].
     pub told_above: bool,
+    /// Programs may map files, and the shell carries out [`crate::Notice::WriteBackMappings`].
+    pub writes_back_mappings: bool,
     /// Writes come late from the kernel's write-back cache, so only [`crate::Call::SetWriteTime`] sets the mtime.
     pub times_above: bool,
     /// Reading a file sets its `atime` as mount(8) says for `relatime`. Else it never does (`noatime`).
@@ -88,6 +90,7 @@ impl Config {
             block_when_over: false,
             remember: false,
             told_above: false,
+            writes_back_mappings: false,
             times_above: false,
             relatime: true,
             kernel: None,

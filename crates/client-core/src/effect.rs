@@ -158,6 +158,12 @@ pub enum Notice {
         /// To be repeated in `WrittenBack`.
         event: u64,
     },
+    /// The lease of a file that is open for writing is about to be released. Have the kernel write back the file's
+    /// mapped pages, and then call `MappingsWrittenBack`. Only with [`crate::Config::writes_back_mappings`].
+    WriteBackMappings {
+        /// The file.
+        inode: InodeId,
+    },
     /// The session is over, for ever. All calls fail from now on.
     SessionOver {
         /// Why, for the log.

@@ -44,7 +44,10 @@ impl Message {
         let request = &envelope.request;
         let (name, purpose, inode) = match request {
             Request::Query(
-                query @ (Query::AwaitTrim { inode } | Query::AwaitLock { inode, .. } | Query::AwaitOpen { inode, .. }),
+                query @ (Query::AwaitTrim { inode }
+                | Query::AwaitLock { inode, .. }
+                | Query::AwaitOpen { inode, .. }
+                | Query::AwaitAccess { inode, .. }),
             ) => (query.into(), Purpose::Await, Some(*inode)),
             Request::Query(query @ Query::Paused { .. }) => (query.into(), Purpose::Await, None),
             Request::Query(query) => (query.into(), Purpose::Namespace, inode_of_query(query)),
@@ -122,6 +125,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Reserve { inode, .. }
         | Mutation::Publish { inode, .. }
         | Mutation::Open { inode, .. }
+        | Mutation::Guard { inode, .. }
         | Mutation::Close { inode, .. }
         | Mutation::SetXattr { inode, .. }
         | Mutation::RemoveXattr { inode, .. }

@@ -557,7 +557,10 @@ fn contained(what: &str, work: impl FnOnce()) -> bool {
 
 /// Whether the server may hold the request for as long as another owner keeps a lock or an open file.
 fn may_be_held(envelope: &Envelope) -> bool {
-    matches!(envelope.request, Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. }))
+    matches!(
+        envelope.request,
+        Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. } | Query::AwaitAccess { .. })
+    )
 }
 
 /// Ticks the core until the client is dropped.

@@ -4,6 +4,7 @@
 
 use crate::blocks::Count;
 use crate::chunk::ByteRange;
+use crate::guard::{Guard, Intent};
 use crate::lock::{HeldLock, Lock};
 use crate::open::{Access, OpenPolicy};
 use bytes::Bytes;
@@ -265,6 +266,16 @@ pub enum Query {
         /// The event's number.
         number: u64,
     },
+    // ---- feature level 3 ----
+    /// `AwaitOpen` for anything that a policy or a guard can refuse. Answer: `Done`, `Busy` or `TextBusy`.
+    AwaitAccess {
+        /// Which inode.
+        inode: InodeId,
+        /// What was refused.
+        intent: Intent,
+        /// How long the requester has already waited, in milliseconds.
+        waited_ms: u32,
+    },
 }
 
 impl Query {
@@ -279,6 +290,7 @@ impl Query {
             | Self::ListXattrs { inode }
             | Self::AwaitTrim { inode }
             | Self::AwaitOpen { inode, .. }
+            | Self::AwaitAccess { inode, .. }
             | Self::TestLock { inode, .. }
             | Self::AwaitLock { inode, .. } => Some(*inode),
             Self::StatVolume
@@ -533,6 +545,17 @@ pub enum Mutation {
         /// At most [`SIZE_COMMITS_MAX`].
         sizes: Vec<SizeCommit>,
     },
+    // ---- feature level 3 ----
+    /// Sets or clears the session's guard of a file. Setting one also records the session as an opener. Answer: `Done`,
+    /// or `OpenElsewhere`.
+    Guard {
+        /// Which file.
+        inode: InodeId,
+        /// The guard from now on.
+        guard: Option<Guard>,
+        /// The program has started under a lease, so a writer that has come since is no reason to refuse.
+        is_running: bool,
+    },
 }
 
 /// Maximum files in one [`Mutation::PublishAll`]. Estimated to apply in a few milliseconds.
@@ -577,7 +600,14 @@ pub struct EarlyChange {
 impl Mutation {
     /// Whether it changes nothing that others read, so that a read-only session may send it.
     pub fn is_harmless(&self) -> bool {
-        matches!(self, Self::Open { .. } | Self::Close { .. } | Self::SetLock { .. } | Self::ReturnDelegation { .. })
+        matches!(
+            self,
+            Self::Open { .. }
+                | Self::Close { .. }
+                | Self::SetLock { .. }
+                | Self::ReturnDelegation { .. }
+                | Self::Guard { guard: None | Some(Guard::Program), .. }
+        )
     }
 
     /// What makes this mutation need feature level 2, if it does.
@@ -587,6 +617,14 @@ impl Mutation {
             Self::Count { .. } | Self::Resize { .. } => Some("counting the blocks of a file"),
             Self::PublishAll { .. } => Some("a batch of size commits"),
             _ => self.leaves_whiteout().then_some("RENAME_WHITEOUT"),
+        }
+    }
+
+    /// What makes this mutation need feature level 3, if it does.
+    pub fn level_3_feature(&self) -> Option<&'static str> {
+        match self {
+            Self::Guard { .. } => Some("guarding an open file"),
+            _ => None,
         }
     }
 
@@ -857,6 +895,10 @@ pub enum NamespaceError {
     /// EBUSY: open on another host, where the file's policy does not allow both.
     #[error("open on another host")]
     Busy,
+    // ---- feature level 3 ----
+    /// ETXTBSY: one host would write to a program that another runs. Only `AwaitAccess` is answered with it.
+    #[error("in use as a program")]
+    TextBusy,
 }
 
 /// A volume.

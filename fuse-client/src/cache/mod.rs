@@ -433,6 +433,30 @@ impl Cache {
         }
     }
 
+    /// Whether the kernel may have pages of a file.
+    pub fn has_pages(&self, inode: InodeId) -> bool {
+        self.pages.may_have(inode)
+    }
+
+    /// Whether the kernel may have pages of a file that another host has overwritten.
+    pub fn has_stale_pages(&self, inode: InodeId) -> bool {
+        self.pages.in_doubt(inode)
+    }
+
+    /// Calls `then` once the kernel has dropped the pages of these files. It writes dirty ones back first.
+    pub fn after_dropping(self: &Arc<Self>, files: Vec<InodeId>, then: impl FnOnce() + Send + 'static) {
+        let Some(threads) = self.threads().filter(|_| !files.is_empty()) else { return then() };
+        let cache = self.clone();
+        threads.start(move |kernel| {
+            for inode in files {
+                cache.pages.begin_drop(inode);
+                kernel.forget_inode(inode);
+                cache.pages.dropped(inode);
+            }
+            then();
+        });
+    }
+
     /// Whether attributes may be sent without [`Self::after_pages`].
     pub fn may_skip_pages(&self, attributes: &Attributes) -> bool {
         !self.readers.grows(attributes)

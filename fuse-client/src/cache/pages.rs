@@ -137,6 +137,11 @@ impl Pages {
         lock(&self.0).files.contains_key(&inode)
     }
 
+    /// Whether a file may have pages now.
+    pub fn may_have(&self, inode: InodeId) -> bool {
+        lock(&self.0).files.get(&inode).is_some_and(|file| file.filled || file.dropping > 0)
+    }
+
     /// All files that have ever had pages.
     pub fn all(&self) -> Vec<InodeId> {
         lock(&self.0).files.keys().copied().collect()

@@ -81,6 +81,9 @@ impl<V: Volume> Service for Server<V> {
                 fills.then(|| fs.cache.fill(&fs.volume, inode, offset, size.into())),
             ),
             Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills } => {
+                if from_cache {
+                    fs.report_stores(inode, offset, data.len());
+                }
                 let fill = fills.then(|| fs.cache.fill(&fs.volume, inode, offset, data.len() as u64));
                 let write = files::Write { inode, caller, offset, data, from_cache, kill_set_ids, fill };
                 fs.write(reply, handle, flags, write);

@@ -107,9 +107,11 @@ impl<V: Volume> FileSystem<V> {
         let open = move |fs: &Arc<Self>, reply| {
             fs.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| match answered {
                 Answered::Opened { handle, keep_cache, attributes } => {
-                    let pass = fs.pass();
-                    let (number, hints) = fs.record_open(&pass, &reply, &attributes, handle, flags, keep_cache);
-                    reply.finish(Ok(Answer::Opened(number, hints)));
+                    fs.guard_program(reply, (handle, flags), move |fs, reply| {
+                        let pass = fs.pass();
+                        let (number, hints) = fs.record_open(&pass, &reply, &attributes, handle, flags, keep_cache);
+                        reply.finish(Ok(Answer::Opened(number, hints)));
+                    });
                 }
                 _ => unexpected(reply),
             });

@@ -40,6 +40,11 @@ impl Lockers {
         locked(&self.0).iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
     }
 
+    /// Whether locks were requested through a handle.
+    pub(super) fn has_locked_through(&self, inode: InodeId, handle: u64) -> bool {
+        locked(&self.0).range(of_file(inode)).any(|(.., through)| *through == handle)
+    }
+
     /// Writes the current owners for these handles of a file to the recovery journal.
     pub(super) fn note(&self, inode: InodeId, handles: impl IntoIterator<Item = u64>) {
         let lockers = locked(&self.0);

@@ -19,7 +19,7 @@ use super::{FileSystem, Volume};
 use crate::device::{Answer, Reply};
 use holdfast_client::{Call, Reply as Answered};
 use holdfast_types::InodeId;
-use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
+use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace};
 use rustix::io::Errno;
 use std::sync::Arc;
 
@@ -34,15 +34,22 @@ impl<V: Volume> FileSystem<V> {
             // Record it before the grant: a caller that is killed while it waits closes its files at once.
             self.lockers.asked(inode, &lock, handle);
         }
+        if lock.kind == Some(LockKind::Exclusive) {
+            return self.request_lock(reply, inode, handle, lock, wait);
+        }
+        // A request for a shared lock may be a downgrade.
+        self.before_unlock(move |fs| fs.request_lock(reply, inode, handle, lock, wait));
+    }
+
+    fn request_lock(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, lock: Lock, wait: bool) {
         let call = Call::SetLock { inode, lock, wait: wait && lock.kind.is_some() };
         let patience = if wait { Patience::None } else { Patience::Long };
         self.ask_within(reply, call, patience, move |fs, reply, answered| match answered {
+            Answered::Locked { granted: true } if lock.kind.is_none() => reply.done(),
             Answered::Locked { granted: true } => {
-                if lock.kind.is_some() {
-                    // Record it again: another thread may have closed a descriptor of the file meanwhile.
-                    fs.lockers.asked(inode, &lock, handle);
-                }
-                reply.done();
+                // Record it again: another thread may have closed a descriptor of the file meanwhile.
+                fs.lockers.asked(inode, &lock, handle);
+                fs.after_lock(inode, move || reply.done());
             }
             Answered::Locked { granted: false } => reply.error(Errno::AGAIN),
             _ => unexpected(reply),
@@ -81,6 +88,14 @@ impl<V: Volume> FileSystem<V> {
 
     /// Releases the locks taken through a handle, in the background.
     pub(super) fn unlock_released(self: &Arc<Self>, inode: InodeId, handle: u64) {
+        if self.lockers.has_locked_through(inode, handle) {
+            self.before_unlock(move |fs| fs.unlock_handle(inode, handle));
+        } else {
+            self.lockers.note(inode, [handle]);
+        }
+    }
+
+    fn unlock_handle(self: &Arc<Self>, inode: InodeId, handle: u64) {
         let locks = self.lockers.released(inode, handle);
         if locks.is_empty() {
             return self.lockers.note(inode, [handle]);

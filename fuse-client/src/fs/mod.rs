@@ -19,6 +19,7 @@ mod files;
 mod invalidator;
 mod lockers;
 mod locks;
+mod mappings;
 mod names;
 mod privileges;
 mod squash;

@@ -148,6 +148,9 @@ impl Tree {
             | Call::SyncAll
             | Call::SetWriteTime { .. }
             | Call::MarkRead { .. }
+            | Call::Execute { .. }
+            | Call::MappedStore { .. }
+            | Call::MappingsWrittenBack { .. }
             | Call::Flush { .. } => Ok(Reply::Done),
             Call::Lookup { parent, name } => self.entry(parent, &name).and_then(|inode| self.attributes(inode)),
             Call::GetAttributes { inode } => self.attributes(inode),

@@ -9,6 +9,7 @@ use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_sim::check::{Place, order_respects_real_time};
 use holdfast_sim::{History, WorldTime};
 use holdfast_types::{FileName, InodeId, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::guard::Intent;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
 use std::collections::BTreeMap;
 
@@ -154,7 +155,9 @@ impl Sim {
                 _ => {}
             }
         }
-        let awaited = queries.iter().filter(|query| matches!(query.query, Query::AwaitOpen { .. }));
+        let is_text_busy = |query: &&&QueryRecord| matches!(query.returned, Some((.., Err(NamespaceError::TextBusy))));
+        self.stats.text_busy += queries.iter().filter(is_text_busy).count() as u64;
+        let awaited = queries.iter().filter(|query| awaited_access(&query.query).is_some());
         self.stats.open_waits += awaited.filter(|query| matches!(query.returned, Some((.., Ok(_))))).count() as u64;
         let mut queries = queries.into_iter().peekable();
         let mut timeline = Timeline::default();
@@ -247,6 +250,15 @@ struct Called {
     place: Place,
 }
 
+/// The file that a query waits for, and what for.
+fn awaited_access(query: &Query) -> Option<(holdfast_types::InodeId, Intent)> {
+    match *query {
+        Query::AwaitOpen { inode, access, .. } => Some((inode, Intent::Open(access))),
+        Query::AwaitAccess { inode, intent, .. } => Some((inode, intent)),
+        _ => None,
+    }
+}
+
 fn compare_query(names: &Names, query: &QueryRecord, index: u64) -> Result<(), String> {
     let Some((_, applied, answer)) = &query.returned else { return Ok(()) };
     if let Query::AwaitTrim { .. } = query.query
@@ -254,11 +266,11 @@ fn compare_query(names: &Names, query: &QueryRecord, index: u64) -> Result<(), S
     {
         return Err(format!("{:?} was answered at {applied} while it should wait", query.query));
     }
-    if let Query::AwaitOpen { inode, access, .. } = &query.query
-        && *answer == Err(NamespaceError::Busy)
+    if let Some((inode, intent)) = awaited_access(&query.query)
+        && matches!(answer, Err(NamespaceError::Busy | NamespaceError::TextBusy))
     {
         // Only the leader's memory records whether the holders are alive.
-        if names.may_open(query.session, *inode, *access) {
+        if names.may_access(query.session, inode, intent) {
             return Err(format!("{:?} was refused at {applied} although no session blocked it", query.query));
         }
         return Ok(());
@@ -277,7 +289,7 @@ fn compare_query(names: &Names, query: &QueryRecord, index: u64) -> Result<(), S
     let model = names.query(query.session, &query.query);
     let is_leased = query.query.inode().is_some_and(|inode| names.is_leased_elsewhere(query.session, inode));
     // A wait may end with "try again" or a refusal that does not read the inode.
-    let is_wait = matches!(query.query, Query::AwaitOpen { .. });
+    let is_wait = awaited_access(&query.query).is_some();
     if (is_leased && !is_wait) || model.as_ref().is_ok_and(|model| names.waits_for_return(query.session, model)) {
         return Err(format!("{:?} was answered at {applied} while another session holds the write lease", query.query));
     }

@@ -134,6 +134,7 @@ impl Sim {
             request_bytes: 64 * KIB,
             remember: self.prng.chance(3, 4),
             told_above: true,
+            writes_back_mappings: self.setup.runs_programs,
             kernel: Some(format!("{}/1", self.clients[at].host)),
             bugs: InjectedBugs::of(self.setup.bug),
             ..Config::new(VOLUME, record, servers, nonce)
@@ -411,6 +412,12 @@ impl Sim {
                     self.stats.lost_bytes += lost_bytes;
                     self.stats.early_lost += lost_changes as u64;
                     self.world.after(actor, Duration::ZERO, Local::MountOver { number: mount.number });
+                }
+            }
+            Notice::WriteBackMappings { inode } => {
+                if let Some(number) = self.clients[at].mount.as_ref().map(|mount| mount.number) {
+                    let delay = Latency::between(Duration::from_micros(50), Duration::from_millis(50));
+                    self.world.after(actor, delay.sample(&mut self.prng), Local::MappingsWrittenBack { number, inode });
                 }
             }
             Notice::WriteLost { inode, error } => self.fail(format!("writes of {inode} were lost: {error}")),

@@ -33,6 +33,7 @@ mod metadata;
 mod names;
 mod net;
 mod node;
+mod programs;
 mod rebuild;
 mod record;
 mod replicas;
@@ -136,6 +137,11 @@ enum Local {
         event: u64,
     },
     MountNow,
+    /// The kernel has written back the mapped pages of a file.
+    MappingsWrittenBack {
+        number: usize,
+        inode: holdfast_types::InodeId,
+    },
     MountOver {
         number: usize,
     },
@@ -505,6 +511,7 @@ impl Sim {
             Local::ClientTimer { due } => self.client_timer(at, due),
             Local::Invalidated { event } => self.client_input(at, ClientInput::Invalidated { event }),
             Local::MountNow => self.mount_now(at),
+            Local::MappingsWrittenBack { number, inode } => self.mappings_written_back(at, number, inode),
             Local::MountOver { number } => self.mount_over(at, number),
             Local::Begin { slot, number } => self.begin(at, slot, number),
             Local::GiveUp { id, number } => self.give_up(at, id, number),

@@ -7,6 +7,7 @@ use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
 use holdfast_wire::early::EarlyChange;
+use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::{
     Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes,
@@ -39,6 +40,7 @@ pub(super) struct Inode {
     pub(super) xattrs: BTreeMap<Bytes, Bytes>,
     had_xattrs: bool,
     openers: BTreeMap<SessionId, Access>,
+    guards: BTreeMap<SessionId, Guard>,
     /// The session that holds the delegation, and the index of the entry that granted it.
     delegated: Option<(SessionId, u64)>,
     /// The session that holds the write lease.
@@ -99,6 +101,7 @@ impl Inode {
             xattrs: BTreeMap::new(),
             had_xattrs: false,
             openers: BTreeMap::new(),
+            guards: BTreeMap::new(),
             delegated: None,
             leased: None,
             open: None,
@@ -126,11 +129,37 @@ impl Inode {
         *held = (*held).max(access);
     }
 
-    /// The session that blocks an open.
-    fn holder(&self, session: SessionId, access: Access) -> Option<SessionId> {
-        let rule = self.open.filter(|_| self.kind == FileKind::File)?;
-        let excludes = |(other, held): &(&SessionId, &Access)| **other != session && rule.excludes(**held, access);
-        self.openers.iter().find(excludes).map(|(other, _)| *other)
+    /// The session that blocks an open, an `exec` or a lock.
+    fn holder(&self, session: SessionId, intent: Intent) -> Option<SessionId> {
+        let rule = self.open.unwrap_or_default();
+        let is_writer = self.openers.get(&session) == Some(&Access::Write);
+        let excludes = |other: &SessionId, held: Access| {
+            let guard = self.guards.get(other).copied();
+            let is_shared_memory = guard == Some(Guard::SharedMemory) && self.open != Some(OpenRule::Shared);
+            match intent {
+                Intent::Open(access) if rule.excludes(held, access) => true,
+                Intent::Open(Access::Read) => false,
+                Intent::Open(Access::Write) => !is_writer && (guard == Some(Guard::Program) || is_shared_memory),
+                Intent::Execute => held == Access::Write,
+                Intent::Lock => is_shared_memory,
+            }
+        };
+        let mut others = self.openers.iter().filter(|(other, _)| **other != session && self.kind == FileKind::File);
+        others.find(|(other, held)| excludes(other, **held)).map(|(other, _)| *other)
+    }
+
+    fn set_guard(&mut self, id: InodeId, session: SessionId, guard: Guard, is_running: bool) -> Outcome {
+        let holder = match guard {
+            Guard::Program if is_running => None,
+            Guard::Program => self.holder(session, Intent::Execute),
+            Guard::SharedMemory => self.holder(session, Intent::Lock),
+        };
+        if let Some(holder) = holder.or(self.exclusive().filter(|holder| *holder != session)) {
+            return Outcome::OpenElsewhere { inode: id, holder };
+        }
+        self.opened(session, Access::Read);
+        self.guards.insert(session, guard);
+        Outcome::Done
     }
 
     /// The session that holds the write lease or the delegation.
@@ -149,7 +178,7 @@ impl Inode {
     /// The session that blocks an open or holds the delegation.
     fn holder_now(&self, session: SessionId, access: Access) -> Option<SessionId> {
         let alone = self.exclusive().filter(|holder| *holder != session);
-        self.holder(session, access).or(alone)
+        self.holder(session, Intent::Open(access)).or(alone)
     }
 
     fn locked_against(&self, owner: (SessionId, u64), lock: &Lock) -> Option<Held> {
@@ -734,7 +763,17 @@ impl Names {
             Mutation::CreateUnnamed { .. } | Mutation::SetAcl { .. } => {
                 unreachable!("scripts make no unnamed files and no access lists")
             }
+            Mutation::Guard { inode, guard: Some(guard), is_running } => {
+                Ok(self.file(*inode)?.set_guard(*inode, session, *guard, *is_running))
+            }
+            Mutation::Guard { inode, guard: None, .. } => {
+                self.inodes.entry(*inode).and_modify(|file| _ = file.guards.remove(&session));
+                Ok(Outcome::Done)
+            }
             Mutation::SetLock { inode, lock } => match self.inode(*inode)? {
+                file if lock.kind.is_some() && file.holder(session, Intent::Lock).is_some() => {
+                    Err(NamespaceError::Busy)
+                }
                 file if file.kind == FileKind::File => Ok(file.set_lock((session, lock.owner), lock)),
                 _ => Err(NamespaceError::Invalid),
             },
@@ -832,6 +871,7 @@ impl Names {
         if let Some(found) = self.inodes.get_mut(&inode) {
             found.closed_for_writing(session);
             found.openers.remove(&session);
+            found.guards.remove(&session);
             if found.links == 0 && found.openers.is_empty() {
                 self.inodes.remove(&inode);
             }
@@ -1151,8 +1191,8 @@ impl Names {
     }
 
     /// Whether no other session blocks an open.
-    pub(super) fn may_open(&self, session: SessionId, inode: InodeId, access: Access) -> bool {
-        self.inodes.get(&inode).is_none_or(|found| found.holder(session, access).is_none())
+    pub(super) fn may_access(&self, session: SessionId, inode: InodeId, intent: Intent) -> bool {
+        self.inodes.get(&inode).is_none_or(|found| found.holder(session, intent).is_none())
     }
 
     /// The result of a query in this state.
@@ -1177,7 +1217,7 @@ impl Names {
                 Ok(Outcome::Locked { in_the_way: conflict.map(|(_, (session, _), ..)| session), replaced: false })
             }
             // The checker looks for blocking sessions. A retry reply is always allowed.
-            Query::AwaitOpen { inode, .. } => find(inode).map(|_| Outcome::Done),
+            Query::AwaitOpen { inode, .. } | Query::AwaitAccess { inode, .. } => find(inode).map(|_| Outcome::Done),
             Query::ListLeases => {
                 let leased = self.inodes.iter().filter(|(_, inode)| inode.leased == Some(session));
                 Ok(Outcome::Leases(leased.map(|(id, _)| *id).collect()))

@@ -482,6 +482,7 @@ impl Sim {
                 self.clients[at].script.holds.learn(slot, &call, reply);
                 self.learn(at, number, &call, reply);
                 self.look_on(at, &call);
+                self.follow_as_program(at, number, &call, reply);
                 self.claimed(at, &call);
             }
             (_, Err(ClientError::Namespace(NamespaceError::Stale | NamespaceError::NotFound) | ClientError::Stale)) => {

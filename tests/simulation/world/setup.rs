@@ -72,6 +72,8 @@ pub(super) struct Setup {
     pub(super) sliced: bool,
     /// Clients also extend files with `fallocate`.
     pub(super) extends: bool,
+    /// Clients also run files as programs, and use them as shared memory.
+    pub(super) runs_programs: bool,
     pub(super) metadata_limits: metadata::Limits,
     pub(super) storage_limits: storage::Limits,
     /// Clients active from the start: three, or one that holds the volume lease for a long time.
@@ -93,12 +95,17 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    /// The setup of a random run. Three seeds in eleven divide their storage nodes, and three extend files. That period
-    /// shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs
+    /// The setup of a random run. Three seeds in eleven divide their storage nodes, three extend files, and three run
+    /// programs. That period shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs
     /// depend on this choice.
     pub(super) fn random(seed: u64, bug: Option<InjectedBug>) -> Self {
         let is_among = |residues: [u64; 3]| bug.is_none() && residues.contains(&(seed % 11));
-        Self { sliced: is_among([2, 7, 9]), extends: is_among([1, 4, 7]), ..Self::of(seed, bug) }
+        Self {
+            sliced: is_among([2, 7, 9]),
+            extends: is_among([1, 4, 7]),
+            runs_programs: is_among([3, 6, 10]),
+            ..Self::of(seed, bug)
+        }
     }
 
     pub(super) fn of(seed: u64, bug: Option<InjectedBug>) -> Self {
@@ -148,6 +155,7 @@ impl Setup {
             restores: crashes && !rots,
             sliced: false,
             extends: false,
+            runs_programs: false,
             metadata_limits,
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },

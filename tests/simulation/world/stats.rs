@@ -69,6 +69,10 @@ pub struct Stats {
     pub opens_refused: u64,
     /// Open waits that ended because no other host had the file open any more.
     pub open_waits: u64,
+    /// Programs started.
+    pub programs: u64,
+    /// Calls that failed because of a program on another host.
+    pub text_busy: u64,
     /// Slot values read and checked.
     pub values: u64,
     /// Records appended to logs.
@@ -220,6 +224,8 @@ impl Totals {
             (&mut mine.lock_circles, theirs.lock_circles),
             (&mut mine.opens_refused, theirs.opens_refused),
             (&mut mine.open_waits, theirs.open_waits),
+            (&mut mine.programs, theirs.programs),
+            (&mut mine.text_busy, theirs.text_busy),
             (&mut mine.values, theirs.values),
             (&mut mine.appends, theirs.appends),
             (&mut mine.fenced_by_hand, theirs.fenced_by_hand),

@@ -118,6 +118,10 @@ impl ReadLeases {
         self.unrecorded.insert(inode);
     }
 
+    pub fn awaits_record(&self, inode: InodeId) -> bool {
+        self.unrecorded.contains(&inode)
+    }
+
     pub fn awaits_records(&self) -> bool {
         !self.unrecorded.is_empty()
     }

@@ -89,6 +89,11 @@ impl Locks {
         Self { bugs, ..Self::default() }
     }
 
+    /// The locks that this mount holds on a file.
+    pub fn held_on(&self, inode: InodeId) -> Vec<Lock> {
+        self.table.on(inode).collect()
+    }
+
     pub fn set_session(&mut self, session: SessionId) {
         self.session = session;
     }

@@ -49,6 +49,21 @@ impl Table {
         })
     }
 
+    /// Every lock on a file, as the request that sets it.
+    pub fn on(&self, inode: InodeId) -> impl Iterator<Item = Lock> {
+        let spaces = self.held.range((inode, LockSpace::Range)..=(inode, LockSpace::Whole));
+        spaces.flat_map(|(&(_, space), owners)| {
+            owners.values().flatten().map(move |&HeldLock { owner, pid, start, end, kind, .. }| Lock {
+                space,
+                owner,
+                pid,
+                start,
+                end,
+                kind: Some(kind),
+            })
+        })
+    }
+
     /// Other owners' locks that exclude one, the first of each.
     pub fn in_the_way(&self, inode: InodeId, lock: &Lock) -> impl Iterator<Item = &HeldLock> {
         let owners = self.held.get(&(inode, lock.space)).into_iter().flatten();

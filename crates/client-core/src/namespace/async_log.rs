@@ -151,6 +151,7 @@ impl AsyncLog {
             Request::Mutate(
                 Mutation::Publish { inode, .. }
                 | Mutation::Open { inode, .. }
+                | Mutation::Guard { inode, .. }
                 | Mutation::Close { inode, .. }
                 | Mutation::SetLock { inode, .. },
             ) => self.changes(*inode),

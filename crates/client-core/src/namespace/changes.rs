@@ -47,6 +47,7 @@ impl Changed {
             Mutation::SetAccessTimes { .. }
             | Mutation::Reserve { .. }
             | Mutation::Open { .. }
+            | Mutation::Guard { .. }
             | Mutation::Close { .. }
             | Mutation::ReturnDelegation { .. }
             | Mutation::SetLock { .. }

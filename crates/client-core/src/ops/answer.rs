@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
-use super::{append, async_ops, atime, blocks, cache, close, dispatch, lease, lock, lookup, open, read};
+use super::{append, async_ops, atime, blocks, cache, close, dispatch, guards, lease, lock, lookup, open, read};
 use super::{pause, prefetch, recover, remove, request, seek, session, setattr, size, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
@@ -159,10 +159,11 @@ fn continue_with(
         }
         (Purpose::RecordOpen(inode), result) => {
             open::on_recorded(cx, inode, result);
-            if cx.leases.read.on_recorded(inode) {
-                session::renew(cx);
-            }
-            recover::renew(cx);
+            acknowledge_recall(cx, inode);
+        }
+        (Purpose::Guard { inode, guard, caller }, result) => {
+            guards::on_answer(cx, (inode, guard), caller, result);
+            acknowledge_recall(cx, inode);
         }
         (Purpose::Reopen(inode), _) => cx.files.end_open(inode),
         (Purpose::RenameSource(id, call), result) => remove::on_source(cx, id, *call, inode_of(&result)),
@@ -211,6 +212,14 @@ fn continue_with(
         (Purpose::Truncate(..) | Purpose::LockTarget(..), Ok(_)) => {}
     }
     Ok(())
+}
+
+/// Sends the renewal that has waited for the service to record a file's open and its guard.
+fn acknowledge_recall(cx: &mut Mount, inode: InodeId) {
+    if cx.leases.read.awaits_record(inode) && !guards::record(cx, inode) && cx.leases.read.on_recorded(inode) {
+        session::renew(cx);
+    }
+    recover::renew(cx);
 }
 
 fn of_file(cx: &mut Mount, inode: InodeId, purpose: FilePurpose, result: Result<Outcome, ClientError>) {

@@ -2,7 +2,10 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{atime, blocks, close, lock, lookup, open, read, remove, repeat, request, setattr, sync, write, zero};
+use super::{
+    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, request, setattr, sync, write,
+    zero,
+};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::lease::Phase;
@@ -121,6 +124,15 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
             request::mutate(cx, Mutation::RemoveXattr { inode, name }, Purpose::Reply(id))
         }
         Call::Open { inode, mode } => open::open(cx, id, inode, mode),
+        Call::Execute { handle } => guards::execute(cx, id, handle),
+        Call::MappedStore { inode, offset, length } => {
+            mappings::on_stored(cx, inode, offset, length);
+            cx.sink.complete(id, Ok(Reply::Done));
+        }
+        Call::MappingsWrittenBack { inode } => {
+            mappings::on_written_back(cx, inode);
+            cx.sink.complete(id, Ok(Reply::Done));
+        }
         Call::Flush { handle } => close::flush(cx, id, handle),
         Call::Release { handle } => {
             cx.sink.complete(id, cx.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))
@@ -137,7 +149,14 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
         }
         Call::Zero { .. } => zero::start(cx, id, call),
         Call::Allocate { .. } => blocks::start(cx, id, call),
-        Call::Fsync { .. } | Call::SyncAll => sync::start(cx, id, call),
+        Call::Fsync { inode, .. } => {
+            mappings::on_sync(cx, inode);
+            sync::start(cx, id, call);
+        }
+        Call::SyncAll => sync::start(cx, id, call),
+        Call::SetLock { inode, lock, .. } if mappings::delay_lock(cx, inode, &lock) => {
+            cx.sink.calls.park(WaitFor::Guard(inode), id, call);
+        }
         Call::SetLock { .. } | Call::TestLock { .. } => lock::start(cx, id, call, None),
     }
 }

@@ -60,6 +60,10 @@ pub(crate) fn serves(cx: &Mount, now: Instant, inode: InodeId) -> bool {
 pub(crate) fn page_lease(cx: &Mount, now: Instant, inode: InodeId) -> PageLease {
     // The answer to a release decides on the pages of a closed file, which nothing can read until then.
     let is_pending = cx.leases.table.is(inode, State::Releasing) && !cx.files.is_open(inode);
+    if cx.mappings.delayed_recall(inode).is_some() {
+        // Pages that a mapping fills now must be written back when a lock is released.
+        return PageLease::None;
+    }
     if cx.leases.volume() == Some(State::Held) || cx.leases.is_delegated(inode) || is_pending {
         PageLease::Exclusive
     } else if serves(cx, now, inode) {

@@ -9,7 +9,7 @@
 
 use super::mount::Mount;
 use super::purpose::SessionPurpose;
-use super::{cache, request};
+use super::{cache, mappings, request};
 use crate::effect::Expired;
 use crate::file::{File, Record};
 use crate::lease::{Phase, Scope, State, Wait, compat};
@@ -134,7 +134,7 @@ fn accept(cx: &mut Mount, inode: InodeId, rights: Rights, seq: LogIndex, at: Log
 pub(super) fn on_recalls(cx: &mut Mount, recalls: Vec<(InodeId, LogIndex)>) {
     // Each renewal repeats the recalls.
     for (inode, seq) in if cx.is_recovering() { Vec::new() } else { recalls } {
-        if recall(cx, inode, seq.0) {
+        if !mappings::delay_recall(cx, inode) && recall(cx, inode, seq.0) {
             recall_tree(cx, inode);
         }
     }
@@ -170,7 +170,7 @@ pub(crate) fn release_idle(cx: &mut Mount) {
         // A lock that is held for long is recorded, so that administrators see it.
         let is_in_use =
             |file: &File| (file.open.has_writers() && !cx.locks.has_unrecorded(inode)) || !file.is_committed();
-        if !cx.files.get(inode).is_some_and(is_in_use) {
+        if !cx.files.get(inode).is_some_and(is_in_use) && !mappings::delay_recall(cx, inode) {
             recall(cx, inode, 0);
         }
     }
@@ -187,7 +187,8 @@ fn is_drained(cx: &Mount, inode: InodeId) -> bool {
     !cx.leases.table.is(inode, State::Draining)
         || ((cx.files.get(inode).is_none_or(|file| is_flushed(cx, file)) || bugs.has(InjectedBug::ReturnedBeforeFlush))
             && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
-            && !cx.locks.hand_overs.contains(inode))
+            && !cx.locks.hand_overs.contains(inode)
+            && cx.guards.is_recorded(inode))
 }
 
 /// Sends the releases and the request for leases that are due. The hand-overs of locks must have begun.

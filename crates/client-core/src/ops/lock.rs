@@ -3,7 +3,7 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{cache, lease, request};
+use super::{cache, lease, open_wait, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
 use crate::file::Files;
@@ -11,6 +11,7 @@ use crate::lease::Scope;
 use crate::lock::{Decider, LockCall, Next};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
+use holdfast_wire::guard::Intent;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
@@ -60,6 +61,10 @@ pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, 
             let query =
                 request::query(cx, Query::AwaitLock { inode: call.inode, lock: call.lock }, Purpose::AwaitLock(call));
             cx.locks.wait_remotely(call, query);
+        }
+        // Another host uses the file as shared memory.
+        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy))) if cx.metadata.cluster.has_level_3() => {
+            open_wait::begin(cx, call.id, call.call(), call.inode, Intent::Lock);
         }
         Next::Reply(reply) => cx.sink.complete(call.id, reply),
     }

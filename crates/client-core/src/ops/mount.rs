@@ -3,7 +3,7 @@
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
-use crate::file::{Buffer, Files, MountLosses, Pages, Reads, Seeks, Space};
+use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
 use crate::lease::{Leases, Session, State};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Walk};
@@ -35,6 +35,8 @@ pub(crate) struct Mount {
     pub space: Space,
     pub losses: MountLosses,
     pub locks: Locks,
+    pub guards: Guards,
+    pub mappings: Mappings,
     pub flush: SnapshotFlush,
     pub pause: Pause,
     pub recovery: Recovery,
@@ -64,6 +66,8 @@ impl Mount {
             space: Space::new(config.client.exclusive),
             losses: MountLosses::default(),
             locks: Locks::new(config.bugs),
+            guards: Guards::default(),
+            mappings: Mappings::default(),
             flush: SnapshotFlush::default(),
             pause: Pause::default(),
             recovery: Recovery::default(),
@@ -78,6 +82,8 @@ impl Mount {
         let mut old = std::mem::replace(self, Self::new(config, self.now(), 0));
         std::mem::swap(&mut self.sink, &mut old.sink);
         std::mem::swap(&mut self.losses, &mut old.losses);
+        std::mem::swap(&mut self.guards, &mut old.guards);
+        self.guards.on_session_ended();
         self.leases.hits = old.leases.hits;
         self.sink.end_session();
         old

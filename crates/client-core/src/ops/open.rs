@@ -2,16 +2,17 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{async_ops, cache, lookup, request};
+use super::{async_ops, cache, lookup, open_wait, request};
 use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::error::ClientError;
 use crate::file::{File, RECORD_AFTER, Record};
 use crate::journal::Counter;
 use crate::lease::{Cover, State};
-use crate::sink::{OpenWait, Timer, WaitFor};
+use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Use;
 
@@ -48,7 +49,9 @@ pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, r
     };
     let (mut attributes, new) = match result {
         Ok(Outcome::Created { attributes, new, .. }) => (attributes, new),
-        Ok(Outcome::OpenElsewhere { inode, .. }) => return await_close(cx, id, call, inode, mode.access()),
+        Ok(Outcome::OpenElsewhere { inode, .. }) => {
+            return open_wait::begin(cx, id, call, inode, Intent::Open(mode.access()));
+        }
         Ok(_) => return cx.sink.fail(id, ClientError::Protocol { detail: "unexpected reply to a create request" }),
         Err(error) => return cx.sink.fail(id, error),
     };
@@ -159,7 +162,7 @@ pub(super) fn on_opened(
     let attributes = match result {
         Ok(Outcome::Attributes { attributes }) => attributes,
         Ok(Outcome::OpenElsewhere { .. }) => {
-            return await_close(cx, id, Call::Open { inode, mode }, inode, mode.access());
+            return open_wait::begin(cx, id, Call::Open { inode, mode }, inode, Intent::Open(mode.access()));
         }
         Ok(_) => return cx.sink.fail(id, ClientError::Protocol { detail: "unexpected reply to an open request" }),
         Err(error) => return cx.sink.fail(id, error),
@@ -205,17 +208,6 @@ fn add_handle(cx: &mut Mount, attributes: &mut Attributes, at: LogIndex, mode: O
     cache::file(cx, attributes, at).show(attributes);
     cx.files.add_handle(Reopened { handle, inode, mode }, cx.sink.now());
     handle
-}
-
-/// The open policy keeps this host out while another has the file open. The call starts again after that one's close.
-fn await_close(cx: &mut Mount, id: CallId, call: Call, inode: InodeId, access: Access) {
-    if cx.sink.calls.is_pending(id) {
-        let since = cx.sink.calls.open_wait(id).map_or(cx.now(), |wait| wait.since);
-        let waited_ms = u32::try_from(cx.now().since(since).as_millis()).unwrap_or(u32::MAX);
-        let purpose = Purpose::AwaitOpen(id, Box::new(call));
-        let request = request::query(cx, Query::AwaitOpen { inode, access, waited_ms }, purpose);
-        cx.sink.calls.set_open_wait(id, OpenWait { since, request });
-    }
 }
 
 // ---- opens under a read lease ----

@@ -87,6 +87,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::Open(..)
         | Purpose::AwaitOpen(..)
         | Purpose::RecordOpen(_)
+        | Purpose::Guard { .. }
         | Purpose::Reopen(_)
         | Purpose::Size(..)
         | Purpose::ReadCheck(_)

@@ -1,6 +1,6 @@
 //! The tags of requests: which step continues when the answer arrives.
 
-use crate::call::{Call, CallId, OpenMode};
+use crate::call::{Call, CallId, HandleId, OpenMode};
 use crate::file::{Commit, Question};
 use crate::journal::Origin;
 use crate::lock::LockCall;
@@ -9,6 +9,7 @@ use crate::rpc::Tag;
 use crate::sink::Calls;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{ChunkIndex, InodeId, Sequence, Term};
+use holdfast_wire::guard::Guard;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 use std::time::Duration;
@@ -37,6 +38,12 @@ pub(crate) enum Purpose {
     AwaitOpen(CallId, Box<Call>),
     /// An open under a read lease is reported.
     RecordOpen(InodeId),
+    /// A guard is set or cleared. `caller` waits to run the file.
+    Guard {
+        inode: InodeId,
+        guard: Option<Guard>,
+        caller: Option<(CallId, HandleId)>,
+    },
     /// A file that is open for writing is opened again, which may bring a delegation.
     Reopen(InodeId),
     /// A lookup of the name that a rename moves.
@@ -148,6 +155,7 @@ impl Purpose {
             Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReleaseVolume { .. } | ReportUses | Release)
                 | Self::Session(Flushed | Paused)
                 | Self::RecordOpen(_)
+                | Self::Guard { .. }
                 | Self::AsyncBatch
                 | Self::SizeBatch(_)
                 | Self::AwaitLock(_)

@@ -13,7 +13,7 @@ use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{cache, lease, lock, open, request, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::effect::{Expired, Notice};
-use crate::file::{MountLosses, Record, snapshot};
+use crate::file::{Guards, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
 use crate::lease::Scope;
 use crate::lock::unlock_all;
@@ -41,6 +41,7 @@ pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Re
     }
     (cx.sink.calls, cx.losses) = (Calls::recover(&memory)?, MountLosses::restore(&memory)?);
     cx.pause = Pause::restore(&memory)?;
+    cx.guards = Guards::restore(&memory)?;
     let lost = memory.unquarantined();
     if let Some(held) = memory.get(HELD) {
         // The previous worker was resuming, which this one repeats from the start.
@@ -167,6 +168,8 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
     let (mut left, now, is_shared) = (cx.recovery.finish(), cx.now(), cx.leases.is_shared());
     // From this step on, the records of files and locks have what these answers said.
     cx.metadata.settle(&mut cx.sink, left.answered);
+    cx.guards.distrust();
+    cx.guards.inodes().for_each(|inode| _ = cx.files.touch(inode));
     for (Key(_, inode, _), value) in left.memory.of(Kind::File) {
         let Ok(FileRecord { base, state }) = value.read() else { continue };
         let mtime = left.memory.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());

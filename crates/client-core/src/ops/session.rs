@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{atime, lease, lock, open, pause, request};
+use super::{atime, guards, lease, lock, mappings, open, pause, request};
 use crate::effect::{Expired, Notice};
 use crate::error::End;
 use crate::file::{File, Record};
@@ -168,15 +168,16 @@ fn renew_read_leases(cx: &mut Mount, sent_at: Instant, (term, at): (Term, LogInd
 
 fn drop_read_leases(cx: &mut Mount) {
     let open: Vec<InodeId> = cx.files.iter().filter(|file| file.is_unrecorded()).map(File::inode).collect();
-    open.into_iter().for_each(|inode| record_open(cx, inode));
+    let guarded: Vec<InodeId> = cx.guards.inodes().collect();
+    open.into_iter().chain(guarded).for_each(|inode| record_open(cx, inode));
     cx.names.clear_to(LogIndex(0));
     cx.pages.clear();
     cx.leases.read.drop_all(cx.sink.now());
 }
 
-/// The service must know of an open under a read lease before it hears that the lease is dropped.
+/// The service must know of an open or a guard under a read lease before it hears that the lease is dropped.
 fn record_open(cx: &mut Mount, inode: InodeId) {
-    if open::record(cx, inode) {
+    if guards::record_with_open(cx, inode) || open::record(cx, inode) {
         cx.leases.read.await_record(inode);
     }
 }
@@ -239,7 +240,8 @@ pub(super) fn settle(cx: &mut Mount) {
         tag.purpose.is_create()
             || (matches!(tag.purpose, Purpose::Open(..)) && tag.cache_epoch != cx.leases.cache_epoch())
     });
-    let is_handing_over = seq.is_some() && !cx.locks.hand_overs.is_empty();
+    let is_handing_over = seq.is_some()
+        && (!cx.locks.hand_overs.is_empty() || !cx.guards.are_all_recorded() || mappings::any_awaits_sync(cx));
     if is_opening || is_handing_over || !cx.log.is_empty() || !cx.files.iter().all(|file| lease::is_flushed(cx, file)) {
         return;
     }

@@ -2,13 +2,15 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose};
-use super::{async_ops, cache, lookup, request, write};
+use super::{async_ops, cache, lookup, open_wait, request, write};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
 use crate::file::{Change, Content, Then, counting};
 use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome, SetAttributes};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes};
+use holdfast_wire::open::Access;
 
 pub(super) fn start(cx: &mut Mount, id: CallId, inode: InodeId, set: SetAttributes) {
     if set.atime.is_some() {
@@ -79,6 +81,13 @@ pub(super) fn on_set(cx: &mut Mount, id: CallId, inode: InodeId, is_part: bool, 
     cx.files.touch(inode).into_iter().for_each(|file| file.on_set(result.is_ok()));
     if result.is_err() {
         cx.space.on_refused(inode);
+    }
+    if matches!(result, Err(ClientError::Namespace(NamespaceError::Busy)))
+        && cx.metadata.cluster.has_level_3()
+        && let Some(call @ Call::SetAttributes { .. }) = cx.sink.calls.get(id).cloned()
+    {
+        // The host that is in the way of this truncation may be dead, or have just closed the file.
+        return open_wait::begin(cx, id, call, inode, Intent::Open(Access::Write));
     }
     lookup::reply(cx, id, result.map(|outcome| if is_part { Outcome::Done } else { outcome }));
 }

@@ -4,7 +4,8 @@ use super::dispatch::{self, drain};
 use super::mount::Mount;
 use super::purpose::Purpose;
 use super::{
-    async_ops, close, lease, lock, open, pause, prefetch, recover, remove, request, resume, session, size, write,
+    async_ops, close, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, request, resume, session,
+    size, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Sync, Then};
@@ -21,7 +22,11 @@ pub(crate) fn run(cx: &mut Mount) {
         drain(cx);
         admit_writers(cx);
         while let Some(inode) = cx.files.next_touched() {
+            if mappings::advance(cx, inode) {
+                lease::recall(cx, inode, 0);
+            }
             advance_file(cx, inode);
+            guards::advance(cx, inode);
         }
         if let Some(inode) = cx.buffer.next_turn() {
             cx.files.touch(inode);
@@ -44,6 +49,7 @@ pub(crate) fn run(cx: &mut Mount) {
     pause::settle(cx);
     cx.files.journal(&mut cx.sink.journal, &cx.leases);
     cx.locks.journal(&mut cx.sink.journal);
+    cx.guards.journal(&mut cx.sink.journal);
 }
 
 /// Starts the calls that wait for the buffer, in order, as far as they fit.
@@ -64,7 +70,11 @@ fn advance_file(cx: &mut Mount, inode: InodeId) {
         cx.buffer.recount(file);
     }
     cx.buffer.recount_retained(file);
-    if file.is_unrecorded() && !file.is_recalled() && now >= file.open.opened_at() + RECORD_AFTER {
+    if file.is_unrecorded()
+        && !file.is_recalled()
+        && now >= file.open.opened_at() + RECORD_AFTER
+        && !guards::record_with_open(cx, inode)
+    {
         open::record(cx, inode);
     }
     let policy = size::policy(cx, inode);

@@ -37,6 +37,11 @@ impl Cluster {
         self.map.level() >= Level::V2
     }
 
+    /// Whether the cluster is known to be at feature level 3 or above.
+    pub fn has_level_3(&self) -> bool {
+        self.map.level() >= Level::V3
+    }
+
     /// Whether the cluster is known to be below feature level 2.
     pub fn lacks_level_2(&self) -> bool {
         self.level().is_some_and(|level| level < Level::V2)

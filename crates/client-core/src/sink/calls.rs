@@ -32,6 +32,8 @@ pub(crate) enum WaitFor {
     Removal(InodeId),
     /// The file is being truncated, zeroed, verified, closed or recalled.
     File(InodeId),
+    /// A request about the file's guard is in flight.
+    Guard(InodeId),
     /// The right to grant a file's locks is moving between the mount and the service.
     LockDecider,
     /// The mount pauses for a snapshot.
@@ -86,6 +88,11 @@ impl Calls {
     /// Whether the caller still waits.
     pub fn is_pending(&self, id: CallId) -> bool {
         self.pending.contains_key(&id)
+    }
+
+    /// A pending call, as it was made.
+    pub fn get(&self, id: CallId) -> Option<&Call> {
+        self.pending.get(&id).map(|pending| &pending.call)
     }
 
     pub fn any_pending(&self) -> bool {

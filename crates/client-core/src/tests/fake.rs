@@ -9,6 +9,7 @@ use holdfast_types::{
 };
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::early::{BOUND_FIRST, EarlyChange};
+use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{Leased, Recall};
 use holdfast_wire::lock::Lock;
 use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
@@ -123,6 +124,8 @@ pub struct Service {
     pub opens: Vec<(InodeId, Access)>,
     /// How long those who waited for a file had waited before, in milliseconds.
     pub open_waits: Vec<u32>,
+    /// The guards on record.
+    pub guards: BTreeMap<InodeId, Guard>,
     /// What was granted and given back, in order.
     pub locks: Vec<Lock>,
     /// How often somebody who waits for a lock was looked at.
@@ -197,6 +200,7 @@ impl Service {
             holder_lives: false,
             opens: Vec::new(),
             open_waits: Vec::new(),
+            guards: BTreeMap::new(),
             locks: Vec::new(),
             lock_waits: 0,
             xattrs_unknown: true,
@@ -445,7 +449,7 @@ impl Service {
     pub fn ask_again(&self, request: &Request) -> Answer {
         let reason = "another owner still holds the lock".into();
         let result = match request {
-            Request::Query(Query::AwaitOpen { .. }) => Ok(Response::Outcome(Outcome::Done)),
+            Request::Query(Query::AwaitOpen { .. } | Query::AwaitAccess { .. }) => Ok(Response::Outcome(Outcome::Done)),
             _ => Err(MetadataError::Unavailable { reason }),
         };
         Answer { term: Term(self.term), applied: LogIndex(self.index), result, leased: None, delegated: None }
@@ -539,7 +543,12 @@ impl Service {
                 }
                 Response::Outcome(Outcome::Done)
             }
-            Request::Query(Query::AwaitOpen { inode, waited_ms, .. }) => {
+            Request::Query(Query::AwaitAccess { inode, intent: Intent::Execute, .. })
+                if self.open_elsewhere == Some(*inode) =>
+            {
+                return self.holder_lives.then(|| Err(NamespaceError::TextBusy.into()));
+            }
+            Request::Query(Query::AwaitOpen { inode, waited_ms, .. } | Query::AwaitAccess { inode, waited_ms, .. }) => {
                 self.open_waits.push(*waited_ms);
                 if self.open_elsewhere == Some(*inode) {
                     return if self.holder_lives { Some(Err(NamespaceError::Busy.into())) } else { None };
@@ -803,7 +812,9 @@ impl Service {
                 }
                 Ok(Outcome::Done)
             }
-            Mutation::Open { inode, .. } if self.open_elsewhere == Some(*inode) => {
+            Mutation::Open { inode, .. } | Mutation::Guard { inode, guard: Some(_), .. }
+                if self.open_elsewhere == Some(*inode) =>
+            {
                 Ok(Outcome::OpenElsewhere { inode: *inode, holder: SessionId(99) })
             }
             Mutation::Open { inode, access } => {
@@ -811,11 +822,21 @@ impl Service {
                 self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?.opener = true;
                 attributes(self.attributes(*inode)?)
             }
+            Mutation::Guard { inode, guard: Some(guard), .. } => {
+                self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?.opener = true;
+                self.guards.insert(*inode, *guard);
+                Ok(Outcome::Done)
+            }
+            Mutation::Guard { inode, guard: None, .. } => {
+                self.guards.remove(inode);
+                Ok(Outcome::Done)
+            }
             Mutation::Close { inode, keep_reading: true } => {
                 self.opens.push((*inode, Access::Read));
                 Ok(Outcome::Done)
             }
             Mutation::Close { inode, .. } => {
+                self.guards.remove(inode);
                 if let Some(row) = self.inodes.get_mut(inode) {
                     (row.opener, row.bound) = (false, 0);
                     if row.orphan {

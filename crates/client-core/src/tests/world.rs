@@ -27,7 +27,11 @@ enum Event {
 /// Whether it is a request of this ticket that the service may hold for as long as another owner likes.
 fn is_held(event: &Event, ticket: Ticket) -> bool {
     let Event::Metadata(of, _, envelope, _) = event else { return false };
-    *of == ticket && matches!(envelope.request, Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. }))
+    *of == ticket
+        && matches!(
+            envelope.request,
+            Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. } | Query::AwaitAccess { .. })
+        )
 }
 
 pub struct World {

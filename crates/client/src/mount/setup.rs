@@ -29,6 +29,7 @@ pub(super) fn prepare(
     config.block_when_over = options.block_when_over;
     config.remember = options.journal.is_some();
     config.told_above = options.invalidator.is_some();
+    config.writes_back_mappings = options.invalidator.is_some();
     Ok((config, transport))
 }
 

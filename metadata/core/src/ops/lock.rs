@@ -27,6 +27,9 @@ impl Op<'_, '_> {
         if self.inode(inode)?.kind != FileKind::File || lock.start > lock.end || lock.end > i64::MAX as u64 {
             return Err(NamespaceError::Invalid.into());
         }
+        if lock.kind.is_some() {
+            self.may_lock(inode)?;
+        }
         let place = (self.volume, inode, lock.space);
         let mine = (self.session, lock.owner);
         let mut own = touching(self.txn, place, mine, lock)?;

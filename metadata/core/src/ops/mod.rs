@@ -14,12 +14,14 @@ pub(crate) mod block_map;
 mod compat;
 mod create;
 mod early;
+mod guard;
 mod lease;
 pub(crate) mod lease_rows;
 mod length;
 mod link;
 pub(crate) mod lock;
 mod mutate;
+mod obstacles;
 mod open;
 mod query;
 pub(crate) mod rename;
@@ -29,7 +31,7 @@ mod unlink;
 mod xattr;
 
 pub(crate) use length::{in_the_way, reserve_waits};
-pub(crate) use open::{in_the_way_of_opening, policy};
+pub(crate) use obstacles::{Obstacle, obstacles, policy};
 pub(crate) use query::answer as query;
 
 use crate::block_pages::BlockMap;

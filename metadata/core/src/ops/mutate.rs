@@ -50,6 +50,7 @@ impl Op<'_, '_> {
             Mutation::SetAcl { inode, default, value, clear_set_group_id } => {
                 self.set_acl(*inode, *default, value.as_ref(), *clear_set_group_id)
             }
+            Mutation::Guard { inode, guard, is_running } => self.guard(*inode, *guard, *is_running),
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
             Mutation::ReturnDelegation { inode, since } => self.return_delegation(*inode, *since),
             Mutation::Early { changes, .. } => self.early(changes, at),

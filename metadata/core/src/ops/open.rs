@@ -3,41 +3,14 @@
 //! Opens under a write lease on the file or the volume cannot conflict. They are recorded when the session releases
 //! the lease, regardless of policy.
 
-use super::{InodeRow, Op, find_inode, lease_rows, settle_bounds};
-use crate::error::{Applied, Fail};
-use crate::tables::volume::{self, VolumeRow};
+use super::{InodeRow, Op, lease_rows, obstacles, settle_bounds};
+use crate::error::Applied;
 use crate::tables::{inode, mark};
-use crate::txn::Txn;
 use bytes::Bytes;
-use holdfast_types::{InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_types::{InodeId, LogIndex, SessionId};
+use holdfast_wire::guard::Intent;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
-use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
-
-/// The open policy of a file, or of new files in a directory.
-pub(crate) fn policy(txn: &Txn<'_>, volume: VolumeId, row: &InodeRow) -> Applied<OpenPolicy> {
-    if let Some(policy) = row.open {
-        return Ok(policy);
-    }
-    let volume_row: Option<VolumeRow> = txn.get(&volume::key(volume))?;
-    Ok(volume_row.ok_or_else(|| Fail::Broken(format!("{volume} has no row")))?.record.open)
-}
-
-/// The other sessions whose opens conflict with this one.
-pub(crate) fn in_the_way_of_opening(
-    txn: &Txn<'_>,
-    (volume, inode): (VolumeId, InodeId),
-    session: SessionId,
-    access: Access,
-) -> Applied<Vec<SessionId>> {
-    let row = find_inode(txn, volume, inode)?;
-    let rule = policy(txn, volume, &row)?.rule;
-    if rule == OpenRule::Shared || row.kind != FileKind::File {
-        return Ok(Vec::new());
-    }
-    let openers = txn.prefix(mark::openers(volume, inode), usize::MAX)?;
-    let held = openers.iter().map(|(key, value)| mark::held(key, value));
-    Ok(held.filter(|(other, held)| *other != session && rule.excludes(*held, access)).map(|(other, _)| other).collect())
-}
+use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
     pub(super) fn open(&mut self, inode: InodeId, access: Access) -> Applied<Outcome> {
@@ -54,16 +27,21 @@ impl Op<'_, '_> {
         if self.caching {
             return Ok(None);
         }
-        let mut others = in_the_way_of_opening(self.txn, (self.volume, inode), self.session, access)?;
-        if others.is_empty() {
+        let holder = match obstacles(self.txn, (self.volume, inode), self.session, Intent::Open(access))?.first() {
+            Some((holder, _)) => Some(*holder),
             // The leader recalls a delegation before it proposes the open, but the policy may have changed since.
-            let openers = self.txn.prefix(mark::openers(self.volume, inode), 1)?;
-            let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
-            let holders =
-                delegated.map(|(key, _)| mark::opener_in(key)).chain(lease_rows::holder(self.txn, self.volume, inode)?);
-            others = holders.filter(|holder| *holder != self.session).collect();
-        }
-        Ok(others.first().map(|holder| Outcome::OpenElsewhere { inode, holder: *holder }))
+            None => self.leased_elsewhere(inode)?,
+        };
+        Ok(holder.map(|holder| Outcome::OpenElsewhere { inode, holder }))
+    }
+
+    /// The other session that has a file's delegation or write lease.
+    pub(super) fn leased_elsewhere(&self, inode: InodeId) -> Applied<Option<SessionId>> {
+        let openers = self.txn.prefix(mark::openers(self.volume, inode), 1)?;
+        let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
+        let mut holders =
+            delegated.map(|(key, _)| mark::opener_in(key)).chain(lease_rows::holder(self.txn, self.volume, inode)?);
+        Ok(holders.find(|holder| *holder != self.session))
     }
 
     /// Checks a truncation as an open for writing, because the session need not have the file open.

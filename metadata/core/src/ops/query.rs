@@ -1,7 +1,7 @@
 //! Reads.
 
 use super::xattr::check_name;
-use super::{find_inode, in_the_way_of_opening, policy};
+use super::{find_inode, obstacles, policy};
 use crate::error::{Applied, Fail};
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::volume::{self, VolumeRow};
@@ -9,6 +9,7 @@ use crate::tables::{lease, mark};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_wire::guard::Intent;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind, NamespaceError, Outcome, Query, VolumeUsage};
 use holdfast_wire::open::{OWN_OPEN_XATTR, XATTR_PREFIX};
 use holdfast_wire::peer::PoolSpace;
@@ -46,13 +47,8 @@ pub(crate) fn answer(
             }
             Ok(Outcome::Attributes { attributes: row.attributes(*inode, session) })
         }
-        Query::AwaitOpen { inode, access, .. } => {
-            if in_the_way_of_opening(txn, (volume, *inode), session, *access)?.is_empty() {
-                Ok(Outcome::Done)
-            } else {
-                Err(Fail::Wait)
-            }
-        }
+        Query::AwaitOpen { inode, access, .. } => await_access(txn, (volume, *inode), session, Intent::Open(*access)),
+        Query::AwaitAccess { inode, intent, .. } => await_access(txn, (volume, *inode), session, *intent),
         Query::TestLock { inode, lock } => super::lock::test(txn, (volume, *inode), session, lock),
         Query::AwaitLock { inode, lock } => match super::lock::test(txn, (volume, *inode), session, lock)? {
             Outcome::Conflict(Some(_)) => Err(Fail::Wait),
@@ -117,6 +113,10 @@ fn usage(txn: &Txn<'_>, volume: VolumeId, pool: PoolSpace, pool_share: u64) -> A
 fn named(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<super::InodeRow> {
     let row = txn.get(&super::inode::key(volume, inode))?;
     row.ok_or_else(|| Fail::Broken(format!("{volume}: an entry names {inode}, which is missing")))
+}
+
+fn await_access(txn: &Txn<'_>, file: (VolumeId, InodeId), session: SessionId, intent: Intent) -> Applied<Outcome> {
+    if obstacles(txn, file, session, intent)?.is_empty() { Ok(Outcome::Done) } else { Err(Fail::Wait) }
 }
 
 fn directory(

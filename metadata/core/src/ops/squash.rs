@@ -48,6 +48,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         // These follow from an open file, which keeps its rights when the mode changes. Storage nodes know no owners, so
         // a check here would not protect the file's contents.
         Mutation::Open { .. }
+        | Mutation::Guard { .. }
         | Mutation::Close { .. }
         | Mutation::Reserve { .. }
         | Mutation::Publish { .. }

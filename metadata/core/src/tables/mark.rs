@@ -3,6 +3,7 @@
 use super::{Key, number_at};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_wire::guard::Guard;
 use holdfast_wire::open::Access;
 
 /// Extended attributes.
@@ -15,8 +16,12 @@ pub(crate) const OPENER: u8 = 0x06;
 pub(crate) const WRITES: &[u8] = b"w";
 /// First byte of the value of a writer with a delegation. The grant's log index and time in seconds follow.
 const DELEGATED: u8 = b'd';
-/// Openers by session. The value is the time of the open, in seconds.
+/// Openers by session. The value is the time of the open, in seconds. From feature level 3, a guard may precede it.
 pub(crate) const OPENER_BY_SESSION: u8 = 0x07;
+/// The byte for [`Guard::Program`].
+const PROGRAM: u8 = b'x';
+/// The byte for [`Guard::SharedMemory`].
+const SHARED_MEMORY: u8 = b'm';
 /// Inodes without a name that are open.
 pub(crate) const ORPHAN: u8 = 0x08;
 /// The value of an orphan that never had a name and may be linked.
@@ -75,6 +80,24 @@ pub(crate) fn delegated_since(value: &[u8]) -> Option<LogIndex> {
 /// The value of a row in `OPENER_BY_SESSION`.
 pub(crate) fn opened_at(stamp: Timestamp) -> Bytes {
     Bytes::copy_from_slice(&stamp.seconds.to_be_bytes())
+}
+
+/// An `opened_at` value with another guard.
+pub(crate) fn with_guard(value: &[u8], guard: Option<Guard>) -> Bytes {
+    let byte = guard.map(|guard| match guard {
+        Guard::Program => PROGRAM,
+        Guard::SharedMemory => SHARED_MEMORY,
+    });
+    byte.into_iter().chain(value.last_chunk::<8>().copied().unwrap_or_default()).collect()
+}
+
+/// The guard in an `opened_at` value.
+pub(crate) fn guard_in(value: &[u8]) -> Option<Guard> {
+    match value.split_last_chunk::<8>()?.0 {
+        [PROGRAM] => Some(Guard::Program),
+        [SHARED_MEMORY] => Some(Guard::SharedMemory),
+        _ => None,
+    }
 }
 
 /// The time at the end of an `opened_at` or `delegated` value.

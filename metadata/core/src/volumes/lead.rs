@@ -91,6 +91,10 @@ impl VolumesLead {
                 if let Err(error) = cx.require_level(needed, feature) {
                     return cx.refuse(waiter.asker, error);
                 }
+                if let Some(Err(error)) = mutation.level_3_feature().map(|feature| cx.require_level(Level::V3, feature))
+                {
+                    return cx.refuse(waiter.asker, error);
+                }
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
                 self.mutate(cx, waiter, MutationRequest { session, sequence, command, aside });
             }
@@ -330,9 +334,8 @@ impl VolumesLead {
                 Err(Fail::Wait) => match query {
                     Query::AwaitTrim { inode } => self.cleaner.await_trim(waiter, session, inode),
                     Query::AwaitLock { inode, lock } => self.lock_waits.await_lock(cx, waiter, session, inode, lock),
-                    Query::AwaitOpen { inode, access, waited_ms } => {
-                        let waited = Duration::from_millis(u64::from(waited_ms));
-                        let holders = self.open_waits.await_open(cx, waiter, session, (inode, access), waited);
+                    Query::AwaitOpen { .. } | Query::AwaitAccess { .. } => {
+                        let holders = self.open_waits.await_open(cx, waiter, session, &query);
                         self.leasing.ask_for_a_sign(cx, &holders);
                     }
                     _ => unreachable!("no other query waits"),

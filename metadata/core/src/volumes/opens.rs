@@ -7,18 +7,20 @@
 //! * The leader probes each holder by answering its pending renewal at once, so that it renews. A live holder therefore
 //!   costs the opener two round trips. A dead one is fenced when its session times out.
 //! * As with locks, a wait is a read and uses no sequence, however long it takes.
+//! * `AwaitAccess` waits in the same way for a truncation, an `exec` or a lock, and tells `TextBusy` from `Busy`.
 
 use super::context::VolumesContext;
 use super::pending::ReadFor;
 use super::takeovers::Claim;
 use crate::api::ticks;
 use crate::error::Applied;
-use crate::ops::{find_inode, in_the_way_of_opening, policy};
+use crate::ops::{Obstacle, find_inode, obstacles, policy};
 use crate::replies::Waiter;
 use crate::tables::session::Phase;
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
+use holdfast_wire::guard::{GUARD_WAIT, Intent};
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,12 +33,36 @@ struct OpenWait {
     session: SessionId,
     volume: VolumeId,
     inode: InodeId,
-    access: Access,
+    intent: Intent,
+    /// It came as `AwaitAccess`, so its sender can decode `TextBusy`.
+    knows_guards: bool,
     since: Instant,
-    /// The tick until which it waits for live holders.
+    /// The tick until which it waits for live holders because of the open policy.
     until: u64,
+    /// The same because of a guard.
+    until_guarded: u64,
     /// The sessions heard from since the wait began.
     heard: BTreeSet<SessionId>,
+}
+
+impl OpenWait {
+    /// The error with which a live holder ends the wait at this tick, if it does.
+    fn refusal(&self, obstacle: Obstacle, now: u64) -> Option<NamespaceError> {
+        let (until, error) = match obstacle {
+            Obstacle::Policy => (self.until, NamespaceError::Busy),
+            Obstacle::Program if self.knows_guards => (self.until_guarded, NamespaceError::TextBusy),
+            Obstacle::Program | Obstacle::SharedMemory => (self.until_guarded, NamespaceError::Busy),
+        };
+        (now >= until).then_some(error)
+    }
+
+    /// The query that reports the current conflict.
+    fn query(&self) -> Query {
+        match self.intent {
+            Intent::Open(access) if !self.knows_guards => Query::AwaitOpen { inode: self.inode, access, waited_ms: 0 },
+            intent => Query::AwaitAccess { inode: self.inode, intent, waited_ms: 0 },
+        }
+    }
 }
 
 /// The waiting requests, in arrival order.
@@ -54,7 +80,10 @@ impl OpenWaits {
     /// The sessions that wait for an inode, each with its access mode.
     pub(super) fn of(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = (SessionId, Access)> + '_ {
         let waits = self.waits.iter().filter(move |wait| (wait.volume, wait.inode) == (volume, inode));
-        waits.map(|wait| (wait.session, wait.access))
+        waits.map(|wait| match wait.intent {
+            Intent::Open(access) => (wait.session, access),
+            Intent::Execute | Intent::Lock => (wait.session, Access::Read),
+        })
     }
 
     /// Queues a request whose open conflicts with other sessions. Returns those, which the caller must probe.
@@ -63,9 +92,14 @@ impl OpenWaits {
         cx: &VolumesContext<'_>,
         waiter: Waiter,
         session: SessionId,
-        (inode, access): (InodeId, Access),
-        waited: Duration,
+        query: &Query,
     ) -> Vec<SessionId> {
+        let (inode, intent, waited_ms, knows_guards) = match *query {
+            Query::AwaitOpen { inode, access, waited_ms } => (inode, Intent::Open(access), waited_ms, false),
+            Query::AwaitAccess { inode, intent, waited_ms } => (inode, intent, waited_ms, true),
+            _ => unreachable!("no other query waits for an opener"),
+        };
+        let waited = Duration::from_millis(u64::from(waited_ms));
         let Some(volume) = cx.volumes.machine.sessions().get(&session).map(|row| row.volume) else { return Vec::new() };
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
@@ -74,7 +108,10 @@ impl OpenWaits {
         let patience = Duration::from_secs(patience.map_or(0, |policy| u64::from(policy.wait)));
         let until = cx.ticks + ticks(patience.saturating_sub(waited));
         let since = cx.now - waited;
-        let wait = OpenWait { waiter, session, volume, inode, access, since, until, heard: BTreeSet::new() };
+        let until_guarded = cx.ticks + ticks(GUARD_WAIT.saturating_sub(waited));
+        let heard = BTreeSet::new();
+        let wait =
+            OpenWait { waiter, session, volume, inode, intent, knows_guards, since, until, until_guarded, heard };
         let holders = holders_of(cx, &wait).unwrap_or_default();
         self.waits.push(wait);
         holders
@@ -120,22 +157,24 @@ impl OpenWaits {
         let mut refused = Vec::new();
         let mut kept = Vec::new();
         for wait in &self.waits {
-            match holders_of(cx, wait) {
+            match obstacles_of(cx, wait) {
                 Ok(holders) if !holders.is_empty() => {
-                    let over = cx.ticks >= wait.until && holders.iter().any(|holder| lives(wait, holder));
-                    if over { refused.push(wait.waiter) } else { kept.push(wait.clone()) }
+                    let mut alive = holders.iter().filter(|(holder, _)| lives(wait, holder));
+                    match alive.find_map(|(_, obstacle)| wait.refusal(*obstacle, cx.ticks)) {
+                        Some(error) => refused.push((wait.waiter, error)),
+                        None => kept.push(wait.clone()),
+                    }
                 }
                 // The repeated read reports a table error or a deleted file.
                 _ => free.push(wait.clone()),
             }
         }
         self.waits = kept;
-        for waiter in refused {
-            cx.refuse(waiter.asker, NamespaceError::Busy.into());
+        for (waiter, error) in refused {
+            cx.refuse(waiter.asker, error.into());
         }
         for wait in free {
-            let query = Query::AwaitOpen { inode: wait.inode, access: wait.access, waited_ms: 0 };
-            cx.volumes_read(ReadFor::Query(wait.waiter, wait.session, query));
+            cx.volumes_read(ReadFor::Query(wait.waiter, wait.session, wait.query()));
         }
     }
 
@@ -160,7 +199,11 @@ impl OpenWaits {
 }
 
 fn holders_of(cx: &VolumesContext<'_>, wait: &OpenWait) -> Applied<Vec<SessionId>> {
+    Ok(obstacles_of(cx, wait)?.into_iter().map(|(holder, _)| holder).collect())
+}
+
+fn obstacles_of(cx: &VolumesContext<'_>, wait: &OpenWait) -> Applied<Vec<(SessionId, Obstacle)>> {
     let nothing = Batch::new();
     let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
-    in_the_way_of_opening(&txn, (wait.volume, wait.inode), wait.session, wait.access)
+    obstacles(&txn, (wait.volume, wait.inode), wait.session, wait.intent)
 }

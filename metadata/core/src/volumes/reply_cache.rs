@@ -92,6 +92,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::Reserve { .. }
             | Mutation::Count { .. }
             | Mutation::Close { .. }
+            | Mutation::Guard { .. }
             | Mutation::ReturnDelegation { .. }
             | Mutation::Release { .. }
             | Mutation::Early { .. },

@@ -132,13 +132,16 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::SetAcl { inode, .. } => vec![(Target::Inode(*inode), Use::Change)],
         Mutation::PublishAll { sizes } => sizes.iter().map(|size| (Target::Inode(size.inode), Use::Change)).collect(),
         Mutation::Open { inode, access: Access::Write } => vec![(Target::Inode(*inode), Use::OpenForWriting)],
-        Mutation::Open { inode, .. } => vec![(Target::Inode(*inode), Use::Open)],
+        Mutation::Open { inode, .. } | Mutation::Guard { inode, guard: Some(_), .. } => {
+            vec![(Target::Inode(*inode), Use::Open)]
+        }
         Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
         // No lease covers opens. Every host that reads a file reports its access time, and late in any case.
         // Asynchronous operations involve only inodes that the session holds, or that no other session can name yet.
         Mutation::SetAccessTimes { .. }
         | Mutation::Close { .. }
+        | Mutation::Guard { guard: None, .. }
         | Mutation::ReturnDelegation { .. }
         | Mutation::Release { .. }
         | Mutation::Early { .. }

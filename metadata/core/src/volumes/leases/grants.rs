@@ -52,9 +52,11 @@ impl Grants<'_> {
             _ => return None,
         };
         let queried = match query {
-            Query::AwaitTrim { .. } | Query::AwaitOpen { .. } | Query::AwaitLock { .. } | Query::TestLock { .. } => {
-                None
-            }
+            Query::AwaitTrim { .. }
+            | Query::AwaitOpen { .. }
+            | Query::AwaitAccess { .. }
+            | Query::AwaitLock { .. }
+            | Query::TestLock { .. } => None,
             _ => query.inode(),
         }?;
         let shown = || outcome.into_iter().flat_map(Outcome::attributes);

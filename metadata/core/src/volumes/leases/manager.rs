@@ -20,13 +20,14 @@ use super::recalls::WriteRecalls;
 use super::view::{Place, View};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
-use crate::ops::in_the_way_of_opening;
+use crate::ops::obstacles;
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::session::{Phase, SessionRow};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
 use holdfast_wire::admin::Holding;
+use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Leased, Recall, Rights};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
@@ -490,7 +491,7 @@ fn is_refused_anyway(view: &View<'_>, session: SessionId, place: Place, mutation
         Mutation::Open { access, .. } | Mutation::Create { open: Some(access), .. } => *access,
         _ => return false,
     };
-    view.read(|txn| in_the_way_of_opening(txn, place, session, access)).is_ok_and(|held| !held.is_empty())
+    view.read(|txn| obstacles(txn, place, session, Intent::Open(access))).is_ok_and(|held| !held.is_empty())
 }
 
 /// Refuses a mutation that involves a file in length recovery.

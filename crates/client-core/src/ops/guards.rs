@@ -1,0 +1,153 @@
+//! Takes guards ([`holdfast_wire::guard`]), and keeps the service's record of them in step.
+//!
+//! Invariants:
+//! * A program starts only while no other host has its file open for writing: a lease says so, or the service does.
+//! * The service has a guard on record before the mount gives up the lease that stood in for it. Under a read lease,
+//!   the guard is recorded in place of the open, so a program that ends within a second costs no commit.
+
+use super::mount::Mount;
+use super::purpose::Purpose;
+use super::{cache, open_wait, request};
+use crate::call::{Call, CallId, HandleId, Reply};
+use crate::error::ClientError;
+use crate::file::{File, Record};
+use crate::lease::State;
+use crate::sink::WaitFor;
+use holdfast_types::InodeId;
+use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Mutation, Outcome};
+
+/// Whether another host could use the volume, and the service knows guards.
+pub(super) fn are_available(cx: &Mount) -> bool {
+    !cx.config.client.exclusive && cx.metadata.cluster.has_level_3()
+}
+
+/// Starts `Call::Execute`.
+pub(super) fn execute(cx: &mut Mount, id: CallId, handle: HandleId) {
+    let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    if cx.metadata.cluster.level().is_none() {
+        return cx.sink.calls.park(WaitFor::Map, id, Call::Execute { handle });
+    }
+    if !are_available(cx) {
+        return cx.sink.complete(id, Ok(Reply::Done));
+    }
+    if cx.guards.is_changing(inode) {
+        return cx.sink.calls.park(WaitFor::Guard(inode), id, Call::Execute { handle });
+    }
+    let is_guarded = cx.guards.needed(inode).is_some() && cx.guards.is_recorded(inode);
+    let has_write_lease = holds_write_lease(cx, inode) && cx.leases.may(inode, Rights::OPEN, cx.now());
+    if is_guarded || has_write_lease || has_no_writers(cx, inode) {
+        start_program(cx, id, inode, handle);
+    } else {
+        send(cx, inode, Some(Guard::Program), Some((id, handle)));
+    }
+}
+
+/// Whether a read lease shows that no other host has the file open for writing.
+fn has_no_writers(cx: &mut Mount, inode: InodeId) -> bool {
+    cx.names.data_lease(inode).is_some() && cache::leased_attributes(cx, inode).is_some()
+}
+
+/// Whether the mount has a write lease on the file or the volume that is not recalled.
+fn holds_write_lease(cx: &Mount, inode: InodeId) -> bool {
+    let is_held = cx.leases.is_shared() && cx.leases.table.is(inode, State::Held);
+    cx.leases.has_volume() || (is_held && cx.leases.rights(inode).has(Rights::OPEN))
+}
+
+fn start_program(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
+    cx.guards.add_program(inode, handle);
+    cx.files.touch(inode);
+    cx.sink.complete(id, Ok(Reply::Done));
+}
+
+/// `caller`: the call that waits to run the file.
+fn send(cx: &mut Mount, inode: InodeId, guard: Option<Guard>, caller: Option<(CallId, HandleId)>) {
+    cx.guards.begin_change(inode);
+    // A guard opens the file at the service. The last close must be sent, and must not overtake it.
+    cx.files.begin_open(inode);
+    if let Some(file) = cx.files.touch(inode).filter(|_| guard.is_some()) {
+        file.open.note(Record::Maybe, false);
+    }
+    let is_running = guard == Some(Guard::Program) && caller.is_none();
+    request::mutate(cx, Mutation::Guard { inode, guard, is_running }, Purpose::Guard { inode, guard, caller });
+}
+
+/// Records the guard that a file needs, now. Returns whether a request about its guard is in flight.
+pub(super) fn record(cx: &mut Mount, inode: InodeId) -> bool {
+    if !cx.guards.is_changing(inode)
+        && !cx.guards.is_recorded(inode)
+        && let Some(guard) = cx.guards.needed(inode)
+    {
+        send(cx, inode, Some(guard), None);
+    }
+    cx.guards.is_changing(inode)
+}
+
+/// Records the guard of a file whose open under a read lease is to be recorded. Returns whether a request is in flight
+/// that records both.
+pub(super) fn record_with_open(cx: &mut Mount, inode: InodeId) -> bool {
+    !holds_write_lease(cx, inode) && record(cx, inode)
+}
+
+pub(super) fn on_answer(
+    cx: &mut Mount,
+    (inode, guard): (InodeId, Option<Guard>),
+    caller: Option<(CallId, HandleId)>,
+    result: Result<Outcome, ClientError>,
+) {
+    cx.files.end_open(inode);
+    cx.sink.calls.wake(&WaitFor::Guard(inode));
+    match (result, caller) {
+        (Ok(Outcome::OpenElsewhere { .. }), _) => {
+            if guard == Some(Guard::SharedMemory) {
+                // The other host was first. The service refuses this host's locks.
+                cx.guards.set_shared_memory(inode, false);
+                cx.mappings.clear_stores(inode);
+            }
+            cx.guards.set_recorded(inode, None);
+            if let Some((id, handle)) = caller {
+                open_wait::begin(cx, id, Call::Execute { handle }, inode, Intent::Execute);
+            }
+        }
+        (Ok(_), _) => {
+            if let Some(file) = cx.files.get_mut(inode).filter(|_| guard.is_some() && cx.leases.is_shared()) {
+                file.open.note(Record::Yes, false);
+            }
+            if let Some((id, handle)) = caller.filter(|(id, _)| cx.sink.calls.is_pending(*id)) {
+                start_program(cx, id, inode, handle);
+            }
+            cx.guards.set_recorded(inode, guard);
+        }
+        (Err(error), Some((id, _))) => {
+            cx.guards.set_recorded(inode, None);
+            cx.sink.fail(id, error);
+        }
+        // The file is gone, so no other host can write to it either.
+        (Err(_), None) => cx.guards.set_recorded(inode, guard),
+    }
+}
+
+/// Follows a file's handles and leases. Call this after a close that is due has been sent.
+pub(super) fn advance(cx: &mut Mount, inode: InodeId) {
+    if !cx.guards.has(inode) || cx.guards.is_changing(inode) || cx.is_recovering() {
+        return;
+    }
+    let file = cx.files.get(inode);
+    let has_writers = file.is_some_and(|file| file.open.has_writers());
+    cx.guards.drop_closed(inode, |handle| cx.files.handle(handle).is_some(), has_writers);
+    if file.is_none_or(|file| file.open.record() == Record::No) {
+        // The guard has ended with the open record, or there never was one.
+        cx.guards.set_recorded(inode, None);
+    }
+    cx.guards.forget_unused(inode);
+    if cx.guards.is_recorded(inode) || !cx.session.is_attached() {
+        return;
+    }
+    let guard = cx.guards.needed(inode);
+    let awaits_open_record = file.is_some_and(File::is_unrecorded) && !cx.leases.covered(inode, Rights::OPEN);
+    let is_covered = holds_write_lease(cx, inode) || (awaits_open_record && has_no_writers(cx, inode));
+    if guard.is_none() || !is_covered {
+        send(cx, inode, guard, None);
+    }
+}

@@ -1,0 +1,101 @@
+//! Shared mappings and running programs on a volume that other hosts use too.
+//!
+//! Locks order mapped I/O as they order `read` and `write`: the kernel writes back its mapped pages before a lock is
+//! given up, and drops stale pages after one is granted. A lock may protect another file than its own, so both cover
+//! every file that is open for reading and writing. The client decides which files are shared memory, and guards them.
+//!
+//! Invariants:
+//! * A file that no other host uses keeps its pages. They are written back when its lease is recalled.
+//! * Pages are dropped only on threads that serve no request, because the kernel sends requests meanwhile.
+
+use super::state::unexpected;
+use super::{FileSystem, Volume};
+use crate::device::Reply;
+use crate::errno;
+use holdfast_client::{Call, HandleId, PageLease, Reply as Answered};
+use holdfast_types::InodeId;
+use std::sync::Arc;
+
+/// The kernel's `__FMODE_EXEC`, which `execve` adds to the flags of its open. `open(2)` cannot pass it.
+const FMODE_EXEC: u32 = 0x20;
+
+impl<V: Volume> FileSystem<V> {
+    /// Calls `then` once a file that was just opened may be used. If `execve` has opened it, that is when other hosts
+    /// can no longer write to it.
+    pub(super) fn guard_program(
+        self: &Arc<Self>,
+        reply: Reply,
+        (handle, flags): (HandleId, u32),
+        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+    ) {
+        if flags & FMODE_EXEC == 0 {
+            return then(self, reply);
+        }
+        self.ask_all(reply, Call::Execute { handle }, move |fs, reply, result| match result {
+            Ok(Answered::Done) => then(fs, reply),
+            Ok(_) => {
+                fs.release_handle(handle);
+                unexpected(reply);
+            }
+            Err(error) => {
+                fs.release_handle(handle);
+                reply.error(errno::of_client(&error));
+            }
+        });
+    }
+
+    /// Tells the client that the kernel is writing back mapped pages.
+    pub(super) fn report_stores(&self, inode: InodeId, offset: u64, length: usize) {
+        // With the write-back cache every write arrives this way, and the mount is exclusive.
+        if !self.writes_back() {
+            let length = u32::try_from(length).unwrap_or(u32::MAX);
+            self.volume.call(Call::MappedStore { inode, offset, length }, Box::new(drop));
+        }
+    }
+
+    /// Answers `Notice::WriteBackMappings`.
+    pub fn write_back_mappings(self: &Arc<Self>, inode: InodeId) {
+        let may_be_dirty = self.handles.may_be_mapped(inode) && self.cache.has_pages(inode);
+        let fs = self.clone();
+        self.after_dropping(Vec::from_iter(may_be_dirty.then_some(inode)), move || {
+            fs.volume.call(Call::MappingsWrittenBack { inode }, Box::new(drop));
+        });
+    }
+
+    /// Calls `then` once other hosts can read what programs have stored in their mappings.
+    pub(super) fn before_unlock(self: &Arc<Self>, then: impl FnOnce(&Arc<Self>) + Send + 'static) {
+        let mut files = self.mappable_on_shared_volume();
+        files.retain(|inode| self.cache.has_pages(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive);
+        let fs = self.clone();
+        self.after_dropping(files, move || then(&fs));
+    }
+
+    /// Calls `then` once mappings show what other hosts wrote before they released the lock on `locked`.
+    pub(super) fn after_lock(&self, locked: InodeId, then: impl FnOnce() + Send + 'static) {
+        let mut files = self.mappable_on_shared_volume();
+        if !self.handles.may_be_mapped(locked) {
+            files.push(locked);
+        }
+        files.retain(|inode| self.cache.has_stale_pages(*inode));
+        self.after_dropping(files, then);
+    }
+
+    fn after_dropping(&self, files: Vec<InodeId>, then: impl FnOnce() + Send + 'static) {
+        // Once the session is over, pages cannot be filled again, and programs would get SIGBUS.
+        if files.is_empty() || self.volume.is_over() {
+            return then();
+        }
+        self.cache.after_dropping(files, then);
+    }
+
+    /// The files that may have a shared writable mapping here while another host uses them.
+    fn mappable_on_shared_volume(&self) -> Vec<InodeId> {
+        if self.writes_back() || !self.volume.cache_ttl().is_zero() {
+            return Vec::new();
+        }
+        let mut files = self.handles.mappable();
+        // No other host has it open, and SQLite locks it several times in each transaction.
+        files.retain(|inode| !self.cache.known().is_wal_index(*inode));
+        files
+    }
+}

@@ -1,0 +1,59 @@
+//! Guards ([`holdfast_wire::guard`]): sets and clears them.
+//!
+//! Invariants:
+//! * Only an opener has a guard, because the guard is stored in its row.
+//! * At most one session uses a file as shared memory.
+
+use super::{Op, obstacles};
+use crate::error::Applied;
+use crate::tables::mark;
+use holdfast_types::{InodeId, SessionId};
+use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::level::Level;
+use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
+use holdfast_wire::open::Access;
+
+impl Op<'_, '_> {
+    /// Sets or clears the session's guard. See [`holdfast_wire::namespace::Mutation::Guard`].
+    pub(super) fn guard(&mut self, inode: InodeId, guard: Option<Guard>, is_running: bool) -> Applied<Outcome> {
+        if let Some(guard) = guard {
+            if self.inode(inode)?.kind != FileKind::File {
+                return Err(NamespaceError::Invalid.into());
+            }
+            if let Some(holder) = self.in_the_way_of_guard(inode, guard, is_running)? {
+                return Ok(Outcome::OpenElsewhere { inode, holder });
+            }
+            self.add_opener(inode, Access::Read)?;
+        }
+        let key = mark::opened(self.session, self.volume, inode);
+        if let Some(value) = self.txn.get_raw(&key)? {
+            self.txn.put_raw(key, mark::with_guard(&value, guard));
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn in_the_way_of_guard(&self, inode: InodeId, guard: Guard, is_running: bool) -> Applied<Option<SessionId>> {
+        let intent = match guard {
+            Guard::Program if is_running => None,
+            Guard::Program => Some(Intent::Execute),
+            // Exactly the other sessions' shared memory conflicts with both.
+            Guard::SharedMemory => Some(Intent::Lock),
+        };
+        if let Some(intent) = intent
+            && let Some((holder, _)) = obstacles(self.txn, (self.volume, inode), self.session, intent)?.first()
+        {
+            return Ok(Some(*holder));
+        }
+        self.leased_elsewhere(inode)
+    }
+
+    /// Refuses a lock on a file that another session uses as shared memory.
+    pub(super) fn may_lock(&self, inode: InodeId) -> Applied<()> {
+        if self.txn.level()? < Level::V3
+            || obstacles(self.txn, (self.volume, inode), self.session, Intent::Lock)?.is_empty()
+        {
+            return Ok(());
+        }
+        Err(NamespaceError::Busy.into())
+    }
+}

@@ -1,0 +1,68 @@
+//! Finds the sessions whose opens are in the way of another, because of an open policy or a guard.
+
+use super::{InodeRow, find_inode};
+use crate::error::{Applied, Fail};
+use crate::tables::mark;
+use crate::tables::volume::{self, VolumeRow};
+use crate::txn::Txn;
+use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::namespace::FileKind;
+use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
+
+/// The open policy of a file, or of new files in a directory.
+pub(crate) fn policy(txn: &Txn<'_>, volume: VolumeId, row: &InodeRow) -> Applied<OpenPolicy> {
+    if let Some(policy) = row.open {
+        return Ok(policy);
+    }
+    let volume_row: Option<VolumeRow> = txn.get(&volume::key(volume))?;
+    Ok(volume_row.ok_or_else(|| Fail::Broken(format!("{volume} has no row")))?.record.open)
+}
+
+/// Why another session's open is in the way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// The file's open policy does not allow both.
+    Policy,
+    /// One session would write to a program that the other runs.
+    Program,
+    /// The other session uses the file as shared memory.
+    SharedMemory,
+}
+
+/// The other sessions whose opens conflict with what a session is about to do.
+pub(crate) fn obstacles(
+    txn: &Txn<'_>,
+    (volume, inode): (VolumeId, InodeId),
+    session: SessionId,
+    intent: Intent,
+) -> Applied<Vec<(SessionId, Obstacle)>> {
+    let row = find_inode(txn, volume, inode)?;
+    let rule = policy(txn, volume, &row)?.rule;
+    if row.kind != FileKind::File || (rule == OpenRule::Shared && intent == Intent::Open(Access::Read)) {
+        return Ok(Vec::new());
+    }
+    let openers = txn.prefix(mark::openers(volume, inode), usize::MAX)?;
+    let openers: Vec<(SessionId, Access)> = openers.iter().map(|(key, value)| mark::held(key, value)).collect();
+    // A session that wrote before the guard came keeps its descriptors, and reopens the file to get a delegation.
+    let is_reopen = intent == Intent::Open(Access::Write) && openers.contains(&(session, Access::Write));
+    let is_opted_out = row.open.is_some_and(|own| own.rule == OpenRule::Shared);
+
+    let mut found = Vec::new();
+    for (other, held) in openers.into_iter().filter(|(other, _)| *other != session) {
+        let guard = guard_of(txn, (volume, inode), other)?.filter(|guard| guard.excludes(intent) && !is_reopen);
+        let obstacle = match (intent, guard) {
+            (Intent::Open(access), _) if rule.excludes(held, access) => Obstacle::Policy,
+            (Intent::Execute, _) if held == Access::Write => Obstacle::Program,
+            (_, Some(Guard::Program)) => Obstacle::Program,
+            (_, Some(Guard::SharedMemory)) if !is_opted_out => Obstacle::SharedMemory,
+            (_, Some(Guard::SharedMemory) | None) => continue,
+        };
+        found.push((other, obstacle));
+    }
+    Ok(found)
+}
+
+fn guard_of(txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId), session: SessionId) -> Applied<Option<Guard>> {
+    Ok(txn.get_raw(&mark::opened(session, volume, inode))?.and_then(|value| mark::guard_in(&value)))
+}
