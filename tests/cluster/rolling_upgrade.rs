@@ -6,14 +6,17 @@ use holdfast_tests::command::{holdfast, must, quote, repository, shell};
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
 use holdfast_tests::site::{LIMIT, SERVERS, Site, install};
 use holdfast_tests::{Ended, can_mount, note, until};
+use holdfast_wire::level::Level;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The previous release.
-const RELEASE: (&str, &str) = ("0.1.0", "a8f43e3");
+/// The commit of the previous release.
+const RELEASE: &str = "4e2b90d";
+/// The highest protocol level of that release.
+const RELEASE_LEVEL: Level = Level::V2;
 /// No transaction and no `df` may take longer.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
@@ -22,7 +25,7 @@ fn release() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("HOLDFAST_RELEASE_BIN") {
         return Ok(path.into());
     }
-    let commit = RELEASE.1;
+    let commit = RELEASE;
     let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
     let (folder, program) =
         (target.join(format!("holdfast-{commit}.build")), target.join(format!("holdfast-{commit}")));
@@ -36,6 +39,7 @@ fn release() -> Result<PathBuf> {
         })?;
         let mut build = Command::new("cargo");
         build.args(["build", "--release", "--locked", "--package", "holdfast", "--target-dir", "target"]);
+        build.env("HOLDFAST_COMMIT", commit);
         ensure!(build.current_dir(&folder).status()?.success(), "cannot build {commit}");
         std::fs::rename(folder.join("target/release/holdfast"), &program)?;
         std::fs::remove_dir_all(&folder)?;
@@ -85,11 +89,11 @@ fn df(at: &Path) -> Result<Duration> {
     Ok(begun.elapsed())
 }
 
-/// Waits until `admin upgrade status` shows this version for the only mount.
-fn wait_for_mount(site: &Site, version: &str) -> Result<()> {
+/// Waits until `admin upgrade status` shows this protocol level for the only mount.
+fn wait_for_mount(site: &Site, level: Level) -> Result<()> {
     until("the mount's build", LIMIT, || {
         let mount = site.admin_json(&["upgrade", "status"])?["mounts"][0].take();
-        ensure!(mount["build"].as_str().is_some_and(|build| build.starts_with(version)), "{mount}");
+        ensure!(mount["level"] == level.0, "{mount}");
         Ok(())
     })
 }
@@ -110,17 +114,17 @@ fn upgrade(site: &mut Site, old: &Path, done: &mut dyn FnMut(&str) -> Result<()>
         let status = until("a healthy cluster", LIMIT, || site.admin(&["status"]))?;
         assert!(status.contains("mixed builds"), "{status}");
         let refused = site.try_admin(&["upgrade", "finalize", "--yes"])?;
-        assert!(!refused.success && refused.stderr.contains(RELEASE.0), "{}", refused.stderr);
+        assert!(!refused.success && refused.stderr.contains(RELEASE), "{}", refused.stderr);
         restart(site, name, &new, "upgrade again")?;
     }
     site.admin(&["upgrade", "finalize", "--yes"])?;
-    wait_for_mount(site, RELEASE.0)?;
+    wait_for_mount(site, RELEASE_LEVEL)?;
     done("finalize")?;
 
     let program = site.folder().join("holdfast");
     install(&std::fs::read(&new)?, &program)?;
     site.upgrade_mount("mount")?;
-    wait_for_mount(site, env!("CARGO_PKG_VERSION"))?;
+    wait_for_mount(site, Level::NEWEST)?;
     done("upgrade the mount")?;
     let running = std::fs::metadata(format!("/proc/{}/exe", site.process("mount")?.worker()?))?;
     assert_eq!(running.ino(), program.metadata()?.ino(), "the new worker did not stay");

@@ -24,7 +24,7 @@ fn version_status_and_metrics_name_the_same_build() {
     assert!(!in_git || commit.len() >= 7, "no commit in {version}");
 
     let status = run(&["admin", "status"]);
-    assert!(status.contains(&format!("{build}, feature level 2")) && !status.contains("finalize"), "{status}");
+    assert!(status.contains(&format!("{build}, feature level 3")) && !status.contains("finalize"), "{status}");
     assert!(run(&["admin", "upgrade", "finalize"]).contains("already"), "a new cluster starts at the newest level");
     let commit = if commit.is_empty() { "unknown" } else { commit };
     let wanted = format!("holdfast_build_info{{version=\"{}\",commit=\"{commit}\"}} 1", env!("CARGO_PKG_VERSION"));

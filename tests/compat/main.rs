@@ -6,6 +6,7 @@
 
 mod authority;
 mod level_2;
+mod level_3;
 mod samples;
 mod schedules;
 mod sets;

@@ -70,6 +70,14 @@ impl Build {
         highest: Level::V1,
     };
 
+    /// Release 0.2.0.
+    pub const RELEASE_0_2: Self = Self {
+        version: Version { major: 0, minor: 2, patch: 0 },
+        commit: Commit::UNKNOWN,
+        lowest: Level::V1,
+        highest: Level::V2,
+    };
+
     /// Whether it understands the messages and data of a level.
     pub fn speaks(&self, level: Level) -> bool {
         level <= self.highest
@@ -182,6 +190,7 @@ mod tests {
     #[test]
     fn incompatible_builds_error_names_both_and_the_remedy() {
         assert_eq!(Build::THIS.common_level(Build::RELEASE_0_1), Ok(Level::V1));
+        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_2), Ok(Level::V2));
         assert_eq!(Build::THIS.common_level(Build::THIS), Ok(Level::NEWEST));
         let older = Build::RELEASE_0_1.common_level(future()).unwrap_err().to_string();
         for part in ["1.2.3 (0123abc) with protocol levels 7 to 9", "0.1.0 with levels 1 to 1", "Upgrade this program"]

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! * A cluster's feature level only rises, and only while every server speaks the new level.
-//! * At any feature level, servers still answer mounts of the previous release.
+//! * At any feature level, servers still answer mounts of every earlier release.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -22,7 +22,7 @@ impl Level {
     /// The release after 0.2.0.
     pub const V3: Self = Self(3);
     /// The highest level that this build knows.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V3;
 
     /// The level for a stored number. The number is 0 until the pool is formed, which counts as level 1.
     pub fn from_stored(number: u32) -> Self {

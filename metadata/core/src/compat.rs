@@ -1,29 +1,51 @@
-//! What release 0.1.0 can read. The simulator checks that nothing else is written before an upgrade is finalized.
+//! What each release can read. The simulator checks that nothing else is written before an upgrade is finalized.
 
 use crate::command::{ClusterCommand, Command, Proposal, VolumesCommand};
 use holdfast_wire::codec;
+use holdfast_wire::level::Level;
 use serde::Serialize;
 
-/// Whether release 0.1.0 can decode a log entry. Variants are only appended, so comparing their numbers suffices.
-pub fn release_reads_entry(data: &[u8]) -> bool {
+/// How many variants a release knows of each enum in the log. Variants are only appended, so their numbers suffice.
+struct Variants {
+    mutations: u8,
+    volumes_commands: u8,
+    cluster_commands: u8,
+    node_changes: u8,
+    view_steps: u8,
+}
+
+const RELEASE_0_1: Variants =
+    Variants { mutations: 19, volumes_commands: 16, cluster_commands: 18, node_changes: 4, view_steps: 5 };
+const RELEASE_0_2: Variants =
+    Variants { mutations: 24, volumes_commands: 23, cluster_commands: 30, node_changes: 4, view_steps: 6 };
+
+/// Whether the release whose highest level is `release` can decode a log entry.
+pub fn release_reads_entry(release: Level, data: &[u8]) -> bool {
+    let known = if release >= Level::V2 { RELEASE_0_2 } else { RELEASE_0_1 };
     let Ok(Proposal { command, .. }) = codec::decode(data) else { return data.is_empty() };
     match command {
         Command::Volumes(VolumesCommand::Mutate { mutation, .. }) => {
-            variant(&mutation) < 19 && !mutation.leaves_whiteout()
+            variant(&mutation) < known.mutations && (release >= Level::V2 || !mutation.leaves_whiteout())
         }
-        Command::Volumes(command) => variant(&command) < 16,
+        Command::Volumes(VolumesCommand::RaiseLevel { to })
+        | Command::Cluster(ClusterCommand::RaiseLevel { to, .. }) => release >= Level::V2 && to <= release,
+        Command::Volumes(command) => variant(&command) < known.volumes_commands,
         Command::Cluster(ClusterCommand::Update { nodes, views }) => {
-            nodes.iter().all(|change| variant(change) < 4)
-                && views.iter().flat_map(|view| &view.steps).all(|step| variant(step) < 5)
+            nodes.iter().all(|change| variant(change) < known.node_changes)
+                && views.iter().flat_map(|view| &view.steps).all(|step| variant(step) < known.view_steps)
         }
-        Command::Cluster(ClusterCommand::Form { feature_level, .. }) => feature_level == 1,
-        Command::Cluster(command) => variant(&command) < 18,
+        Command::Cluster(ClusterCommand::Form { feature_level, .. }) => Level(feature_level) <= release,
+        Command::Cluster(command) => variant(&command) < known.cluster_commands,
     }
 }
 
-/// Whether release 0.1.0 knows the table of a key.
-pub fn release_reads_row(key: &[u8]) -> bool {
-    matches!(key.first(), Some(0x00..=0x15 | 0x18 | 0x19 | 0x20..=0x25))
+/// Whether the release whose highest level is `release` knows the table of a key.
+pub fn release_reads_row(release: Level, key: &[u8]) -> bool {
+    if release >= Level::V2 {
+        matches!(key.first(), Some(0x00..=0x28 | 0x30..=0x34 | 0x38..=0x3b | 0x40..=0x42 | 0x44 | 0x45))
+    } else {
+        matches!(key.first(), Some(0x00..=0x15 | 0x18 | 0x19 | 0x20..=0x25))
+    }
 }
 
 /// The number of an enum's variant: the byte after the message version.
@@ -34,17 +56,28 @@ fn variant(value: &impl Serialize) -> u8 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_wire::level::Level;
+
+    fn entry(command: Command) -> Vec<u8> {
+        codec::encode(&Proposal { stamp: Default::default(), command }).to_vec()
+    }
 
     #[test]
     fn release_decodes_its_own_commands_but_not_newer_ones() {
-        let reads = |command| release_reads_entry(&codec::encode(&Proposal { stamp: Default::default(), command }));
+        let reads = |command| release_reads_entry(Level::V1, &entry(command));
         let (session, sequence) = Default::default();
         assert!(reads(Command::Volumes(VolumesCommand::Abort { session, sequence, answered_below: sequence })));
         assert!(!reads(Command::Volumes(VolumesCommand::RaiseLevel { to: Level::V2 })));
         let place = holdfast_wire::admin::StoragePlace::In;
         assert!(reads(Command::Cluster(ClusterCommand::PlaceStorage { node: holdfast_types::NodeId(1), place })));
         assert!(!reads(Command::Cluster(ClusterCommand::RaiseLevel { to: Level::V2, checked: 0 })));
-        assert!(!release_reads_row(&crate::tables::level::key()));
+        assert!(!release_reads_row(Level::V1, &crate::tables::level::key()));
+    }
+
+    #[test]
+    fn release_0_2_reads_level_2_but_not_level_3() {
+        let raise = |to| entry(Command::Volumes(VolumesCommand::RaiseLevel { to }));
+        assert!(release_reads_entry(Level::V2, &raise(Level::V2)));
+        assert!(!release_reads_entry(Level::V2, &raise(Level::V3)));
+        assert!(release_reads_row(Level::V2, &crate::tables::level::key()));
     }
 }

@@ -4,9 +4,10 @@
 //! | --- | --- |
 //! | 1 | 11 |
 //! | 2 | 12 |
+//! | 3 | 13 |
 //!
 //! A directory keeps its format until the upgrade is finalized, so the previous release can still open it. Afterwards
-//! that release refuses it by its number. Level 2 only adds rows and commands, so the migration from 11 to 12 is one
+//! that release refuses it by its number. Each level only adds rows and commands, so a migration is one
 //! atomic rename of `IDENTITY`. A crash before the rename loses nothing: the next start repeats it.
 
 use holdfast_wire::level::Level;
@@ -89,5 +90,7 @@ mod tests {
         migrate(data.path(), Level::V2).unwrap();
         migrate(data.path(), Level::V1).unwrap();
         assert_eq!(identity(), "format 12 cluster c metadata 1 life 07\n");
+        migrate(data.path(), Level::V3).unwrap();
+        assert_eq!(identity(), "format 13 cluster c metadata 1 life 07\n");
     }
 }

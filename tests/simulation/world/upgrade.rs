@@ -1,8 +1,8 @@
 //! A rolling upgrade during a seed's faults: an operator upgrades servers, rolls some back, and tries to finalize at
 //! random moments.
 //!
-//! An old server is this build's core, announcing only feature level 1. That models the previous release only if the
-//! release can read everything that is committed before finalizing, so the run checks that too.
+//! An old server is this build's core, announcing only the levels of a release. That models the release only if
+//! it can read everything that is committed before finalizing, so the run checks that too.
 
 use super::net::Body;
 use super::{Local, Sim};
@@ -26,7 +26,8 @@ const PATIENCE: Duration = Duration::from_millis(100);
 /// Which build each server runs. By default all run this one, and no operator acts.
 #[derive(Default)]
 pub(super) struct Upgrade {
-    active: bool,
+    /// The release that the cluster starts with. `None`: no upgrade.
+    release: Option<Build>,
     old: BTreeSet<Actor>,
     /// The builds that peers have announced to each metadata server since it last started.
     announced: BTreeMap<(Actor, Actor), Build>,
@@ -38,7 +39,7 @@ pub(super) struct Upgrade {
 
 impl Upgrade {
     pub(super) fn build_of(&self, actor: Actor) -> Build {
-        if self.old.contains(&actor) { Build::RELEASE_0_1 } else { Build::THIS }
+        self.release.filter(|_| self.old.contains(&actor)).unwrap_or(Build::THIS)
     }
 
     /// Converts a request to the form that both ends support.
@@ -52,9 +53,9 @@ impl Upgrade {
 }
 
 impl Sim {
-    /// Makes all servers start with the previous release.
-    pub(super) fn plan_upgrade(&mut self) {
-        self.upgrade = Upgrade { active: true, old: (0..MEMBERS).map(Actor).collect(), ..Upgrade::default() };
+    /// Makes all servers start with `release`.
+    pub(super) fn plan_upgrade(&mut self, release: Build) {
+        self.upgrade = Upgrade { release: Some(release), old: (0..MEMBERS).map(Actor).collect(), ..Upgrade::default() };
         self.world.after(self.director, Duration::from_secs(2), Local::Operate);
     }
 
@@ -73,12 +74,12 @@ impl Sim {
             (None, Some(node)) => Caller::Storage(NodeId(node as u64 + 1)),
             (None, None) => return true,
         };
-        if self.upgrade.active && self.upgrade.announced.insert((server, from), build) != Some(build) {
+        if self.upgrade.release.is_some() && self.upgrade.announced.insert((server, from), build) != Some(build) {
             self.server_input(at, Input::Connected { from: caller, build });
         }
         let is_new =
             matches!(body, Body::Ask { envelope, .. } if matches!(envelope.request, Request::HeartbeatV2 { .. }));
-        !(is_new && self.upgrade.old.contains(&server))
+        !is_new || self.upgrade.build_of(server).speaks(Level::V2)
     }
 
     /// One step of the operator, who begins once the pool is formed.
@@ -141,15 +142,16 @@ impl Sim {
 
     /// Checks that the previous release can read all entries and rows. Also fails if the level was raised too early.
     fn check_release_reads_all(&self) -> Result<(), String> {
+        let release = self.upgrade.release.expect("only an upgrade is finalized").highest;
         for (shard, truth) in self.truth.iter().enumerate() {
             let mut commands = truth.entries.values().map(|committed| &committed.entry).filter(|entry| entry.kind == 0);
-            if let Some(entry) = commands.find(|entry| !release_reads_entry(&entry.data)) {
+            if let Some(entry) = commands.find(|entry| !release_reads_entry(release, &entry.data)) {
                 return Err(format!("shard {shard} committed {entry:?} before finalizing: the release cannot read it"));
             }
         }
         let tables = self.servers.iter().flat_map(|server| &server.tables);
         let mut rows = tables.flat_map(|table| table.range(KeyRange::prefix(Vec::<u8>::new())).flatten());
-        match rows.find(|(key, _)| !release_reads_row(key)) {
+        match rows.find(|(key, _)| !release_reads_row(release, key)) {
             Some(row) => Err(format!("{row:?} was written before finalizing: the release cannot read it")),
             None => Ok(()),
         }

@@ -15,10 +15,15 @@ pub(super) fn connect(world: &mut World, from: Caller, build: Build) {
 
 /// A cluster that was formed while storage node 3 ran release 0.1.0. All its other members run this build.
 pub(super) fn mixed() -> World {
+    formed_with(Build::RELEASE_0_1)
+}
+
+/// A cluster that was formed while storage node 3 ran `release`.
+pub(super) fn formed_with(release: Build) -> World {
     let mut world = World::new(3, 3, |_| {});
     for id in 1..=3 {
         connect(&mut world, Caller::Server(ServerId(id)), Build::THIS);
-        connect(&mut world, Caller::Storage(NodeId(id)), if id == 3 { Build::RELEASE_0_1 } else { Build::THIS });
+        connect(&mut world, Caller::Storage(NodeId(id)), if id == 3 { release } else { Build::THIS });
     }
     world.when_formed()
 }
@@ -43,6 +48,20 @@ fn assert_level(world: &mut World, level: Level) {
 fn new_cluster_starts_at_the_newest_common_level() {
     assert_level(&mut World::formed(3, 3), Level::NEWEST);
     assert_level(&mut mixed(), Level::V1);
+}
+
+#[test]
+fn level_3_is_reached_from_either_release() {
+    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2] {
+        let mut world = formed_with(release);
+        assert!(finalize(&mut world, Caller::Admin, Level::V3).is_err());
+        assert_level(&mut world, release.highest);
+        connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
+        world.run(100);
+        assert_eq!(finalize(&mut world, Caller::Admin, Level::V3), Ok(Response::Done));
+        world.run(100);
+        assert_level(&mut world, Level::V3);
+    }
 }
 
 #[test]

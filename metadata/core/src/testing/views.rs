@@ -44,7 +44,7 @@ fn pool_forms_once_enough_nodes_register() {
     world.storage.get_mut(&3).unwrap().alive = true;
     world.until("formed", |world| world.map().views.len() == 16);
     let now = world.map();
-    assert_eq!((now.replicas, now.min_in_sync, now.feature_level), (3, 2, 2));
+    assert_eq!((now.replicas, now.min_in_sync, now.feature_level), (3, 2, 3));
     assert!(now.views.iter().all(|view| view.epoch == Epoch(1) && view.in_sync.len() == 3));
     for node in 1..=3 {
         let primaries = now.views.iter().filter(|view| view.primary.node == NodeId(node)).count();

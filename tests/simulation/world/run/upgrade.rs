@@ -1,20 +1,23 @@
-//! Runs a seed in a cluster that starts with the previous release and is upgraded during the run.
+//! Runs a seed in a cluster that starts with an earlier release and is upgraded during the run.
 
 use super::super::Sim;
 use super::super::setup::Setup;
 use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use holdfast_sim::WorldTime;
 use holdfast_types::InjectedBug;
+use holdfast_wire::build::Build;
 
-/// As [`super::run`], with a rolling upgrade that must end finalized.
+/// As [`super::run`], with a rolling upgrade that must end finalized. Every fourth seed starts with release 0.1.0,
+/// the others with the previous release.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_upgrade(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    // The previous release cannot detect a restored disk.
+    let release = if seed.is_multiple_of(4) { Build::RELEASE_0_1 } else { Build::RELEASE_0_2 };
+    // Release 0.1.0 cannot detect a restored disk.
     let setup = Setup { restores: false, ..Setup::of(seed, bug) };
     judged(Sim::new(seed, setup, keep), |sim| {
-        sim.plan_upgrade();
+        sim.plan_upgrade(release);
         sim.begin_all();
         while !sim.is_finalized() && sim.stats.lost_to_damage == 0 {
             if sim.world.now() > WorldTime::after_start(sim.setup.hostile + PROGRESS_WITHIN) {
