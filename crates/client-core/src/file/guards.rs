@@ -39,15 +39,21 @@ impl Uses {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Recorded {
     Known(Option<Guard>),
-    /// A request is in flight.
-    Changing,
-    /// A previous worker may have changed it.
+    /// A request is in flight. `had_none`: the service had no guard before it.
+    Changing { had_none: bool },
+    /// A previous worker may have changed it, or a change was refused.
     Unknown,
 }
 
 struct Entry {
     uses: Uses,
     recorded: Recorded,
+}
+
+impl Entry {
+    fn is_changing(&self) -> bool {
+        matches!(self.recorded, Recorded::Changing { .. })
+    }
 }
 
 /// The open files bound the number of entries.
@@ -90,7 +96,7 @@ impl Guards {
     }
 
     pub fn is_changing(&self, inode: InodeId) -> bool {
-        self.files.get(&inode).is_some_and(|entry| entry.recorded == Recorded::Changing)
+        self.files.get(&inode).is_some_and(Entry::is_changing)
     }
 
     fn entry(&mut self, inode: InodeId) -> &mut Entry {
@@ -119,8 +125,16 @@ impl Guards {
 
     pub fn begin_change(&mut self, inode: InodeId) {
         let entry = self.entry(inode);
-        assert!(entry.recorded != Recorded::Changing, "the guard of {inode} is changing already");
-        entry.recorded = Recorded::Changing;
+        assert!(!entry.is_changing(), "the guard of {inode} is changing already");
+        entry.recorded = Recorded::Changing { had_none: entry.recorded == Recorded::Known(None) };
+    }
+
+    /// The service has kept what it had.
+    pub fn on_refused(&mut self, inode: InodeId) {
+        let Some(entry) = self.files.get_mut(&inode) else { return };
+        let had_none = entry.recorded == Recorded::Changing { had_none: true };
+        entry.recorded = if had_none { Recorded::Known(None) } else { Recorded::Unknown };
+        self.forget_unused(inode);
     }
 
     /// The service has this guard on record. Forgets a file that neither has nor needs one.
@@ -138,7 +152,7 @@ impl Guards {
 
     /// A request of the previous worker may have been applied after this worker's.
     pub fn distrust(&mut self) {
-        let settled = self.files.values_mut().filter(|entry| entry.recorded != Recorded::Changing);
+        let settled = self.files.values_mut().filter(|entry| !entry.is_changing());
         settled.for_each(|entry| entry.recorded = Recorded::Unknown);
     }
 

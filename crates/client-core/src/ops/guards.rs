@@ -16,7 +16,7 @@ use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 /// Whether another host could use the volume, and the service knows guards.
 pub(super) fn are_available(cx: &Mount) -> bool {
@@ -35,9 +35,12 @@ pub(super) fn execute(cx: &mut Mount, id: CallId, handle: HandleId) {
     if cx.guards.is_changing(inode) {
         return cx.sink.calls.park(WaitFor::Guard(inode), id, Call::Execute { handle });
     }
-    let is_guarded = cx.guards.needed(inode).is_some() && cx.guards.is_recorded(inode);
+    if cx.guards.needed(inode) == Some(Guard::SharedMemory) {
+        // A process of this host has it open for writing, so the kernel would refuse too.
+        return cx.sink.fail(id, NamespaceError::TextBusy);
+    }
     let has_write_lease = holds_write_lease(cx, inode) && cx.leases.may(inode, Rights::OPEN, cx.now());
-    if is_guarded || has_write_lease || has_no_writers(cx, inode) {
+    if has_write_lease || has_no_writers(cx, inode) {
         start_program(cx, id, inode, handle);
     } else {
         send(cx, inode, Some(Guard::Program), Some((id, handle)));
@@ -105,7 +108,7 @@ pub(super) fn on_answer(
                 cx.guards.set_shared_memory(inode, false);
                 cx.mappings.clear_stores(inode);
             }
-            cx.guards.set_recorded(inode, None);
+            cx.guards.on_refused(inode);
             if let Some((id, handle)) = caller {
                 open_wait::begin(cx, id, Call::Execute { handle }, inode, Intent::Execute);
             }
@@ -120,7 +123,7 @@ pub(super) fn on_answer(
             cx.guards.set_recorded(inode, guard);
         }
         (Err(error), Some((id, _))) => {
-            cx.guards.set_recorded(inode, None);
+            cx.guards.on_refused(inode);
             cx.sink.fail(id, error);
         }
         // The file is gone, so no other host can write to it either.
