@@ -9,6 +9,7 @@ mod early;
 mod fake;
 mod fallocate;
 mod files;
+mod guards;
 mod herd;
 mod holes;
 mod lease_memory;

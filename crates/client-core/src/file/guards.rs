@@ -40,7 +40,9 @@ impl Uses {
 enum Recorded {
     Known(Option<Guard>),
     /// A request is in flight. `had_none`: the service had no guard before it.
-    Changing { had_none: bool },
+    Changing {
+        had_none: bool,
+    },
     /// A previous worker may have changed it, or a change was refused.
     Unknown,
 }

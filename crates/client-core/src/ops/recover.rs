@@ -10,7 +10,7 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
-use super::{cache, lease, lock, open, request, session, write};
+use super::{cache, lease, lock, mappings, open, request, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::effect::{Expired, Notice};
 use crate::file::{Guards, MountLosses, Record, snapshot};
@@ -198,7 +198,9 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         if is_shared {
             cx.leases.table.grant(Scope::Inode(inode), Rights::WRITE, 0, now);
         }
-        lease::recall(cx, inode, 0);
+        if !mappings::delay_recall(cx, inode) {
+            lease::recall(cx, inode, 0);
+        }
     }
     // The bytes have waited long enough.
     let since = Instant(now.0.saturating_sub(cx.config.writeback_delay.as_nanos() as u64));
