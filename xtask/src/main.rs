@@ -25,6 +25,8 @@ cargo xtask test [--only SUITE,...] [--filter TEXT] [--quick | --long]
                                         --filter: only the tests whose name contains TEXT
 cargo xtask package                     a .deb and a tarball, in target/packages/
 cargo xtask posix [--long]              the POSIX suite alone
+cargo xtask oracle [--minutes 1] [--seed S] [--binary FILE] [--keep-going] [--replay FILE]
+                                        random programs through several mounts and on ext4, compared; --help says more
 cargo xtask upgrade-test                a rolling upgrade from the previous release under PostgreSQL; builds that release from git,
                                         unless HOLDFAST_RELEASE_BIN names its binary
 cargo xtask kubernetes [--steps STEP,...] [--sidecars DIR] [--holdfast FILE]
@@ -72,6 +74,7 @@ fn task() -> Result<bool> {
         "sim" => Ok(build(&["sim"])? && pass_on(&target.join("release/sim"), &rest)?),
         "upgrade-test" if rest.is_empty() => upgrade_test(),
         "fuzz" => fuzz::run(&target, &rest),
+        "oracle" => oracle(&target, &rest),
         "kubernetes" => kubernetes(&target, &rest),
         "cluster" => on_processes(&target, "cluster", &rest),
         "failover" => on_processes(&target, "failover", &rest),
@@ -127,6 +130,17 @@ fn kubernetes(target: &Path, arguments: &[String]) -> Result<bool> {
     let command = [&suites::kubernetes_command(target)?, arguments].concat();
     let has_binary = arguments.iter().any(|word| word.starts_with("--holdfast") || word == "--help");
     Ok((has_binary || build(&["holdfast"])?) && pass_on(Path::new(&command[0]), &command[1..])?)
+}
+
+/// Replaces this process with the tester of `tests/oracle`. `arguments` come last, so they override the default
+/// options.
+fn oracle(target: &Path, arguments: &[String]) -> Result<bool> {
+    needs::packages()?;
+    let binary = format!("--binary={}", target.join("release/holdfast").display());
+    let out = format!("--out={}", target.join("oracle").display());
+    let command = [&["-IB".to_owned(), "tests/oracle".to_owned(), binary, out], arguments].concat();
+    let has_binary = arguments.iter().any(|word| word.starts_with("--binary") || word == "--help");
+    Ok((has_binary || build(&["holdfast"])?) && pass_on(Path::new("python3"), &command)?)
 }
 
 /// Replaces this process with a program that starts clusters of processes.

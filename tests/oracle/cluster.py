@@ -1,0 +1,212 @@
+"""The product under test: a cluster of one metadata server and one storage node, its volumes, and their mounts."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+import linux
+from agent import HANG_SECONDS
+from results import Finding
+
+
+def eventually(condition, seconds=HANG_SECONDS):
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.01)
+    return True
+
+
+def _spawn(command, log):
+    # The tester has one thread, so code may run between fork and exec.
+    with open(log, "ab") as output:
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            process_group=0,
+            preexec_fn=linux.die_with_parent,  # noqa: PLW1509
+        )
+
+
+def _is_running(pid):
+    """Whether any thread is left. A process whose first thread has ended looks like a zombie."""
+    try:
+        states = [(task / "stat").read_bytes().rsplit(b") ", 1)[1][:1] for task in Path(f"/proc/{pid}/task").iterdir()]
+    except (FileNotFoundError, ProcessLookupError):
+        return os.path.exists(f"/proc/{pid}")
+    return any(state not in b"ZX" for state in states)
+
+
+class Cluster:
+    def __init__(self, binary, directory):
+        self.binary, self.directory = binary, directory
+        self.file = directory / "cluster" / "cluster.toml"
+        self._volumes = 0
+        sizes = ["--metadata=1", "--storage=1", "--replicas=1", "--groups=8"]
+        subprocess.run([binary, "init", self.file.parent, *sizes], check=True, capture_output=True)
+        self._servers = {
+            role: _spawn(
+                [binary, role, "--config", self.file.parent / f"{role}-1/config.toml"], directory / f"{role}.log"
+            )
+            for role in ("metadata", "storage")
+        }
+        if not eventually(lambda: self.admin("status").returncode == 0):
+            raise RuntimeError(f"the cluster did not start: {self.admin('status')}")
+
+    def admin(self, *arguments):
+        command = [self.binary, "admin", "--cluster", self.file, *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
+
+    def new_volume(self):
+        for role, server in self._servers.items():
+            if server.poll() is not None:
+                log = (self.directory / f"{role}.log").read_text(errors="replace")
+                raise RuntimeError(f"the {role} server ended with {server.returncode}:\n{log[-4000:]}")
+        self._volumes += 1
+        return Volume(self, f"volume-{self._volumes}")
+
+    @contextlib.contextmanager
+    def stalled(self, role):
+        self._servers[role].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._servers[role].send_signal(signal.SIGCONT)
+
+    def close(self):
+        for server in self._servers.values():
+            server.kill()
+            server.wait()
+
+
+class Volume:
+    def __init__(self, cluster, name):
+        self.cluster, self.name = cluster, name
+        self.mounts = {}
+        cluster.admin("volume", "create", name).check_returncode()
+        for log in cluster.directory.glob("mount-*.log"):
+            log.unlink()
+
+    def root_of(self, host):
+        return self.cluster.directory / f"mount-{host}"
+
+    def mount(self, host, options):
+        self.mounts[host] = Mount(self, host, options)
+        self.mounts[host].wait_until_ready()
+
+    def unmount(self, host):
+        self.mounts[host].unmount()
+        del self.mounts[host]
+
+    def remove(self, host):
+        self.mounts.pop(host).remove()
+
+    def remove_mounts(self):
+        for host in list(self.mounts):
+            self.remove(host)
+
+    def delete(self):
+        self.cluster.admin("fence", "--volume", self.name)
+        self.cluster.admin("volume", "delete", self.name, "--now")
+
+
+class Mount:
+    """One host: a supervisor and its worker."""
+
+    def __init__(self, volume, host, options):
+        self._cluster = volume.cluster
+        self._point = volume.root_of(host)
+        self._log = self._point.with_suffix(".log")
+        self._log_start = self._log.stat().st_size if self._log.exists() else 0
+        self._instance = f"{volume.name}-{host}"
+        self.options = options.split(",") if options else []
+        self._point.mkdir(exist_ok=True)
+        own = [f"quarantine={self._cluster.directory}/quarantine", f"instance={self._instance}", "generation=1"]
+        command = [self._cluster.binary, "mount", "--cluster", self._cluster.file, "-o", ",".join(own + self.options)]
+        self._supervisor = _spawn([*command, volume.name, self._point], self._log)
+
+    def _output(self):
+        return self._log.read_bytes()[self._log_start :].decode(errors="replace")
+
+    def wait_until_ready(self):
+        def is_ready():
+            return any(line.startswith("ready") for line in self._output().splitlines())
+
+        eventually(lambda: is_ready() or self._supervisor.poll() is not None)
+        if not is_ready():
+            raise Finding("mount: fails", self._output()[-1000:])
+
+    def _children(self):
+        children = []
+        for task in Path(f"/proc/{self._supervisor.pid}/task").glob("*"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                children += map(int, (task / "children").read_text().split())
+        return children
+
+    def _signal(self, number):
+        if self._supervisor.returncode is not None:
+            return []
+        pids = [self._supervisor.pid, *self._children()]
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+        return pids
+
+    def freeze(self):
+        self._signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self._signal(signal.SIGCONT)
+
+    def kill(self):
+        """Kills both processes so that neither reacts to the other's end. Returns their ids."""
+        self.freeze()
+        return self._signal(signal.SIGKILL)
+
+    def kill_and_wait(self, seconds):
+        pids = self.kill()
+        if not eventually(lambda: not any(map(_is_running, pids)), seconds):
+            raise Finding("kill: the mount's processes do not end", f"they are still there after {seconds} s")
+
+    def replace_worker(self, how):
+        eventually(self._children)
+        if how == "upgrade":
+            self._supervisor.send_signal(signal.SIGUSR2)
+            return
+        for pid in self._children():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def fence(self):
+        self._cluster.admin("fence", "--instance", self._instance)
+
+    def _must(self, name, command):
+        try:
+            done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
+        except subprocess.TimeoutExpired:
+            raise Finding(f"{name}: hangs", self._output()[-1000:]) from None
+        if done.returncode != 0:
+            raise Finding(f"{name}: fails", done.stdout + done.stderr)
+
+    def sync(self):
+        self._must("holdfast sync", [self._cluster.binary, "sync", self._point])
+
+    def unmount(self):
+        self._must("umount", ["umount", self._point])
+        if not eventually(lambda: self._supervisor.poll() is not None):
+            raise Finding("umount: the mount does not end", self._output()[-1000:])
+        if self._supervisor.returncode != 0:
+            raise Finding("umount: the mount reports a failure", self._output()[-1000:])
+
+    def remove(self):
+        """Ends the mount in whatever state it is."""
+        self.kill()
+        with contextlib.suppress(OSError):
+            linux.detach(self._point, abort=True)
+        self._supervisor.wait(HANG_SECONDS)

@@ -1,0 +1,215 @@
+"""Makes each call on a mount and on ext4, and raises a Finding if the results differ in a way that no rule allows."""
+
+import os
+import time
+
+import linux
+import rules
+from agent import Agents
+from calls import Process
+from compare import Clocks, difference
+from mappings import Mappings
+from program import call
+from reference import Reference, auditor
+from results import Attributes, Errno, Finding
+from streams import Streams
+
+
+class Lockstep:
+    def __init__(self, volume, ext4, lag_seconds):
+        self._lag_seconds = lag_seconds
+        self.volume = volume
+        self.agents = Agents(volume.root_of, Process)
+        self.reference = Reference(ext4)
+        self.streams = Streams(self.reference)
+        self._mappings = Mappings()
+        self._clocks = Clocks()
+        self._is_new = True
+        self._was_shared = False
+        self.calls_compared = 0
+
+    def close(self):
+        # Agents that wait for a mount can only end after it.
+        self.volume.remove_mounts()
+        self.agents.end()
+        self.reference.close()
+        self.volume.delete()
+
+    # ---- hosts ----
+
+    @property
+    def hosts(self):
+        return sorted(self.volume.mounts)
+
+    def mount(self, host, options=""):
+        self.volume.mount(host, options)
+        self._was_shared |= not self._is_new
+        if self._is_new:
+            self._is_new = False
+            self.call(call(auditor(host), "chmod", path="/", mode=0o777))
+
+    def unmount(self, host):
+        for process in self.agents.processes(host):
+            self._expect_success(call(process, "exit"))
+        self.forget(host)
+        self.volume.unmount(host)
+
+    def forget(self, host):
+        """Ends a host's processes."""
+        self.agents.end(host)
+        self.reference.end_host(host)
+        self.streams.end_host(host)
+        self._mappings.end_host(host)
+
+    def publish_stores(self, except_host=None):
+        for step in self._mappings.publish(except_host):
+            self._expect_success(step)
+            self.reference.call(step)
+            self._mappings.after(step, None, None)
+
+    def sync(self):
+        """Makes everything durable."""
+        self.publish_stores()
+        for host in self.hosts:
+            self.volume.mounts[host].sync()
+
+    def _expect_success(self, step):
+        result = self.agents.call(step)
+        if isinstance(result, Errno):
+            raise Finding(f"{step.name}: {result} instead of success", str(step))
+
+    # ---- calls ----
+
+    def resolve(self, step):
+        """The call as it applies now and its process's slots, or None if it is to be skipped."""
+        if step.host not in self.volume.mounts or rules.an_empty_chown_needs_no_permission(step):
+            return None
+        slots = self.reference.slots(step.process)
+        step = self.reference.resolve(step, slots)
+        if step is None:
+            return None
+        if step.get("fd") in slots["fds"]:
+            file, flags = slots["fds"][step.get("fd")]
+            if rules.directory_locks_are_local(step, file):
+                return None
+            if rules.old_kernels_cannot_map_an_appending_descriptor(step, flags):
+                return None
+        return step, slots
+
+    def call(self, step, perform=None):
+        """Returns ext4's result, or None if the call was skipped. `perform` makes the call on the mount."""
+        resolved = self.resolve(step)
+        if resolved is None:
+            return None
+        step, slots = resolved
+        self._prepare(step, slots)
+        found = (perform or self.agents.call)(step)
+        if self.is_allowed_refusal(step, slots, found):
+            return None
+        expected = self.reference.call(step)
+        self.calls_compared += 1
+        if self._has_stale_position(step, slots, found, expected):
+            found["position"] = expected["position"]
+            self._expect_success(
+                call(step.process, "seek", fd=step.get("fd"), offset=expected["position"], whence="SET")
+            )
+        if step.name == "readdir" and not isinstance(found, Errno):
+            self.streams.check(step, found)
+        else:
+            found = self._converge(step, slots, found, expected)
+        self._clocks.check(found, self.volume.mounts[step.host].options)
+        self._mappings.after(step, slots, expected)
+        self.streams.after(step, expected)
+        return expected
+
+    def _prepare(self, step, slots):
+        """Does what a program must do where a rule says that a mount lags."""
+        self.publish_stores(except_host=step.host)
+        if not self._was_shared:
+            return
+        if step.name == "copy" and rules.sendfile_follows_within_a_second(step):
+            self.agents.call(call(step.process, "stat", fd=step.get("fd")))
+        if step.name == "store" and not self._mappings.has_just_locked(step, slots):
+            # The kernel writes whole pages back, so a store into a stale one would undo another host's write.
+            start = step.get("offset") // linux.PAGE * linux.PAGE
+            end = -(-(step.get("offset") + step.get("size")) // linux.PAGE) * linux.PAGE
+            self.call(call(step.process, "load", view=step.get("view"), offset=start, size=end - start))
+
+    def _has_stale_position(self, step, slots, found, expected):
+        if step.name != "write" or isinstance(found, Errno) or isinstance(expected, Errno):
+            return False
+        _, flags = slots["fds"][step.get("fd")]
+        is_too_high = found["position"] > expected["position"]
+        return is_too_high and rules.positions_after_appends_may_be_stale(
+            step, flags, earlier_calls=self.reference.history
+        )
+
+    def _converge(self, step, slots, found, expected):
+        deadline = time.monotonic() + self._lag_seconds
+        while wrong := difference(found, expected):
+            if not self._may_be_late(step, slots, found) or time.monotonic() > deadline:
+                raise wrong.as_finding(step.name)
+            time.sleep(0.02)
+            found = self.agents.call(step)
+        return found
+
+    def _may_be_late(self, step, slots, found):
+        if rules.the_last_close_is_asynchronous(step, found):
+            return True
+        if not self._was_shared:
+            return False
+        if rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots)):
+            return True
+        return step.name == "send" and rules.sendfile_follows_within_a_second(step)
+
+    def is_allowed_refusal(self, step, slots, found):
+        if rules.ranges_cannot_be_collapsed_or_inserted(step):
+            if not isinstance(found, Errno):
+                raise Finding("fallocate: accepts an unsupported mode", str(step))
+            return found == "EOPNOTSUPP"
+        if not isinstance(found, Errno):
+            return False
+        if rules.removed_inodes_are_stale(found, _anchors(step, slots)):
+            return True
+        return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step))
+
+    def _is_shared_memory_elsewhere(self, step):
+        where = {name: step.get(name) for name in (("path", "at") if step.get("path") else ("fd",))}
+        file = self.reference.query(step.process, "stat", follow=True, **where)
+        if not isinstance(file, Attributes):
+            return False
+        others = self._mappings.users_of_shared_memory(file.inode) - {step.host}
+        return any(file.inode in self.open_for_writing(host) for host in others)
+
+    def open_files(self, host):
+        """The attributes of each file that a host has open or mapped, and whether it may write to it."""
+        for process in self.reference.processes(host):
+            slots = self.reference.slots(process)
+            yield from ((file, flags & os.O_ACCMODE != os.O_RDONLY) for file, flags in slots["fds"].values())
+            # A mapping keeps its descriptor's rights, which may exceed its own.
+            yield from ((file, True) for file, _ in slots["views"].values())
+
+    def open_for_writing(self, host):
+        return {file.inode for file, writable in self.open_files(host) if writable}
+
+    def audit(self, host):
+        self.call(call(auditor(host), "audit"))
+
+    def audit_blocks(self, host):
+        """Compares `st_blocks` too."""
+        self.sync()
+        step = call(auditor(host), "audit")
+        expected, deadline = self.reference.query(step.process, "audit"), time.monotonic() + self._lag_seconds
+        while wrong := difference(self.agents.call(step), expected, blocks=True):
+            is_late = wrong.kind.endswith("blocks") and rules.blocks_are_counted_at_the_flush(step)
+            if not is_late or time.monotonic() > deadline:
+                raise wrong.as_finding("audit")
+            time.sleep(0.2)
+
+
+def _anchors(step, slots):
+    anchors = [slots["fds"][step.get(name)] for name in ("fd", "at", "new_at") if step.get(name) in slots["fds"]]
+    paths = [step.get(name) for name, at in (("path", "at"), ("new", "new_at")) if step.get(at) is None]
+    if any(path and not path.startswith("/") for path in paths):
+        anchors.append((slots["cwd"], 0))
+    return anchors

@@ -1,0 +1,99 @@
+"""The differences from ext4 that the tester allows. Each function is one rule, which one row of docs/posix.md names.
+
+A new rule needs evidence from the kernel's source that FUSE gives the mount no way to behave as ext4 does.
+"""
+
+import os
+import stat
+
+import linux
+from results import CLOCK_NS_MIN
+
+# ---- calls that the tester leaves out ----
+
+
+def directory_locks_are_local(step, file):
+    return step.name in ("flock", "lock", "test_lock") and stat.S_ISDIR(file.mode)
+
+
+def old_kernels_cannot_map_an_appending_descriptor(step, flags):
+    return linux.VERSION < (6, 6) and step.name == "mmap" and bool(flags & os.O_APPEND)
+
+
+def an_empty_chown_needs_no_permission(step):
+    return step.name == "chown" and step.get("user", 0) != 0 and step.get("owner") == step.get("group") == -1
+
+
+# ---- errors that a mount may return; the call then has no effect ----
+
+
+def ranges_cannot_be_collapsed_or_inserted(step):
+    """The mount must refuse these."""
+    return step.name == "fallocate" and step.get("mode") in ("COLLAPSE_RANGE", "INSERT_RANGE")
+
+
+def removed_inodes_are_stale(error, anchors):
+    """`anchors` has the attributes and open flags of each descriptor or working directory that the call starts at."""
+    return error == "ESTALE" and any(
+        file.links == 0 and (not stat.S_ISREG(file.mode) or flags & os.O_PATH) for file, flags in anchors
+    )
+
+
+def shared_memory_stays_on_one_host(step, error, is_shared_memory_elsewhere):
+    """Another host has stored through a mapping without `msync`, and still has the file open."""
+    refusable = ("open", "reopen", "probe", "put", "direct", "aio", "submit", "truncate", "lock", "flock")
+    return error == "EBUSY" and step.name in refusable and is_shared_memory_elsewhere()
+
+
+# ---- results that may be late; the tester repeats the call until it agrees ----
+
+
+def mappings_follow_within_a_second(step, has_just_locked):
+    """The tester also calls `msync` for a host before another host uses the file, unless the host has unlocked it."""
+    return step.name in ("load", "map_privately") and not has_just_locked
+
+
+def sendfile_follows_within_a_second(step):
+    """The tester calls `fstat` before a transfer that it cannot repeat."""
+    return step.name in ("send", "copy")
+
+
+def the_last_close_is_asynchronous(step, found):
+    if step.name == "test_lock":
+        return found is True
+    return isinstance(found, str) and found in ("EAGAIN", "EBUSY", "ETXTBSY")
+
+
+def blocks_are_counted_at_the_flush(step):
+    return step.name == "audit"
+
+
+# ---- values that are not compared ----
+
+
+def reads_may_not_set_the_access_time(found, expected):
+    return max(found.atime, expected.atime) >= CLOCK_NS_MIN
+
+
+def pipes_keep_their_times(file):
+    return stat.S_ISFIFO(file.mode)
+
+
+def the_kernel_stamps_cached_writes(mount_options):
+    return "writeback_cache" in mount_options
+
+
+def positions_after_appends_may_be_stale(step, flags, is_race=False, earlier_calls=()):
+    """In a race, or if another host may have shrunk the file since this descriptor's `open` or last `fstat`."""
+    if not _appends(step, flags):
+        return False
+    for earlier in reversed(earlier_calls):
+        if earlier.name in ("open", "stat") and (earlier.process, earlier.get("fd")) == (step.process, step.get("fd")):
+            break
+        if earlier.host != step.host and (earlier.name in ("truncate", "put") or "TRUNC" in str(earlier.get("flags"))):
+            return True
+    return is_race
+
+
+def _appends(step, flags):
+    return step.name == "write" and (bool(flags & os.O_APPEND) or "APPEND" in step.get("flags", ""))

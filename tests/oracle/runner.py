@@ -1,0 +1,61 @@
+"""Runs a program on a new volume."""
+
+import contextlib
+import time
+
+import failures
+import races
+from lockstep import Lockstep
+from results import Finding
+
+# After these the mounts are in one of several allowed states, which ext4 cannot follow.
+_FINAL = ("crash", "kill", "take_over")
+# How long a result that may be late gets to agree. The documented second is no bound on a loaded machine.
+_LAG_SECONDS = 10
+
+
+class Runner:
+    def __init__(self, cluster, ext4):
+        self._cluster, self._ext4 = cluster, ext4
+        self.calls_compared = 0
+
+    def run(self, steps, lag_seconds=_LAG_SECONDS):
+        """Returns the first Finding, or None."""
+        with contextlib.closing(Lockstep(self._cluster.new_volume(), self._ext4, lag_seconds)) as lockstep:
+            try:
+                for position, step in enumerate(steps):
+                    try:
+                        applied = _apply(lockstep, step)
+                    except Finding as finding:
+                        finding.position = position
+                        return finding
+                    if applied and step.name in _FINAL:
+                        break
+            finally:
+                self.calls_compared += lockstep.calls_compared
+        return None
+
+
+def _apply(lockstep, step):
+    """Returns whether the step applied."""
+    if step.process:
+        lockstep.call(step)
+        return True
+    if "host" in step.arguments and (step.get("host") in lockstep.hosts) == (step.name == "mount"):
+        return False
+    match step.name:
+        case "mount" | "unmount" | "audit" | "audit_blocks" | "sync":
+            getattr(lockstep, step.name)(**step.arguments)
+        case "pause":
+            time.sleep(step.get("seconds"))
+        case "race":
+            races.race(lockstep, step.lanes, **step.arguments)
+        case "watch":
+            races.watch(lockstep, step.lanes[0], step.lanes[1:], **step.arguments)
+        case "kill":
+            failures.kill(lockstep, step.lanes, **step.arguments)
+        case "crash" | "freeze" | "take_over" | "stall" | "replace_worker":
+            getattr(failures, step.name)(lockstep, *step.lanes, **step.arguments)
+        case _:
+            raise ValueError(f"unknown event: {step}")
+    return True
