@@ -27,6 +27,7 @@ mod limits;
 mod local_reads;
 mod locks;
 mod many_sessions;
+mod mappings;
 mod membership;
 mod memory;
 mod metadata_directories;

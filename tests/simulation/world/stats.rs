@@ -277,7 +277,7 @@ impl Totals {
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 61] {
+    pub fn coverage(&self) -> [(&'static str, u64); 63] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -315,6 +315,8 @@ impl Totals {
             ("lock waits refused as deadlocks", self.stats.lock_circles),
             ("opens refused", self.stats.opens_refused),
             ("opens that waited for a fence or a close", self.stats.open_waits),
+            ("programs started", self.stats.programs),
+            ("calls refused because of a program", self.stats.text_busy),
             ("slots read and checked", self.stats.values),
             ("records appended to logs", self.stats.appends),
             ("sessions fenced by an administrator", self.stats.fenced_by_hand),

@@ -27,6 +27,7 @@ mod locks;
 mod members;
 mod model;
 mod namespace;
+mod open_guards;
 mod opens;
 mod partitions;
 mod purges;

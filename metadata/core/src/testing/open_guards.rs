@@ -1,0 +1,127 @@
+//! Tests of the guards of running programs and of shared memory.
+
+use super::sessions::{renew, two_sessions};
+use super::{World, envelope};
+use crate::api::{Caller, ticks};
+use bytes::Bytes;
+use holdfast_types::limits::SESSION_TTL;
+use holdfast_types::{InodeId, SessionId, ShardId};
+use holdfast_wire::guard::{GUARD_WAIT, Guard, Intent};
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, XattrMode};
+use holdfast_wire::open::{Access, OPEN_XATTR};
+use std::time::Duration;
+
+const WRITE: Intent = Intent::Open(Access::Write);
+
+fn world() -> (World, SessionId, SessionId, InodeId) {
+    let mut world = World::formed(3, 3);
+    let (first, second) = two_sessions(&mut world);
+    let inode = world.create(first, InodeId::ROOT, "f", NewNode::File).inode;
+    (world, first, second, inode)
+}
+
+fn guard(inode: InodeId, guard: Option<Guard>) -> Mutation {
+    Mutation::Guard { inode, guard, is_running: false }
+}
+
+/// Whether a session may do something with a file. It closes the file again.
+fn may(world: &mut World, session: SessionId, inode: InodeId, intent: Intent) -> bool {
+    let lock = |kind| Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 0, end: 0, kind };
+    let mutation = match intent {
+        Intent::Open(access) => Mutation::Open { inode, access },
+        Intent::Execute => guard(inode, Some(Guard::Program)),
+        Intent::Lock => Mutation::SetLock { inode, lock: lock(Some(LockKind::Shared)) },
+    };
+    let is_allowed = match world.mutate(session, mutation) {
+        Ok(Outcome::OpenElsewhere { .. }) | Err(MetadataError::Namespace(NamespaceError::Busy)) => false,
+        Ok(_) => true,
+        Err(error) => panic!("{error}"),
+    };
+    world.mutate(session, Mutation::SetLock { inode, lock: lock(None) }).unwrap();
+    world.mutate(session, Mutation::Close { inode, keep_reading: false }).unwrap();
+    is_allowed
+}
+
+/// Waits as `session`, while the sessions in `alive` renew. Returns the answer and how long it took.
+fn wait(
+    world: &mut World,
+    session: SessionId,
+    query: Query,
+    alive: &[SessionId],
+) -> (Result<Response, MetadataError>, Duration) {
+    let (leader, begun) = (world.leader(ShardId::VOLUMES).unwrap(), world.now);
+    let request = envelope(ShardId::VOLUMES, session, Request::Query(query));
+    let waiting = world.ask_until(leader, Caller::Client, request, Duration::from_secs(60));
+    while world.answer(waiting).is_none() {
+        world.run(ticks(Duration::from_millis(200)));
+        alive.iter().for_each(|session| drop(renew(world, *session, 1).unwrap()));
+    }
+    (world.take(waiting).unwrap().result, world.now.since(begun))
+}
+
+#[test]
+fn a_guard_keeps_out_exactly_what_would_disturb_it() {
+    let intents = [Intent::Open(Access::Read), WRITE, Intent::Execute, Intent::Lock];
+    let cases = [
+        (Access::Read, Some(Guard::Program), [true, false, true, true]),
+        (Access::Write, None, [true, true, false, true]),
+        (Access::Write, Some(Guard::SharedMemory), [true, false, false, false]),
+    ];
+    for (access, held, expected) in cases {
+        let (mut world, first, second, inode) = world();
+        world.mutate(first, Mutation::Open { inode, access }).unwrap();
+        world.return_all();
+        assert_eq!(world.mutate(first, guard(inode, held)), Ok(Outcome::Done));
+        assert_eq!(intents.map(|intent| may(&mut world, second, inode, intent)), expected, "{held:?}");
+        let cut = Mutation::SetAttributes { inode, set: SetAttributes { size: Some(0), ..Default::default() } };
+        assert_eq!(world.mutate(second, cut).is_ok(), held.is_none());
+        world.check();
+        world.mutate(first, Mutation::Close { inode, keep_reading: false }).unwrap();
+        world.mutate(first, Mutation::Open { inode, access: Access::Read }).unwrap();
+        assert_eq!(intents.map(|intent| may(&mut world, second, inode, intent)), [true; 4], "it ends with the open");
+    }
+}
+
+#[test]
+fn a_guard_survives_a_leader_and_ends_when_it_is_cleared() {
+    let (mut world, first, second, inode) = world();
+    world.mutate(first, guard(inode, Some(Guard::Program))).unwrap();
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    world.crash(leader, 1);
+    world.until("a new leader", |world| world.leader(ShardId::VOLUMES).is_some());
+    assert!(!may(&mut world, second, inode, WRITE));
+    world.mutate(first, guard(inode, None)).unwrap();
+    assert!(may(&mut world, second, inode, WRITE));
+}
+
+#[test]
+fn only_one_session_gets_shared_memory_unless_the_policy_is_shared() {
+    let (mut world, first, second, inode) = world();
+    let shared_memory = || guard(inode, Some(Guard::SharedMemory));
+    assert_eq!(world.mutate(first, shared_memory()), Ok(Outcome::Done));
+    assert_eq!(world.mutate(second, shared_memory()), Ok(Outcome::OpenElsewhere { inode, holder: first }));
+    let (name, value) = (Bytes::from_static(OPEN_XATTR), Bytes::from_static(b"shared"));
+    world.mutate(second, Mutation::SetXattr { inode, name, value, mode: XattrMode::Set }).unwrap();
+    assert!(may(&mut world, second, inode, WRITE) && may(&mut world, second, inode, Intent::Lock));
+}
+
+#[test]
+fn a_live_program_refuses_a_writer_and_a_dead_one_is_fenced() {
+    let (mut world, first, second, inode) = world();
+    world.mutate(first, guard(inode, Some(Guard::Program))).unwrap();
+    let query = || Query::AwaitAccess { inode, intent: WRITE, waited_ms: 0 };
+    let (answer, waited) = wait(&mut world, second, query(), &[first, second]);
+    assert_eq!(answer, Err(NamespaceError::TextBusy.into()));
+    assert!(waited >= GUARD_WAIT, "the program may have just ended");
+
+    let of_old_mount = Query::AwaitOpen { inode, access: Access::Write, waited_ms: 0 };
+    assert_eq!(wait(&mut world, second, of_old_mount, &[first, second]).0, Err(NamespaceError::Busy.into()));
+
+    let (answer, waited) = wait(&mut world, second, query(), &[second]);
+    assert_eq!(answer, Ok(Response::Outcome(Outcome::Done)));
+    assert!(waited >= SESSION_TTL, "it might have lived");
+    assert!(may(&mut world, second, inode, WRITE));
+    world.check();
+}
