@@ -401,6 +401,7 @@ async fn heed<V: Volume>(
             Notice::WriteBack { event } if fs.writes_back() => _ = write_back.send(event),
             Notice::WriteBack { event } => fs.volume().written_back(event),
             Notice::WriteBackMappings { inode } => fs.write_back_mappings(inode),
+            Notice::Grown { event, files } => fs.raise_sizes(event, files),
             Notice::StartCaching => {
                 tracing::info!("volume lease granted: caching starts");
                 fs.start_caching();

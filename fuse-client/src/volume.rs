@@ -57,6 +57,8 @@ pub trait Volume: Send + Sync + 'static {
     fn invalidated(&self, event: u64);
     /// Reports that the kernel has written back its dirty pages, as `Notice::WriteBack` with this event requested.
     fn written_back(&self, _event: u64) {}
+    /// Reports that the kernel has the sizes that `Notice::Grown` with this event named.
+    fn raised(&self, _event: u64) {}
 }
 
 impl Volume for Client {
@@ -114,5 +116,9 @@ impl Volume for Client {
 
     fn written_back(&self, event: u64) {
         Client::written_back(self, event);
+    }
+
+    fn raised(&self, event: u64) {
+        Client::raised(self, event);
     }
 }

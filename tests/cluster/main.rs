@@ -37,6 +37,7 @@ mod no_space;
 mod opens;
 mod page_cache;
 mod partitions;
+mod positions;
 mod power_loss;
 mod process_loss;
 mod rebuild;

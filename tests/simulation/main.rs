@@ -2,7 +2,7 @@
 //! and the injected bugs.
 
 use holdfast_simulation::{
-    OUTAGES, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_small_files, run_upgrade,
+    OUTAGES, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_small_files, run_turns, run_upgrade,
     run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
@@ -58,6 +58,16 @@ fn missing_coverage_is_reported() {
 fn crossing_mkdir_and_unlink_do_not_deadlock() {
     for seed in 1..=10 {
         if let Err(failure) = run_crossing(seed) {
+            panic!("seed {seed}: {}", failure.reason);
+        }
+    }
+}
+
+/// A write that extends a file returns once the other writer's kernel has the size. A stalled host delays one write.
+#[test]
+fn hosts_that_write_by_turns_know_the_size() {
+    for seed in 1..=4 {
+        if let Err(failure) = run_turns(seed) {
             panic!("seed {seed}: {}", failure.reason);
         }
     }

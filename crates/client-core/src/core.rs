@@ -89,6 +89,7 @@ impl ClientCore {
             Input::ChunkAnswer { ticket, result } => answer::storage(cx, ticket, result)?,
             Input::Invalidated { event } => cx.leases.on_invalidated(event),
             Input::WrittenBack { event } => pause::flush(cx, event),
+            Input::Raised { event } => cx.growth.on_raised(event),
             Input::Tick => {}
         }
         Ok(())
@@ -111,6 +112,7 @@ impl ClientCore {
             }
             Timer::RecoveryRenew => recover::renew(cx),
             Timer::ReportPause => cx.pause.repeat_report(),
+            Timer::AwaitGrowth => cx.growth.on_timer(),
             Timer::Space => cx.space.request_query(),
             Timer::Leases => lease::release_idle(cx),
             // The end of the step sends it.

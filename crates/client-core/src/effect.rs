@@ -69,6 +69,11 @@ pub enum Input {
         /// Of which notice.
         event: u64,
     },
+    /// The kernel has the sizes that `Notice::Grown` with this event named.
+    Raised {
+        /// Of which notice.
+        event: u64,
+    },
 }
 
 /// Why a message has no answer. Its request may or may not take effect.
@@ -164,6 +169,14 @@ pub enum Notice {
         /// The file.
         inode: InodeId,
     },
+    /// Other hosts have extended files that are open here. Raise the kernel's sizes, and then pass `Raised`: their
+    /// calls wait for that. Only with [`crate::Config::told_above`].
+    Grown {
+        /// To be repeated in `Raised`.
+        event: u64,
+        /// The files.
+        files: Vec<GrownFile>,
+    },
     /// The session is over, for ever. All calls fail from now on.
     SessionOver {
         /// Why, for the log.
@@ -218,6 +231,17 @@ pub enum Notice {
         /// Why.
         error: ClientError,
     },
+}
+
+/// An open file that another host has extended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GrownFile {
+    /// The file.
+    pub inode: InodeId,
+    /// Its committed size.
+    pub size: u64,
+    /// It is open for writing here.
+    pub has_writers: bool,
 }
 
 /// What the kernel must stop using.

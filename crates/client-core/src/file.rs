@@ -29,6 +29,7 @@ mod space;
 mod state;
 mod survey;
 mod table;
+mod watch;
 mod writeback;
 
 pub(crate) use allocating::Allocating;
@@ -49,3 +50,4 @@ pub(crate) use space::{Need, Space};
 pub(crate) use state::File;
 pub(crate) use survey::{Allocated, Question, Survey, Zeroing};
 pub(crate) use table::Files;
+pub(crate) use watch::GrowthWatch;

@@ -39,7 +39,7 @@ mod tests;
 pub use crate::core::ClientCore;
 pub use call::{Call, CallId, Data, Durability, HandleId, OpenMode, Reopened, Reply, Seek, ZeroMode};
 pub use config::Config;
-pub use effect::{Effect, Expired, Failure, Input, Notice, Ticket};
+pub use effect::{Effect, Expired, Failure, GrownFile, Input, Notice, Ticket};
 pub use error::ClientError;
 pub use journal::LostFile;
 pub use memory::Memory;

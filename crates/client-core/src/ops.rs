@@ -13,6 +13,7 @@ mod cache;
 mod close;
 pub(crate) mod dispatch;
 pub(crate) mod end;
+mod growth;
 mod guards;
 pub(crate) mod kernel;
 pub(crate) mod lease;

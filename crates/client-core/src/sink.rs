@@ -46,6 +46,8 @@ pub(crate) enum Timer {
     Leases,
     /// A server has refused the report of a pause.
     ReportPause,
+    /// A server has refused to announce file sizes.
+    AwaitGrowth,
     /// A batch has lingered long enough.
     Batch,
 }

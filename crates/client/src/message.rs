@@ -49,7 +49,9 @@ impl Message {
                 | Query::AwaitOpen { inode, .. }
                 | Query::AwaitAccess { inode, .. }),
             ) => (query.into(), Purpose::Await, Some(*inode)),
-            Request::Query(query @ Query::Paused { .. }) => (query.into(), Purpose::Await, None),
+            Request::Query(query @ (Query::Paused { .. } | Query::AwaitGrowth { .. })) => {
+                (query.into(), Purpose::Await, None)
+            }
             Request::Query(query) => (query.into(), Purpose::Namespace, inode_of_query(query)),
             Request::Mutate(mutation) => (mutation.into(), Purpose::Namespace, inode_of_mutation(mutation)),
             Request::Attach { .. } | Request::Resume(_) => (request.into(), Purpose::Attach, None),

@@ -271,6 +271,11 @@ impl Client {
         self.shared.step(self.shared.lock(), Input::WrittenBack { event });
     }
 
+    /// Answers `Notice::Grown`: the kernel has the sizes.
+    pub fn raised(&self, event: u64) {
+        self.shared.step(self.shared.lock(), Input::Raised { event });
+    }
+
     /// Whether the session is live, as far as this mount knows.
     pub fn is_attached(&self) -> bool {
         self.shared.lock().core.is_attached()

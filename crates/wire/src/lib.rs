@@ -27,6 +27,7 @@ pub mod extensions;
 pub mod family;
 pub mod frame;
 pub mod group;
+pub mod growth;
 pub mod guard;
 pub mod health;
 pub mod history;

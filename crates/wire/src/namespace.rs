@@ -4,6 +4,7 @@
 
 use crate::blocks::Count;
 use crate::chunk::ByteRange;
+use crate::growth::Growth;
 use crate::guard::{Guard, Intent};
 use crate::lock::{HeldLock, Lock};
 use crate::open::{Access, OpenPolicy};
@@ -276,6 +277,12 @@ pub enum Query {
         /// How long the requester has already waited, in milliseconds.
         waited_ms: u32,
     },
+    /// Waits until another session changes the size of a file that this one has open, or until the deadline. Needs
+    /// feature level 3. Answer: `Grown`.
+    AwaitGrowth {
+        /// The session's kernel has the sizes that were announced up to this index.
+        seen: LogIndex,
+    },
 }
 
 impl Query {
@@ -294,6 +301,7 @@ impl Query {
             | Self::TestLock { inode, .. }
             | Self::AwaitLock { inode, .. } => Some(*inode),
             Self::StatVolume
+            | Self::AwaitGrowth { .. }
             | Self::ListLeases
             | Self::LocksRecorded { .. }
             | Self::Flushed { .. }
@@ -795,6 +803,8 @@ pub enum Outcome {
     },
     /// The result of each part of a `PublishAll`, in order.
     Published(Vec<Result<Attributes, NamespaceError>>),
+    /// Of `AwaitGrowth`. Needs feature level 3.
+    Grown(Growth),
 }
 
 impl Outcome {
@@ -819,6 +829,7 @@ impl Outcome {
             | Self::Aborted
             | Self::Leases(_)
             | Self::Unpaused { .. }
+            | Self::Grown(_)
             | Self::Published(_)
             | Self::Conflict(_) => (None, None, &[]),
         };

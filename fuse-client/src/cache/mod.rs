@@ -2,8 +2,8 @@
 //! (docs/design-mount.md).
 //!
 //! `inodes` tracks attributes, `names` and `name_log` names, `directories` listings, `pages` file data, and `readers`
-//! the descriptors that read from pages. `invalidate` has the threads that may block in the kernel, and `callers`
-//! tells how far the kernel is with a request.
+//! the descriptors that read from pages. `growth` raises sizes. `invalidate` has the threads that may block in the
+//! kernel, and `callers` tells how far the kernel is with a request.
 //!
 //! Invariants:
 //! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
@@ -14,6 +14,7 @@
 
 mod callers;
 mod directories;
+mod growth;
 mod inodes;
 mod invalidate;
 mod name_log;
@@ -31,6 +32,7 @@ use crate::sync::{read, write};
 use crate::volume::Volume;
 use callers::{Callers, Delivery, POLL};
 use directories::Directories;
+use growth::{Growth, Raiser};
 use holdfast_client::{Expired, PageLease};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId};
@@ -57,6 +59,7 @@ pub struct Cache {
     directories: Directories,
     pages: Pages,
     readers: Readers,
+    growth: Growth,
     /// The kernel, and the threads that may block in it. Tests may run without.
     invalidator: OnceLock<Invalidator>,
     /// Until then the kernel may cache what the previous worker sent under the volume lease, which it did not record.
@@ -163,6 +166,7 @@ impl Cache {
         for (handle, inode) in open {
             self.pages.inherited(inode);
             self.readers.opened(handle, inode, None);
+            self.growth.opened(handle, inode, None);
         }
         let _ = self.told_before.set(Instant::now() + TIMEOUT_MAX);
     }
@@ -360,6 +364,7 @@ impl Cache {
     /// Records that a descriptor was closed.
     pub fn closed(&self, handle: u64) {
         self.readers.closed(handle);
+        self.growth.closed(handle);
     }
 
     /// Registers a request that will fill the page cache with `length` bytes at `offset`.
@@ -369,9 +374,9 @@ impl Cache {
         Busy(self.clone(), inode)
     }
 
-    /// Registers a request for attributes. Returns `None` if the inode has never had cached pages.
+    /// Registers a request for attributes. Returns `None` if the inode is not open, and has never had cached pages.
     pub fn look(self: &Arc<Self>, inode: InodeId) -> Option<Busy> {
-        self.pages.knows(inode).then(|| {
+        (self.pages.knows(inode) || self.growth.has(inode)).then(|| {
             self.pages.request_begins(inode, None);
             Busy(self.clone(), inode)
         })
@@ -397,6 +402,11 @@ impl Cache {
     ) {
         let inode = attributes.inode;
         let Some(threads) = self.threads().filter(|_| !self.writes_back()) else { return tell(attributes) };
+        // `readers` raises the size for the files that it has.
+        if self.growth.replies(&attributes, asked.thread()) && !self.readers.has(inode) {
+            let size = attributes.size;
+            return self.with_raiser(move |raiser| raiser.raise(inode, size), move || tell(attributes));
+        }
         if !asked.has_handle() && self.pages.hides_change(&attributes) {
             // `sendfile` sends current data after `fstat`.
             let cache = self.clone();
@@ -471,6 +481,28 @@ impl Cache {
     /// Records the size in a reply to `SETATTR`.
     pub fn resized(&self, attributes: &Attributes) {
         self.readers.resized(attributes.inode, attributes.size);
+        self.growth.resized(attributes.inode);
+    }
+
+    /// Raises sizes on a thread that may block in the kernel, and calls `then` afterwards.
+    pub fn with_raiser(
+        self: &Arc<Self>,
+        raise: impl FnOnce(&Raiser<'_>) + Send + 'static,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        let Some(threads) = self.threads() else { return then() };
+        let cache = self.clone();
+        threads.start(move |kernel| {
+            let Self { growth, pages, readers, .. } = &*cache;
+            raise(&Raiser { kernel, growth, pages, readers });
+            then();
+        });
+    }
+
+    /// Like [`Self::after_direct_write`], for an append that landed above the offset that the kernel assumed. Also
+    /// raises the kernel's size to `end`, so that the next append starts there.
+    pub fn after_misplaced_append(self: &Arc<Self>, inode: InodeId, end: u64, answer: impl FnOnce() + Send + 'static) {
+        self.with_raiser(move |raiser| raiser.raise(inode, end), answer);
     }
 
     /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
@@ -605,6 +637,7 @@ impl Pass<'_> {
         if !direct && access != libc::O_WRONLY {
             readers.opened(handle, file.inode, Some(file));
         }
+        self.cache.growth.opened(handle, file.inode, Some(file));
         OpenHints { direct, keep_pages, cache_listing: false }
     }
 }

@@ -142,6 +142,11 @@ impl Pages {
         lock(&self.0).files.get(&inode).is_some_and(|file| file.filled || file.dropping > 0)
     }
 
+    /// Whether a request that fills pages or fetches attributes is in flight.
+    pub fn has_requests(&self, inode: InodeId) -> bool {
+        lock(&self.0).files.get(&inode).is_some_and(|file| file.requests > 0)
+    }
+
     /// All files that have ever had pages.
     pub fn all(&self) -> Vec<InodeId> {
         lock(&self.0).files.keys().copied().collect()

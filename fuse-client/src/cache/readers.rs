@@ -46,6 +46,11 @@ impl Asked {
         Self { thread, handle, at: Instant::now() }
     }
 
+    /// The caller, or 0 if it is not visible.
+    pub(super) fn thread(self) -> u32 {
+        self.thread
+    }
+
     /// Whether it may come from `read(2)`.
     pub(super) fn has_handle(self) -> bool {
         self.handle.is_some()

@@ -339,7 +339,9 @@ impl<V: Volume> FileSystem<V> {
                 };
                 // An append may land at a different offset than the kernel assumed.
                 let range = if append { (at.min(offset), None) } else { (at, Some(length.into())) };
-                if is_direct {
+                if is_direct && append && at > offset {
+                    fs.cache.after_misplaced_append(inode, at + u64::from(length), answer)
+                } else if is_direct {
                     fs.cache.after_direct_write(inode, range, answer)
                 } else {
                     answer()

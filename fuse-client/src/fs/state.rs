@@ -120,6 +120,12 @@ impl<V: Volume> FileSystem<V> {
         self.cache.expire(&self.volume, expired);
     }
 
+    /// Gives the kernel the sizes that other hosts have committed, and then answers the notice with this event.
+    pub fn raise_sizes(self: &Arc<Self>, event: u64, files: Vec<holdfast_client::GrownFile>) {
+        let fs = self.clone();
+        self.cache.with_raiser(move |raiser| raiser.announce(&files), move || fs.volume.raised(event));
+    }
+
     /// Drops stale pages and names that are due. Call this a few times a second.
     pub fn sweep_cache(&self) {
         self.cache.sweep(&self.volume);

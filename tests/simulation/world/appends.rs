@@ -90,7 +90,7 @@ impl Logs {
         }
     }
 
-    fn check_size(&self, inode: InodeId, size: u64) -> Result<(), String> {
+    pub(super) fn check_size(&self, inode: InodeId, size: u64) -> Result<(), String> {
         match self.unbroken_end(inode) {
             Some(end) if size > end => {
                 Err(format!("{inode}: size {size} is committed before the append at {end} is stored"))

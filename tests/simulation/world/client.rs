@@ -6,8 +6,8 @@ use super::script::{Script, State};
 use super::{Local, Phase, Sim, VOLUME};
 use holdfast_client_core::memory::{Change, Kind, Memory};
 use holdfast_client_core::{
-    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, HandleId, Input, LostFile, Notice,
-    OpenMode, Reopened, Reply, Ticket,
+    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, GrownFile, HandleId, Input, LostFile,
+    Notice, OpenMode, Reopened, Reply, Ticket,
 };
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -53,6 +53,7 @@ pub(super) struct Mount {
     restarts: u64,
     steps: u64,
     kernel: Kernel,
+    raised: BTreeMap<InodeId, u64>,
 }
 
 /// A worker with a recovery journal is killed in one of this many steps, partway through its effects. That happens a
@@ -61,6 +62,8 @@ const KILLED_ONE_IN: u64 = 1000;
 /// The same rate for a new worker, which is still recovering its predecessor's state.
 const KILLED_YOUNG_ONE_IN: u64 = 60;
 const YOUNG: u64 = 30;
+/// How long the shell takes to raise sizes. Longer than a round trip, so that an early confirmation shows.
+const RAISE_TIME: Duration = Duration::from_millis(5);
 
 impl Mount {
     /// Records a call's reply, so that the call is not replayed and the caller knows the handle that it opened.
@@ -85,6 +88,11 @@ impl Mount {
 
     pub(super) fn is_exclusive(&self) -> bool {
         self.config.client.exclusive
+    }
+
+    /// The size to which the last notice has raised the kernel's size of a file.
+    pub(super) fn raised_size(&self, inode: InodeId) -> Option<u64> {
+        self.raised.get(&inode).copied()
     }
 
     /// Id of the next call.
@@ -157,6 +165,7 @@ impl Sim {
             restarts: 0,
             steps: 0,
             kernel: Kernel::default(),
+            raised: BTreeMap::new(),
         });
         self.call(at, super::script::LIFE, Call::Mount);
     }
@@ -363,6 +372,8 @@ impl Sim {
                 self.record.asked(now, (session, sequence), mutation)?;
                 What::Mutation(session, sequence)
             }
+            // Its answer is advisory, and not a linearizable read.
+            Request::Query(Query::AwaitGrowth { .. }) => What::Other,
             Request::Query(query) => {
                 let invoked = self.record.order();
                 let query = query.clone();
@@ -424,6 +435,11 @@ impl Sim {
             Notice::ChangeLost { change, error } => {
                 self.fail(format!("{change} was acknowledged, then refused: {error}"))
             }
+            Notice::Grown { event, files } => {
+                let Some(mount) = &self.clients[at].mount else { return };
+                let worker = (mount.number, mount.restarts);
+                self.world.after(actor, RAISE_TIME, Local::Raise { worker, event, files });
+            }
             Notice::StartCaching => {
                 // Later changes pass through the kernel, which keeps its own cache current.
                 if let Some(mount) = &mut self.clients[at].mount {
@@ -435,6 +451,17 @@ impl Sim {
                 self.stats.early_lost += changes as u64;
             }
             Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Resumed { .. } => {}
+        }
+    }
+
+    /// Gives the kernel the announced sizes. None may reach past the stored records of a log.
+    pub(super) fn raise_sizes(&mut self, at: usize, worker: (usize, u64), event: u64, files: &[GrownFile]) {
+        let is_same = |mount: &&mut Mount| (mount.number, mount.restarts) == worker;
+        let Some(mount) = self.clients[at].mount.as_mut().filter(is_same) else { return };
+        mount.raised.extend(files.iter().map(|file| (file.inode, file.size)));
+        match files.iter().try_for_each(|file| self.logs.check_size(file.inode, file.size)) {
+            Ok(()) => self.client_input(at, Input::Raised { event }),
+            Err(reason) => self.fail(format!("in an announcement to client {at}: {reason}")),
         }
     }
 

@@ -58,13 +58,14 @@ pub use run::sets::run_with_replicas;
 pub use run::slow::{SlowIn, run_with_one_slow};
 pub use run::small_files::run_small_files;
 pub use run::snapshots::run_with_snapshots;
+pub use run::turns::run_turns;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};
 pub use stats::{DISKS_RESTORED, RESUMES, Stats, Totals};
 
 use client::Client;
 use faults::{Ambush, DRIFT_PPM_MAX, Waylaid};
-use holdfast_client_core::{CallId, Failure as NoAnswer, Input as ClientInput};
+use holdfast_client_core::{CallId, Failure as NoAnswer, GrownFile, Input as ClientInput};
 use holdfast_sim::{Actor, Clock, Event, Latency, World, WorldTime};
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
 use holdfast_types::prng::Prng;
@@ -135,6 +136,12 @@ enum Local {
     },
     Invalidated {
         event: u64,
+    },
+    /// The kernel of this mount gets the sizes of a notice, unless its worker has been replaced.
+    Raise {
+        worker: (usize, u64),
+        event: u64,
+        files: Vec<GrownFile>,
     },
     MountNow,
     /// The kernel has written back the mapped pages of a file.
@@ -510,6 +517,7 @@ impl Sim {
             Local::CallTimeout { call } => self.client_unanswered(at, call, NoAnswer::TimedOut),
             Local::ClientTimer { due } => self.client_timer(at, due),
             Local::Invalidated { event } => self.client_input(at, ClientInput::Invalidated { event }),
+            Local::Raise { worker, event, files } => self.raise_sizes(at, worker, event, &files),
             Local::MountNow => self.mount_now(at),
             Local::MappingsWrittenBack { number, inode } => self.mappings_written_back(at, number, inode),
             Local::MountOver { number } => self.mount_over(at, number),

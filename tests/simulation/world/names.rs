@@ -1263,9 +1263,11 @@ impl Names {
                 find(inode)?.xattrs.get(name).cloned().map(Outcome::Bytes).ok_or(NamespaceError::NoAttribute)
             }
             Query::ListXattrs { inode } => Ok(Outcome::Names(find(inode)?.xattrs.keys().cloned().collect())),
-            Query::StatVolume | Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => {
-                Ok(Outcome::Done)
-            }
+            Query::StatVolume
+            | Query::AwaitGrowth { .. }
+            | Query::LocksRecorded { .. }
+            | Query::Flushed { .. }
+            | Query::Paused { .. } => Ok(Outcome::Done),
         }
     }
 }

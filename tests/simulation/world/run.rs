@@ -19,6 +19,8 @@ pub(super) mod slow;
 pub(super) mod small_files;
 pub(super) mod snapshots;
 pub(super) mod timing;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod turns;
 pub(super) mod upgrade;
 pub(crate) mod zombie;
 

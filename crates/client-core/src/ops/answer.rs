@@ -2,7 +2,9 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
-use super::{append, async_ops, atime, blocks, cache, close, dispatch, guards, lease, lock, lookup, open, read};
+use super::{
+    append, async_ops, atime, blocks, cache, close, dispatch, growth, guards, lease, lock, lookup, open, read,
+};
 use super::{pause, prefetch, recover, remove, request, seek, session, setattr, size, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
@@ -80,6 +82,7 @@ fn of_session(
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, answer),
         SessionPurpose::ListLeases => cx.recovery.on_leases(listed().collect()),
         SessionPurpose::LocksRecorded | SessionPurpose::Flushed => {}
+        SessionPurpose::AwaitGrowth => growth::on_answer(cx, answer.result),
         SessionPurpose::Paused => pause::on_answer(cx, answer.result),
     }
     Ok(())

@@ -125,6 +125,7 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             | Outcome::Numbers { .. }
             | Outcome::Aborted
             | Outcome::Leases(_)
+            | Outcome::Grown(_)
             | Outcome::Unpaused { .. } => {
                 return Err(ClientError::Protocol { detail: "an answer that no call waits for" });
             }

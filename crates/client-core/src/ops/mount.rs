@@ -3,7 +3,7 @@
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
-use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
+use crate::file::{Buffer, Files, GrowthWatch, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
 use crate::lease::{Leases, Session, State};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Walk};
@@ -28,6 +28,7 @@ pub(crate) struct Mount {
     pub sizes: SizeBatch,
     pub atimes: AccessTimes,
     pub files: Files,
+    pub growth: GrowthWatch,
     pub buffer: Buffer,
     pub pages: Pages,
     pub reads: Reads,
@@ -59,6 +60,7 @@ impl Mount {
             sizes: SizeBatch::default(),
             atimes: AccessTimes::default(),
             files: Files::new(config.request_bytes),
+            growth: GrowthWatch::default(),
             buffer: Buffer::new(&config),
             pages: Pages::new(config.read_cache_bytes),
             reads: Reads::new(&config),

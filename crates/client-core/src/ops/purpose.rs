@@ -96,6 +96,8 @@ pub(crate) enum SessionPurpose {
     RecoveryRenew,
     ListLeases,
     LocksRecorded,
+    /// The wait for sizes that other hosts commit.
+    AwaitGrowth,
     Flushed,
     Paused,
 }
@@ -133,6 +135,7 @@ impl Purpose {
             Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true })
             | Self::File(_, FilePurpose::Reserve | FilePurpose::ReserveEnd | FilePurpose::AwaitTrim)
             | Self::AwaitOpen(..)
+            | Self::Session(SessionPurpose::AwaitGrowth)
             | Self::AwaitLock(_) => Some(LONG_POLL),
             _ => None,
         }
@@ -153,7 +156,7 @@ impl Purpose {
         matches!(
             self,
             Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReleaseVolume { .. } | ReportUses | Release)
-                | Self::Session(Flushed | Paused)
+                | Self::Session(SessionPurpose::AwaitGrowth | Flushed | Paused)
                 | Self::RecordOpen(_)
                 | Self::Guard { .. }
                 | Self::AsyncBatch

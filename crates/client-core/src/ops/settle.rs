@@ -4,8 +4,8 @@ use super::dispatch::{self, drain};
 use super::mount::Mount;
 use super::purpose::Purpose;
 use super::{
-    async_ops, close, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, request, resume, session,
-    size, write,
+    async_ops, close, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, request, resume,
+    session, size, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Sync, Then};
@@ -47,6 +47,7 @@ pub(crate) fn run(cx: &mut Mount) {
         }
     }
     pause::settle(cx);
+    growth::watch(cx);
     cx.files.journal(&mut cx.sink.journal, &cx.leases);
     cx.locks.journal(&mut cx.sink.journal);
     cx.guards.journal(&mut cx.sink.journal);

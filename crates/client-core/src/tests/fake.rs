@@ -620,6 +620,7 @@ impl Service {
                 .get(&(*inode, name.clone()))
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
+            Query::AwaitGrowth { .. } => unreachable!("only a mount with a kernel asks"),
             Query::ListLeases => Ok(Outcome::Leases(Vec::new())),
             Query::StatVolume => {
                 let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|_| 0));

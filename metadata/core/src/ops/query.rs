@@ -9,6 +9,7 @@ use crate::tables::{lease, mark};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_wire::growth::Growth;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind, NamespaceError, Outcome, Query, VolumeUsage};
 use holdfast_wire::open::{OWN_OPEN_XATTR, XATTR_PREFIX};
@@ -86,6 +87,8 @@ pub(crate) fn answer(
         }
         Query::StatVolume => usage(txn, volume, pool, pool_share),
         Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => Ok(Outcome::Done),
+        // The leader answers this from its memory.
+        Query::AwaitGrowth { .. } => Ok(Outcome::Grown(Growth::default())),
         Query::ListLeases => {
             let rows = txn.prefix(lease::all_of(session), usize::MAX)?;
             Ok(Outcome::Leases(rows.iter().map(|(key, _)| mark::volume_and_inode(key).1).collect()))

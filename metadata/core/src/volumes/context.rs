@@ -21,7 +21,18 @@ use holdfast_types::{InjectedBug, Instant, LogIndex, Sequence, SessionId, Term, 
 use holdfast_wire::lease::Leased;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
-use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
+
+/// Whether a mutation can change the size of a file that other sessions have open. A batch of size commits cannot,
+/// because it needs write leases.
+fn may_resize(mutation: &Mutation) -> bool {
+    matches!(
+        mutation,
+        Mutation::Publish { .. }
+            | Mutation::Resize { .. }
+            | Mutation::SetAttributes { set: SetAttributes { size: Some(_), .. }, .. }
+    )
+}
 
 /// The context of shard 1's leader.
 pub(crate) struct VolumesContext<'a> {
@@ -94,6 +105,13 @@ impl VolumesContext<'_> {
         self.replies.send(asker, Answer { leased, delegated, ..replies::answer(self.volumes, at, result) }, self.out);
     }
 
+    /// Sends one answer to all the requests that wait for a mutation.
+    pub(super) fn answer_all(&mut self, waiters: &[Waiter], answer: &Answer) {
+        for waiter in waiters {
+            self.replies.send(waiter.asker, answer.clone(), self.out);
+        }
+    }
+
     /// Asks shard 0 to fence a session. Retries until it succeeds.
     pub(super) fn forward_fence(&mut self, session: SessionId) {
         self.forwards.ask(ShardRequest::Fence(session), self.cluster, self.ticks, self.out);
@@ -132,7 +150,8 @@ impl VolumesContext<'_> {
         }
         let again = may_wait.then(|| Box::new(command.clone()));
         let change = change.map(Box::new);
-        self.propose_volumes(Purpose::Mutation { session, sequence, again, change }, command);
+        let may_resize = matches!(&command, VolumesCommand::Mutate { mutation, .. } if may_resize(mutation));
+        self.propose_volumes(Purpose::Mutation { session, sequence, again, change, may_resize }, command);
     }
 
     /// Injected bug: answers with the predicted result.
@@ -150,7 +169,7 @@ impl VolumesContext<'_> {
     pub(super) fn abort(&mut self, command: VolumesCommand) {
         let VolumesCommand::Mutate { session, sequence, answered_below, .. } = command else { return };
         self.counters.aborts += 1;
-        let purpose = Purpose::Mutation { session, sequence, again: None, change: None };
+        let purpose = Purpose::Mutation { session, sequence, again: None, change: None, may_resize: false };
         self.propose_volumes(purpose, VolumesCommand::Abort { session, sequence, answered_below });
     }
 

@@ -6,6 +6,7 @@ use super::absences::{self, DETACHED};
 use super::context::VolumesContext;
 use super::following::Following;
 use super::generations::Superseded;
+use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
 use super::leases::{LeaseManager, MutationRequest, Visibility};
@@ -24,7 +25,7 @@ use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
 use crate::error::{Applied, Fail};
 use crate::replica::{Event, Outcome, describe};
-use crate::replies::Waiter;
+use crate::replies::{self, Waiter};
 use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
@@ -32,7 +33,7 @@ use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
+use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome as Output, Query};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
@@ -49,6 +50,7 @@ pub(crate) struct VolumesLead {
     limits: BTreeMap<VolumeId, u64>,
     lock_waits: LockWaits,
     open_waits: OpenWaits,
+    announcements: Announcements,
     waiting: Waiting,
     cleaner: Cleaner,
     measuring: Measuring,
@@ -98,6 +100,7 @@ impl VolumesLead {
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
                 self.mutate(cx, waiter, MutationRequest { session, sequence, command, aside });
             }
+            Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             Request::Query(query) => cx.volumes_read(ReadFor::Query(waiter, session, query)),
             Request::Renew { seen, wait, recalled, unused } => {
                 // Answer at once if the session does not know this leader yet: other sessions may be waiting for that.
@@ -223,6 +226,7 @@ impl VolumesLead {
                     self.leasing.advance_mutations(cx, &self.lock_waits);
                 }
                 if changed.sessions {
+                    self.announcements.drop_ended_sessions(cx);
                     self.waiting.look_again();
                     self.leasing.with_leases(cx, |leases, view, _| leases.drop_ended_sessions(view));
                     self.leasing.advance_mutations(cx, &self.lock_waits);
@@ -235,7 +239,7 @@ impl VolumesLead {
 
     fn volumes_proposed(&mut self, cx: &mut VolumesContext<'_>, purpose: Purpose, outcome: Outcome) {
         match (purpose, outcome) {
-            (Purpose::Mutation { session, sequence, change, .. }, Outcome::Applied(output)) => {
+            (Purpose::Mutation { session, sequence, change, may_resize, .. }, Outcome::Applied(output)) => {
                 let leased = match &output.result {
                     // Of the two mutations with this outcome, only `Acquire` conflicts with read leases.
                     Ok(Response::Outcome(Output::Leases(released))) if change.is_none() && !output.repeated => {
@@ -250,9 +254,18 @@ impl VolumesLead {
                 {
                     self.lock_waits.refused(session, *holder, cx.ticks);
                 }
-                for waiter in cx.pending.end_mutation((session, sequence)) {
-                    let kept = (leased.clone(), delegated);
-                    cx.answer_leased(waiter.asker, Some(output.at), output.result.clone(), kept);
+                let waiters = cx.pending.end_mutation((session, sequence));
+                let answer =
+                    Answer { leased, delegated, ..replies::answer(cx.volumes, Some(output.at), output.result.clone()) };
+                match &output.result {
+                    Ok(Response::Outcome(Output::Attributes { attributes: file }))
+                        if may_resize && !output.repeated =>
+                    {
+                        let is_end_awaited = self.cleaner.is_end_awaited(cx, session, file.inode);
+                        let resized = Resized { by: session, at: output.at, file, is_end_awaited };
+                        self.announcements.answer_resized(cx, &resized, waiters, answer);
+                    }
+                    _ => cx.answer_all(&waiters, &answer),
                 }
                 self.cleaner.mutation_applied();
             }
@@ -426,6 +439,7 @@ impl VolumesLead {
         let unproposed: BTreeSet<_> = lead.cleaner.waiting_mutations().chain(leases.waiting_mutations()).collect();
         let held: Vec<Waiter> = unproposed.into_iter().flat_map(|key| cx.pending.end_mutation(key)).collect();
         let reads = lead.cleaner.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
+        let reads = reads.chain(lead.announcements.end_term(cx));
         let sessions = lead.waiting.waiters().chain(lead.leasing.waiters()).chain(lead.snapshotting.waiters());
         for waiter in held.into_iter().chain(reads).chain(leases.waiting_queries()).chain(sessions) {
             cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
@@ -441,6 +455,7 @@ impl VolumesLead {
         self.leasing.tick_waiting_mutations(cx, &self.lock_waits);
         self.lock_waits.tick_lock_waits(cx);
         self.open_waits.tick_open_waits(cx);
+        self.announcements.tick(cx);
         self.leasing.tick_waiting_queries(cx);
         self.answer_inspections(cx);
         self.measuring.tick(cx);

@@ -13,6 +13,7 @@ mod deletion;
 mod families;
 mod following;
 mod generations;
+pub(crate) mod growth;
 mod holders;
 mod inspections;
 pub(crate) mod lead;
@@ -177,6 +178,13 @@ impl Volumes {
     pub(crate) fn has_other_writer(&self, session: SessionId, (volume, inode): (VolumeId, InodeId)) -> bool {
         let all = (volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX));
         self.writers.range(all).any(|(_, _, writer)| *writer != session)
+    }
+
+    /// The files that a session has open for writing without a write lease or a delegation.
+    pub(crate) fn contended_files(&self, session: SessionId, volume: VolumeId) -> impl Iterator<Item = InodeId> + '_ {
+        let all = (volume, InodeId(0), SessionId(0))..=(volume, InodeId(u64::MAX), SessionId(u64::MAX));
+        let written = self.writers.range(all).filter(move |(_, _, writer)| *writer == session);
+        written.map(|(_, inode, _)| *inode).filter(move |inode| self.exclusive((volume, *inode)).is_none())
     }
 
     /// Whether growth is refused because the servers are short of disk space.

@@ -16,7 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug)]
 pub(super) enum Purpose {
     /// A mutation, whose waiters are in `mutations`. `change` is the part that sessions may have cached.
-    Mutation { session: SessionId, sequence: Sequence, again: Option<Box<VolumesCommand>>, change: Option<Box<Change>> },
+    Mutation {
+        session: SessionId,
+        sequence: Sequence,
+        again: Option<Box<VolumesCommand>>,
+        change: Option<Box<Change>>,
+        /// It can change the size of a file that other sessions have open.
+        may_resize: bool,
+    },
     /// Its result answers a request.
     Answer(Asker),
     /// An attach, which may have to wait again.

@@ -138,6 +138,14 @@ impl Cleaner {
         self.held.iter().map(|held| (held.session, held.sequence))
     }
 
+    /// Whether a reservation waits for this file of a session's volume.
+    pub(super) fn is_end_awaited(&self, cx: &VolumesContext<'_>, session: SessionId, inode: InodeId) -> bool {
+        let volume_of = |session| cx.volumes.machine.sessions().get(&session).map(|row| row.volume);
+        let awaits =
+            |held: &Held| inode_of(&held.command) == Some(inode) && volume_of(held.session) == volume_of(session);
+        self.held.iter().any(awaits)
+    }
+
     /// The waiting reads.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
         self.held_reads.iter().map(|(waiter, ..)| *waiter)
@@ -383,7 +391,8 @@ impl Cleaner {
         self.held_reads = kept_reads;
         for Held { session, sequence, command, .. } in ready {
             let again = Some(Box::new(command.clone()));
-            cx.propose_volumes(Purpose::Mutation { session, sequence, again, change: None }, command);
+            let purpose = Purpose::Mutation { session, sequence, again, change: None, may_resize: false };
+            cx.propose_volumes(purpose, command);
         }
         for (waiter, session, inode) in reads {
             cx.volumes_read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));

@@ -1,0 +1,52 @@
+//! Passes on the sizes that other hosts have given to the files that are open here.
+//!
+//! The kernel takes the position after an append, and the end of an asynchronous read, from its own size, without a
+//! request. So a mount with files in use on a shared volume keeps one request at the leader:
+//! ```text
+//! AwaitGrowth ──Grown──▶ Notice::Grown ──Input::Raised──▶ AwaitGrowth, which confirms
+//! ```
+//! Invariant: the mount confirms a size only after the shell has given it to the kernel. The other host's call waits
+//! for that.
+
+use super::mount::Mount;
+use super::purpose::SessionPurpose;
+use super::request;
+use crate::effect::{GrownFile, Notice};
+use crate::sink::Timer;
+use holdfast_types::InodeId;
+use holdfast_types::limits::LEASE_RENEWAL;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::namespace::{Outcome, Query};
+
+/// Sends the next request, if one is due. A request stays after the last close, so that opens cost no message.
+pub(super) fn watch(cx: &mut Mount) {
+    let is_possible = cx.config.told_above
+        && cx.session.is_attached()
+        && !cx.is_recovering()
+        && cx.metadata.cluster.level() >= Some(Level::V3);
+    let is_needed = cx.leases.is_shared() && (cx.files.is_opening_any() || cx.files.iter().next().is_some());
+    if is_possible && let Some(seen) = cx.growth.begin_request(is_needed) {
+        request::session(cx, Request::Query(Query::AwaitGrowth { seen }), SessionPurpose::AwaitGrowth);
+    }
+}
+
+pub(super) fn on_answer(cx: &mut Mount, result: Result<Response, MetadataError>) {
+    let Ok(Response::Outcome(Outcome::Grown(growth))) = result else {
+        return cx.sink.timer_in(LEASE_RENEWAL, Timer::AwaitGrowth);
+    };
+    let files: Vec<GrownFile> = growth.sizes.iter().filter_map(|(inode, size)| grown(cx, *inode, *size)).collect();
+    cx.growth.on_announced(growth.through);
+    let event = growth.through.0;
+    if files.is_empty() {
+        cx.growth.on_raised(event);
+    } else {
+        cx.sink.notify(Notice::Grown { event, files });
+    }
+}
+
+/// What the kernel is to learn of an announced size. Under a write lease, it learns every change from its own calls.
+fn grown(cx: &Mount, inode: InodeId, size: u64) -> Option<GrownFile> {
+    let file = cx.files.get(inode).filter(|file| file.open.is_open())?;
+    (size > 0 && cx.leases.is_contended(inode)).then(|| GrownFile { inode, size, has_writers: file.open.has_writers() })
+}

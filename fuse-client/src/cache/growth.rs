@@ -1,0 +1,239 @@
+//! Raises the kernel's size of an open file that another host has extended.
+//!
+//! The kernel takes the position after an append, and the end of an asynchronous read, from its own size, and sends no
+//! request first. `FUSE_NOTIFY_STORE` raises that size. It has two side effects:
+//!
+//! | the kernel then | so the mount |
+//! | --- | --- |
+//! | takes the zeros at the end of a cached last page for data | drops the pages first |
+//! | ignores the attribute replies in flight | lets those pass first, and raises the size for one that it overtook |
+
+use super::callers::{APPLY_TIME_MAX, Delivery, POLL};
+use super::pages::{Pages, permissions};
+use super::readers::Readers;
+use crate::device::KernelCache;
+use crate::sync::lock;
+use holdfast_client::GrownFile;
+use holdfast_types::InodeId;
+use holdfast_wire::namespace::Attributes;
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// How long an announcement waits for the requests in flight. An estimate of a few round trips.
+const REQUESTS_WAIT_MAX: Duration = Duration::from_millis(20);
+
+struct File {
+    descriptors: u32,
+    /// The mode and owner in the last attribute reply.
+    permissions: Option<(u16, u32, u32)>,
+    /// The last reply that changed those, until it is known to be applied.
+    new_permissions: Option<Delivery>,
+    /// The size in the last attribute reply, and when that was sent.
+    replied: Option<(u64, Instant)>,
+    /// The size of the last notification, and when that was sent.
+    raised: Option<(u64, Instant)>,
+}
+
+/// A size that was sent so lately that its message and another may overtake each other.
+fn if_recent(sent: Option<(u64, Instant)>) -> Option<u64> {
+    sent.filter(|(_, at)| at.elapsed() < APPLY_TIME_MAX).map(|(size, _)| size)
+}
+
+#[derive(Default)]
+struct Table {
+    files: HashMap<InodeId, File>,
+    handles: HashMap<u64, InodeId>,
+}
+
+/// The open files, with the latest messages that carried their sizes.
+#[derive(Default)]
+pub struct Growth(Mutex<Table>);
+
+impl Growth {
+    /// Records a descriptor. One that the previous worker opened comes without attributes.
+    pub fn opened(&self, handle: u64, inode: InodeId, file: Option<&Attributes>) {
+        let mut table = lock(&self.0);
+        table.handles.insert(handle, inode);
+        let permissions = file.map(permissions);
+        let new = File { descriptors: 0, permissions, new_permissions: None, replied: None, raised: None };
+        table.files.entry(inode).or_insert(new).descriptors += 1;
+    }
+
+    /// Records that a descriptor was closed.
+    pub fn closed(&self, handle: u64) {
+        let mut table = lock(&self.0);
+        let Some(inode) = table.handles.remove(&handle) else { return };
+        let Some(file) = table.files.get_mut(&inode) else { return };
+        file.descriptors -= 1;
+        if file.descriptors == 0 {
+            table.files.remove(&inode);
+        }
+    }
+
+    /// Whether a file has a descriptor.
+    pub fn has(&self, inode: InodeId) -> bool {
+        lock(&self.0).files.contains_key(&inode)
+    }
+
+    /// Records attributes that are about to be sent to a thread. Returns whether the caller must raise the size first,
+    /// because the notification of a lower size may have overtaken the request. That would hide new permissions.
+    pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
+        let mut table = lock(&self.0);
+        let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
+        file.replied = Some((attributes.size, Instant::now()));
+        if file.permissions.replace(permissions(attributes)) != file.permissions {
+            file.new_permissions = Some(Delivery::to(thread));
+            return false;
+        }
+        if_recent(file.raised).is_some_and(|raised| raised < attributes.size)
+    }
+
+    /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
+    pub fn resized(&self, inode: InodeId) {
+        lock(&self.0).files.entry(inode).and_modify(|file| (file.replied, file.raised) = (None, None));
+    }
+
+    fn take_new_permissions(&self, inode: InodeId) -> Option<Delivery> {
+        lock(&self.0).files.get_mut(&inode)?.new_permissions.take()
+    }
+
+    /// Records a notification, and returns its size. That includes the size in a reply that it may overtake.
+    fn raises(&self, inode: InodeId, size: u64) -> u64 {
+        let mut table = lock(&self.0);
+        let Some(file) = table.files.get_mut(&inode) else { return size };
+        let size = size.max(if_recent(file.replied).unwrap_or(0));
+        file.raised = Some((size, Instant::now()));
+        size
+    }
+}
+
+/// The kernel, and the records that a change of its sizes concerns. The methods may block in the kernel.
+pub struct Raiser<'a> {
+    pub kernel: &'a dyn KernelCache,
+    pub growth: &'a Growth,
+    pub pages: &'a Pages,
+    pub readers: &'a Readers,
+}
+
+impl Raiser<'_> {
+    /// Gives the kernel the sizes that the leader has announced.
+    pub fn announce(&self, files: &[GrownFile]) {
+        let deadline = Instant::now() + REQUESTS_WAIT_MAX;
+        for GrownFile { inode, size, has_writers } in files.iter().copied() {
+            // A read from the page cache asks for the size, and a reader of pages gains nothing from losing them.
+            if !has_writers && (self.readers.has(inode) || self.pages.may_have(inode)) {
+                continue;
+            }
+            while self.pages.has_requests(inode) && Instant::now() < deadline {
+                std::thread::sleep(POLL);
+            }
+            if let Some(reply) = self.growth.take_new_permissions(inode) {
+                reply.wait(self.kernel);
+            }
+            self.raise(inode, size);
+        }
+    }
+
+    /// Raises the kernel's size of a file to at least `size`.
+    pub fn raise(&self, inode: InodeId, size: u64) {
+        if self.pages.may_have(inode) {
+            self.pages.begin_drop(inode);
+            self.kernel.forget_inode(inode);
+            self.pages.dropped(inode);
+        }
+        let size = self.growth.raises(inode, size);
+        self.readers.writes(inode);
+        self.readers.extends(inode, size);
+        self.kernel.raise_size(inode, size);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::{Generation, Timestamp};
+    use holdfast_wire::namespace::FileKind;
+
+    const A: InodeId = InodeId(7);
+
+    #[derive(Debug, PartialEq)]
+    enum Sent {
+        Drop,
+        Raise(u64),
+    }
+
+    #[derive(Default)]
+    struct Kernel(Mutex<Vec<Sent>>);
+
+    impl KernelCache for Kernel {
+        fn forget_inode(&self, _inode: InodeId) {
+            lock(&self.0).push(Sent::Drop);
+        }
+
+        fn forget_attributes(&self, _inode: InodeId) -> bool {
+            true
+        }
+
+        fn raise_size(&self, _inode: InodeId, size: u64) {
+            lock(&self.0).push(Sent::Raise(size));
+        }
+
+        fn forget_name(&self, _parent: InodeId, _name: &[u8]) {}
+    }
+
+    fn file(size: u64, mode: u16) -> Attributes {
+        let time = Timestamp::default();
+        Attributes {
+            inode: A,
+            kind: FileKind::File,
+            mode,
+            links: 1,
+            uid: 0,
+            gid: 0,
+            rdev: 0,
+            size,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            btime: time,
+            generation: Generation(1),
+            trim_from: None,
+            size_bound: 0,
+            parent: InodeId(0),
+            cuts: 0,
+            sparse: false,
+            xattrs: false,
+        }
+    }
+
+    fn announce(growth: &Growth, pages: &Pages, size: u64, has_writers: bool) -> Vec<Sent> {
+        let (kernel, readers) = (Kernel::default(), Readers::default());
+        let raiser = Raiser { kernel: &kernel, growth, pages, readers: &readers };
+        raiser.announce(&[GrownFile { inode: A, size, has_writers }]);
+        std::mem::take(&mut lock(&kernel.0))
+    }
+
+    #[test]
+    fn the_size_never_rises_above_a_cached_last_page() {
+        let (growth, pages) = (Growth::default(), Pages::default());
+        assert_eq!(announce(&growth, &pages, 10, false), [Sent::Raise(10)]);
+        pages.request_begins(A, Some(4096));
+        pages.request_ended(A);
+        assert_eq!(announce(&growth, &pages, 20, false), [], "a reader keeps its pages");
+        assert_eq!(announce(&growth, &pages, 30, true), [Sent::Drop, Sent::Raise(30)]);
+        assert_eq!(announce(&growth, &pages, 40, true), [Sent::Raise(40)]);
+    }
+
+    #[test]
+    fn a_notification_does_not_hide_the_larger_size_in_a_reply() {
+        let (growth, pages) = (Growth::default(), Pages::default());
+        growth.opened(1, A, Some(&file(0, 0o644)));
+        assert!(!growth.replies(&file(20, 0o644), 0));
+        assert_eq!(announce(&growth, &pages, 10, true), [Sent::Raise(20)], "the reply may not be applied yet");
+        assert!(growth.replies(&file(30, 0o644), 0), "the request may be older than the notification");
+        assert!(!growth.replies(&file(40, 0o600), 0), "the kernel must apply the new mode");
+        growth.closed(1);
+        assert!(!growth.has(A));
+    }
+}

@@ -1,0 +1,251 @@
+//! Announces a file's new size to the other mounts that have it open, so that they raise their kernels' sizes.
+//!
+//! ```text
+//! AwaitGrowth ──another session commits a size──▶ Grown ──the kernel has it──▶ AwaitGrowth, which confirms
+//!                        └──the committer's answer is held─────────────────────────────┘
+//! ```
+//! * The leader holds an answer for the sessions that have the file open for writing. It tells readers in the
+//!   background, and writers too while one of them waits for the end of the file.
+//! * The answer to a truncation is held for every session with an unconfirmed size of that file, because a kernel that
+//!   gets the old size afterwards would keep it.
+//! * No answer is held longer than [`HOLD_MAX`]. A session that misses it is not awaited until it has caught up.
+//!
+//! All of this is advisory and in the leader's memory. No data depends on it.
+
+use super::context::VolumesContext;
+use crate::api::ticks;
+use crate::ops::find_inode;
+use crate::replies::Waiter;
+use crate::tables::mark;
+use holdfast_types::{Generation, InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_wire::growth::{GROWN_FILES_MAX, Growth};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{Answer, Response};
+use holdfast_wire::namespace::{Attributes, Outcome};
+use holdfast_wire::open::Access;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The longest that an answer is held. Half of the first attempt of a mutation, so that the mount does not resend it.
+pub(crate) const HOLD_MAX: Duration = Duration::from_millis(500);
+/// How long a size waits that no answer is held for. It bounds the messages that a stream of appends causes.
+pub(crate) const BACKGROUND_DELAY: Duration = Duration::from_millis(100);
+/// How often the leader forgets the sizes that it has announced. Forgetting costs one needless announcement.
+const FORGET_EVERY: Duration = Duration::from_secs(10);
+
+/// A mutation that was just applied, and may have changed a file's size.
+pub(super) struct Resized<'a> {
+    pub(super) by: SessionId,
+    pub(super) at: LogIndex,
+    pub(super) file: &'a Attributes,
+    /// A session waits for the file's size reservation, so hosts are appending at once.
+    pub(super) is_end_awaited: bool,
+}
+
+impl Resized<'_> {
+    fn is_truncation(&self) -> bool {
+        self.file.size == 0 || self.file.trim_from == Some(self.file.size)
+    }
+}
+
+/// A session that has asked for announcements in this term.
+#[derive(Debug)]
+struct Watcher {
+    volume: VolumeId,
+    request: Option<Waiter>,
+    /// The files whose sizes it has not confirmed, each with the index of its last change.
+    unconfirmed: BTreeMap<InodeId, LogIndex>,
+    /// The tick from which its request is to be answered with those.
+    due: Option<u64>,
+    /// The index that it did not confirm within [`HOLD_MAX`], until it does.
+    missed: Option<LogIndex>,
+}
+
+impl Watcher {
+    /// Records a change. Returns false if the session has too many unconfirmed ones.
+    fn add(&mut self, inode: InodeId, at: LogIndex) -> bool {
+        let fits = self.unconfirmed.len() < GROWN_FILES_MAX || self.unconfirmed.contains_key(&inode);
+        if fits {
+            self.unconfirmed.insert(inode, at);
+        }
+        fits
+    }
+
+    fn announce_by(&mut self, tick: u64) {
+        self.due = Some(self.due.map_or(tick, |due| due.min(tick)));
+    }
+
+    /// Answers its request, if an announcement is due or the request is about to time out.
+    fn announce_if_due(&mut self, cx: &mut VolumesContext<'_>) {
+        let is_due = self.due.is_some_and(|due| due <= cx.ticks);
+        if self.request.is_some_and(|request| is_due || request.is_due(cx.now)) {
+            self.announce(cx);
+        }
+    }
+
+    fn announce(&mut self, cx: &mut VolumesContext<'_>) {
+        let Some(request) = self.request.take() else { return };
+        // A file may have been deleted since. The next read reports a table error.
+        let size = |inode: &InodeId| cx.look(|txn| find_inode(txn, self.volume, *inode)).ok().map(|row| row.size);
+        let sizes = self.unconfirmed.keys().filter_map(|inode| Some((*inode, size(inode)?))).collect();
+        let through = self.unconfirmed.values().copied().max().unwrap_or_default();
+        self.due = None;
+        cx.answer(request.asker, None, Ok(Response::Outcome(Outcome::Grown(Growth { through, sizes }))));
+    }
+}
+
+/// The answer to an applied mutation.
+#[derive(Debug)]
+struct Held {
+    waiters: Vec<Waiter>,
+    answer: Answer,
+    /// The sessions that must confirm, each with the index that it must name.
+    awaited: BTreeMap<SessionId, LogIndex>,
+    until: u64,
+}
+
+impl Held {
+    fn send(self, cx: &mut VolumesContext<'_>) {
+        cx.answer_all(&self.waiters, &self.answer);
+    }
+}
+
+/// The sessions that ask for announcements, and the answers that wait for them.
+#[derive(Debug, Default)]
+pub(super) struct Announcements {
+    watchers: BTreeMap<SessionId, Watcher>,
+    held: Vec<Held>,
+    /// The last announced size of each file, with what tells it from an equal size before a truncation. An overwrite
+    /// commits the same size again.
+    announced: BTreeMap<(VolumeId, InodeId), (Generation, u64, u64)>,
+}
+
+impl Announcements {
+    /// Takes a session's request, which confirms the announcements up to `seen`.
+    pub(super) fn watch(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: LogIndex) {
+        let admitted = cx.require_level(Level::V3, "announcing file sizes").and_then(|()| cx.session_state(session));
+        if let Err(error) = admitted {
+            return cx.refuse(waiter.asker, error);
+        }
+        let is_new = !self.watchers.contains_key(&session);
+        let volume = cx.volumes.machine.sessions()[&session].volume;
+        let new = || Watcher { volume, request: None, unconfirmed: BTreeMap::new(), due: None, missed: None };
+        let watcher = self.watchers.entry(session).or_insert_with(new);
+        watcher.missed.take_if(|missed| *missed <= seen);
+        watcher.unconfirmed.retain(|_, changed| *changed > seen);
+        // A request that a retry has replaced.
+        watcher.announce(cx);
+        watcher.request = Some(waiter);
+        if is_new {
+            // It may have missed sizes under another leader, or before this request arrived.
+            for inode in cx.volumes.machine.contended_files(session, volume) {
+                watcher.add(inode, cx.volumes.applied_index());
+            }
+        }
+        for held in &mut self.held {
+            held.awaited.retain(|awaited, index| *awaited != session || *index > seen);
+        }
+        if watcher.unconfirmed.is_empty() {
+            watcher.due = None;
+        } else if is_new || watcher.missed.is_some() || self.held.iter().any(|held| held.awaited.contains_key(&session))
+        {
+            watcher.announce(cx);
+        } else {
+            watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
+            watcher.announce_if_due(cx);
+        }
+        self.held.extract_if(.., |held| held.awaited.is_empty()).for_each(|held| held.send(cx));
+    }
+
+    /// Announces the size after a mutation, and sends the mutation's answer once the sessions that need it have it.
+    pub(super) fn answer_resized(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        resized: &Resized<'_>,
+        waiters: Vec<Waiter>,
+        answer: Answer,
+    ) {
+        let awaited = self.announce(cx, resized);
+        let held = Held { waiters, answer, awaited, until: cx.ticks + ticks(HOLD_MAX) };
+        if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
+    }
+
+    /// Returns the sessions whose confirmations the answer waits for.
+    fn announce(&mut self, cx: &mut VolumesContext<'_>, resized: &Resized<'_>) -> BTreeMap<SessionId, LogIndex> {
+        let (file, mut awaited) = (resized.file, BTreeMap::new());
+        let Some(volume) = cx.volumes.machine.sessions().get(&resized.by).map(|row| row.volume) else { return awaited };
+        let openers = self.watching_openers(cx, resized, volume);
+        let version = (file.generation, file.cuts, file.size);
+        let is_alone = openers.iter().all(|(session, _)| *session == resized.by);
+        let has_grown = !is_alone
+            && self.announced.insert((volume, file.inode), version) != Some(version)
+            && !resized.is_truncation();
+        for (session, access) in openers {
+            let Some(watcher) = self.watchers.get_mut(&session) else { continue };
+            let is_needed_now = if has_grown && session != resized.by {
+                if !watcher.add(file.inode, resized.at) {
+                    continue;
+                }
+                watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
+                access == Access::Write && !resized.is_end_awaited
+            } else {
+                resized.is_truncation()
+            };
+            if let Some(changed) =
+                watcher.unconfirmed.get(&file.inode).filter(|_| is_needed_now && watcher.missed.is_none())
+            {
+                awaited.insert(session, *changed);
+                watcher.announce(cx);
+            }
+        }
+        awaited
+    }
+
+    /// The sessions that have a file open and ask for announcements.
+    fn watching_openers(
+        &self,
+        cx: &VolumesContext<'_>,
+        resized: &Resized<'_>,
+        volume: VolumeId,
+    ) -> Vec<(SessionId, Access)> {
+        let (machine, inode) = (&cx.volumes.machine, resized.file.inode);
+        let has_volume = machine.sessions().get(&resized.by).is_some_and(|row| row.caching);
+        if self.watchers.is_empty() || has_volume || machine.exclusive((volume, inode)).is_some() {
+            return Vec::new();
+        }
+        // The next read reports a table error.
+        let rows = cx.look(|txn| txn.prefix(mark::openers(volume, inode), usize::MAX)).unwrap_or_default();
+        let openers = rows.iter().map(|(key, value)| mark::held(key, value));
+        openers.filter(|(session, _)| self.watchers.contains_key(session)).collect()
+    }
+
+    /// Sends the announcements that are due, and the answers that have waited long enough.
+    pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
+        let (tick, now) = (cx.ticks, cx.now);
+        for held in
+            self.held.extract_if(.., |held| tick >= held.until || held.waiters.iter().any(|waiter| waiter.is_due(now)))
+        {
+            for (session, index) in held.awaited.iter().filter(|_| tick >= held.until) {
+                self.watchers.entry(*session).and_modify(|watcher| watcher.missed = Some(*index));
+            }
+            held.send(cx);
+        }
+        self.watchers.values_mut().for_each(|watcher| watcher.announce_if_due(cx));
+        if tick.is_multiple_of(ticks(FORGET_EVERY)) {
+            self.announced.clear();
+        }
+    }
+
+    /// Forgets the sessions that are gone.
+    pub(super) fn drop_ended_sessions(&mut self, cx: &mut VolumesContext<'_>) {
+        let rows = cx.volumes.machine.sessions();
+        let ended: Vec<_> = self.watchers.extract_if(.., |session, _| !rows.contains_key(session)).collect();
+        ended.into_iter().for_each(|(_, mut watcher)| watcher.announce(cx));
+    }
+
+    /// Sends the held answers, whose mutations are applied whoever leads. Returns the requests for announcements.
+    pub(super) fn end_term(self, cx: &mut VolumesContext<'_>) -> Vec<Waiter> {
+        self.held.into_iter().for_each(|held| held.send(cx));
+        self.watchers.into_values().filter_map(|watcher| watcher.request).collect()
+    }
+}

@@ -1,0 +1,56 @@
+//! The kernel of a host learns how far other hosts have extended a file that is open there.
+
+use holdfast_tests::{Cluster, Options, can_mount};
+use rustix::fs::{FallocateFlags, fallocate};
+use std::fs::{File, OpenOptions};
+use std::io::{Seek, Write};
+use std::os::unix::fs::FileExt;
+
+const RECORD: &[u8] = b"a record\n";
+
+/// Appends a record, and returns the position afterwards. That sends the mount no request.
+fn append(mut log: &File) -> u64 {
+    log.write_all(RECORD).expect("appended");
+    log.stream_position().expect("a position")
+}
+
+#[test]
+fn hosts_that_append_by_turns_get_the_positions_of_their_records() {
+    if !can_mount("positions::hosts_that_append_by_turns_get_the_positions_of_their_records", &[]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("cluster");
+    let mounts = [cluster.mount().expect("mount"), cluster.mount().expect("mount")];
+    let paths = mounts.map(|mount| cluster.mounted(mount).path().join("log"));
+    let logs = paths.each_ref().map(|path| OpenOptions::new().create(true).append(true).open(path).expect("opened"));
+    let mut size = 0;
+    let take_turns = |size: &mut u64, hosts: &[usize], after: &str| {
+        for host in hosts {
+            *size += RECORD.len() as u64;
+            assert_eq!(append(&logs[*host]), *size, "host {host}, after {after}");
+        }
+    };
+    take_turns(&mut size, &[0, 1, 0, 0, 1, 1, 0], "the opens");
+
+    let other = OpenOptions::new().write(true).open(&paths[0]).expect("opened");
+    other.write_all_at(b"x", 9_999).expect("written");
+    take_turns(&mut 10_000, &[1], "pwrite");
+    fallocate(&other, FallocateFlags::empty(), 0, 20_000).expect("allocated");
+    take_turns(&mut 20_000, &[1], "fallocate");
+    other.set_len(30_000).expect("extended");
+    take_turns(&mut 30_000, &[1], "ftruncate");
+
+    std::thread::scope(|scope| {
+        for log in &logs {
+            scope.spawn(move || (0..20).for_each(|_| _ = append(log)));
+        }
+    });
+    take_turns(&mut (30_000 + 41 * RECORD.len() as u64), &[0, 0, 1, 1], "appends at once");
+
+    // No notification lowers a size, but `fstat` does.
+    other.set_len(5).expect("truncated");
+    size = logs[1].metadata().expect("fstat").len();
+    take_turns(&mut size, &[1, 0], "a truncation");
+    assert_eq!(std::fs::read(&paths[1]).expect("read"), [&RECORD[..5], RECORD, RECORD].concat());
+}
