@@ -1,5 +1,5 @@
-//! A host is silent for so long that it is fenced. It resumes if other hosts only read what it held, and stays out
-//! otherwise. The cases share one outage, each on a volume of its own.
+//! A host is silent for so long that it is fenced. It resumes and replays its changes if other hosts only read what it
+//! held, and stays out otherwise. The cases share one outage, each on a volume of its own.
 
 use holdfast_tests::command::holdfast;
 use holdfast_tests::mount::Wanted;
@@ -22,6 +22,8 @@ def new(path, data):
 def sync(path): os.fsync(os.open(path, os.O_RDONLY))
 def cat(path):
     with open(path, 'rb') as file: return file.read().decode()
+def put(path, data): os.close(new(path, data))
+def tree(path): return [(name, cat(path + '/' + name)) for name in sorted(os.listdir(path))]
 def lock(file): fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 for line in sys.stdin:
     try: said = eval(line)
@@ -38,14 +40,30 @@ enum Case {
     ReadWhileDirty,
     /// The silent host is the only one, and another host mounts the volume to read it.
     ReadByNewcomer,
+    /// It is read, and so is a directory in which the silent host has written, renamed and removed without a sync.
+    ReadWhileCopying,
+    /// It has unflushed data.
     OpenedForWriting,
     Locked,
     /// It is read, and then an administrator fences the volume's mounts.
     Fenced,
 }
 
-const CASES: [Case; 6] =
-    [Case::Read, Case::ReadWhileDirty, Case::ReadByNewcomer, Case::OpenedForWriting, Case::Locked, Case::Fenced];
+/// What the silent host does in [`Case::ReadWhileCopying`], and what that leaves.
+const COPY: &str = "[os.mkdir('copy'), [put(f'copy/{name}', name.encode()) for name in 'abcd'], sync('copy/a'), \
+    put('copy/a', b'A'), os.write(os.open('copy/b', os.O_WRONLY | os.O_APPEND), b'+'), os.unlink('copy/d'), \
+    os.rename('copy/c', 'copy/e'), os.utime('copy/e', (5, 5)), put('large', b'x' * 9_000_000)] and None";
+const COPIED: &str = "[('a', 'A'), ('b', 'b+'), ('e', 'c')]";
+
+const CASES: [Case; 7] = [
+    Case::Read,
+    Case::ReadWhileDirty,
+    Case::ReadByNewcomer,
+    Case::ReadWhileCopying,
+    Case::OpenedForWriting,
+    Case::Locked,
+    Case::Fenced,
+];
 
 struct Play {
     case: Case,
@@ -79,7 +97,7 @@ fn begin(cluster: &mut Cluster, case: Case, quarantine: &Path) -> Play {
         ("cat('data')", "old"),
     ];
     expect(case, &mut silent, &steps);
-    if case == Case::ReadWhileDirty {
+    if matches!(case, Case::ReadWhileDirty | Case::OpenedForWriting) {
         expect(case, &mut silent, &[("os.write(log, b'two')", "3")]);
     }
     Play { case, volume, mounts, silent, other }
@@ -96,6 +114,9 @@ fn meanwhile(cluster: &mut Cluster, play: &mut Play) {
             kill_process(Pid::from_raw(worker).expect("a process"), Signal::KILL).expect("killed");
         }
         Case::ReadByNewcomer => {}
+        Case::ReadWhileCopying => {
+            expect(case, other, &[(&format!("tree('copy') == {COPIED}"), "False")]);
+        }
         Case::OpenedForWriting => expect(case, other, &[("os.close(os.open('log', os.O_WRONLY))", "None")]),
         Case::Locked => expect(case, other, &[("lock(file := os.open('log', os.O_RDONLY)) or os.close(file)", "None")]),
         Case::Fenced => drop(cluster.admin(&["fence", "--volume", &play.volume]).expect("fenced")),
@@ -104,11 +125,13 @@ fn meanwhile(cluster: &mut Cluster, play: &mut Play) {
 
 fn judge(cluster: &mut Cluster, play: &mut Play) {
     let (case, silent) = (play.case, &mut play.silent);
-    let resumes = matches!(case, Case::Read | Case::ReadWhileDirty | Case::ReadByNewcomer);
+    let resumes = !matches!(case, Case::OpenedForWriting | Case::Locked | Case::Fenced);
     // It was asked during the outage.
     assert_eq!(silent.answer(), if resumes { "None" } else { "EIO" }, "{case:?}: mkdir");
     let word = match case {
-        Case::Read | Case::ReadWhileDirty | Case::ReadByNewcomer => "mount resumed under a new session",
+        Case::Read | Case::ReadWhileDirty | Case::ReadByNewcomer | Case::ReadWhileCopying => {
+            "mount resumed under a new session"
+        }
         Case::OpenedForWriting => "or opened it for writing",
         Case::Locked => "another host has locked",
         Case::Fenced => "was fenced",
@@ -121,12 +144,22 @@ fn judge(cluster: &mut Cluster, play: &mut Play) {
     if !resumes {
         return expect(case, silent, &[("cat('data')", "EIO"), ("os.fsync(log)", "EIO")]);
     }
+    let other = play.other.as_mut().expect("mounted");
     if case == Case::ReadWhileDirty {
-        expect(case, silent, &[("sync('data')", "None"), ("os.pread(log, 9, 0)", "EIO"), ("os.fsync(log)", "EIO")]);
-        let mount = cluster.mounted(play.mounts[0]).path().to_owned();
-        let sync = || Command::new(holdfast().expect("built")).arg("sync").arg(&mount).output().expect("runs");
-        assert!(!sync().status.success() && sync().status.success(), "exactly the next sync of the mount fails");
+        expect(case, other, &[("cat('log')", "onetwo")]);
+        expect(case, silent, &[("os.pread(log, 9, 0)", "b'onetwo'"), ("os.ftruncate(log, 3)", "None")]);
     }
+    if case == Case::ReadWhileCopying {
+        let steps = [
+            ("tree('copy')", COPIED),
+            ("os.stat('copy/e').st_mtime", "5.0"),
+            ("cat('large') == 'x' * 9_000_000", "True"),
+        ];
+        expect(case, other, &steps);
+    }
+    let mount = cluster.mounted(play.mounts[0]).path().to_owned();
+    let sync = Command::new(holdfast().expect("built")).arg("sync").arg(&mount).output().expect("runs");
+    assert!(sync.status.success(), "{case:?}: {sync:?}");
     let data = if case == Case::Read { "new" } else { "old" };
     let steps = [
         ("cat('data')", data),
@@ -136,7 +169,7 @@ fn judge(cluster: &mut Cluster, play: &mut Play) {
     ];
     expect(case, silent, &steps);
     let steps = [("cat('log')", "onethree"), ("lock(os.open('log', os.O_RDONLY))", "EAGAIN")];
-    expect(case, play.other.as_mut().expect("mounted"), &steps);
+    expect(case, other, &steps);
 }
 
 #[test]
@@ -148,6 +181,9 @@ fn a_silent_mount_resumes_only_if_others_merely_read() {
     let quarantine = cluster.folder().join("quarantine");
     let mut plays: Vec<Play> = CASES.iter().map(|case| begin(&mut cluster, *case, &quarantine)).collect();
     for play in &mut plays {
+        if play.case == Case::ReadWhileCopying {
+            expect(play.case, &mut play.silent, &[(COPY, "None")]);
+        }
         cluster.mounted(play.mounts[0]).process().suspend().expect("stopped");
         match &mut play.other {
             Some(other) => other.begin("cat('log')"),

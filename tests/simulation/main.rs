@@ -2,8 +2,8 @@
 //! and the injected bugs.
 
 use holdfast_simulation::{
-    OUTAGES, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_small_files, run_turns, run_upgrade,
-    run_with_one_slow,
+    OUTAGES, REPLAYS, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_replay, run_small_files,
+    run_turns, run_upgrade, run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
 
@@ -106,6 +106,14 @@ fn a_fenced_host_resumes_only_after_readers() {
     let is_long = std::env::var_os("HOLDFAST_TEST_LONG").is_some();
     let seeds = (0..6 * OUTAGES).filter(|seed| is_long || *seed < 2 * OUTAGES || seed % OUTAGES < 2);
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+/// A host that was fenced for a reader commits all its changes when it is back, whatever disturbs that.
+#[test]
+fn a_fenced_host_replays_its_changes_after_readers() {
+    let failed = |seed| Some(format!("seed {seed}: {}", run_replay(seed).err()?.reason));
+    let rounds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 20 } else { 2 };
+    assert_eq!((0..rounds * REPLAYS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
 /// The checks notice if a resumed mount serves a page of its ended session.

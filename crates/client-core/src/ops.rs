@@ -30,6 +30,7 @@ mod read;
 pub(crate) mod recover;
 mod remove;
 mod repeat;
+mod replay;
 pub(crate) mod request;
 mod resume;
 mod seek;

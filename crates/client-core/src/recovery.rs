@@ -2,6 +2,8 @@
 
 mod attempt;
 mod previous;
+mod replay;
 
-pub(crate) use attempt::{Attempt, HELD, Held, KeptFile};
+pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile};
 pub(crate) use previous::{Recovery, Stage};
+pub(crate) use replay::{REPLAY, Replay};

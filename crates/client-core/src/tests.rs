@@ -21,6 +21,7 @@ mod pause;
 mod prefetch;
 mod races;
 mod reconnect;
+mod replay;
 mod retries;
 mod room;
 mod seek;

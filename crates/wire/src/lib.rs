@@ -43,6 +43,7 @@ pub mod peer;
 pub mod permission;
 pub mod reach;
 pub mod refusals;
+pub mod replay;
 pub mod resume;
 mod roles;
 pub mod schedule;

@@ -564,6 +564,8 @@ pub enum Mutation {
         /// The program has started under a lease, so a writer that has come since is no reason to refuse.
         is_running: bool,
     },
+    /// Requests the write leases for a replay, all or none. The leader recalls the read leases. Answer: `Regained`.
+    Regain(Box<crate::replay::Regain>),
 }
 
 /// Maximum files in one [`Mutation::PublishAll`]. Estimated to apply in a few milliseconds.
@@ -632,6 +634,7 @@ impl Mutation {
     pub fn level_3_feature(&self) -> Option<&'static str> {
         match self {
             Self::Guard { .. } => Some("guarding an open file"),
+            Self::Regain(_) => Some("replaying buffered changes"),
             _ => None,
         }
     }
@@ -805,6 +808,8 @@ pub enum Outcome {
     Published(Vec<Result<Attributes, NamespaceError>>),
     /// Of `AwaitGrowth`. Needs feature level 3.
     Grown(Growth),
+    /// Of `Regain`. Needs feature level 3.
+    Regained(crate::replay::Regained),
 }
 
 impl Outcome {
@@ -826,6 +831,7 @@ impl Outcome {
             | Self::OpenElsewhere { .. }
             | Self::Early { .. }
             | Self::Numbers { .. }
+            | Self::Regained(_)
             | Self::Aborted
             | Self::Leases(_)
             | Self::Unpaused { .. }

@@ -6,7 +6,7 @@
 use crate::api::LogPosition;
 use crate::command::{ClusterCommand, Command, FamilyCommand, NodeChange, Proposal, VolumesCommand};
 use crate::tables::Row;
-use crate::tables::absence::{self, AbsenceRow};
+use crate::tables::absence::{self, AbsenceRow, ReplayRow};
 use crate::tables::applied::{self, AppliedRow};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId, VolumeId};
@@ -29,6 +29,16 @@ pub fn applied(view: &dyn View) -> Result<LogPosition, String> {
 pub fn resumes(view: &dyn View) -> Vec<LogIndex> {
     let rows = view.range(KeyRange::prefix(absence::all())).filter_map(Result::ok);
     rows.filter_map(|(_, value)| Some(AbsenceRow::decode(&value).ok()?.resumed?.1)).collect()
+}
+
+/// The indexes of the `Regain` mutations that granted write leases, as far as shard 1's table still records them.
+pub fn regains(view: &dyn View) -> Vec<LogIndex> {
+    let rows = view.range(KeyRange::prefix(absence::replays())).filter_map(Result::ok);
+    let granted = rows.filter_map(|(_, value)| match ReplayRow::decode(&value).ok()? {
+        ReplayRow::Granted { at } => Some(at),
+        ReplayRow::Awaited { .. } => None,
+    });
+    granted.collect()
 }
 
 /// A command of shard 1, reduced to the parts that affect what clients see.

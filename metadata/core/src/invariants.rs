@@ -30,7 +30,7 @@ use crate::tables::lock::{self, LockRow, LocksRow};
 use crate::tables::purge::{self, TrimRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
-use crate::tables::{Row, mark, number_at};
+use crate::tables::{Row, absence, mark, number_at};
 use crate::txn::decode;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{GroupId, GroupRange, InodeId, NodeId, SessionId, ShardId, VolumeId};
@@ -445,10 +445,16 @@ impl Namespace {
         let leases = all::<LeaseRow>(view, lease::LEASE)?;
         for (key, LeaseRow { session, .. }) in &leases {
             let (volume, inode) = lease::place(key);
-            let mut openers = self.openers.range((volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX)));
+            let openers = self.openers.range((volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX)));
             let is_listed = view.get(&lease::by_session(*session, volume, inode))?.is_some();
             let exists = self.sessions.contains_key(session) && view.get(&inode::key(volume, inode))?.is_some();
-            if !is_listed || !exists || openers.any(|(_, _, other)| other != session) {
+            let mut conflicts = false;
+            for (_, _, other) in openers.filter(|(_, _, other)| other != session) {
+                let writes = view.get(&mark::opener(volume, inode, *other))?.is_some_and(|value| !value.is_empty());
+                // A replay does not wait for readers to close the file.
+                conflicts |= writes || view.get(&absence::replay(*session))?.is_none();
+            }
+            if !is_listed || !exists || conflicts {
                 self.wrong.push(format!("{volume}/{inode}: the write lease of {session} is stray or conflicts"));
             }
         }

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Append<'a> {
     record: &'a CallRecord,
     data: &'a Bytes,
-    /// If the append must be present: the order of its reply, and its offset.
+    /// If the append must be present: the order of its reply or its replay, and its offset.
     acknowledged: Option<(u64, u64)>,
 }
 
@@ -38,10 +38,8 @@ impl Sim {
                 Call::Write { handle, data, .. } => {
                     let Some(log) = log(*handle) else { continue };
                     let acknowledged = match result {
-                        Some((order, Ok(Reply::Written { offset, .. })))
-                            if self.is_kept((record.mount, *log), order, &flushed) =>
-                        {
-                            Some((order, *offset))
+                        Some((order, Ok(Reply::Written { offset, .. }))) => {
+                            self.kept_from((record.mount, *log), order, &flushed).map(|from| (from, *offset))
                         }
                         _ => None,
                     };

@@ -2,7 +2,8 @@
 //!
 //! * An acknowledged write took effect, unless its mount ended uncleanly before a flush. In that case it may have taken
 //!   effect, and its own mount may have read it.
-//! * An ended mount's unflushed write never appears after its fence has settled and a reader has seen it absent.
+//! * An ended mount's unflushed write never appears after its fence has settled and a reader has seen it absent,
+//!   unless the mount replays it. It then takes effect by the time the mount has its write leases back.
 
 use super::Sim;
 use super::blocks::{SLOT_BYTES, SLOTS, first_slot_from, offset_of, slots_of, slots_of_hole, value_in};
@@ -19,7 +20,15 @@ const SNAPSHOT: u32 = 99;
 
 type Key = (InodeId, u64);
 /// See [`Sim::flushes`].
-pub(super) type Flushes = BTreeMap<(usize, Option<InodeId>), Vec<u64>>;
+pub(super) type Flushes = BTreeMap<(usize, Option<InodeId>), Vec<Flush>>;
+
+/// A successful flush.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Flush {
+    invoked: u64,
+    /// The mount made it under a later session, after a replay that had its leases at this order.
+    replayed_at: Option<u64>,
+}
 
 /// A read or write of one slot.
 #[derive(Clone, Copy, Debug)]
@@ -155,6 +164,7 @@ impl Sim {
     /// When each successful flush was invoked, by mount and file (`None`: all files).
     pub(super) fn flushes(&self) -> Flushes {
         let (mut flushes, reported) = (Flushes::new(), self.reported_losses());
+        let replays: Vec<_> = (0..self.record.mounts.len()).map(|mount| self.replay_of(mount)).collect();
         for record in &self.record.calls {
             let file = match &record.call {
                 Call::Fsync { inode, .. } => Some(*inode),
@@ -162,39 +172,44 @@ impl Sim {
                 _ => continue,
             };
             if record.returned.as_ref().is_some_and(|returned| returned.result.is_ok()) {
-                flushes.entry((record.mount, file)).or_default().push(record.invoked);
+                let invoked = record.invoked;
+                flushes.entry((record.mount, file)).or_default().push(Flush { invoked, replayed_at: None });
                 // It also vouches for the mount's earlier sessions, unless a sync has reported their loss.
                 let last = self.last_life(record.mount);
                 let earlier = self.record.mounts.iter().enumerate().filter(|(_, mount)| mount.resumed == Some(last));
                 for (mount, _) in earlier.filter(|_| !reported.contains(&(last, file))) {
-                    flushes.entry((mount, file)).or_default().push(record.invoked);
+                    let replayed_at = replays[mount].filter(|_| mount != record.mount).map(|(_, granted)| granted);
+                    flushes.entry((mount, file)).or_default().push(Flush { invoked, replayed_at });
                 }
             }
         }
         // A mount that reports a pause has flushed everything.
         for pause in self.record.queries.iter().filter(|query| matches!(query.query, Query::Paused { .. })) {
             if let Some(mount) = self.record.mounts.iter().position(|mount| mount.session == Some(pause.session)) {
-                flushes.entry((mount, None)).or_default().push(pause.invoked);
+                flushes.entry((mount, None)).or_default().push(Flush { invoked: pause.invoked, replayed_at: None });
             }
         }
         flushes
     }
 
-    /// Whether a write that returned at order `returned` must survive. It must, unless its mount ended uncleanly before
-    /// flushing it.
-    pub(super) fn is_kept(&self, (mount, inode): (usize, InodeId), returned: u64, flushes: &Flushes) -> bool {
+    /// The order from which every host must see a write that returned at order `returned`. That is later only if it
+    /// was replayed. `None` if it need not survive, because its mount ended uncleanly before flushing it.
+    pub(super) fn kept_from(&self, (mount, inode): (usize, InodeId), returned: u64, flushes: &Flushes) -> Option<u64> {
         let ended = &self.record.mounts[mount];
-        let after = |file| flushes.get(&(mount, file)).is_some_and(|all| all.iter().any(|invoked| *invoked > returned));
-        !ended.over || ended.clean || after(Some(inode)) || after(None)
+        if !ended.over || ended.clean {
+            return Some(returned);
+        }
+        let all = [Some(inode), None].into_iter().filter_map(|file| flushes.get(&(mount, file))).flatten();
+        all.filter(|flush| flush.invoked > returned).map(|flush| flush.replayed_at.unwrap_or(returned)).min()
     }
 
-    /// Makes the unflushed writes of an uncleanly ended mount optional. That mount's reads of them prove nothing.
+    /// Makes the unflushed writes of an uncleanly ended mount optional, or late if it has replayed them. That mount's reads of them prove nothing.
     fn weaken(&self, (inode, _): Key, all: &mut Vec<Touch>, flushes: &Flushes) {
         let mut weak: BTreeSet<(usize, u64)> = BTreeSet::new();
         for touch in all.iter_mut().filter(|touch| touch.write) {
             let Some(returned) = touch.returned else { continue };
-            if !self.is_kept((touch.mount, inode), returned, flushes) {
-                touch.returned = None;
+            touch.returned = self.kept_from((touch.mount, inode), returned, flushes);
+            if touch.returned != Some(returned) {
                 weak.insert((touch.mount, touch.value));
             }
         }
@@ -216,9 +231,11 @@ impl Sim {
             let later = |touch: &&Touch| touch.invoked_at > settled && touch.mount != ghost.mount;
             let without = all.iter().filter(later).filter(|touch| touch.value != ghost.value);
             let Some(first) = without.filter_map(|touch| touch.returned).min() else { continue };
+            let replayed_from = self.replay_of(ghost.mount).map_or(u64::MAX, |(asked, _)| asked);
             let seen = all
                 .iter()
                 .filter(later)
+                .filter(|touch| touch.returned.is_some_and(|returned| returned < replayed_from))
                 .find(|touch| !touch.write && touch.value == ghost.value && touch.invoked > first);
             if let Some(seen) = seen {
                 return Err(format!(

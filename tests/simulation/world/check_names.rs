@@ -131,6 +131,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::OpenElsewhere { .. }
         | Outcome::Early { .. }
         | Outcome::Numbers { .. }
+        | Outcome::Regained(_)
         | Outcome::Leases(_)
         | Outcome::Grown(_)
         | Outcome::Unpaused { .. }

@@ -1,4 +1,5 @@
-//! Follows mounts that resume under a new session, and checks that the metadata service was right to admit them.
+//! Follows mounts that resume under a new session, and checks that the metadata service was right to admit them, and
+//! to let them replay their changes.
 //!
 //! The calls that a mount completed under its ended session move to a record of their own, which counts as an unclean
 //! end. `check_locks` holds a resumed mount's locks through the gap. `check_data` holds it to its successful syncs.
@@ -69,12 +70,30 @@ impl Sim {
         self.record.calls.iter().filter_map(reported).collect()
     }
 
-    /// The indexes of the admitted resumes.
-    pub(super) fn admitted(&self) -> BTreeSet<u64> {
-        inspect::resumes(&self.servers[0].tables[1]).into_iter().map(|index| index.0).collect()
+    /// The orders between which the writes of an ended session took effect, if its mount has replayed them: from its
+    /// request for the write leases, to the last such grant that the mount got.
+    pub(super) fn replay_of(&self, mount: usize) -> Option<(u64, u64)> {
+        let last = self.record.mounts[mount].resumed?;
+        let is_later = |life: usize| life == last || (life >= mount && self.last_life(life) == last);
+        let lives = self.record.mounts.iter().enumerate().filter(|(life, _)| is_later(*life));
+        let sessions: BTreeSet<SessionId> = lives.filter_map(|(_, life)| life.session).collect();
+        let grants = self.record.mutations.values().filter_map(|record| match (&record.mutation, &record.returned) {
+            (Mutation::Regain(regain), Some((order, _, Ok(_)))) => Some((regain.origin, record.invoked, *order)),
+            _ => None,
+        });
+        let grants: Vec<_> = grants.filter(|(origin, ..)| sessions.contains(origin)).collect();
+        let own = grants.iter().filter(|(origin, ..)| Some(*origin) == self.record.mounts[mount].session);
+        Some((own.map(|(_, asked, _)| *asked).min()?, grants.iter().map(|(.., granted)| *granted).max()?))
     }
 
-    /// No session wrote to a claimed inode, or opened it for writing, between the end and the resume.
+    /// The indexes of the admitted resumes and replays.
+    pub(super) fn admitted(&self) -> BTreeSet<u64> {
+        let table = &self.servers[0].tables[1];
+        inspect::resumes(table).into_iter().chain(inspect::regains(table)).map(|index| index.0).collect()
+    }
+
+    /// No session wrote to a claimed inode, or opened it for writing, between the end and the resume. Nor did one write
+    /// to an inode that a replay touches, until the grant of its leases.
     pub(super) fn check_resumes(&self, timeline: &Timeline) -> Result<(), String> {
         let admitted = self.admitted();
         let mut ended: BTreeMap<SessionId, u64> = BTreeMap::new();
@@ -83,6 +102,15 @@ impl Sim {
             match self.clients_entry(&committed.entry.data) {
                 Some(VolumesEntry::End { sessions }) => {
                     sessions.into_iter().for_each(|session| _ = ended.entry(session).or_insert(*index));
+                }
+                Some(VolumesEntry::Mutate { session, mutation: Mutation::Regain(regain), .. })
+                    if admitted.contains(index) =>
+                {
+                    let since = ended.get(&regain.origin).ok_or("a session was replayed before it had ended")?;
+                    let mut inodes = timeline.names.regained.get(&session).into_iter().flatten();
+                    if let Some(inode) = inodes.find(|inode| written.get(inode).is_some_and(|at| at > since)) {
+                        return Err(format!("{session} regained {inode} at {index}, written since {since}"));
+                    }
                 }
                 Some(VolumesEntry::Mutate { session, sequence, mutation, .. }) => {
                     let first = timeline.names.first.get(&(session, sequence));

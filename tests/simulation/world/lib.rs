@@ -53,6 +53,7 @@ pub use run::crossing::run_crossing;
 pub use run::exchange::run_exchange;
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
+pub use run::replay::{REPLAYS, run_replay};
 pub use run::rollback::run_with_rollbacks;
 pub use run::sets::run_with_replicas;
 pub use run::slow::{SlowIn, run_with_one_slow};

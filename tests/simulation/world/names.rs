@@ -14,6 +14,7 @@ use holdfast_wire::namespace::{
     XattrMode,
 };
 use holdfast_wire::open::{Access, OPEN_XATTR, OpenRule};
+use holdfast_wire::replay::{Regain, Regained};
 use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -302,8 +303,12 @@ pub(super) struct Names {
     answers_gone: BTreeMap<SessionId, usize>,
     /// Never pruned, because a mutation must take effect only once.
     pub(super) first: BTreeMap<(SessionId, Sequence), First>,
-    /// The indexes of the resumes that were admitted. `check_resumes` judges those decisions.
+    /// The indexes of the resumes and replays that were admitted. `check_resumes` judges those decisions.
     pub(super) admitted: BTreeSet<u64>,
+    /// The sessions that held the volume lease at their end.
+    ended_alone: BTreeSet<SessionId>,
+    /// The inodes that each session's replay touches.
+    pub(super) regained: BTreeMap<SessionId, BTreeSet<InodeId>>,
     /// Inodes that the last entry may have changed.
     pub(super) touched: BTreeSet<InodeId>,
     /// The inode number that an asynchronous directory operation has chosen.
@@ -361,7 +366,10 @@ impl Names {
             VolumesEntry::End { sessions } => {
                 for session in sessions {
                     match self.sessions.get_mut(session) {
-                        Some(row) => row.ending = true,
+                        Some(row) => {
+                            self.ended_alone.extend(row.caching.then_some(*session));
+                            row.ending = true;
+                        }
                         None => drop(self.ended.insert(*session)),
                     }
                 }
@@ -529,6 +537,7 @@ impl Names {
             Mutation::Early { changes, .. } if caching || self.level_2 => {
                 Ok(self.early((session, caching), changes, between))
             }
+            Mutation::Regain(regain) => self.regain(index, session, regain),
             _ => self.change(session, caching, mutation),
         };
         if !caching {
@@ -536,6 +545,30 @@ impl Names {
         }
         self.floors.insert(session, floor);
         self.first.insert((session, sequence), (index, result));
+    }
+
+    /// Gives a resumed session the write leases for its replay.
+    fn regain(&mut self, index: u64, session: SessionId, regain: &Regain) -> Result<Outcome> {
+        let was_alone = self.ended_alone.contains(&regain.origin);
+        if self.admitted.contains(&index) {
+            let named = regain.entries.iter().flat_map(|(parent, name)| [Some(*parent), self.entry(*parent, name)]);
+            let listed = regain.inodes.iter().chain(regain.if_alone.iter().filter(|_| was_alone));
+            let inodes: BTreeSet<InodeId> = listed.copied().chain(named.flatten()).collect();
+            for id in &inodes {
+                let Some(inode) = self.inodes.get_mut(id) else { continue };
+                if inode.exclusive().is_some_and(|holder| holder != session) {
+                    self.conflict.get_or_insert(format!("{session} regained {id} at {index}, which another holds"));
+                }
+                inode.leased = Some(session);
+            }
+            self.regained.insert(session, inodes);
+        }
+        if !self.regained.contains_key(&session) {
+            return Err(NamespaceError::Stale);
+        }
+        let answer = regain.batch.and_then(|sequence| self.first.get(&(regain.origin, sequence)));
+        let is_batch_applied = matches!(answer, Some((_, Ok(Outcome::Early { .. }))));
+        Ok(Outcome::Regained(Regained { is_batch_applied, was_alone }))
     }
 
     /// Notes a mutation that changes an inode while another session holds its write lease.
@@ -664,7 +697,7 @@ impl Names {
 
     fn change(&mut self, session: SessionId, caching: bool, mutation: &Mutation) -> Result<Outcome> {
         match mutation {
-            Mutation::Early { .. } => Err(NamespaceError::Invalid),
+            Mutation::Early { .. } | Mutation::Regain(_) => Err(NamespaceError::Invalid),
             Mutation::TakeNumbers { count } => {
                 let (first, count) = (InodeId(self.next), if caching || self.level_2 { *count } else { 0 });
                 self.next += u64::from(count);

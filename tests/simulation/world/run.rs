@@ -11,6 +11,8 @@ pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod outage;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod replay;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod rollback;
 pub(super) mod sets;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]

@@ -48,6 +48,10 @@ impl Journal {
         }
     }
 
+    pub fn put_value(&mut self, key: Key, value: &Value) {
+        self.changes.extend(self.is_on.then(|| Change::Put(key, value.clone())));
+    }
+
     pub fn remove(&mut self, key: Key) {
         self.changes.extend(self.is_on.then_some(Change::Remove(key)));
     }

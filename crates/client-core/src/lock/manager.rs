@@ -391,10 +391,11 @@ impl Locks {
         self.table.all().collect()
     }
 
-    /// Takes back a claimed lock, which the service has on record.
-    pub fn regain(&mut self, inode: InodeId, lock: &Lock) {
+    /// Takes back a claimed lock. The service has it on record, unless a replay has yet to create the file.
+    pub fn regain(&mut self, inode: InodeId, lock: &Lock, is_recorded: bool) {
         self.table.set(self.session, inode, lock);
-        self.recorded.insert((inode, lock.space, lock.owner));
+        let owners = if is_recorded { &mut self.recorded } else { &mut self.changed };
+        owners.insert((inode, lock.space, lock.owner));
     }
 }
 

@@ -54,6 +54,7 @@ impl Changed {
             | Mutation::Early { .. }
             | Mutation::TakeNumbers { .. }
             | Mutation::Acquire { .. }
+            | Mutation::Regain(_)
             | Mutation::Release { .. }
             | Mutation::CreateUnnamed { .. } => {}
         }

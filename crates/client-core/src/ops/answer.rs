@@ -5,7 +5,7 @@ use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagge
 use super::{
     append, async_ops, atime, blocks, cache, close, dispatch, growth, guards, lease, lock, lookup, open, read,
 };
-use super::{pause, prefetch, recover, remove, request, seek, session, setattr, size, write, zero};
+use super::{pause, prefetch, recover, remove, request, resume, seek, session, setattr, size, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
 use crate::error::{ClientError, End};
@@ -77,6 +77,7 @@ fn of_session(
                 lease::on_acquired(cx, &inodes, listed().collect(), answer.applied);
             }
         }
+        SessionPurpose::Regain => resume::on_regained(cx, &answer),
         SessionPurpose::Release => lease::on_released(cx, request, listed().collect(), answer.applied, leased),
         SessionPurpose::Replay(origin) => recover::on_replayed(cx, &request, sequence, origin, &answer),
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, answer),

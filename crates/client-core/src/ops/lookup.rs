@@ -123,6 +123,7 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             | Outcome::Counted { .. }
             | Outcome::Published(_)
             | Outcome::Numbers { .. }
+            | Outcome::Regained(_)
             | Outcome::Aborted
             | Outcome::Leases(_)
             | Outcome::Grown(_)

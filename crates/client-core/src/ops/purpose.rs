@@ -89,6 +89,8 @@ pub(crate) enum SessionPurpose {
         seq: u64,
     },
     Acquire,
+    /// The request for the write leases of a replay.
+    Regain,
     Release,
     /// A request of the previous worker's.
     Replay(Option<Origin>),

@@ -19,7 +19,7 @@ use crate::lease::Scope;
 use crate::lock::unlock_all;
 use crate::memory::{Key, Kind, Memory};
 use crate::pause::Pause;
-use crate::recovery::{Attempt, HELD, Held, Recovery, Stage};
+use crate::recovery::{Attempt, Recovery, Stage};
 use crate::rpc::StorageRequest;
 use crate::sink::{Calls, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
@@ -43,11 +43,10 @@ pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Re
     cx.pause = Pause::restore(&memory)?;
     cx.guards = Guards::restore(&memory)?;
     let lost = memory.unquarantined();
-    if let Some(held) = memory.get(HELD) {
+    if let Some((held, replay)) = Attempt::recorded(&memory)? {
         // The previous worker was resuming, which this one repeats from the start.
-        let held: Held = held.read()?;
         memory.of(Kind::Mutation).for_each(|(key, _)| cx.sink.journal.remove(*key));
-        (cx.config.nonce, cx.resume) = (held.nonce, Some(Attempt::new(held, handles, lost)));
+        (cx.config.nonce, cx.resume) = (held.nonce, Some(Attempt::new(held, replay, handles, lost)));
         return Ok(());
     }
     cx.leases.uses.set_unknown();
@@ -62,10 +61,16 @@ pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Re
             let reason = "the mount has since resumed under this session".into();
             cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
         }
-        for (Key(_, number, _), value) in memory.of(Kind::Early) {
-            cx.log.push(*number, value.read()?, Vec::new());
-        }
+        queue_changes(cx, &memory)?;
         cx.recovery = Recovery::new(memory, handles)?;
+    }
+    Ok(())
+}
+
+/// Queues the asynchronous operations that were not sent.
+pub(super) fn queue_changes(cx: &mut Mount, memory: &Memory) -> Result<(), CodecError> {
+    for (Key(_, number, _), value) in memory.of(Kind::Early) {
+        cx.log.push(*number, value.read()?, Vec::new());
     }
     Ok(())
 }
@@ -84,7 +89,9 @@ pub(super) fn advance(cx: &mut Mount) {
     }
     if cx.recovery.is_settled() && cx.log.is_empty() {
         cx.recovery.begin_attaching().into_iter().for_each(|renewal| cx.metadata.cancel(&mut cx.sink, renewal));
-        session::attach(cx);
+        if !cx.session.is_attached() {
+            session::attach(cx);
+        }
     }
     // Only the map tells whether the servers know write leases. Those of release 0.1.0 refuse a request that they
     // cannot decode in the same way as when they stop, so it would be retried for ever.

@@ -1,32 +1,35 @@
 //! Continues a mount under a new session after the old one was ended for silence. See [`holdfast_wire::resume`].
 //!
 //! ```text
-//! session ended ──▶ Asking ──admitted──▶ Reopening ──writers have recalled others' read leases──▶ calls go on
+//! session ended ──▶ Asking ──admitted──▶ Regaining the write leases, if it has changes to replay
+//!                      │                    └──▶ Reopening ──others' read leases are recalled──▶ replay ──▶ calls go on
 //!                      └──refused──▶ the session is over
 //! ```
 //! Invariants:
-//! * The mount starts afresh. Of the old session only the open files, the locks, the unreported errors, a pause and the
-//!   calls in flight remain: no page, attribute or name.
-//! * Every acknowledged change that the cluster may lack is reported as dropped, before any later sync can succeed.
+//! * The mount starts afresh. Of the old session only the open files, the locks, the unreported errors, a pause, the
+//!   calls in flight and the changes to replay remain: no page, attribute or name.
+//! * Every acknowledged change that the cluster may lack is replayed or reported as dropped, before any later sync can
+//!   succeed.
 //! * No call begins before the last stage, and a new worker repeats all stages from the recovery journal.
 
 use super::mount::Mount;
-use super::purpose::Purpose;
-use super::{cache, dispatch, open, recover, session, sync};
+use super::purpose::{Purpose, SessionPurpose};
+use super::{cache, dispatch, open, recover, replay, request, session, sync};
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
-use crate::file::{File, Record, Then};
+use crate::file::{File, Record, Then, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
 use crate::memory::{Key, Kind};
 use crate::namespace::Changed;
-use crate::recovery::{Attempt, HELD, Held, KeptFile};
+use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY};
 use crate::rpc::Tag;
 use crate::sink::WaitFor;
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
+use holdfast_wire::level::Level;
 use holdfast_wire::lock::Lock;
-use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Attributes, Mutation};
+use holdfast_wire::metadata::{Answer, Request, Response};
+use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::permission::DENIED;
 use holdfast_wire::resume::{Claim, FENCED, NEVER_ATTACHED, SILENT, SUPERSEDED};
@@ -67,38 +70,56 @@ fn nonce(cx: &mut Mount) -> u128 {
     u128::from(cx.sink.prng().next_u64()) << 64 | u128::from(cx.sink.prng().next_u64())
 }
 
-/// Collects what the ended session held, and marks what it has dropped.
+/// Collects what the ended session held, and its changes. Marks them as dropped if they cannot be replayed.
 fn suspend(cx: &mut Mount, reason: String) -> Box<Attempt> {
     // A new worker does not know yet which of its files were written through.
     let was_recovering = cx.recovery.is_active();
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx);
     mark_doubts(cx);
-    let mut dropped = uncommitted(cx);
+    let changed = uncommitted(cx);
     // A write-through has not been acknowledged, and its call begins again.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
-    dropped.extend(cx.files.iter().filter(|file| is_dropped(file)).map(File::inode));
-    let failed = cx.files.iter().filter(|file| is_dropped(file) || file.losses.pending().is_some());
-    let failed: BTreeSet<InodeId> = failed.map(File::inode).collect();
-    failed.iter().for_each(|inode| cx.losses.dropped.add_file(*inode));
+    let written: BTreeSet<InodeId> = cx.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
+    let dropped: BTreeSet<InodeId> = changed.union(&written).copied().collect();
+    let refused = cx.files.iter().filter(|file| file.losses.pending().is_some()).map(File::inode).collect();
     let handles: Vec<Reopened> = cx.files.handles().collect();
-    for open in handles.iter().filter(|open| open.mode.write && failed.contains(&open.inode)) {
-        cx.losses.dropped.add_handle(open.handle, false);
+    mark_lost_writes(cx, &refused, &handles);
+    cx.losses.add_dropped(std::iter::empty(), cx.buffer.has_failed_sync());
+
+    let mut lost = sync::lost_files(cx, cx.config.times_above);
+    let replay = replay::collect(cx, &changed, &written);
+    if replay.is_some() {
+        replay::add_retained(cx, &mut lost);
+    } else {
+        mark_lost_writes(cx, &written, &handles);
+        cx.losses.add_dropped(changed.iter().copied(), false);
     }
-    cx.losses.add_dropped(dropped.union(&failed).copied(), cx.buffer.has_failed_sync());
 
     let is_buffered = |file: &&File| file.unsafe_bytes() > 0 || file.needs_commit(false);
     let buffered: BTreeSet<_> = cx.files.iter().filter(is_buffered).map(File::inode).chain(dropped.clone()).collect();
     let open = cx.files.iter().filter_map(|file| Some((file.inode(), file.open.access()?))).collect();
-    let kept = |file: &File| KeptFile {
-        base: Attributes { size_bound: 0, ..file.base().clone() },
-        uncommitted: file.size.attributes(),
+    let kept = |file: &File| {
+        let (base, uncommitted) = (Attributes { size_bound: 0, ..file.base().clone() }, file.size.attributes());
+        // The leader moves the mtime when it recovers a length, even one that a program has set after its writes.
+        let may_have_moved = replay.is_some() && file.has_grown() && !file.fresh.is_unverified();
+        let mtime = uncommitted.mtime.or(may_have_moved.then_some(base.mtime));
+        KeptFile { base, uncommitted: WriteAttributes { mtime, ..uncommitted } }
     };
     let files = cx.files.iter().filter(|file| file.open.is_open() || is_buffered(file)).map(kept).collect();
     let claim = Claim { previous: cx.session.id(), open, locks: claimed_locks(cx), buffered: Vec::from_iter(buffered) };
     let lost_bytes = cx.files.iter().map(File::unsafe_bytes).sum();
     let held = Held { claim, reason, nonce: nonce(cx), files, dropped, lost_bytes, lost_changes };
-    Attempt::new(held, handles, sync::lost_files(cx, cx.config.times_above))
+    Attempt::new(held, replay, handles, lost)
+}
+
+/// Makes the next syncs of these files fail, and their writers' descriptors.
+fn mark_lost_writes(cx: &mut Mount, files: &BTreeSet<InodeId>, handles: &[Reopened]) {
+    files.iter().for_each(|inode| cx.losses.dropped.add_file(*inode));
+    for open in handles.iter().filter(|open| open.mode.write && files.contains(&open.inode)) {
+        cx.losses.dropped.add_handle(open.handle, false);
+    }
+    cx.losses.add_dropped(files.iter().copied(), false);
 }
 
 /// Marks the calls that may have taken effect.
@@ -171,7 +192,7 @@ fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
         let (lost, &Held { lost_bytes, lost_changes, .. }) = (attempt.lost().to_vec(), held);
         cx.sink.notify(Notice::SessionOver { reason, unmounted: false, lost_bytes, lost, lost_changes });
     } else {
-        cx.sink.journal.put(HELD, held);
+        attempt.record(&mut cx.sink.journal);
         cx.sink.journal.reserve_numbers();
         cx.losses.record(&mut cx.sink.journal);
         cx.pause = old.pause.after_session();
@@ -191,6 +212,7 @@ fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
 
 /// Goes through the stages after the admission.
 pub(super) fn advance(cx: &mut Mount) {
+    regain(cx);
     let Some(attempt) = &mut cx.resume else { return };
     for inode in attempt.begin_reopening() {
         // Readers may have leased these files' data meanwhile. Only an open recalls that.
@@ -203,11 +225,77 @@ pub(super) fn advance(cx: &mut Mount) {
     }
 }
 
-/// Puts the open files and the locks back, and lets the calls go on.
+/// Asks for the write leases of the replay, once the map has told whether the leader knows that request.
+fn regain(cx: &mut Mount) {
+    let (Some(attempt), Some(level)) = (&mut cx.resume, cx.metadata.cluster.level()) else { return };
+    let Some(regain) = attempt.begin_regaining() else { return };
+    if level >= Level::V3 && attempt.has_all_bytes() {
+        request::session(cx, Request::Mutate(regain), SessionPurpose::Regain);
+    } else {
+        give_up_replay(cx);
+    }
+}
+
+pub(super) fn on_regained(cx: &mut Mount, answer: &Answer) {
+    match (&answer.result, &mut cx.resume) {
+        (Ok(Response::Outcome(Outcome::Regained(regained))), Some(attempt)) => {
+            attempt.on_regained(*regained, answer.applied)
+        }
+        _ => give_up_replay(cx),
+    }
+}
+
+/// Marks all changes of the ended session as dropped.
+fn give_up_replay(cx: &mut Mount) {
+    let Some(mut attempt) = cx.resume.take() else { return };
+    if let Some(replay) = attempt.give_up_replay() {
+        mark_lost_writes(cx, &replay.written, attempt.handles());
+        cx.losses.add_dropped(attempt.held().dropped.iter().copied(), false);
+        cx.losses.record(&mut cx.sink.journal);
+        attempt.record(&mut cx.sink.journal);
+    }
+    cx.resume = Some(attempt);
+}
+
+/// Puts the locks back, and then the open files, at once or through the replay.
 fn finish(cx: &mut Mount, attempt: Attempt) {
-    let (held, handles, mut lost, gone) = attempt.finish();
-    let is_gone = |inode: &InodeId| gone.binary_search(inode).is_ok();
-    for KeptFile { base, uncommitted } in held.files {
+    let Finished { held, handles, lost, gone, replay } = attempt.finish();
+    let changes = replay.iter().flat_map(|(replay, (regained, _))| replay.changes(*regained));
+    let created: BTreeSet<InodeId> = changes.map(|change| change.inode).collect();
+    let gone: BTreeSet<InodeId> = gone.into_iter().filter(|inode| !created.contains(inode)).collect();
+    for (inode, lock) in held.claim.locks.iter().filter(|(inode, _)| !gone.contains(inode)) {
+        cx.locks.regain(*inode, lock, !created.contains(inode));
+    }
+    for open in handles.iter().filter(|open| gone.contains(&open.inode)) {
+        cx.losses.dropped.add_handle(open.handle, true);
+    }
+    let (dropped, changes) = match &replay {
+        Some((replay, (regained, _))) => (replay.exceptions(*regained, &gone, &handles), 0),
+        None => (held.dropped, held.lost_changes),
+    };
+    let (lost, rest): (Vec<_>, Vec<_>) = lost.into_iter().partition(|file| dropped.contains(&file.inode));
+    rest.iter().for_each(|file| cx.sink.journal.remove(Key(Kind::Lost, file.inode.0, 0)));
+    match replay {
+        Some((replay, grant)) => {
+            mark_lost_writes(cx, &dropped, &handles);
+            replay::begin(cx, &replay, grant, replay::Files { kept: held.files, handles, lost: rest, gone });
+        }
+        None => restore_files(cx, held.files, handles, &gone),
+    }
+    cx.losses.record(&mut cx.sink.journal);
+    [HELD, REPLAY, OVER].into_iter().for_each(|key| cx.sink.journal.remove(key));
+    cx.sink.expire(Expired::All);
+    let (previous, reason) = (held.claim.previous, held.reason);
+    if !lost.is_empty() || changes > 0 {
+        cx.sink.notify(Notice::Dropped { session: previous, reason: reason.clone(), lost, changes });
+    }
+    cx.sink.notify(Notice::Resumed { session: cx.session.id(), previous, reason });
+    cx.sink.calls.wake(&WaitFor::Session);
+}
+
+/// Restores the open files as the service has them.
+fn restore_files(cx: &mut Mount, files: Vec<KeptFile>, handles: Vec<Reopened>, gone: &BTreeSet<InodeId>) {
+    for KeptFile { base, uncommitted } in files {
         let file = cache::file(cx, &base, LogIndex(0));
         file.open.note(Record::Maybe, false);
         file.fresh.distrust();
@@ -216,27 +304,6 @@ fn finish(cx: &mut Mount, attempt: Attempt) {
     for handle in handles {
         let Some(file) = cx.files.add_handle(handle, cx.sink.now()) else { continue };
         file.open.note(if cx.leases.is_shared() { Record::Yes } else { Record::Maybe }, handle.mode.write);
-        if is_gone(&handle.inode) {
-            cx.losses.dropped.add_handle(handle.handle, true);
-        }
     }
     gone.iter().for_each(|inode| cache::on_gone(cx, *inode));
-    held.claim
-        .locks
-        .iter()
-        .filter(|(inode, _)| !is_gone(inode))
-        .for_each(|(inode, lock)| cx.locks.regain(*inode, lock));
-    cx.losses.dropped.record(&mut cx.sink.journal);
-    cx.sink.journal.remove(HELD);
-    cx.sink.journal.remove(OVER);
-    for file in lost.extract_if(.., |file| !held.dropped.contains(&file.inode)) {
-        cx.sink.journal.remove(Key(Kind::Lost, file.inode.0, 0));
-    }
-    cx.sink.expire(Expired::All);
-    let (previous, reason, changes) = (held.claim.previous, held.reason, held.lost_changes);
-    if !lost.is_empty() || changes > 0 {
-        cx.sink.notify(Notice::Dropped { session: previous, reason: reason.clone(), lost, changes });
-    }
-    cx.sink.notify(Notice::Resumed { session: cx.session.id(), previous, reason });
-    cx.sink.calls.wake(&WaitFor::Session);
 }

@@ -17,8 +17,9 @@ use holdfast_wire::namespace::Query;
 
 pub(crate) fn run(cx: &mut Mount) {
     loop {
-        recover::advance(cx);
+        // A resume may end by starting a recovery.
         resume::advance(cx);
+        recover::advance(cx);
         drain(cx);
         admit_writers(cx);
         while let Some(inode) = cx.files.next_touched() {

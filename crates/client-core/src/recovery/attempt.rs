@@ -1,12 +1,15 @@
 //! An attempt to resume under a new session, and what the mount held when the old one ended.
 
+use super::replay::{REPLAY, Replay};
 use crate::call::Reopened;
 use crate::file::WriteAttributes;
-use crate::journal::LostFile;
-use crate::memory::{Key, Kind};
-use holdfast_types::{InodeId, SessionId};
-use holdfast_wire::namespace::Attributes;
+use crate::journal::{Journal, LostFile};
+use crate::memory::{Key, Kind, Memory};
+use holdfast_types::{InodeId, LogIndex, SessionId};
+use holdfast_wire::codec::CodecError;
+use holdfast_wire::namespace::{Attributes, Mutation};
 use holdfast_wire::open::Access;
+use holdfast_wire::replay::Regained;
 use holdfast_wire::resume::Claim;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -30,7 +33,7 @@ pub(crate) struct Held {
     /// Of the new session, so that a new worker finds the same one.
     pub nonce: u128,
     pub files: Vec<KeptFile>,
-    /// The files and directories whose acknowledged changes were dropped.
+    /// The files and directories whose acknowledged changes are dropped, unless they are replayed.
     pub dropped: BTreeSet<InodeId>,
     pub lost_bytes: u64,
     pub lost_changes: usize,
@@ -39,13 +42,30 @@ pub(crate) struct Held {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Asking,
+    /// The request for the write leases of the replay is due.
     Admitted,
+    Regaining,
+    /// The mount knows whether it replays.
+    Decided,
     Reopening,
+}
+
+/// What remains of an attempt that has succeeded.
+pub(crate) struct Finished {
+    pub held: Held,
+    pub handles: Vec<Reopened>,
+    pub lost: Vec<LostFile>,
+    /// The claimed inodes that do not exist, sorted.
+    pub gone: Vec<InodeId>,
+    /// The changes to commit, with the leader's grant and its index.
+    pub replay: Option<(Replay, (Regained, LogIndex))>,
 }
 
 pub(crate) struct Attempt {
     stage: Stage,
     held: Held,
+    replay: Option<Replay>,
+    grant: Option<(Regained, LogIndex)>,
     handles: Vec<Reopened>,
     lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
@@ -53,8 +73,32 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(held: Held, handles: Vec<Reopened>, lost: Vec<LostFile>) -> Box<Self> {
-        Box::new(Self { stage: Stage::Asking, held, handles, lost, gone: Vec::new() })
+    pub fn new(held: Held, replay: Option<Replay>, handles: Vec<Reopened>, lost: Vec<LostFile>) -> Box<Self> {
+        Box::new(Self { stage: Stage::Asking, held, replay, grant: None, handles, lost, gone: Vec::new() })
+    }
+
+    /// Reads what [`Self::record`] has written.
+    pub fn recorded(memory: &Memory) -> Result<Option<(Held, Option<Replay>)>, CodecError> {
+        if let Some(value) = memory.get(REPLAY) {
+            let (held, replay) = value.read()?;
+            return Ok(Some((held, Some(replay))));
+        }
+        memory.get(HELD).map(|value| Ok((value.read()?, None))).transpose()
+    }
+
+    /// Writes what a new worker needs to repeat the attempt.
+    pub fn record(&self, journal: &mut Journal) {
+        match &self.replay {
+            Some(replay) => journal.put(REPLAY, &(&self.held, replay)),
+            None => {
+                journal.remove(REPLAY);
+                journal.put(HELD, &self.held);
+            }
+        }
+    }
+
+    pub fn handles(&self) -> &[Reopened] {
+        &self.handles
     }
 
     pub fn held(&self) -> &Held {
@@ -68,29 +112,59 @@ impl Attempt {
 
     /// Starts over with another session. `admitted`: the one that has taken over the claim meanwhile.
     pub fn retry(&mut self, nonce: u128, admitted: Option<SessionId>) {
-        (self.stage, self.held.nonce) = (Stage::Asking, nonce);
+        (self.stage, self.grant, self.held.nonce) = (Stage::Asking, None, nonce);
         self.held.claim.previous = admitted.unwrap_or(self.held.claim.previous);
     }
 
     pub fn on_admitted(&mut self, gone: Vec<InodeId>) {
-        (self.stage, self.gone) = (Stage::Admitted, gone);
+        self.stage = if self.replay.is_some() { Stage::Admitted } else { Stage::Decided };
+        self.gone = gone;
     }
 
-    /// Returns, once after the admission, the files that were open for writing.
+    /// Returns, once after the admission, the request for the write leases of the replay.
+    pub fn begin_regaining(&mut self) -> Option<Mutation> {
+        let replay = self.replay.as_ref().filter(|_| self.stage == Stage::Admitted)?;
+        self.stage = Stage::Regaining;
+        Some(replay.request())
+    }
+
+    /// Whether it has the bytes of every file to replay. The shell removes a file's record once it has quarantined an
+    /// earlier loss of that file, so a new worker may lack some.
+    pub fn has_all_bytes(&self) -> bool {
+        let kept: BTreeSet<InodeId> = self.lost.iter().map(|file| file.inode).collect();
+        self.replay.as_ref().is_some_and(|replay| replay.written.is_subset(&kept))
+    }
+
+    pub fn on_regained(&mut self, regained: Regained, at: LogIndex) {
+        (self.stage, self.grant) = (Stage::Decided, Some((regained, at)));
+    }
+
+    /// There will be no replay. Returns the one that was planned.
+    pub fn give_up_replay(&mut self) -> Option<Replay> {
+        if self.stage == Stage::Regaining {
+            self.stage = Stage::Decided;
+        }
+        self.replay.take()
+    }
+
+    /// Returns, once after that decision, the files that were open for writing and have no write lease.
     pub fn begin_reopening(&mut self) -> Vec<InodeId> {
-        if self.stage != Stage::Admitted {
+        if self.stage != Stage::Decided {
             return Vec::new();
         }
         self.stage = Stage::Reopening;
-        self.held.claim.open.iter().filter(|(_, access)| *access == Access::Write).map(|(inode, _)| *inode).collect()
+        let granted = self.replay.as_ref().zip(self.grant);
+        let is_leased = |inode: InodeId| granted.is_some_and(|(replay, (regained, _))| replay.covers(inode, regained));
+        let written = self.held.claim.open.iter().filter(|(_, access)| *access == Access::Write);
+        written.map(|(inode, _)| *inode).filter(|inode| !is_leased(*inode)).collect()
     }
 
     pub fn is_reopening(&self) -> bool {
         self.stage == Stage::Reopening
     }
 
-    /// What was held, the handles, the lost writes, and the inodes that are gone.
-    pub fn finish(self) -> (Held, Vec<Reopened>, Vec<LostFile>, Vec<InodeId>) {
-        (self.held, self.handles, self.lost, self.gone)
+    pub fn finish(self) -> Finished {
+        let Self { held, handles, lost, gone, replay, grant, .. } = self;
+        Finished { held, handles, lost, gone, replay: replay.zip(grant) }
     }
 }

@@ -95,6 +95,13 @@ impl Recovery {
         Ok(new)
     }
 
+    /// The recovery of a replay, from records that this worker has made. Its session is attached, and has no request
+    /// to settle.
+    pub fn of_replay(memory: Memory, handles: Vec<Reopened>) -> Self {
+        let inheritance = Inheritance { memory, handles, ..Inheritance::default() };
+        Self { stage: Stage::Settling, inheritance, is_all_called: true, ..Self::default() }
+    }
+
     pub fn stage(&self) -> Stage {
         self.stage
     }

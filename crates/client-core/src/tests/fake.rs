@@ -19,6 +19,7 @@ use holdfast_wire::namespace::{
     VolumeRecord, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
+use holdfast_wire::replay::Regained;
 use holdfast_wire::resume::{Claim, Resumed};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,6 +81,8 @@ pub struct Service {
     pub detached: bool,
     /// A resume is admitted, and told that no mutation from this sequence on was applied.
     pub resumes: Option<Sequence>,
+    /// The answer to a request for the write leases of a replay. Without one, that is refused.
+    pub regained: Option<Regained>,
     /// The nonce of the last `OpenSession`.
     nonce: u128,
     pub chunks: BTreeMap<ChunkKey, Vec<u8>>,
@@ -176,6 +179,7 @@ impl Service {
             change_waits: 0,
             detached: false,
             resumes: None,
+            regained: None,
             nonce: 0,
             chunks: BTreeMap::new(),
             ends: BTreeMap::new(),
@@ -303,6 +307,18 @@ impl Service {
             }
         }
         bytes
+    }
+
+    /// The session has ended: each file keeps the length that storage knows, and loses its reservation and the rest.
+    pub fn trim_reservations(&mut self) {
+        let lengths: BTreeMap<InodeId, u64> = self.inodes.keys().map(|inode| (*inode, self.length(*inode))).collect();
+        for (key, chunk) in &mut self.chunks {
+            let length = lengths.get(&key.inode).copied().unwrap_or(0);
+            chunk.truncate(length.saturating_sub(key.index.0 * CHUNK_BYTES) as usize);
+        }
+        for (inode, row) in &mut self.inodes {
+            (row.attributes.size, row.bound) = (lengths[inode], 0);
+        }
     }
 
     /// Another host appends to a small file, which it may only while we have no room beyond the end.
@@ -870,6 +886,7 @@ impl Service {
                 (self.now, self.making) = (now, None);
                 Ok(Outcome::Early { refused, limited: self.bytes_max < u64::MAX })
             }
+            Mutation::Regain(_) => self.regained.map(Outcome::Regained).ok_or(NamespaceError::Stale),
             Mutation::TakeNumbers { count } => {
                 let first = InodeId(self.inode_next);
                 self.inode_next += u64::from(*count);

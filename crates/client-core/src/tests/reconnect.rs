@@ -1,4 +1,4 @@
-//! A mount that resumes under a new session reports every acknowledged change that it has dropped.
+//! A mount that resumes under a new session without its write leases reports every acknowledged change that it has dropped.
 
 use super::early::{ROOT, WRITE, create, early, made, make, rename};
 use super::world::World;
@@ -8,11 +8,11 @@ use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
 
-const DROPPED: Result<Reply, ClientError> = Err(ClientError::Dropped);
-const DONE: Result<Reply, ClientError> = Ok(Reply::Done);
+pub(super) const DROPPED: Result<Reply, ClientError> = Err(ClientError::Dropped);
+pub(super) const DONE: Result<Reply, ClientError> = Ok(Reply::Done);
 
 /// Ends the session while the cluster is out of reach. The service has applied no mutation from `unapplied_from` on.
-fn end(world: &mut World, unapplied_from: Sequence) {
+pub(super) fn end(world: &mut World, unapplied_from: Sequence) {
     assert!(world.cut);
     world.run_for(Duration::from_secs(15));
     world.service.resumes = Some(unapplied_from);
@@ -23,7 +23,7 @@ fn end(world: &mut World, unapplied_from: Sequence) {
     world.cut = false;
 }
 
-fn fsync(inode: InodeId, handle: Option<HandleId>) -> Call {
+pub(super) fn fsync(inode: InodeId, handle: Option<HandleId>) -> Call {
     Call::Fsync { inode, handle, data_only: false }
 }
 

@@ -262,6 +262,15 @@ impl World {
         }
     }
 
+    /// The answers of the metadata service that are on their way never arrive.
+    pub fn lose_answers(&mut self) {
+        for event in self.events.values_mut() {
+            if let Event::MetadataAnswer(_, result) = event {
+                *result = Err(Failure::TimedOut);
+            }
+        }
+    }
+
     fn lost(&mut self) -> bool {
         self.cut || (self.loss > 0 && self.prng.chance(self.loss, 100))
     }
@@ -416,6 +425,9 @@ impl World {
     }
 
     pub fn end_session(&mut self, reason: &str) {
+        // The fence has settled the session's writes.
+        self.writing.clear();
+        self.outstanding.clear();
         crate::ops::end::session(self.core.mount(), crate::error::End::Ended(reason.into()));
     }
 

@@ -1,7 +1,8 @@
 //! Grants and releases write leases.
 //!
 //! Invariants (checked by `invariants`):
-//! * A leased inode exists, and no other session has it open.
+//! * A leased inode exists, and no other session has it open for writing. Only a replay gets the lease of a file that
+//!   others have open for reading.
 //! * The leader checks the read leases, which only it knows, before it proposes a grant.
 
 use super::lease_rows::{holder, remove};
@@ -22,7 +23,7 @@ impl Op<'_, '_> {
     }
 
     /// Gives the session an inode's write lease.
-    pub(super) fn put_lease(&mut self, inode: InodeId, seq: LogIndex) {
+    pub(crate) fn put_lease(&mut self, inode: InodeId, seq: LogIndex) {
         self.txn.put(lease::key(self.volume, inode), &LeaseRow { session: self.session, seq, since: self.stamp });
         self.txn.put_raw(lease::by_session(self.session, self.volume, inode), Bytes::new());
     }

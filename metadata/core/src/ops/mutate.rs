@@ -4,7 +4,7 @@ use super::set_attributes::Resize;
 use super::{Op, block_map, create, squash};
 use crate::error::Applied;
 use holdfast_types::LogIndex;
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome, SizeCommit};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SizeCommit};
 use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
@@ -57,6 +57,8 @@ impl Op<'_, '_> {
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
             Mutation::Release { inodes } => self.release_leases(inodes),
             Mutation::TakeNumbers { count } => self.give_numbers(*count),
+            // It concerns sessions, so `volumes` applies it.
+            Mutation::Regain(_) => Err(NamespaceError::Invalid.into()),
         }
     }
 }

@@ -61,6 +61,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::TakeNumbers { .. }
         | Mutation::ReturnDelegation { .. }
         | Mutation::Acquire { .. }
+        | Mutation::Regain(_)
         | Mutation::Release { .. } => true,
     })
 }

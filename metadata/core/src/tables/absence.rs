@@ -23,7 +23,7 @@ const USES_PER_SLOT: usize = 8;
 pub(crate) struct AbsenceRow {
     pub(crate) volume: VolumeId,
     pub(crate) client: ClientRecord,
-    /// The index of its end.
+    /// The index of its end, or of the previous session's if it ended while its replay was awaited.
     pub(crate) since: LogIndex,
     /// Whether it held the volume lease.
     pub(crate) had_volume: bool,
@@ -34,6 +34,29 @@ pub(crate) struct AbsenceRow {
 }
 
 impl Row for AbsenceRow {}
+
+/// The sequences of an absent session's applied batches of asynchronous directory operations, as far as its mount may
+/// lack their answers. Feature level 3.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BatchesRow(pub(crate) Vec<Sequence>);
+
+impl Row for BatchesRow {}
+
+/// A session that has resumed with buffered changes. Feature level 3.
+///
+/// ```text
+/// Awaited ──a Regain finds no conflict──▶ Granted ──its absence is forgotten──▶ no row
+///    └──any other mutation, or the session ends──▶ no row
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ReplayRow {
+    /// The volume is still watched for the absence of this session.
+    Awaited { previous: SessionId },
+    /// The session was given its write leases at this index.
+    Granted { at: LogIndex },
+}
+
+impl Row for ReplayRow {}
 
 /// A volume whose uses are recorded, because it has absences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +152,21 @@ pub(crate) fn ring(number: u64) -> Vec<u8> {
 /// Key of the number of absences ever recorded.
 pub(crate) fn count() -> Vec<u8> {
     Key::of(ABSENCE).number(3).done()
+}
+
+/// Key of an absent session's applied batches.
+pub(crate) fn batches(session: SessionId) -> Vec<u8> {
+    Key::of(ABSENCE).number(4).number(session.0).done()
+}
+
+/// Key prefix of all replays.
+pub(crate) fn replays() -> Vec<u8> {
+    Key::of(ABSENCE).number(5).done()
+}
+
+/// Key of a resumed session's replay.
+pub(crate) fn replay(session: SessionId) -> Vec<u8> {
+    Key::of(ABSENCE).number(5).number(session.0).done()
 }
 
 /// Key of the slot that holds an inode's uses.

@@ -33,7 +33,7 @@
 //! | 0x19 | 1 | session, volume, inode | [`lock::LocksRow`] |
 //! | 0x1a | 1 | volume, inode | [`lease::LeaseRow`] |
 //! | 0x1b | 1 | session, volume, inode | write lease by session: empty |
-//! | 0x1c | 1 | 0 and volume, 1 and session, 2 and position, or 3 | the rows of [`absence`] (hot) |
+//! | 0x1c | 1 | 0 and volume, 1, 4 or 5 and session, 2 and position, or 3 | the rows of [`absence`] (hot) |
 //! | 0x1d | 1 | volume, slot | [`absence::UsesRow`] |
 //! | 0x1e | 1 | volume | [`versions::MemberRow`] (hot) |
 //! | 0x1f | 1 | family | [`versions::FamilyRow`] |

@@ -1,4 +1,4 @@
-//! Tests of the decision whether a mount may resume after its session was ended for silence.
+//! Tests of the decision whether a mount may resume after its session was ended for silence, and replay its changes.
 
 use super::sessions::{begin_attach_as, renew, two_sessions};
 use super::{World, envelope, name};
@@ -7,8 +7,9 @@ use crate::command::VolumesCommand;
 use holdfast_types::{InodeId, InstanceGeneration, Sequence, SessionId, ShardId};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::{Access, OPEN_XATTR};
+use holdfast_wire::replay::{Regain, Regained};
 use holdfast_wire::resume::{Claim, Resume, Resumed, Use, UseReport};
 use std::time::Duration;
 
@@ -216,4 +217,97 @@ fn an_open_policy_keeps_a_mount_out_while_a_reader_excludes_it() {
             outage.world.call(VOLUMES, outage.other, Request::StoppedCaching { event: 4, open: vec![] }).unwrap();
         })
         .unwrap();
+}
+
+/// An outage whose mount had buffered writes to `f`, and has resumed.
+fn resumed_with_changes() -> (Outage, SessionId, Regain) {
+    let mut outage = Outage::new().does(|inode| Mutation::Open { inode, access: Access::Read });
+    outage.claim.buffered = vec![outage.f, InodeId(999)];
+    let (origin, inodes) = (outage.claim.previous, outage.claim.buffered.clone());
+    let (session, _) = outage.resume().unwrap();
+    (outage, session, Regain { origin, batch: None, inodes, if_alone: Vec::new(), entries: Vec::new() })
+}
+
+impl Outage {
+    fn regain(&mut self, session: SessionId, regain: &Regain) -> Result<Regained, NamespaceError> {
+        let result = self.world.mutate(session, Mutation::Regain(Box::new(regain.clone())));
+        self.world.check();
+        match result {
+            Ok(Outcome::Regained(regained)) => Ok(regained),
+            Err(MetadataError::Namespace(error)) => Err(error),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn holder(&mut self, inode: InodeId) -> Option<SessionId> {
+        let machine = &self.world.core(1).volumes.machine;
+        machine.exclusive((machine.sessions()[&self.other].volume, inode)).map(|lease| lease.session)
+    }
+
+    fn changes_mode(self) -> Self {
+        let set = holdfast_wire::namespace::SetAttributes { mode: Some(0o600), ..Default::default() };
+        self.does(|inode| Mutation::SetAttributes { inode, set })
+    }
+}
+
+#[test]
+fn a_replay_gets_its_write_leases_although_a_reader_has_the_file_open() {
+    let (mut outage, session, mut regain) = resumed_with_changes();
+    regain.inodes.clear();
+    regain.entries.push((ROOT, name("f")));
+    let granted = Ok(Regained { is_batch_applied: false, was_alone: false });
+    assert_eq!(outage.regain(session, &regain), granted);
+    assert_eq!([outage.holder(ROOT), outage.holder(outage.f)], [Some(session); 2]);
+    assert_eq!(outage.regain(session, &regain), granted, "a new worker asks again");
+    assert_eq!(outage.regain(outage.other, &Regain { entries: Vec::new(), ..regain }), Err(NamespaceError::Stale));
+}
+
+#[test]
+fn a_change_between_the_resume_and_the_replay_refuses_all_leases() {
+    let (outage, session, mut regain) = resumed_with_changes();
+    regain.inodes.push(ROOT);
+    let mut outage = outage.changes_mode();
+    assert_eq!(outage.regain(session, &regain), Err(NamespaceError::Stale));
+    assert_eq!([outage.holder(ROOT), outage.holder(outage.f)], [None; 2]);
+
+    // The mount falls silent again before it has asked, or heard the refusal.
+    outage.silence(session);
+    outage.claim.previous = session;
+    let error = outage.resume_with(|outage| {
+        outage.report(4, Some(Vec::new()));
+        outage.world.call(VOLUMES, outage.other, Request::StoppedCaching { event: 4, open: vec![] }).unwrap();
+    });
+    assert!(error.unwrap_err().contains("another host has changed"));
+}
+
+#[test]
+fn a_mount_that_has_gone_on_cannot_replay() {
+    let (mut outage, session, regain) = resumed_with_changes();
+    outage.world.create(session, ROOT, "later", NewNode::File);
+    assert_eq!(outage.regain(session, &regain), Err(NamespaceError::Stale));
+}
+
+#[test]
+fn a_replay_learns_whether_its_unanswered_batch_was_applied() {
+    let mut world = World::formed(1, 3);
+    let (previous, _) = world.attach();
+    let batch = || Request::Mutate(Mutation::Early { first: 1, changes: Vec::new() });
+    // The batch with sequence 1 is lost, and a later mutation is applied.
+    for (sequence, request) in [(2, batch()), (3, Request::Mutate(Mutation::TakeNumbers { count: 1 }))] {
+        let numbered = holdfast_wire::metadata::Envelope {
+            sequence: Sequence(sequence),
+            answered_below: Sequence(1),
+            ..envelope(VOLUMES, previous, request)
+        };
+        world.call_as(Caller::Client, numbered).result.unwrap();
+    }
+    let claim = Claim { previous, buffered: vec![ROOT], ..Claim::default() };
+    let mut outage = Outage { world, other: previous, f: ROOT, claim, client: ClientRecord::default() };
+    outage.silence(previous);
+    let (session, _) = outage.resume().unwrap();
+    for (sequence, is_batch_applied) in [(1, false), (2, true), (3, false)] {
+        let (batch, inodes) = (Some(Sequence(sequence)), vec![ROOT]);
+        let regain = Regain { origin: previous, batch, inodes, if_alone: Vec::new(), entries: Vec::new() };
+        assert_eq!(outage.regain(session, &regain), Ok(Regained { is_batch_applied, was_alone: true }));
+    }
 }

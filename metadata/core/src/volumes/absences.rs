@@ -11,12 +11,14 @@
 //!   that ends without a report counts as a use of everything.
 //! * Whatever no longer fits in the bounded tables counts as a conflict.
 //! * An absence resumes at most once.
+//! * From feature level 3, a mount that resumes with buffered changes stays watched until it has its write leases back
+//!   (`replays.rs`) or has gone on without them.
 
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::ops::{Op, find_inode};
-use crate::tables::absence::{self, AbsenceRow, NumberRow, UsesRow, WatchRow};
-use crate::tables::answer::{self, AnswersRow};
+use crate::tables::absence::{self, AbsenceRow, BatchesRow, NumberRow, ReplayRow, UsesRow, WatchRow};
+use crate::tables::answer::{self, AnswerRow, AnswersRow};
 use crate::tables::session::{self, EndedRow, Phase, SessionRow, Told};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{inode, number_at};
@@ -51,9 +53,15 @@ pub(super) fn ended(
         // A mount that did not leave by itself may have used the lease again after a report.
         volume_lease_ended(txn, context, row.volume, (reason == DETACHED).then_some(session))?;
     }
-    if !reason.starts_with(SILENT) || txn.level()? < Level::V2 {
-        return Ok(());
+    if reason.starts_with(SILENT) && txn.level()? >= Level::V2 {
+        begin_absence(txn, context, session, row)?;
     }
+    stop_awaiting_replay(txn, session)
+}
+
+fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<()> {
+    // The mount may still want to replay what it buffered before its previous absence.
+    let earlier = awaited_absence(txn, session)?.map(|absent| absent.since);
     let NumberRow(number) = txn.get(&absence::count())?.unwrap_or_default();
     if let Some(NumberRow(oldest)) = txn.get(&absence::ring(number))? {
         forget(txn, SessionId(oldest))?;
@@ -64,12 +72,16 @@ pub(super) fn ended(
     let absent = AbsenceRow {
         volume,
         client: row.client.clone(),
-        since,
+        since: earlier.unwrap_or(since),
         had_volume: row.caching,
         unapplied_from: unapplied_from(txn, session)?,
         resumed: None,
     };
     txn.put(absence::key(session), &absent);
+    if txn.level()? >= Level::V3 {
+        let batches = applied_batches(txn, session)?;
+        txn.put(absence::batches(session), &batches);
+    }
     let totals: Option<VolumeRow> = txn.get(&volume::key(volume))?;
     let before: Option<WatchRow> = txn.get(&absence::watch(volume))?;
     let watch = WatchRow {
@@ -94,15 +106,34 @@ fn unapplied_from(txn: &Txn<'_>, session: SessionId) -> Applied<Sequence> {
     Ok(answers.last().map_or(kept.floor, |(key, _)| Sequence(number_at(key, 1)).next()))
 }
 
+/// The batches of asynchronous directory operations in a session's reply cache.
+fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<BatchesRow> {
+    let kept: AnswersRow = txn.get(&answer::answers(session))?.unwrap_or_default();
+    let range = KeyRange::between(answer::key(session, kept.floor), answer::key(session, Sequence(u64::MAX)));
+    let mut batches = Vec::new();
+    for (key, value) in txn.range(range, usize::MAX)? {
+        let answer: AnswerRow = decode(&key, &value)?;
+        if matches!(answer.result, Ok(Outcome::Early { .. })) {
+            batches.push(Sequence(number_at(&key, 1)));
+        }
+    }
+    Ok(BatchesRow(batches))
+}
+
+/// The watch that has recorded every use since an absence began.
+fn watch_since(txn: &Txn<'_>, absent: &AbsenceRow) -> Applied<Option<WatchRow>> {
+    let watch: Option<WatchRow> = txn.get(&absence::watch(absent.volume))?;
+    Ok(watch.filter(|watch| watch.from <= absent.since))
+}
+
 /// The watch that covers an absence, if that may still resume.
 fn watch_of(txn: &Txn<'_>, absent: &AbsenceRow) -> Applied<Option<WatchRow>> {
-    let watch: Option<WatchRow> = txn.get(&absence::watch(absent.volume))?;
-    Ok(watch.filter(|watch| absent.resumed.is_none() && watch.from <= absent.since))
+    Ok(watch_since(txn, absent)?.filter(|_| absent.resumed.is_none()))
 }
 
 /// Stops watching the volume for an absence.
 fn unwatch(txn: &mut Txn<'_>, absent: &AbsenceRow) -> Applied<()> {
-    match watch_of(txn, absent)? {
+    match watch_since(txn, absent)? {
         Some(watch) if watch.absent > 1 => {
             txn.put(absence::watch(absent.volume), &WatchRow { absent: watch.absent - 1, ..watch });
         }
@@ -115,8 +146,23 @@ fn unwatch(txn: &mut Txn<'_>, absent: &AbsenceRow) -> Applied<()> {
 /// Makes sure that a session's mount does not resume from it.
 pub(super) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
     if let Some(absent) = txn.get::<AbsenceRow>(&absence::key(session))? {
-        unwatch(txn, &absent)?;
+        match absent.resumed {
+            Some((next, _)) => {
+                stop_awaiting_replay(txn, next)?;
+                remove_if_present(txn, absence::replay(next))?;
+            }
+            None => unwatch(txn, &absent)?,
+        }
         txn.remove(absence::key(session));
+        remove_if_present(txn, absence::batches(session))?;
+    }
+    Ok(())
+}
+
+/// Below feature level 3, a command must not write the keys of that level.
+fn remove_if_present(txn: &mut Txn<'_>, key: Vec<u8>) -> Applied<()> {
+    if txn.get_raw(&key)?.is_some() {
+        txn.remove(key);
     }
     Ok(())
 }
@@ -139,6 +185,47 @@ pub(super) fn resumable(txn: &Txn<'_>) -> Applied<Vec<Resumable>> {
         }
     }
     Ok(found)
+}
+
+// ---- replays ----
+
+/// The absence from which a session has resumed, while its replay is awaited.
+fn awaited_absence(txn: &Txn<'_>, session: SessionId) -> Applied<Option<AbsenceRow>> {
+    match txn.get(&absence::replay(session))? {
+        Some(ReplayRow::Awaited { previous }) => txn.get(&absence::key(previous)),
+        Some(ReplayRow::Granted { .. }) | None => Ok(None),
+    }
+}
+
+fn stop_awaiting_replay(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
+    if let Some(absent) = awaited_absence(txn, session)? {
+        unwatch(txn, &absent)?;
+        txn.remove(absence::replay(session));
+    }
+    Ok(())
+}
+
+/// Whether it is certain that no session has written any of these inodes since `previous` fell silent.
+pub(super) fn are_unchanged(txn: &Txn<'_>, previous: SessionId, inodes: &BTreeSet<InodeId>) -> Applied<bool> {
+    let Some(absent) = txn.get::<AbsenceRow>(&absence::key(previous))? else { return Ok(false) };
+    if watch_since(txn, &absent)?.is_none_or(|watch| watch.unknown > absent.since) {
+        return Ok(false);
+    }
+    for inode in inodes {
+        let row: UsesRow = txn.get(&absence::uses(absent.volume, *inode))?.unwrap_or_default();
+        if row.evicted_write > absent.since || row.after(*inode, absent.since).any(|used| used == Use::Write) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Records that a session has the write leases for its replay. To other absent mounts they count as writes.
+pub(super) fn replay_granted(op: &mut Op<'_, '_>, at: LogIndex, leased: &[InodeId]) -> Applied<()> {
+    stop_awaiting_replay(op.txn, op.session)?;
+    op.txn.put(absence::replay(op.session), &ReplayRow::Granted { at });
+    let uses: Vec<(InodeId, Use)> = leased.iter().map(|inode| (*inode, Use::Write)).collect();
+    record(op.txn, (at, op.stamp), op.volume, &uses)
 }
 
 // ---- uses ----
@@ -164,12 +251,15 @@ pub(super) fn is_spared(txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId), now
 pub(super) fn mutated(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    volume: VolumeId,
+    (session, volume): (SessionId, VolumeId),
     (mutation, outcome): (&Mutation, &Outcome),
 ) -> Applied<()> {
+    if !is_watched(txn, volume)? {
+        return Ok(());
+    }
+    stop_awaiting_replay(txn, session)?;
     // Readers send these too.
-    let reads = matches!(mutation, Mutation::SetAccessTimes { .. } | Mutation::Close { .. });
-    if reads || !is_watched(txn, volume)? {
+    if matches!(mutation, Mutation::SetAccessTimes { .. } | Mutation::Close { .. }) {
         return Ok(());
     }
     let written = txn.written(inode::INODE).map(|key| (InodeId(number_at(key, 1)), Use::Write));
@@ -191,22 +281,27 @@ pub(super) fn mutated(
         }
         _ => {}
     }
-    record(txn, context, volume, &uses)
+    record(txn, (context.index, context.stamp), volume, &uses)
 }
 
-fn record(txn: &mut Txn<'_>, context: &Context<'_>, volume: VolumeId, uses: &[(InodeId, Use)]) -> Applied<()> {
+fn record(
+    txn: &mut Txn<'_>,
+    (at, stamp): (LogIndex, Timestamp),
+    volume: VolumeId,
+    uses: &[(InodeId, Use)],
+) -> Applied<()> {
     let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
-    if context.stamp > watch.until {
+    if stamp > watch.until {
         txn.remove(absence::watch(volume));
         return Ok(());
     }
     if watch.written <= watch.newest && uses.iter().any(|(_, used)| *used == Use::Write) {
-        txn.put(absence::watch(volume), &WatchRow { written: context.index, ..watch });
+        txn.put(absence::watch(volume), &WatchRow { written: at, ..watch });
     }
     for (inode, used) in uses.iter().filter(|(inode, _)| *inode < watch.inode_next) {
         let key = absence::uses(volume, *inode);
         let mut row: UsesRow = txn.get(&key)?.unwrap_or_default();
-        if row.add((*inode, *used), context.index, watch.newest) {
+        if row.add((*inode, *used), at, watch.newest) {
             txn.put(key, &row);
         }
     }
@@ -226,7 +321,7 @@ pub(super) fn reported(
         return Ok(Response::Done);
     }
     let uses = report.uses.as_deref().filter(|uses| uses.len() <= USES_MAX);
-    record(txn, context, row.volume, uses.unwrap_or_default())?;
+    record(txn, (context.index, context.stamp), row.volume, uses.unwrap_or_default())?;
     if let Some(watch) = txn.get::<WatchRow>(&absence::watch(row.volume))? {
         let unknown = if uses.is_some() { watch.unknown } else { context.index };
         txn.put(absence::watch(row.volume), &WatchRow { unknown, reported: Some(session), ..watch });
@@ -335,7 +430,11 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim) -> Appli
     }
     let key = absence::key(claim.previous);
     let absent: AbsenceRow = op.txn.get(&key)?.ok_or_else(|| Fail::Broken("a checked absence is missing".into()))?;
-    unwatch(op.txn, &absent)?;
+    if op.txn.level()? >= Level::V3 && !claim.buffered.is_empty() {
+        op.txn.put(absence::replay(op.session), &ReplayRow::Awaited { previous: claim.previous });
+    } else {
+        unwatch(op.txn, &absent)?;
+    }
     op.txn.put(key, &AbsenceRow { resumed: Some((op.session, at)), ..absent });
     Ok(())
 }

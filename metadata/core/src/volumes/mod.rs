@@ -29,6 +29,7 @@ mod purge;
 pub(crate) mod queues;
 mod recount;
 mod recount_queue;
+mod replays;
 mod reply_cache;
 mod rows;
 mod sessions;

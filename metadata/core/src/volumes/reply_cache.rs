@@ -5,7 +5,7 @@
 //! * A session that acknowledges nothing gets backpressure, so that its cache stays bounded.
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
-use super::absences;
+use super::{absences, replays};
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
 use crate::ops::Op;
@@ -115,12 +115,16 @@ fn apply(
     }
     let volume = row.volume;
     let mut op = Op { txn, volume, session, caching: row.caching, stamp: context.stamp, given: None };
-    match op.mutate(mutation, context.index) {
+    let result = match mutation {
+        Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain),
+        _ => op.mutate(mutation, context.index),
+    };
+    match result {
         Ok(outcome) => {
             if !row.caching {
                 op.delegate(mutation, &outcome, context.index)?;
             }
-            absences::mutated(txn, context, volume, (mutation, &outcome))?;
+            absences::mutated(txn, context, (session, volume), (mutation, &outcome))?;
             Ok(Ok(outcome))
         }
         Err(Fail::Refused(MetadataError::Namespace(error))) => {

@@ -35,7 +35,7 @@ enum Meanwhile {
 /// The number of seeds that cover every combination of [`Meanwhile`] and the other host's staying.
 pub const OUTAGES: u64 = 10;
 
-fn name(text: &str) -> FileName {
+pub(super) fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).expect("a valid name")
 }
 
@@ -54,18 +54,18 @@ fn read(handle: HandleId) -> Call {
     Call::Read { handle, offset: 0, length: 2 * SLOT_BYTES as u32 }
 }
 
-fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) -> Result<(), String> {
+pub(super) fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) -> Result<(), String> {
     if found == wanted { Ok(()) } else { Err(format!("{what}: {found:?} instead of {wanted:?}")) }
 }
 
 impl Sim {
     /// Starts a call, and returns its record's index.
-    fn launch(&mut self, host: usize, call: Call) -> usize {
+    pub(super) fn launch(&mut self, host: usize, call: Call) -> usize {
         self.call(host, APART, call);
         self.record.calls.len() - 1
     }
 
-    fn result_of(&mut self, record: usize) -> Result<Result<Reply, ClientError>, String> {
+    pub(super) fn result_of(&mut self, record: usize) -> Result<Result<Reply, ClientError>, String> {
         let end = self.world.now() + ANSWERED_WITHIN;
         while self.world.now() < end {
             if let Some(returned) = &self.record.calls[record].returned {
@@ -76,17 +76,17 @@ impl Sim {
         Err(format!("no answer to {:?}", self.record.calls[record]))
     }
 
-    fn attempt(&mut self, host: usize, call: Call) -> Result<Result<Reply, ClientError>, String> {
+    pub(super) fn attempt(&mut self, host: usize, call: Call) -> Result<Result<Reply, ClientError>, String> {
         let record = self.launch(host, call);
         self.result_of(record)
     }
 
-    fn must(&mut self, host: usize, call: Call) -> Result<Reply, String> {
+    pub(super) fn must(&mut self, host: usize, call: Call) -> Result<Reply, String> {
         self.attempt(host, call.clone())?.map_err(|error| format!("host {host}: {call:?}: {error}"))
     }
 
     /// Makes a call that opens a file.
-    fn opening(&mut self, host: usize, call: Call) -> Result<(InodeId, HandleId), String> {
+    pub(super) fn opening(&mut self, host: usize, call: Call) -> Result<(InodeId, HandleId), String> {
         match self.must(host, call)? {
             Reply::Opened { handle, attributes, .. } | Reply::Created { attributes, handle: Some(handle), .. } => {
                 Ok((attributes.inode, handle))
@@ -95,7 +95,7 @@ impl Sim {
         }
     }
 
-    fn open_file(&mut self, host: usize, inode: InodeId, write: bool) -> Result<HandleId, String> {
+    pub(super) fn open_file(&mut self, host: usize, inode: InodeId, write: bool) -> Result<HandleId, String> {
         Ok(self.opening(host, Call::Open { inode, mode: OpenMode { write, ..OpenMode::default() } })?.1)
     }
 
@@ -189,10 +189,9 @@ impl Sim {
         if made != Err(ClientError::OutcomeUnknown) || restarts == 0 {
             made.map_err(|error| format!("the call that waited: {error}"))?;
         }
-        expect("a read of dropped data", self.attempt(ABSENT, read(handle))?, Err(ClientError::Dropped))?;
-        for sync in [fsync, Call::SyncAll] {
-            expect("the next sync", self.attempt(ABSENT, sync.clone())?, Err(ClientError::Dropped))?;
-            self.must(ABSENT, sync)?;
+        // The final checks hold the mount to the write that it has replayed.
+        for call in [read(handle), fsync, Call::SyncAll] {
+            self.must(ABSENT, call)?;
         }
         self.read_file(ABSENT, data.0)?;
         self.write_slot(ABSENT, handle, 2)?;

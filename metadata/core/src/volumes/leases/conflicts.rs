@@ -36,6 +36,8 @@ pub(super) enum Use<'a> {
     RemoveDirectory,
     /// Asks for its write lease. The leader drops contended inodes from the request, and recalls nothing for them.
     Acquire,
+    /// Takes its write lease back for a replay, whoever has read it meanwhile.
+    Regain,
 }
 
 /// What a use takes from read leases.
@@ -91,7 +93,7 @@ pub(super) fn conflict(used: Use<'_>) -> Conflict<'_> {
         Use::ChangeEntry(name) => (FromReaders::Entry(name), FromWriter::WriteLease, false),
         Use::Lock => (FromReaders::Nothing, FromWriter::WriteLease, true),
         Use::Open => (FromReaders::Nothing, FromWriter::Any, true),
-        Use::OpenForWriting => (FromReaders::AllOfOthers, FromWriter::Any, true),
+        Use::OpenForWriting | Use::Regain => (FromReaders::AllOfOthers, FromWriter::Any, true),
         Use::Change => (FromReaders::All, FromWriter::Any, true),
         Use::Unlink => (FromReaders::All, FromWriter::AnyAndOwn, true),
         Use::RemoveDirectory => (FromReaders::All, FromWriter::AnyAndOwn, false),
@@ -137,6 +139,11 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         }
         Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
+        Mutation::Regain(regain) => {
+            let inodes = regain.inodes.iter().chain(&regain.if_alone).map(|inode| Target::Inode(*inode));
+            let entries = regain.entries.iter().map(|(parent, name)| Target::Entry(*parent, name));
+            inodes.chain(entries).map(|target| (target, Use::Regain)).collect()
+        }
         // No lease covers opens. Every host that reads a file reports its access time, and late in any case.
         // Asynchronous operations involve only inodes that the session holds, or that no other session can name yet.
         Mutation::SetAccessTimes { .. }
@@ -172,6 +179,7 @@ mod tests {
             (Use::Unlink, FromReaders::All, true, true),
             (Use::RemoveDirectory, FromReaders::All, true, true),
             (Use::Acquire, FromReaders::AllOfOthers, false, false),
+            (Use::Regain, FromReaders::AllOfOthers, true, true),
         ];
         for (used, readers, delegation, write) in table {
             let row = conflict(used);

@@ -1,0 +1,115 @@
+//! Commits the buffered changes of an ended session under the next one. See [`holdfast_wire::replay`].
+//!
+//! Once the leader has granted the write leases, the mount writes the journal that a worker of the new session would
+//! have left, and recovers from it. A crash or a second fence during the replay therefore needs no handling of its own.
+//!
+//! Invariants:
+//! * The mount replays every acknowledged change or none.
+//! * It never replays a write to a contended file: that was not acknowledged, and could undo another host's write.
+
+use super::mount::Mount;
+use super::recover;
+use crate::call::Reopened;
+use crate::file::{File, retained};
+use crate::journal::{Counter, FileRecord, FileState, LostFile};
+use crate::memory::{Change, Key, Kind, Memory, Value};
+use crate::recovery::{KeptFile, Recovery, Replay};
+use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::Mutation;
+use holdfast_wire::replay::Regained;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Collects the changes of the ended session. `changed`: what its asynchronous operations change. `written`: the files
+/// with unsafe bytes that may be acknowledged. Returns `None` if there are none, or not all of them can be replayed.
+pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSet<InodeId>) -> Option<Replay> {
+    let lacks_level = cx.metadata.cluster.level().is_some_and(|level| level < Level::V3);
+    let files = || written.iter().filter_map(|inode| cx.files.get(*inode)).filter(|file| !file.is_gone());
+    let lacks_bytes = files().any(|file| !file.is_replayable());
+    // The kernel's write-back cache has changes that the mount has never seen.
+    if lacks_level || lacks_bytes || cx.config.times_above {
+        return None;
+    }
+    let written: BTreeSet<InodeId> = files().map(File::inode).collect();
+    let is_leased = |inode: &InodeId| !cx.leases.is_contended(*inode);
+    let uncommitted = cx.files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
+    let leased = uncommitted.chain(written.iter().copied()).filter(is_leased);
+    let inodes: BTreeSet<InodeId> = changed.iter().copied().chain(leased).collect();
+    let if_alone: BTreeSet<InodeId> = written.difference(&inodes).copied().collect();
+    if inodes.is_empty() && if_alone.is_empty() {
+        return None;
+    }
+    let sent = cx.metadata.requests().find_map(|pending| match &pending.request {
+        // A batch without a number holds a size reservation, which ends with its session.
+        Request::Mutate(Mutation::Early { first: 1.., changes }) => Some((pending.sequence, changes.clone())),
+        _ => None,
+    });
+    let queued = cx.log.uncommitted().0.cloned().collect();
+    let (origin, sent) = (cx.session.id(), sent.unwrap_or_default());
+    Some(Replay { origin, sent, queued, inodes, if_alone, written })
+}
+
+/// Adds the bytes that the leader trims with the session. They are older than those that are not stored.
+pub(super) fn add_retained(cx: &Mount, lost: &mut [LostFile]) {
+    for lost in lost {
+        let retained = cx.files.get(lost.inode).map_or(&[][..], |file| file.retained.pieces());
+        lost.pieces.splice(..0, retained.iter().cloned());
+    }
+}
+
+/// What the mount has of its files when the replay begins.
+pub(super) struct Files {
+    pub kept: Vec<KeptFile>,
+    pub handles: Vec<Reopened>,
+    /// The unsafe bytes. Those of the replay's written files are written again.
+    pub lost: Vec<LostFile>,
+    /// The inodes that do not exist, and that the replay does not create.
+    pub gone: BTreeSet<InodeId>,
+}
+
+/// Starts the replay under the leases that were granted at `at`. No call begins until its operations are committed.
+pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, LogIndex), files: Files) {
+    let mut records: Vec<(Key, Value)> = Vec::new();
+    for change in replay.changes(regained) {
+        let number = cx.sink.journal.issue(Counter::AsyncOperation);
+        records.push((Key(Kind::Early, number, 0), Value::of(change, Vec::new())));
+    }
+    let writers: BTreeSet<InodeId> =
+        files.handles.iter().filter(|open| open.mode.write).map(|open| open.inode).collect();
+    let is_replayed = |file: &LostFile| replay.written.contains(&file.inode) && !files.gone.contains(&file.inode);
+    let lost: BTreeMap<InodeId, LostFile> =
+        files.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
+    for KeptFile { base, uncommitted } in files.kept {
+        let (inode, is_gone) = (base.inode, files.gone.contains(&base.inode));
+        let state = FileState {
+            generation: base.generation,
+            size: base.size,
+            size_bound: 0,
+            is_gone,
+            is_reserved: false,
+            is_recorded_writer: writers.contains(&inode),
+            uncommitted_end: 0,
+            is_size_recoverable: false,
+            clear_set_ids: uncommitted.clear_set_ids,
+            sparse: uncommitted.sparse,
+            is_unrecorded: false,
+            delegated: (!is_gone && replay.covers(inode, regained)).then_some(at),
+            error: None,
+        };
+        records.push((Key(Kind::File, inode.0, 0), Value::of(&FileRecord { base, state }, Vec::new())));
+        if let Some(mtime) = uncommitted.mtime {
+            records.push((Key(Kind::Written, inode.0, 0), Value::of(&mtime, Vec::new())));
+        }
+        for (offset, bytes) in lost.get(&inode).map(|file| retained::flatten(&file.pieces)).unwrap_or_default() {
+            records.push((Key(Kind::Bytes, inode.0, offset), Value::of(&(), vec![bytes])));
+        }
+    }
+    let mut memory = Memory::default();
+    for (key, value) in records {
+        cx.sink.journal.put_value(key, &value);
+        memory.apply(Change::Put(key, value));
+    }
+    recover::queue_changes(cx, &memory).expect("this worker has encoded the records");
+    cx.recovery = Recovery::of_replay(memory, files.handles);
+}

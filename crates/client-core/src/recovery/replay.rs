@@ -1,0 +1,76 @@
+//! The acknowledged changes of an ended session, which the mount commits under its next one if the leader agrees.
+//!
+//! The bytes themselves are in the attempt's lost files, so that the shell quarantines them if there is no replay.
+
+use crate::call::Reopened;
+use crate::memory::{Key, Kind};
+use holdfast_types::{InodeId, Sequence, SessionId};
+use holdfast_wire::early::EarlyChange;
+use holdfast_wire::namespace::Mutation;
+use holdfast_wire::replay::{Regain, Regained};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The record of a [`super::Held`] and its [`Replay`]. No call is marked to report a loss yet, so a worker of release
+/// 0.2.0 must not resume from it. It does not read this key, and sees a session that is over.
+pub(crate) const REPLAY: Key = Key(Kind::Session, 20, 0);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Replay {
+    /// The session that made the changes.
+    pub origin: SessionId,
+    /// The asynchronous directory operations that were sent and not answered, with the sequence of their batch.
+    pub sent: (Option<Sequence>, Vec<EarlyChange>),
+    /// Those that come after them.
+    pub queued: Vec<EarlyChange>,
+    /// The inodes that those operations change, and the files with buffered data, sizes or times.
+    pub inodes: BTreeSet<InodeId>,
+    /// The files whose writes were buffered if `origin` had the volume lease, and written through otherwise.
+    pub if_alone: BTreeSet<InodeId>,
+    /// The files that have lost bytes if there is no replay.
+    pub written: BTreeSet<InodeId>,
+}
+
+impl Replay {
+    /// The request for the write leases.
+    pub fn request(&self) -> Mutation {
+        let mut entries = BTreeSet::new();
+        for change in self.sent.1.iter().chain(&self.queued) {
+            match &change.mutation {
+                Mutation::Unlink { parent, name, .. } | Mutation::RemoveDirectory { parent, name } => {
+                    entries.insert((*parent, name.clone()));
+                }
+                Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
+                    entries.extend([(*from_parent, from_name.clone()), (*to_parent, to_name.clone())]);
+                }
+                _ => {}
+            }
+        }
+        Mutation::Regain(Box::new(Regain {
+            origin: self.origin,
+            batch: self.sent.0,
+            inodes: self.inodes.iter().copied().collect(),
+            if_alone: self.if_alone.iter().copied().collect(),
+            entries: entries.into_iter().collect(),
+        }))
+    }
+
+    /// Whether the new session holds the write lease of an inode, or will inherit it.
+    pub fn covers(&self, inode: InodeId, regained: Regained) -> bool {
+        self.inodes.contains(&inode) || (regained.was_alone && self.if_alone.contains(&inode))
+    }
+
+    /// The files whose bytes are dropped nonetheless: those that were written through, and the open ones that are `gone`
+    /// because the leader deletes a file without a name when its last session ends.
+    pub fn exceptions(&self, regained: Regained, gone: &BTreeSet<InodeId>, handles: &[Reopened]) -> BTreeSet<InodeId> {
+        let orphans = handles.iter().map(|open| open.inode).filter(|inode| gone.contains(inode));
+        let unleased = self.written.iter().copied().filter(|inode| !self.covers(*inode, regained));
+        orphans.filter(|inode| self.written.contains(inode)).chain(unleased).collect()
+    }
+
+    /// The operations to commit, in order.
+    pub fn changes(&self, regained: Regained) -> impl Iterator<Item = &EarlyChange> {
+        let sent = if regained.is_batch_applied { &[] } else { self.sent.1.as_slice() };
+        sent.iter().chain(&self.queued)
+    }
+}
