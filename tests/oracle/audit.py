@@ -27,12 +27,16 @@ def _attempt(function, *arguments):
         return Errno.of(error)
 
 
+def metadata(path):
+    node = {"stat": _attempt(lambda: Attributes.of(os.lstat(path)))}
+    return node | {"xattrs": _attempt(_extended_attributes, path)}
+
+
 def _visit(path, found):
-    attributes = _attempt(lambda: Attributes.of(os.lstat(path)))
-    node = found[path] = {"stat": attributes}
+    node = found[path] = metadata(path)
+    attributes = node["stat"]
     if isinstance(attributes, Errno):
         return
-    node["xattrs"] = _attempt(_extended_attributes, path)
     if stat.S_ISREG(attributes.mode):
         node["content"] = _attempt(read_file, path)
     elif stat.S_ISLNK(attributes.mode):

@@ -412,6 +412,10 @@ class Process:
     def audit(self):
         return audit.tree()
 
+    def inspect(self, paths):
+        """Unlike `audit`, this lists no directory. A listing refreshes the kernel's state of each entry."""
+        return {path: audit.metadata(path) for path in paths}
+
     def drop_caches(self):
         linux.remount("/")
 

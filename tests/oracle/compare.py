@@ -2,6 +2,7 @@
 
 import stat
 import time
+from collections import deque
 from typing import NamedTuple
 
 import rules
@@ -80,6 +81,20 @@ def _of_attributes(found, expected, blocks):
     return None
 
 
+def check_write_order(writes):
+    """No write may get an earlier mtime than one that returned before it began."""
+    returned, newest = deque(sorted(writes, key=lambda write: write.ended)), 0
+    for write in sorted(writes, key=lambda write: write.began):
+        while returned[0].ended < write.began:
+            newest = max(newest, returned.popleft().result["written"].mtime)
+        _check_not_older(write.result["written"], newest)
+
+
+def _check_not_older(written, newest_mtime):
+    if written.mtime < newest_mtime:
+        raise Finding("times: a later write has an earlier mtime", f"by {(newest_mtime - written.mtime) / 1e6:.3f} ms")
+
+
 class Clocks:
     """Checks the times that the mounts take from a clock, over calls that do not overlap."""
 
@@ -92,9 +107,7 @@ class Clocks:
             self._check_attributes(result)
         elif isinstance(result, dict):
             if "written" in result and not rules.the_kernel_stamps_cached_writes(mount_options):
-                age = self._newest_mtime - result["written"].mtime
-                if age > 0:
-                    raise Finding("times: a later write has an earlier mtime", f"by {age / 1e6:.3f} ms")
+                _check_not_older(result["written"], self._newest_mtime)
             for value in result.values():
                 self.check(value, mount_options)
 

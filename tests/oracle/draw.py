@@ -25,7 +25,7 @@ FEATURES = {
     "permissions": {"chmod": 3, "chown": 2, "access": 2, "probe": 3, "stat": 2},
     "acls": {"set_acl": 4, "access": 3, "probe": 3, "getxattr": 1},
     "xattrs": {"setxattr": 4, "getxattr": 2, "listxattr": 2, "removexattr": 1, "set_name": 1},
-    "times": {"utimens": 2, "stat": 3, "write": 3},
+    "times": {"utimens": 2, "stat": 3, "stamp": 6},
     "programs": {"install": 2, "execute": 3, "ask": 2, "finish": 1},
 }
 NAMES = ["f", "g", "h", "\udcff\udcfe odd \n", "n" * 255, "...", "ff"]
@@ -236,6 +236,11 @@ class Drawer:
     def draw_write(self, process):
         return self._write(process, self._fd(process, os.O_WRONLY), self._sometimes(0.1, self._pick("DSYNC", "SYNC")))
 
+    def draw_stamp(self, process):
+        return [
+            step.with_arguments(then_stat=True) for step in self._write(process, self._fd(process, os.O_WRONLY), None)
+        ]
+
     def draw_append(self, process):
         if self._chance(0.25):
             return self._write(process, self._fd(process, os.O_WRONLY), self._pick("APPEND", "APPEND|DSYNC"))
@@ -421,8 +426,17 @@ class Drawer:
         flags = self._sometimes(0.4, self._pick("NOREPLACE", "EXCHANGE", "EXCHANGE", "NOREPLACE|EXCHANGE"))
         return [call(process, "rename", **self._any(process), **self._new(process), flags=flags)]
 
+    def draw_new_name(self, process):
+        path = self.path(lambda _: True, new=0)
+        return [call(process, self._pick("rename", "link"), path=path, new=f"{self._directory()}/name{self._tag()}")]
+
     def draw_move_directory(self, process):
-        return [call(process, "rename", path=self.path(stat.S_ISDIR, new=0), new=self._directory_path())]
+        path = self.path(stat.S_ISDIR, new=0)
+        targets = [self._directory_path() for _ in range(4)]
+        possible = [
+            new for new in targets if not new.startswith(path + "/") and new not in self._existing(stat.S_ISDIR)
+        ]
+        return [call(process, "rename", path=path, new=(possible if possible and self._chance(0.8) else targets)[0])]
 
     def draw_unlink(self, process):
         return [call(process, "unlink", **self._any(process))]
@@ -490,6 +504,9 @@ class Drawer:
 
     def draw_stat(self, process):
         return [call(process, "stat", **self._target(process), follow=self._sometimes(0.2, True))]
+
+    def draw_inspect(self, process):
+        return [call(process, "inspect", paths=self._existing(lambda _: True)[:12])]
 
     def draw_access(self, process):
         return [call(process, "access", **self._any(process, 0.02), rights=self._pick(os.R_OK, os.W_OK, os.X_OK))]

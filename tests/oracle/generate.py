@@ -18,13 +18,13 @@ EVENTS = {
     "races": 0.3,
     "watches": 0.12,
     "remounts": 0.15,
-    "pauses": 0.12,
+    "pauses": 0.15,
     "workers": 0.08,
     "evictions": 0.15,
     "stalls": 0.08,
-    "freezes": 0.04,
+    "freezes": 0.07,
     "crashes": 0.15,
-    "kills": 0.06,
+    "kills": 0.1,
     "takeovers": 0.015,
 }
 _ENDINGS = ("crashes", "kills", "takeovers")
@@ -145,6 +145,9 @@ class _Generator:
     def _process(self, host=None):
         return f"{host or self._random.choice(self._mounted)}{self._random.randrange(self._processes_per_host)}"
 
+    def _processes(self):
+        return [f"{host}{number}" for host in self._mounted for number in range(self._processes_per_host)]
+
     def _kind(self, among=None):
         weights = {kind: weight for kind, weight in self._weights.items() if among is None or kind in among}
         return self._random.choices(list(weights), list(weights.values()))[0] if weights else self._random.choice(among)
@@ -156,7 +159,8 @@ class _Generator:
         # How often each event is expected in a hundred steps.
         rates = {"races": 25, "watches": 4, "remounts": 4, "pauses": 5, "workers": 2, "evictions": 6, "stalls": 4}
         rates = {name: rate for name, rate in rates.items() if self._has(name)}
-        rates |= {"audits": self._random.choice([0, 1, 5]), "echoes": 15, "calls": 80}
+        rates |= {"audits": self._random.choice([0, 1, 5]), "echoes": 15, "loops": 2, "calls": 80}
+        rates |= {"storms": 2} if self._has("times") else {}
         freeze_at = self._random.randrange(length) if self._has("freezes") else None
         for number in range(length):
             if number == freeze_at:
@@ -173,6 +177,9 @@ class _Generator:
         for name in style.directories:
             parent = self._random.choice(["", "", "/" + style.directories[0]]) if name != style.directories[0] else ""
             self._drawer.emit(call(self._process(), "mkdir", path=f"{parent}/{name}", mode=0o777, umask=0))
+        if self._has("anchors"):
+            for process in self._processes():
+                self._drawer.emit(*self._drawer.draw_chdir(process))
         for _ in style.names[:3]:
             self._drawer.emit(self._drawer.put(self._process(), path=self._drawer.path(new=1)))
 
@@ -181,6 +188,7 @@ class _Generator:
         if endings:
             getattr(self, "_" + self._random.choice(endings))()
             return
+        self._inspect_processes()
         for host in self._mounted:
             self._add("audit", host=host)
         if self._has("sizes"):
@@ -208,7 +216,14 @@ class _Generator:
     def _lane(self, host, count):
         """Removes `count` draws of one host from the program, with the calls that they need, and returns them."""
         start = len(self._drawer.steps)
-        for _ in range(count):
+        # A host buffers most in a directory that it has made.
+        own = f"/own{start}" if self._random.random() < 0.7 else None
+        if own:
+            self._drawer.emit(call(self._process(host), "mkdir", path=own, mode=0o777, umask=0))
+        for number in range(count):
+            if own and self._random.random() < 0.6:
+                self._drawer.emit(self._drawer.put(self._process(host), path=f"{own}/{number % 4}"))
+                continue
             kind = self._kind() if self._random.random() < 0.6 else self._kind(("put", "publish", "create", "close"))
             for step in self._drawer.draw(kind, self._process(host)):
                 self._drawer.emit(step)
@@ -225,7 +240,23 @@ class _Generator:
         elif earlier:
             self._drawer.emit(replace(self._random.choice(earlier[-12:]), process=self._process()))
 
+    def _loops(self):
+        """Repeats the latest calls, since a mount takes leases for what it sees repeated."""
+        calls = [step for step in self._drawer.steps[-self._random.randint(2, 5) :] if step.process]
+        if self._drawer.style.scale < 100_000:
+            for step in calls * self._random.choice([3, 12]):
+                self._drawer.emit(step)
+
+    def _inspect_processes(self):
+        """Comes before an audit, whose lookups would refresh what the processes hold."""
+        for process in self._processes():
+            if self._has("anchors"):
+                self._drawer.emit(call(process, "getcwd"))
+            self._drawer.emit(call(process, "describe_descriptors"))
+
     def _audits(self):
+        if self._random.random() < 0.5:
+            self._inspect_processes()
         self._add("audit", host=self._random.choice(self._mounted))
 
     def _remounts(self):
@@ -244,13 +275,19 @@ class _Generator:
         self._paused += seconds
         # What one host cached before its leases ended must not outlive another host's changes.
         reads = [step for step in self._drawer.steps if step.name in _READS and step.host in self._mounted][-12:]
-        for step in reads:
+        reader, changer = self._rivals(2)
+        for step in reads + self._drawer.draw_inspect(reader):
             self._drawer.emit(step)
         self._add("pause", seconds=seconds)
-        host = self._random.choice(self._mounted)
-        for _ in range(self._random.randrange(8)):
-            self._calls(host)
-        for step in reads:
+        for _ in range(self._random.randrange(12)):
+            self._calls(changer[0])
+        # A new name leads to the cached inode on another path through the kernel.
+        for _ in range(self._random.randrange(4)):
+            self._drawer.emit(*self._drawer.draw_new_name(changer))
+        # A reader gets no lease on what has changed in the last second.
+        if self._random.random() < 0.6:
+            self._add("pause", seconds=_PAUSES[1])
+        for step in self._drawer.draw_inspect(reader) + reads:
             self._drawer.emit(step)
 
     def _evictions(self):
@@ -339,6 +376,16 @@ class _Generator:
             self._drawer.apply(step)
         self._add("watch", changes, *([read(process), read(process)] for process in watchers), rounds=rounds)
 
+    def _storms(self):
+        lanes = []
+        for process in self._rivals(self._random.choice([2, 3])):
+            self._drawer.emit(call(process, "open", fd=8, path=f"/storm-{process}", flags="WRONLY|CREAT"))
+            lanes.append([call(process, "write", fd=8, size=10, tag=0, offset=0, then_stat=True)])
+            self._drawer.apply(*lanes[-1])
+        self._add("storm", *lanes, seconds=0.3)
+        for lane in lanes:
+            self._drawer.emit(call(lane[0].process, "close", fd=8))
+
     def _delay(self):
         return self._random.choice([0, 0.005, 0.03, 0.1, 0.3, 1.2])
 
@@ -347,7 +394,7 @@ class _Generator:
             return
         victim, reader = self._rivals(2)
         calls = self._lane(victim[0], self._random.randint(1, 12))
-        name = self._random.choice(["get", "stat", "listdir", "audit", "audit"])
+        name = self._random.choice(["get", "stat", "listdir", "audit", "audit", "audit"])
         reads = [call(reader, name, path=None if name == "audit" else self._drawer.path(lambda _: True))]
         self._add(
             "freeze", calls, reads, host=victim[0], delay=self._delay(), seconds=self._random.choice([2, 10.5, 30, 30])
@@ -360,13 +407,30 @@ class _Generator:
 
     def _kills(self):
         rivals = self._rivals(self._random.choice([2, 3, 4]))
+        if self._random.random() < 0.6:
+            # A large file keeps many requests in flight.
+            self._drawer.style = replace(self._drawer.style, scale=2_500_000)
+            self._share_one_file(rivals)
         lanes = [
-            [step for _ in range(2) for step in self._drawer.draw(self._kind(_REPEATABLE), process)]
+            [
+                step
+                for _ in range(self._random.randint(1, 2))
+                for step in self._drawer.draw(self._kind(_REPEATABLE), process)
+            ]
             for process in rivals
         ]
         # Repeated writes at the file position would fill the disk.
         lanes = [[step for step in lane if not self._grows(step)] for lane in lanes]
-        self._add("kill", *lanes, host=rivals[0][0], delay=self._random.choice([0.1, 0.5, 1.5]))
+        self._add("kill", *lanes, host=rivals[0][0], delay=self._random.choice([0.1, 0.7, 1.5, 2]))
+
+    def _share_one_file(self, processes):
+        path, size = self._drawer.path(), 3 * self._drawer.style.scale
+        self._weights = dict.fromkeys(_REPEATABLE, 1) | {"write": 12, "store": 12}
+        for process in processes:
+            self._drawer.emit(call(process, "exit"))
+            self._drawer.emit(call(process, "open", fd=0, path=path, flags="RDWR|CREAT"))
+            self._drawer.emit(call(process, "truncate", fd=0, size=size))
+            self._drawer.emit(call(process, "mmap", view=0, fd=0, size=size, writable=True))
 
     def _grows(self, step):
         _, flags = self._reference.slots(step.process)["fds"].get(step.get("fd"), (None, 0))

@@ -160,6 +160,8 @@ class Lockstep:
             return False
         if rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots)):
             return True
+        if rules.getcwd_follows_within_a_second(step):
+            return True
         return step.name == "send" and rules.sendfile_follows_within_a_second(step)
 
     def is_allowed_refusal(self, step, slots, found):

@@ -43,6 +43,8 @@ class Mappings:
             self._shared_memory.add((step.host, inode))
         elif step.name in ("msync", "munmap"):
             self._unpublished.pop(view, None)
+        elif step.name == "exit":
+            self._unpublished = {key: inode for key, inode in self._unpublished.items() if key[0] != step.process}
         elif step.name == "lock" and step.get("start") == step.get("size") == 0 and not step.get("ofd"):
             locked = (step.process, slots["fds"][step.get("fd")][0].inode)
             if step.get("kind") != "UNLCK":

@@ -4,7 +4,7 @@ import stat
 import time
 
 import rules
-from compare import difference
+from compare import check_write_order, difference
 from program import call
 from reference import auditor
 from results import Attributes, Errno, Finding
@@ -26,7 +26,7 @@ def resolve_lanes(lockstep, lanes):
 def race(lockstep, lanes, offsets_us=()):
     """Starts the lanes at once, or each after its offset."""
     lockstep.publish_stores()
-    lanes = resolve_lanes(lockstep, lanes)
+    lanes = resolve_lanes(lockstep, [[step for step in lane if _is_atomic(lockstep, step)] for lane in lanes])
     for step, _ in (entry for lane in lanes.values() for entry in lane):
         if step.name == "lock" and step.get("kind") != "UNLCK":
             # Waits for the locks of closed files to go.
@@ -50,6 +50,13 @@ def race(lockstep, lanes, offsets_us=()):
     lockstep.streams.lose_track()
     for step in appends:
         lockstep.call(call(step.process, "seek", fd=step.get("fd"), offset=0, whence="SET"))
+
+
+def _is_atomic(lockstep, step):
+    fd = step.get("fd")
+    _, flags = lockstep.reference.slots(step.process)["fds"].get(fd, (None, None))
+    position = flags is not None and lockstep.reference.query(step.process, "seek", fd=fd, offset=0, whence="CUR")
+    return isinstance(position, Errno) or flags is None or not rules.long_writes_are_not_atomic(step, flags, position)
 
 
 def _find_order(lockstep, lanes, appends):
@@ -153,6 +160,28 @@ def watch(lockstep, changes, watchers, rounds=1):
                 detail = f"{step} gave {outcome} during changes {first} to {last}, where ext4 gives {sorted(allowed)}"
                 raise Finding(f"watching {step.name}: {outcome}", detail)
         lockstep.calls_compared += len(seen[name])
+
+
+def storm(lockstep, lanes, seconds):
+    """Processes repeat idempotent writes at once. The times that those set must follow the order of the calls."""
+    lockstep.publish_stores()
+    lanes = {process: [step for step, _ in lane] for process, lane in resolve_lanes(lockstep, lanes).items()}
+    for process, lane in lanes.items():
+        lockstep.agents[process].start(lane, repeat=True)
+    time.sleep(seconds)
+    for process in lanes:
+        lockstep.agents[process].stop()
+    writes = []
+    for process, lane in lanes.items():
+        expected = [lockstep.reference.call(step) for step in lane]
+        for number, timed in enumerate(lockstep.agents[process].wait()):
+            if wrong := difference(timed.result, expected[number % len(lane)]):
+                raise wrong.as_finding("storm")
+            options = lockstep.volume.mounts[process[0]].options
+            if not isinstance(timed.result, Errno) and not rules.the_kernel_stamps_cached_writes(options):
+                writes.append(timed)
+            lockstep.calls_compared += 1
+    check_write_order(writes)
 
 
 def _outcome(result):

@@ -9,6 +9,9 @@ import stat
 import linux
 from results import CLOCK_NS_MIN
 
+_REQUEST_PAGES = 256
+_CHUNK_BYTES = 4 << 20
+
 # ---- calls that the tester leaves out ----
 
 
@@ -22,6 +25,15 @@ def old_kernels_cannot_map_an_appending_descriptor(step, flags):
 
 def an_empty_chown_needs_no_permission(step):
     return step.name == "chown" and step.get("user", 0) != 0 and step.get("owner") == step.get("group") == -1
+
+
+def long_writes_are_not_atomic(step, flags, position):
+    """Applies in races: to a write of several requests, and to a change of several chunks. Appends are atomic."""
+    if step.name not in ("write", "fallocate") or _appends(step, flags):
+        return False
+    start, size = step.get("offset", position), step.get("size")
+    pages = step.get("pieces", 1) + size // linux.PAGE + 1
+    return (step.name == "write" and pages > _REQUEST_PAGES) or start // _CHUNK_BYTES != (start + size) // _CHUNK_BYTES
 
 
 # ---- errors that a mount may return; the call then has no effect ----
@@ -56,6 +68,10 @@ def mappings_follow_within_a_second(step, has_just_locked):
 def sendfile_follows_within_a_second(step):
     """The tester calls `fstat` before a transfer that it cannot repeat."""
     return step.name in ("send", "copy")
+
+
+def getcwd_follows_within_a_second(step):
+    return step.name == "getcwd"
 
 
 def the_last_close_is_asynchronous(step, found):

@@ -50,6 +50,8 @@ def _apply(lockstep, step):
             time.sleep(step.get("seconds"))
         case "race":
             races.race(lockstep, step.lanes, **step.arguments)
+        case "storm":
+            races.storm(lockstep, step.lanes, **step.arguments)
         case "watch":
             races.watch(lockstep, step.lanes[0], step.lanes[1:], **step.arguments)
         case "kill":

@@ -29,6 +29,8 @@ class Streams:
         stream = (step.process, step.get("fd"))
         if step.name == "close":
             self._passes.pop(stream, None)
+        elif step.name == "exit":
+            self._passes = {stream: one for stream, one in self._passes.items() if stream[0] != step.process}
         elif step.name in ("opendir", "rewinddir") and not isinstance(result, Errno):
             self._passes[stream] = _Pass(self._entries(*stream))
         for stream, one in self._passes.items():
