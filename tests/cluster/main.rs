@@ -18,6 +18,7 @@ mod fsck;
 mod full_disk;
 mod health;
 mod holes;
+mod host_death;
 mod idle;
 mod io_uring;
 mod kernel_cache;

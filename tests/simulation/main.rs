@@ -2,8 +2,8 @@
 //! and the injected bugs.
 
 use holdfast_simulation::{
-    OUTAGES, REPLAYS, SlowIn, Totals, run, run_crossing, run_exchange, run_outage, run_replay, run_small_files,
-    run_turns, run_upgrade, run_with_one_slow,
+    OUTAGES, REPLAYS, SlowIn, Totals, run, run_crossing, run_exchange, run_host_death, run_outage, run_replay,
+    run_small_files, run_turns, run_upgrade, run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
 
@@ -96,6 +96,18 @@ fn batched_sizes_survive_recalls_and_worker_restarts() {
         let batches: u64 = (1..=4).map(|seed| run(seed).totals.stats.size_batches).sum();
         assert!(batches >= 3, "{hosts} hosts sent only {batches} batches");
     }
+}
+
+/// After a host dies, each file that it has closed is as it was at some close, and a new one is whole or absent.
+#[test]
+fn a_dead_hosts_closed_files_are_old_or_new() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=12 };
+    let mut staged = 0;
+    for seed in seeds {
+        let outcome = run_host_death(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+        staged += outcome.totals.stats.staged;
+    }
+    assert!(staged >= 12, "only {staged} files were staged");
 }
 
 /// A fenced host resumes only if the other host merely read what it held, also if its worker restarts meanwhile.

@@ -57,6 +57,8 @@ pub enum Kind {
     Suspects,
     /// An asynchronous directory operation that is not sent yet, by its number.
     Early,
+    /// The content that an unsent create or truncation will commit, by its inode. From feature level 3.
+    Staged,
 }
 
 /// Names a record.
@@ -73,7 +75,8 @@ impl Key {
 
     /// Whether the record is not the core's.
     pub fn is_above(self) -> bool {
-        (self.0 >= Kind::Mount && self.0 != Kind::Early) || matches!(self, Self(Kind::Request, _, 0))
+        (self.0 >= Kind::Mount && !matches!(self.0, Kind::Early | Kind::Staged))
+            || matches!(self, Self(Kind::Request, _, 0))
     }
 }
 

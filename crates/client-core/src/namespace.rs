@@ -8,6 +8,7 @@ mod changes;
 mod directory;
 pub(crate) mod learn;
 mod predict;
+mod staging;
 mod walk;
 
 pub(crate) use async_log::AsyncLog;
@@ -17,4 +18,5 @@ pub(crate) use cache::NameCache;
 pub(crate) use changes::{Changed, Changes};
 pub(crate) use directory::Found;
 pub(crate) use predict::{Create, Predictor};
+pub(crate) use staging::{Staging, Wait};
 pub(crate) use walk::Walk;

@@ -38,6 +38,7 @@ pub(crate) mod session;
 mod setattr;
 pub(crate) mod settle;
 mod size;
+mod stage;
 pub(crate) mod sync;
 mod write;
 mod zero;

@@ -4,6 +4,7 @@ mod access;
 mod batches;
 mod block_map;
 mod caching;
+mod closes;
 mod delegations;
 mod early;
 mod fake;

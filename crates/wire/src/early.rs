@@ -8,10 +8,14 @@
 //! * Anything that the service could refuse is reserved in advance. Numbers are granted only while the volume's limits
 //!   and the servers' disks have room for that many inodes. An answered change thus commits unless the session ends
 //!   first.
+//! * From feature level 3, a create or a truncation to zero can commit the content of a small file with it. The mount
+//!   requests a generation with [`Mutation::Stage`], writes the content there, and then sends the operation as
+//!   [`NewNode::Written`] or [`Mutation::Rewrite`].
 
+use crate::allocation::Allocation;
 use crate::level::Level;
 pub use crate::namespace::EarlyChange;
-use crate::namespace::{Attributes, FileKind, Mutation, NewNode, RenameMode};
+use crate::namespace::{Attributes, FileKind, Mutation, NewNode, RenameMode, Staged};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId};
 
@@ -29,22 +33,59 @@ pub const NUMBERS_MARGIN: u64 = EARLY_LEFT_MAX as u64 + 2 * NUMBERS_MAX as u64;
 /// file that still has a reservation sends a delete to every group that the reservation may reach.
 pub const BOUND_FIRST: u64 = CHUNK_BYTES;
 
+/// The most staged bytes of one file: what one write to storage can carry.
+pub const STAGED_BYTES_MAX: u64 = CHUNK_BYTES;
+
 const PERMISSIONS: u16 = 0o777;
 const SET_GROUP_ID: u16 = 0o2000;
 
 impl EarlyChange {
     /// Whether this change may be asynchronous. Changes of names may, and so may changes of attributes other than the
     /// size. From feature level 2, so may a size reservation, which covers writes that the mount acknowledged before
-    /// the volume's limit was lowered.
+    /// the volume's limit was lowered. From level 3, so may a truncation to zero.
     pub fn is_possible(&self, level: Level) -> bool {
         match &self.mutation {
             Mutation::Reserve { .. } => level >= Level::V2,
             Mutation::Create { .. } => self.inode != InodeId(0),
             Mutation::Rename { mode: RenameMode::Whiteout { .. }, .. } => false,
             Mutation::Unlink { .. } | Mutation::RemoveDirectory { .. } | Mutation::Rename { .. } => true,
-            Mutation::SetAttributes { set, .. } => set.size.is_none(),
+            Mutation::SetAttributes { set, .. } => set.size.is_none_or(|size| size == 0 && level >= Level::V3),
+            Mutation::Rewrite { .. } => level >= Level::V3,
             _ => false,
         }
+    }
+
+    /// The regular file that it creates or truncates.
+    pub fn empties(&self) -> Option<InodeId> {
+        match &self.mutation {
+            Mutation::Create { node: NewNode::File | NewNode::Written(_), .. } => Some(self.inode),
+            Mutation::SetAttributes { inode, set } | Mutation::Rewrite { inode, set, .. } => set.size.map(|_| *inode),
+            _ => None,
+        }
+    }
+
+    /// Makes a change that [empties](Self::empties) a file commit this content.
+    pub fn add_content(&mut self, content: Staged) {
+        match &mut self.mutation {
+            Mutation::Create { node, .. } => *node = NewNode::Written(content),
+            Mutation::SetAttributes { inode, set } => {
+                self.mutation = Mutation::Rewrite { inode: *inode, set: set.clone(), content };
+            }
+            _ => {}
+        }
+    }
+
+    /// The same change for another session, which cannot commit the staged content. It must write the bytes again.
+    #[must_use]
+    pub fn without_data(mut self) -> Self {
+        match &mut self.mutation {
+            Mutation::Create { node: node @ NewNode::Written(_), .. } => *node = NewNode::File,
+            Mutation::Rewrite { inode, set, .. } => {
+                self.mutation = Mutation::SetAttributes { inode: *inode, set: set.clone() };
+            }
+            _ => {}
+        }
+        self
     }
 }
 
@@ -65,7 +106,7 @@ pub fn masked(kind: FileKind, mode: u16, umask: u16) -> u16 {
 /// A new inode's kind, device number and size.
 pub fn kind_of(node: &NewNode) -> (FileKind, u32, u64) {
     match node {
-        NewNode::File => (FileKind::File, 0, 0),
+        NewNode::File | NewNode::Written(_) => (FileKind::File, 0, 0),
         NewNode::Directory => (FileKind::Directory, 0, 0),
         NewNode::Symlink(target) => (FileKind::Symlink, 0, target.len() as u64),
         NewNode::Fifo => (FileKind::Fifo, 0, 0),
@@ -73,6 +114,13 @@ pub fn kind_of(node: &NewNode) -> (FileKind, u32, u64) {
         NewNode::CharDevice(rdev) => (FileKind::CharDevice, *rdev, 0),
         NewNode::BlockDevice(rdev) => (FileKind::BlockDevice, *rdev, 0),
     }
+}
+
+/// Shows a truncation to zero in a file's attributes, except in its times and its generation.
+pub fn empty(file: &mut Attributes) {
+    file.cuts += u64::from(file.size > 0);
+    (file.size, file.size_bound, file.trim_from) = (0, 0, None);
+    (file.sparse, file.parent) = (false, Allocation::Plain.encode());
 }
 
 /// The attributes of the inode that an early `Create` makes, before any write. `None` for any other change.

@@ -95,6 +95,30 @@ pub enum NewNode {
     CharDevice(u32),
     /// A block device of this number.
     BlockDevice(u32),
+    // ---- feature level 3 ----
+    /// A file with this content. Only in an asynchronous create.
+    Written(Staged),
+}
+
+/// A file's content that its session has stored before committing it. See [`crate::early`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Staged {
+    /// The generation that [`Mutation::Stage`] has named.
+    pub generation: Generation,
+    /// The length of the content, which is durable.
+    pub size: u64,
+    /// The time of the last write. `None`: the file keeps its time.
+    pub mtime: Option<Timestamp>,
+}
+
+impl Staged {
+    /// Adds the content to the attributes of an empty file.
+    pub fn show(&self, file: &mut Attributes) {
+        (file.generation, file.size) = (self.generation, self.size);
+        if let Some(mtime) = self.mtime {
+            (file.mtime, file.ctime) = (mtime, file.ctime.max(mtime));
+        }
+    }
 }
 
 /// How a time is to be set.
@@ -566,6 +590,22 @@ pub enum Mutation {
     },
     /// Requests the write leases for a replay, all or none. The leader recalls the read leases. Answer: `Regained`.
     Regain(Box<crate::replay::Regain>),
+    /// Requests a generation in which the session may store content for these files before it commits their creates or
+    /// truncations. The leader purges what is still uncommitted when the session ends. Answer: `Staged`.
+    Stage {
+        /// At most [`crate::early::EARLY_CHANGES_MAX`].
+        inodes: Vec<InodeId>,
+    },
+    /// Truncates a file to zero and gives it staged content. Releases the session's size reservation. Only as an
+    /// asynchronous operation.
+    Rewrite {
+        /// Which file.
+        inode: InodeId,
+        /// The truncation.
+        set: SetAttributes,
+        /// The new content.
+        content: Staged,
+    },
 }
 
 /// Maximum files in one [`Mutation::PublishAll`]. Estimated to apply in a few milliseconds.
@@ -635,6 +675,10 @@ impl Mutation {
         match self {
             Self::Guard { .. } => Some("guarding an open file"),
             Self::Regain(_) => Some("replaying buffered changes"),
+            Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
+                Some("staging a file's content")
+            }
+            Self::Early { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
             _ => None,
         }
     }
@@ -810,6 +854,11 @@ pub enum Outcome {
     Grown(Growth),
     /// Of `Regain`. Needs feature level 3.
     Regained(crate::replay::Regained),
+    /// Of `Stage`. Needs feature level 3.
+    Staged {
+        /// The generation to write to.
+        generation: Generation,
+    },
 }
 
 impl Outcome {
@@ -837,6 +886,7 @@ impl Outcome {
             | Self::Unpaused { .. }
             | Self::Grown(_)
             | Self::Published(_)
+            | Self::Staged { .. }
             | Self::Conflict(_) => (None, None, &[]),
         };
         let published = if let Self::Published(results) = self { results.as_slice() } else { &[] };

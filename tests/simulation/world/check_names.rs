@@ -132,6 +132,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::Early { .. }
         | Outcome::Numbers { .. }
         | Outcome::Regained(_)
+        | Outcome::Staged { .. }
         | Outcome::Leases(_)
         | Outcome::Grown(_)
         | Outcome::Unpaused { .. }

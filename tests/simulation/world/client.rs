@@ -369,6 +369,9 @@ impl Sim {
                 self.logs.check_told(mutation)?;
                 self.stats.size_batches +=
                     u64::from(matches!(mutation, Mutation::PublishAll { sizes } if sizes.len() > 1));
+                if let Mutation::Stage { inodes } = mutation {
+                    self.stats.staged += inodes.len() as u64;
+                }
                 self.record.asked(now, (session, sequence), mutation)?;
                 What::Mutation(session, sequence)
             }

@@ -51,6 +51,7 @@ mod upgrade;
 pub use bugs::{BUGS, Scenario, scenario_for};
 pub use run::crossing::run_crossing;
 pub use run::exchange::run_exchange;
+pub use run::host_death::run_host_death;
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::replay::{REPLAYS, run_replay};

@@ -313,6 +313,9 @@ pub(super) struct Names {
     pub(super) touched: BTreeSet<InodeId>,
     /// The inode number that an asynchronous directory operation has chosen.
     given: Option<InodeId>,
+    /// The generations in which sessions may stage content, and the highest one so far.
+    staged: BTreeSet<(SessionId, InodeId, u64)>,
+    generation_floor: u64,
     level_2: bool,
     /// The first change that ignored a write lease.
     pub(super) conflict: Option<String>,
@@ -499,6 +502,7 @@ impl Names {
             inode.leased = None;
             left -= 1;
         }
+        left -= self.staged.extract_if(.., |(of, ..)| *of == session).take(left).count();
         let floor = self.floors.get(&session).copied().unwrap_or_default();
         let answers = self.first.keys().filter(|(of, sequence)| *of == session && *sequence >= floor).count();
         let gone = self.answers_gone.entry(session).or_default();
@@ -703,7 +707,29 @@ impl Names {
                 self.next += u64::from(count);
                 Ok(Outcome::Numbers { first, count })
             }
+            Mutation::Stage { inodes } => {
+                let used = inodes.iter().filter_map(|inode| self.inodes.get(inode)).map(|file| file.generation);
+                let generation = used.fold(self.generation_floor.max(1), u64::max) + 1;
+                self.generation_floor = generation;
+                self.staged.extend(inodes.iter().map(|inode| (session, *inode, generation)));
+                Ok(Outcome::Staged { generation: Generation(generation) })
+            }
+            Mutation::Rewrite { inode, set, content } => {
+                if !self.staged.remove(&(session, *inode, content.generation.0)) {
+                    return Err(NamespaceError::Invalid);
+                }
+                self.set_attributes(session, *inode, set, false)?;
+                let file = self.file(*inode)?;
+                file.unbind(session);
+                (file.generation, file.size) = (content.generation.0, content.size);
+                self.answer(session, *inode)
+            }
             Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
+                if let NewNode::Written(content) = node
+                    && !self.given.is_some_and(|inode| self.staged.remove(&(session, inode, content.generation.0)))
+                {
+                    return Err(NamespaceError::Invalid);
+                }
                 let inode = Self::made(node, *mode & !*umask, *uid, *gid);
                 self.create((session, caching), (*parent, name), inode, *exclusive, *open)
             }
@@ -947,6 +973,11 @@ impl Names {
     fn made(node: &NewNode, mode: u16, uid: u32, gid: u32) -> Inode {
         match node {
             NewNode::File => Inode::new(FileKind::File, mode, uid, gid),
+            NewNode::Written(content) => Inode {
+                size: content.size,
+                generation: content.generation.0,
+                ..Inode::new(FileKind::File, mode, uid, gid)
+            },
             NewNode::Directory => Inode::new(FileKind::Directory, mode, uid, gid),
             NewNode::Symlink(target) => {
                 let mut inode = Inode::new(FileKind::Symlink, 0o777, uid, gid);
@@ -1156,7 +1187,7 @@ impl Names {
         is_cut: bool,
     ) -> Result<Outcome> {
         if let Some(size) = set.size {
-            let level_2 = self.level_2;
+            let (level_2, floor) = (self.level_2, self.generation_floor);
             let file = self.file(inode)?;
             let (end, is_cut) = (file.end(), is_cut || size <= file.size);
             let is_counted_above = |size: u64| file.counted_to > size.next_multiple_of(BLOCK_BYTES);
@@ -1167,7 +1198,7 @@ impl Names {
             }
             if size == 0 && extent > 0 {
                 let keeps = !(file.sparse && level_2);
-                file.generation += 1;
+                file.generation = file.generation.max(floor) + 1;
                 file.trim = None;
                 file.stale_bound = 0;
                 file.bounds.retain(|holder, _| *holder == session && keeps);

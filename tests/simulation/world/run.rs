@@ -6,6 +6,8 @@ pub(super) mod evicted;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod exchange;
 pub(super) mod forks;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod host_death;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]

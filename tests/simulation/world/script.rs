@@ -48,6 +48,8 @@ pub(super) struct Script {
     closed: bool,
     /// The handle written last. Many programs then close it.
     wrote: Option<HandleId>,
+    /// The handle of a new file that is being filled, and whether it is written yet.
+    filling: Option<(HandleId, bool)>,
     holds: Holds,
     home: Home,
     /// Another client's inodes, which the next call may use in place of those of `home`.
@@ -88,6 +90,7 @@ impl Script {
             read: None,
             closed: false,
             wrote: None,
+            filling: None,
             holds: Holds::default(),
             home: Home::default(),
             visit: None,
@@ -271,6 +274,18 @@ impl Script {
         }
     }
 
+    /// The next call on a file that was just created: a write from its start, and then a `close`, as `cp` makes them.
+    fn draw_filling(&mut self, number: u64) -> Option<Call> {
+        let (handle, is_written) = self.filling.take()?;
+        self.handles.iter().find(|(open, _)| *open == handle)?;
+        if is_written {
+            return Some(Call::Flush { handle });
+        }
+        self.filling = Some((handle, true));
+        let data = Bytes::from(fill(number + 1, 0..self.prng.between(1, 4)));
+        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false })
+    }
+
     fn handle(&mut self) -> Option<HandleId> {
         (!self.handles.is_empty()).then(|| self.prng.pick(&self.handles).0)
     }
@@ -339,6 +354,9 @@ impl Sim {
         }
         let record = self.record.calls.len() as u64;
         let script = &mut self.clients[at].script;
+        if let Some(call) = script.draw_filling(record) {
+            return self.call(at, slot, call);
+        }
         let wrote = script.wrote.take().filter(|_| script.prng.chance(1, 3));
         let wrote = wrote.and_then(|wrote| script.handles.iter().position(|(handle, _)| *handle == wrote));
         if let Some(closes) = wrote.or((script.handles.len() > HANDLES_MAX).then_some(0)) {
@@ -430,6 +448,7 @@ impl Sim {
             script.readers.clear();
             script.read = None;
             script.wrote = None;
+            script.filling = None;
             script.holds.clear();
             script.appender = Appender::default();
             self.mount(at);
@@ -529,6 +548,7 @@ impl Sim {
                 script.made = Some(attributes.inode);
                 if let Some(handle) = handle {
                     script.handles.push((*handle, attributes.inode));
+                    script.filling = script.prng.chance(1, 2).then_some((*handle, false));
                     self.record.handles.insert((number, *handle), attributes.inode);
                 }
             }

@@ -39,6 +39,8 @@ pub struct Stats {
     pub early_lost: u64,
     /// Batches that commit the sizes of several files.
     pub size_batches: u64,
+    /// Files whose content was staged before their create or truncation.
+    pub staged: u64,
     /// Mounts.
     pub mounts: u64,
     /// Mounts refused because they or another mount were exclusive.
@@ -209,6 +211,7 @@ impl Totals {
             (&mut mine.early, theirs.early),
             (&mut mine.early_lost, theirs.early_lost),
             (&mut mine.size_batches, theirs.size_batches),
+            (&mut mine.staged, theirs.staged),
             (&mut mine.mounts, theirs.mounts),
             (&mut mine.mounts_refused, theirs.mounts_refused),
             (&mut mine.clients_died, theirs.clients_died),

@@ -37,6 +37,8 @@ pub(crate) struct OpenState {
     record: Record,
     /// The record may be that of a writer.
     is_recorded_writer: bool,
+    /// The cluster has part of what the present writers have changed.
+    is_exposed: bool,
     in_flight: Option<Message>,
     opened_at: Instant,
     closed_at: Instant,
@@ -44,8 +46,16 @@ pub(crate) struct OpenState {
 
 impl OpenState {
     pub fn new(now: Instant) -> Self {
-        let (record, in_flight) = (Record::No, None);
-        Self { handles: 0, writers: 0, record, is_recorded_writer: false, in_flight, opened_at: now, closed_at: now }
+        Self {
+            handles: 0,
+            writers: 0,
+            record: Record::No,
+            is_recorded_writer: false,
+            is_exposed: false,
+            in_flight: None,
+            opened_at: now,
+            closed_at: now,
+        }
     }
 
     pub fn is_open(&self) -> bool {
@@ -98,6 +108,17 @@ impl OpenState {
 
     pub(super) fn remove(&mut self, write: bool, now: Instant) {
         (self.handles, self.writers, self.closed_at) = (self.handles - 1, self.writers - u32::from(write), now);
+        self.is_exposed &= self.has_writers();
+    }
+
+    /// A change of the content leaves the mount. That lasts until the last writer is gone, because a `close` does not
+    /// say whether it is a descriptor's last.
+    pub fn expose(&mut self) {
+        self.is_exposed = self.has_writers();
+    }
+
+    pub(super) fn is_exposed(&self) -> bool {
+        self.is_exposed
     }
 
     /// The service has at least this on record.

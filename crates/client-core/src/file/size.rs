@@ -146,6 +146,11 @@ impl SizeState {
         }
     }
 
+    /// A create or truncation has committed this time of a write.
+    pub(super) fn on_mtime_committed(&mut self, committed: Timestamp) {
+        self.attributes.mtime.take_if(|mtime| *mtime == committed);
+    }
+
     /// A truncate or an explicit mtime supersedes the earlier writes.
     pub(super) fn on_set(&mut self, size: Option<u64>, sets_mtime: bool) {
         self.attributes.mtime.take_if(|_| size.is_some() || sets_mtime);

@@ -280,15 +280,21 @@ impl Space {
         self.closers.entry(file.inode()).or_default().push(closer);
     }
 
+    /// Whether the cluster can no longer refuse a file's dirty bytes up to `end`.
+    pub fn is_granted(&self, file: &File, end: u64) -> bool {
+        let granted = file.limit().max(self.promised.get(&file.inode()).copied().unwrap_or(0));
+        let is_counted = file.blocks.is_promised() || !file.block_view().has_unclaimed();
+        end.min(file.data.dirty().end()) <= granted && is_counted && self.is_pool_ample()
+    }
+
     /// Takes a close that need not wait any longer. Without `file`, none has to.
     pub fn pop_closer(&mut self, sink: &Sink, inode: InodeId, file: Option<&File>) -> Option<(CallId, HandleId)> {
         let mut closers = self.closers.remove(&inode)?;
         closers.retain(|closer| sink.calls.is_pending(closer.id));
         let is_done = |closer: &Closer, file: &File| {
-            let granted = file.limit().max(self.promised.get(&inode).copied().unwrap_or(0));
-            let is_counted = file.blocks.is_promised() || !file.block_view().has_unclaimed();
-            let is_granted = closer.end.min(file.data.dirty().end()) <= granted && is_counted && self.is_pool_ample();
-            is_granted || closer.target < file.data.durable_below() || file.losses.concerns(closer.handle)
+            self.is_granted(file, closer.end)
+                || closer.target < file.data.durable_below()
+                || file.losses.concerns(closer.handle)
         };
         let done = closers.iter().position(|closer| file.is_none_or(|file| is_done(closer, file)));
         let done = done.map(|index| closers.remove(index));

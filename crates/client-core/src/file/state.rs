@@ -1,6 +1,7 @@
 //! One file that is open, dirty or being changed: the service's attributes, and the transitions that span its parts.
 
 use super::blocks::{BlockView, Blocks};
+use super::closed::ClosedContent;
 use super::confirmed::Confirmed;
 use super::freshness::Freshness;
 use super::losses::FileLosses;
@@ -16,8 +17,10 @@ use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
 use holdfast_wire::chunk::ByteRange;
+use holdfast_wire::early::empty;
 use holdfast_wire::namespace::{
-    AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, SizeCommit, without_set_ids,
+    AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, SizeCommit, Staged,
+    without_set_ids,
 };
 use holdfast_wire::open::Access;
 use std::time::Duration;
@@ -43,6 +46,8 @@ pub(crate) struct File {
     is_gone: bool,
     /// Its lease is draining or being released.
     is_recalled: bool,
+    /// `base` shows an asynchronous truncation that is not committed.
+    is_truncating: bool,
     timer: Option<Instant>,
 }
 
@@ -65,6 +70,7 @@ impl File {
             syncs: Vec::new(),
             is_gone: false,
             is_recalled: false,
+            is_truncating: false,
             timer: None,
         }
     }
@@ -122,6 +128,34 @@ impl File {
     /// Whether any data, or the size that covers it, is not safe yet.
     pub fn has_unsafe_data(&self) -> bool {
         !self.data.is_clean() || self.needs_commit(true)
+    }
+
+    /// Whether it has no name, and data that is not safe yet.
+    pub fn is_unsafe_orphan(&self) -> bool {
+        self.base.links == 0 && self.has_unsafe_data()
+    }
+
+    /// Whether a crash could leave content that is neither the old nor the new one, if nothing waits for the writes.
+    pub fn is_torn_by_crash(&self, request_bytes: u64) -> bool {
+        if self.is_gone || self.base.links == 0 || !self.has_unsafe_data() {
+            return false;
+        }
+        // An empty file was created or truncated for this content, perhaps through another descriptor.
+        if self.open.is_exposed() || self.stored_end() == 0 {
+            return true;
+        }
+        let dirty = self.data.dirty();
+        let Some(start) = dirty.start_above(0) else { return false };
+        let end = dirty.end();
+        // Storage applies one write whole. A flush is cut at a multiple of `request_bytes`, and at the reservation.
+        let is_one_write = dirty.bytes() == end - start
+            && start / request_bytes == (end - 1) / request_bytes
+            && !(start + 1..end).contains(&self.limit())
+            && !self.data.is_flushing();
+        // An overwrite shows when it is stored, and an append when the size covers it.
+        let is_overwrite = end <= self.base.size && !self.has_grown();
+        let is_append = start >= self.stored_end();
+        !(is_one_write && (is_overwrite || is_append))
     }
 
     /// Whether a sync of the mount waits for it. What `fsync` has covered is durable even if its size is uncommitted.
@@ -223,7 +257,7 @@ impl File {
 
     /// Takes newer attributes. Returns whether they are of another generation, or `None` if they are older.
     pub(super) fn update(&mut self, attributes: &Attributes, at: LogIndex, versions: &mut u64) -> Option<bool> {
-        if at < self.base_at {
+        if at < self.base_at || self.is_truncating {
             return None;
         }
         if at > self.base_at || *attributes != self.base {
@@ -364,6 +398,7 @@ impl File {
             self.retained.push(stored_end - 1, Bytes::from_static(&[0]));
         }
         self.size.on_zero(&self.base, stamp, now);
+        self.open.expose();
         self.data.next_number()
     }
 
@@ -371,6 +406,7 @@ impl File {
     pub fn take_flush(&mut self, start: u64, end: u64, cache_epoch: u64, marks_end: bool) -> Flush {
         let (flush, size) = (self.data.take(start, end, self.base.generation), self.base.size);
         self.blocks.on_sent(&self.base, ByteRange::new(start, end));
+        self.open.expose();
         let is_last = marks_end
             && end > size
             && self.data.dirty().start_above(size).is_none_or(|dirty| dirty >= end)
@@ -554,6 +590,61 @@ impl File {
         self.hold_reservation();
     }
 
+    /// The dirty bytes of a new or emptied file, which must have no gap. They stay dirty.
+    pub fn closed_content(&mut self) -> ClosedContent {
+        let mut pieces = Vec::new();
+        self.data.overlay_dirty(0, u64::MAX, |_, piece| pieces.push(piece));
+        ClosedContent { pieces, number: self.data.last_number(), mtime: self.size.attributes().mtime }
+    }
+
+    /// Whether the truncation to zero that has begun may be committed later. The old content must be at rest.
+    pub fn may_defer_truncation(&self) -> bool {
+        let is_fresh = self.fresh.covers_all() && !self.fresh.needs_refresh() && !self.fresh.is_unverified();
+        let is_trimming = self.base.trim_from.is_some() || self.queue.awaits_trim();
+        let is_contended = self.data.has_unconfirmed() || self.data.has_race() || self.queue.has_appends();
+        // A sync that waits for the dropped writes must not end while the old content could return.
+        let is_awaited = !self.syncs.is_empty() || self.is_recalled;
+        self.open.has_writers() && is_fresh && !(self.is_gone || is_trimming || is_contended || is_awaited)
+    }
+
+    /// A truncation to zero is answered. Until it is committed, the file has no limit up to which it could flush.
+    pub fn on_async_truncation(&mut self) {
+        self.is_truncating = true;
+        empty(&mut self.base);
+        self.blocks.forget(&self.base, self.data.dirty());
+    }
+
+    /// That truncation was committed at `at`. With content, it has released the size reservation.
+    pub fn on_truncation_committed(&mut self, at: LogIndex, has_content: bool) {
+        (self.is_truncating, self.base_at) = (false, self.base_at.max(at));
+        if has_content {
+            self.size.set_reserved(false);
+        } else {
+            // Only the service knows the new generation.
+            self.fresh.invalidate();
+        }
+    }
+
+    /// An asynchronous create or truncation has committed this content. With `pages`, it is cached.
+    pub fn on_adopted(&mut self, staged: &Staged, content: &ClosedContent, mut pages: Option<&mut Pages>) {
+        let size = staged.size;
+        staged.show(&mut self.base);
+        staged.mtime.into_iter().for_each(|mtime| self.size.on_mtime_committed(mtime));
+        self.open.expose();
+        // Later writes may lie anywhere among its bytes, so all of them are then flushed again.
+        if content.number == self.data.last_number() {
+            self.data.drop_dirty(0, size);
+            self.data.unjournal(0, size);
+            let mut at = 0;
+            for piece in &content.pieces {
+                let length = piece.len() as u64;
+                pages.iter_mut().for_each(|pages| pages.insert(self.base.inode, at, piece.clone(), length));
+                at += length;
+            }
+        }
+        self.blocks.forget(&self.base, self.data.dirty());
+    }
+
     /// Another host has truncated the file, which ends the reservation.
     pub fn lose_reservation(&mut self) {
         self.size.set_reserved(false);
@@ -569,6 +660,7 @@ impl File {
         self.size.on_set(set.size, set.mtime.is_some());
         if let Some(size) = set.size {
             self.syncs.iter_mut().for_each(|sync| sync.end = sync.end.min(size));
+            self.open.expose();
             self.data.truncate(size);
             self.retained.cut(size, u64::MAX);
             self.blocks.on_truncate(&self.base, self.data.dirty(), size);

@@ -4,6 +4,7 @@
 //! predicted and answered ──▶ queued ──▶ sent, one batch at a time ──▶ committed
 //! ```
 //! * They commit in the order in which they were answered.
+//! * A batch ends before a create or truncation that waits for its file's content ([`super::Staging`]).
 //! * A request about something that they change waits for them. Every `fsync` waits for all of them.
 
 use super::attributes::{Commit, provisional};
@@ -69,6 +70,8 @@ pub(crate) struct AsyncLog {
     pub numbers: InodeNumbers,
     /// The number of the newest operation; 0 if there was none.
     newest: u64,
+    /// Something waits for the operations up to this number.
+    hurried_to: u64,
     queue: VecDeque<Entry>,
     batch: Vec<Entry>,
     inodes: Counts,
@@ -135,6 +138,7 @@ impl AsyncLog {
             Request::Mutate(
                 Mutation::Early { .. }
                 | Mutation::TakeNumbers { .. }
+                | Mutation::Stage { .. }
                 | Mutation::Acquire { .. }
                 | Mutation::Release { .. }
                 | Mutation::ReturnDelegation { .. },
@@ -161,11 +165,22 @@ impl AsyncLog {
         }
     }
 
+    /// Notes that something waits for all operations so far.
+    pub fn hurry(&mut self) {
+        self.hurried_to = self.newest;
+    }
+
+    /// Whether something waits for an operation.
+    pub fn is_hurried(&self, number: u64) -> bool {
+        number <= self.hurried_to
+    }
+
     pub fn hold_request(&mut self, number: u64) {
         self.requests.push_back((self.newest, number));
     }
 
     pub fn hold_sync(&mut self, id: CallId, call: Call) {
+        self.hurry();
         self.syncs.push_back((self.newest, id, call));
     }
 
@@ -212,24 +227,33 @@ impl AsyncLog {
         self.batch.is_empty() && !self.queue.is_empty()
     }
 
-    /// Whether a request waits for the next batch, or that is full. The log holds `len_max` operations.
-    pub fn is_urgent(&self, len_max: usize) -> bool {
-        !self.requests.is_empty() || self.queue.len() >= EARLY_CHANGES_MAX.min(len_max / 2)
+    /// Whether a request waits for a batch.
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
-    /// The next batch, unless one is in flight. A create asks for a size reservation only if `needs_reservation`.
+    /// Whether the next batch is full. The log holds `len_max` operations.
+    pub fn is_full(&self, len_max: usize) -> bool {
+        self.queue.len() >= EARLY_CHANGES_MAX.min(len_max / 2)
+    }
+
+    /// The queued operations that fit the next batch.
+    pub fn next_changes(&self) -> impl Iterator<Item = &EarlyChange> {
+        self.queue.iter().take(EARLY_CHANGES_MAX).map(|entry| &entry.change)
+    }
+
+    /// A batch of the next `count` operations, unless one is in flight. `complete` gives each its final form.
     pub fn next_batch(
         &mut self,
+        count: usize,
         journal: &mut Journal,
-        needs_reservation: impl Fn(InodeId) -> bool,
+        mut complete: impl FnMut(&mut EarlyChange, &mut Journal),
     ) -> Option<Mutation> {
-        let first = self.queue.front().filter(|_| self.batch.is_empty())?.number;
-        self.batch = self.queue.drain(..self.queue.len().min(EARLY_CHANGES_MAX)).collect();
+        let first = self.queue.front().filter(|_| self.batch.is_empty() && count > 0)?.number;
+        self.batch = self.queue.drain(..count).collect();
         for Entry { number, change, .. } in &mut self.batch {
             journal.remove(Key(Kind::Early, *number, 0));
-            if let Mutation::Create { open, .. } = &mut change.mutation {
-                *open = open.filter(|_| needs_reservation(change.inode));
-            }
+            complete(change, journal);
         }
         Some(Mutation::Early { first, changes: self.batch.iter().map(|entry| entry.change.clone()).collect() })
     }

@@ -6,7 +6,7 @@
 //!   answer of the service overrides it.
 
 use holdfast_types::{LogIndex, Timestamp};
-use holdfast_wire::namespace::{AccessTime, Attributes};
+use holdfast_wire::namespace::{AccessTime, Attributes, Staged};
 
 /// The lowest provisional index.
 pub(super) const PROVISIONAL: LogIndex = LogIndex(1 << 62);
@@ -118,6 +118,10 @@ impl CachedAttributes {
 
     pub fn set_reservation(&mut self, bound: u64) {
         self.known.iter_mut().for_each(|known| known.value.size_bound = bound);
+    }
+
+    pub fn adopt_staged(&mut self, content: &Staged) {
+        self.known.iter_mut().for_each(|known| content.show(&mut known.value));
     }
 
     pub fn on_commit(&mut self, commit: Commit) {

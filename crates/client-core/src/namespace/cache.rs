@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, LogIndex};
 use holdfast_wire::acl::{ACCESS, Acl};
 use holdfast_wire::lease::UNUSED_MAX;
-use holdfast_wire::namespace::{AccessTime, Attributes, DirectoryEntry, FileKind};
+use holdfast_wire::namespace::{AccessTime, Attributes, DirectoryEntry, FileKind, Staged};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How many more absent than present names a complete directory keeps.
@@ -238,6 +238,11 @@ impl NameCache {
         self.nodes.entry(inode).and_modify(|node| node.attributes.set_reservation(bound));
     }
 
+    /// A file's create or truncation has committed this content.
+    pub fn adopt_staged(&mut self, inode: InodeId, content: &Staged) {
+        self.nodes.entry(inode).and_modify(|node| node.attributes.adopt_staged(content));
+    }
+
     // ---- adding ----
 
     fn change(&mut self, inode: InodeId, change: impl FnOnce(&mut Node)) {
@@ -420,7 +425,7 @@ impl NameCache {
     }
 
     /// The attributes changed at `at` in a way that only the service knows.
-    pub(super) fn forget_attributes(&mut self, inode: InodeId, at: LogIndex) {
+    pub fn forget_attributes(&mut self, inode: InodeId, at: LogIndex) {
         self.change_if_cached(inode, |node| node.attributes.clear(at.max(node.attributes.newest())));
     }
 

@@ -38,6 +38,7 @@ impl Changed {
             Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {}
             Mutation::SetAttributes { inode, .. }
             | Mutation::Resize { inode, .. }
+            | Mutation::Rewrite { inode, .. }
             | Mutation::Count { inode, .. }
             | Mutation::Publish { inode, .. }
             | Mutation::SetXattr { inode, .. }
@@ -53,6 +54,7 @@ impl Changed {
             | Mutation::SetLock { .. }
             | Mutation::Early { .. }
             | Mutation::TakeNumbers { .. }
+            | Mutation::Stage { .. }
             | Mutation::Acquire { .. }
             | Mutation::Regain(_)
             | Mutation::Release { .. }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use holdfast_types::limits::{LINKS_MAX, PATH_BYTES_MAX};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl::DEFAULT;
+use holdfast_wire::early::empty;
 use holdfast_wire::namespace::{
     Attributes, FileKind, Mutation, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, without_set_ids,
 };
@@ -54,6 +55,11 @@ impl Predictor<'_> {
         }
         if set.clear_set_ids && attributes.kind != FileKind::Directory {
             attributes.mode = without_set_ids(attributes.mode);
+        }
+        if set.size.is_some() {
+            assert_eq!(set.size, Some(0), "only a truncation to zero is predicted");
+            empty(&mut attributes);
+            attributes.mtime = self.stamp;
         }
         let time = |time: SetTime| match time {
             SetTime::Now => self.stamp,

@@ -5,7 +5,7 @@ use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagge
 use super::{
     append, async_ops, atime, blocks, cache, close, dispatch, growth, guards, lease, lock, lookup, open, read,
 };
-use super::{pause, prefetch, recover, remove, request, resume, seek, session, setattr, size, write, zero};
+use super::{pause, prefetch, recover, remove, request, resume, seek, session, setattr, size, stage, write, zero};
 use crate::call::Reply;
 use crate::effect::{Failure, Ticket};
 use crate::error::{ClientError, End};
@@ -190,6 +190,11 @@ fn continue_with(
             }
         }
         (Purpose::AsyncBatch, result) => async_ops::on_committed(cx, at, result),
+        (Purpose::Stage, result) => {
+            if let Request::Mutate(Mutation::Stage { inodes }) = request {
+                stage::on_announced(cx, inodes, &result);
+            }
+        }
         (Purpose::SizeBatch(commits), result) => size::on_batch_committed(cx, &commits, result),
         (Purpose::InodeNumbers, result) => {
             cx.log.numbers.on_answer(result.ok().filter(|_| tag.cache_epoch == cx.leases.cache_epoch()), cx.sink.now());
@@ -254,6 +259,7 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
     journal_change(cx, &done, result.is_ok() || was_stored);
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => write::on_flushed(cx, inode, start, result.map(drop)),
+        StoragePurpose::Stage(inode, generation) => stage::on_written(cx, inode, generation, result.is_ok()),
         StoragePurpose::Zero(inode) => zero::on_zeroed(cx, inode, result.map(drop)),
         StoragePurpose::SetAside(inode, index) => blocks::on_set_aside(cx, inode, index, result.map(drop)),
         StoragePurpose::Survey(inode, question) => zero::on_allocated(cx, inode, question, result.and_then(allocated)),

@@ -4,11 +4,12 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{cache, request, sync};
+use super::{cache, request, stage, sync};
 use crate::call::CallId;
 use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::file::File;
+use crate::journal::Journal;
 use crate::journal::{CachedReply, Counter};
 use crate::lease::{Cover, Scope, WRITE_LEASES_MAX};
 use crate::memory::{Key, Kind};
@@ -16,7 +17,8 @@ use crate::namespace::{Changed, Create, Predictor, learn, provisional};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::early::{BOUND_FIRST, EarlyChange, created};
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
+use holdfast_wire::open::Access;
 
 /// Returns the outcome if the mutation is now an asynchronous operation. Otherwise the caller sends it.
 pub(super) fn try_answer(cx: &mut Mount, id: CallId, mutation: &Mutation) -> Option<Outcome> {
@@ -41,6 +43,8 @@ pub(super) fn try_answer(cx: &mut Mount, id: CallId, mutation: &Mutation) -> Opt
 fn predict(cx: &mut Mount, change: &mut EarlyChange) -> Option<Outcome> {
     let (now, delay) = (cx.now(), cx.config.writeback_delay);
     let is_at_rest = |inode, is_set| cx.files.get(inode).is_none_or(|file| file.is_at_rest(is_set, delay, now));
+    let may_truncate = matches!(&change.mutation, Mutation::SetAttributes { inode, set }
+        if set.size == Some(0) && stage::may_defer_truncation(cx, *inode));
     let mut predictor = Predictor { names: &mut cx.names, changes: &cx.changes, stamp: change.stamp };
     match &change.mutation {
         Mutation::Create { parent, name, node, .. } => match predictor.create(*parent, name, node)? {
@@ -56,7 +60,7 @@ fn predict(cx: &mut Mount, change: &mut EarlyChange) -> Option<Outcome> {
                 Some(Outcome::Created { attributes: created(&directory, change)?, new: true, inherited: false })
             }
         },
-        Mutation::SetAttributes { inode, set } if set.size.is_none() && is_at_rest(*inode, true) => {
+        Mutation::SetAttributes { inode, set } if may_truncate || (set.size.is_none() && is_at_rest(*inode, true)) => {
             predictor.set_attributes(*inode, set)
         }
         mutation => predictor.removal(mutation, |inode| !cx.files.is_opening(inode) && is_at_rest(inode, false)),
@@ -79,6 +83,17 @@ fn enter(cx: &mut Mount, id: CallId, change: EarlyChange, changed: &Changed, out
     {
         file.on_async_set(attributes);
     }
+    match &change.mutation {
+        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. } if stage::is_enabled(cx) => {
+            cx.staging.on_emptied(change.inode, number, now);
+        }
+        Mutation::SetAttributes { inode, set } if set.size.is_some() => {
+            cx.staging.on_emptied(*inode, number, now);
+            cx.files.get_mut(*inode).into_iter().for_each(File::on_async_truncation);
+        }
+        Mutation::SetAttributes { inode, set } if set.mtime.is_some() => cx.staging.on_mtime_set(*inode),
+        _ => {}
+    }
     cx.sink.journal.put(Key(Kind::Early, number, 0), &change);
     // At index 0, any later answer of the service about the file is newer.
     let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(outcome.clone()) };
@@ -86,17 +101,42 @@ fn enter(cx: &mut Mount, id: CallId, change: EarlyChange, changed: &Changed, out
     cx.log.push(number, change, inodes);
 }
 
+/// Sends the next batch if it is due, or begins the round that stores its files' content.
 pub(super) fn send_batch(cx: &mut Mount) {
-    // A file that is not being written would only have to release its reservation again.
-    let is_written = |file: &File| !file.is_gone() && (file.open.has_writers() || !file.data.dirty().is_empty());
+    if !cx.recovery.may_send_async() || !cx.log.can_send() {
+        return;
+    }
+    let is_awaited = cx.awaits_batches() || cx.log.has_requests();
+    if cx.staging.is_in_round() && !is_awaited {
+        return;
+    }
+    // What a round has stored has lingered before the round.
+    let has_lingered = cx.staging.has_stored() && stage::sendable(cx) > 0;
+    let is_urgent = is_awaited || has_lingered || cx.log.is_full(cx.config.early_changes);
+    if !cx.log_linger.ends(&mut cx.sink, is_urgent) {
+        return;
+    }
+    let count = stage::sendable(cx);
+    // The operations before the round's first file go with the round's batch, unless that would delay something.
+    if (is_awaited || !has_lingered) && stage::begin_round(cx) && !is_awaited {
+        return;
+    }
     let is_limited = cx.is_limited();
-    let needs_reservation = |inode| !is_limited && cx.files.get(inode).is_some_and(is_written);
-    let is_urgent = cx.awaits_batches() || cx.log.is_urgent(cx.config.early_changes);
-    if cx.recovery.may_send_async()
-        && cx.log.can_send()
-        && cx.log_linger.ends(&mut cx.sink, is_urgent)
-        && let Some(batch) = cx.log.next_batch(&mut cx.sink.journal, needs_reservation)
-    {
+    let complete = |change: &mut EarlyChange, journal: &mut Journal| {
+        let Some(inode) = change.empties() else { return };
+        if let Some(content) = cx.staging.on_sent(inode, journal) {
+            change.add_content(content);
+        }
+        // A file that is not being written would only have to release its reservation again.
+        let is_written = |file: &File| {
+            let is_flushed = file.data.dirty().is_empty() || cx.staging.covers(inode, file.data.last_number());
+            !file.is_gone() && (file.open.has_writers() || !is_flushed)
+        };
+        if let Mutation::Create { open, .. } = &mut change.mutation {
+            *open = open.filter(|_| !is_limited && cx.files.get(inode).is_some_and(is_written));
+        }
+    };
+    if let Some(batch) = cx.log.next_batch(count, &mut cx.sink.journal, complete) {
         request::mutate(cx, batch, Purpose::AsyncBatch);
     }
 }
@@ -110,6 +150,7 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
             cx.files.get_mut(change.inode).into_iter().for_each(|file| file.on_created_with(BOUND_FIRST));
         }
     }
+    batch.iter().for_each(|change| stage::on_committed(cx, change, at));
     settled.into_iter().for_each(|inode| refresh_file(cx, inode, at));
     let refused: Vec<(usize, ClientError)> = match result {
         Ok(Outcome::Early { refused, .. }) => {
@@ -127,6 +168,9 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
         cx.names.clear_to(at);
         if change.inode != InodeId(0) {
             cache::on_gone(cx, change.inode);
+        } else if let Some(file) = change.empties().and_then(|inode| cx.files.touch(inode)) {
+            // It still has its old content.
+            file.fresh.distrust();
         }
         cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error });
     }

@@ -1,14 +1,18 @@
 //! `close(2)`, and the end of a file's use.
+//!
+//! Invariant, from feature level 3: once `close` has returned, a crash leaves the file as it was at some `close`. It
+//! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one write brings them all.
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose};
-use super::{lease, lookup, request, sync};
+use super::{lease, lookup, request, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::error::ClientError;
-use crate::file::Record;
+use crate::file::{Record, Then};
 use crate::lease::State;
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
+use holdfast_wire::level::Level;
 
 pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
     let Some((file, mode, _)) = cx.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
@@ -16,17 +20,35 @@ pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
     if mode.write && cx.config.flush_on_close {
         cx.sink.calls.restart(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
     } else if mode.write {
-        cx.space.add_closer(id, handle, file);
-        finish_closers(cx, inode);
-        if cx.space.has_closers(inode) {
-            cx.files.touch(inode);
-        }
+        close_writer(cx, id, inode, handle);
     } else if file.open.has_writers() {
         // A reader must not consume the error that a writer is to get.
         cx.sink.complete(id, Ok(Reply::Done));
     } else {
         answer(cx, id, inode, handle);
     }
+}
+
+fn close_writer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
+    if is_torn_by_crash(cx, inode) && !stage::on_close(cx, inode) {
+        if let Some(error) = sync::take_loss(cx, inode, Some(handle), true) {
+            return cx.sink.report_loss(id, error);
+        }
+        let file = cx.files.touch(inode).expect("a handle keeps its file");
+        return file.await_sync(id, file.data.last_number(), true, Some(handle), Then::Reply(Reply::Done));
+    }
+    cx.space.add_closer(id, handle, cx.files.get(inode).expect("a handle keeps its file"));
+    finish_closers(cx, inode);
+    if cx.space.has_closers(inode) {
+        cx.files.touch(inode);
+    }
+}
+
+/// Whether a crash could leave a file with neither its old nor its new content, if its writes were flushed as usual.
+fn is_torn_by_crash(cx: &Mount, inode: InodeId) -> bool {
+    // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
+    let is_promised = cx.metadata.cluster.level().is_none_or(|level| level >= Level::V3);
+    is_promised && cx.files.get(inode).is_some_and(|file| file.is_torn_by_crash(cx.config.request_bytes))
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
+use crate::file::{File, Then};
 use crate::lease::Phase;
 use crate::sink::{Timer, WaitFor};
 use holdfast_wire::namespace::Mutation;
@@ -108,6 +109,11 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
         | Call::ListXattrs { .. }
         | Call::StatVolume => lookup::start(cx, id, call),
         Call::Create { .. } | Call::CreateUnnamed { .. } => open::create(cx, id, call),
+        Call::Link { inode, .. } if cx.files.get(inode).is_some_and(File::is_unsafe_orphan) => {
+            // No `close` has waited for the content of a file without a name.
+            let file = cx.files.touch(inode).expect("just seen");
+            file.await_writes(id, true, Then::Restart(Box::new(call)));
+        }
         Call::Link { .. } => {
             if let Some(Call::Link { inode, parent, name }) = cx.changes.lock_names(&mut cx.sink.calls, id, call) {
                 request::mutate(cx, Mutation::Link { inode, parent, name }, Purpose::Reply(id));

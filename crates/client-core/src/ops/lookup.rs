@@ -124,6 +124,7 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             | Outcome::Published(_)
             | Outcome::Numbers { .. }
             | Outcome::Regained(_)
+            | Outcome::Staged { .. }
             | Outcome::Aborted
             | Outcome::Leases(_)
             | Outcome::Grown(_)

@@ -6,7 +6,7 @@ use crate::config::Config;
 use crate::file::{Buffer, Files, GrowthWatch, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
 use crate::lease::{Leases, Session, State};
 use crate::lock::Locks;
-use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Walk};
+use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging, Walk};
 use crate::pause::{Pause, SnapshotFlush};
 use crate::recovery::{Attempt, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
@@ -25,6 +25,7 @@ pub(crate) struct Mount {
     pub walk: Walk,
     pub log: AsyncLog,
     pub log_linger: Linger,
+    pub staging: Staging,
     pub sizes: SizeBatch,
     pub atimes: AccessTimes,
     pub files: Files,
@@ -57,6 +58,7 @@ impl Mount {
             walk: Walk::default(),
             log: AsyncLog::default(),
             log_linger: Linger::default(),
+            staging: Staging::default(),
             sizes: SizeBatch::default(),
             atimes: AccessTimes::default(),
             files: Files::new(config.request_bytes),

@@ -79,7 +79,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::Remove(..)
         | Purpose::Truncate(..) => true,
         // The file's queue and the log of asynchronous operations show these.
-        Purpose::File(..) | Purpose::SizeBatch(_) | Purpose::AsyncBatch => false,
+        Purpose::File(..) | Purpose::SizeBatch(_) | Purpose::AsyncBatch | Purpose::Stage => false,
         Purpose::Session(_)
         | Purpose::Prefetch
         | Purpose::Listing(..)

@@ -8,7 +8,7 @@ use crate::namespace::Changed;
 use crate::rpc::Tag;
 use crate::sink::Calls;
 use holdfast_types::limits::LEASE_RENEWAL;
-use holdfast_types::{ChunkIndex, InodeId, Sequence, Term};
+use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
 use holdfast_wire::guard::Guard;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
@@ -66,6 +66,8 @@ pub(crate) enum Purpose {
     HandOver(InodeId, Lock),
     AccessTimes,
     AsyncBatch,
+    /// Announces the files of a round.
+    Stage,
     SizeBatch(Vec<(InodeId, Commit)>),
     InodeNumbers,
     Space,
@@ -162,6 +164,7 @@ impl Purpose {
                 | Self::RecordOpen(_)
                 | Self::Guard { .. }
                 | Self::AsyncBatch
+                | Self::Stage
                 | Self::SizeBatch(_)
                 | Self::AwaitLock(_)
                 | Self::AwaitOpen(..)
@@ -215,6 +218,8 @@ pub(crate) enum StoragePurpose {
         start: u64,
         is_last: bool,
     },
+    /// A file's content, before its create or truncation is committed.
+    Stage(InodeId, Generation),
     Zero(InodeId),
     SetAside(InodeId, ChunkIndex),
     Survey(InodeId, Question),
@@ -231,6 +236,7 @@ impl StoragePurpose {
     pub fn file(&self) -> Option<InodeId> {
         match *self {
             Self::Flush { inode, .. }
+            | Self::Stage(inode, _)
             | Self::Zero(inode)
             | Self::SetAside(inode, _)
             | Self::Survey(inode, _)

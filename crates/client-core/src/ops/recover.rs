@@ -18,6 +18,7 @@ use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SE
 use crate::lease::Scope;
 use crate::lock::unlock_all;
 use crate::memory::{Key, Kind, Memory};
+use crate::namespace::Staging;
 use crate::pause::Pause;
 use crate::recovery::{Attempt, Recovery, Stage};
 use crate::rpc::StorageRequest;
@@ -62,6 +63,7 @@ pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Re
             cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
         }
         queue_changes(cx, &memory)?;
+        cx.staging = Staging::restore(&memory, cx.now())?;
         cx.recovery = Recovery::new(memory, handles)?;
     }
     Ok(())
@@ -198,6 +200,8 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         file.open.note(if is_shared { Record::Yes } else { Record::No }, is_shared && handle.mode.write);
         if handle.mode.write {
             file.losses.inherit(handle.handle);
+            // The journal does not say what the previous worker has sent.
+            file.open.expose();
         }
     }
     // The cache that made the leases useful is gone. Their releases commit what the previous worker left under them.

@@ -13,8 +13,11 @@ use crate::call::Reopened;
 use crate::file::{File, retained};
 use crate::journal::{Counter, FileRecord, FileState, LostFile};
 use crate::memory::{Change, Key, Kind, Memory, Value};
+use crate::namespace::Staging;
 use crate::recovery::{KeptFile, Recovery, Replay};
-use holdfast_types::{InodeId, LogIndex};
+use bytes::Bytes;
+use holdfast_types::{InodeId, LogIndex, Timestamp};
+use holdfast_wire::early::{EarlyChange, STAGED_BYTES_MAX};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
@@ -42,7 +45,10 @@ pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSe
     }
     let sent = cx.metadata.requests().find_map(|pending| match &pending.request {
         // A batch without a number holds a size reservation, which ends with its session.
-        Request::Mutate(Mutation::Early { first: 1.., changes }) => Some((pending.sequence, changes.clone())),
+        Request::Mutate(Mutation::Early { first: 1.., changes }) => {
+            // Only the old session could commit what it has staged. The files still have those bytes.
+            Some((pending.sequence, changes.iter().cloned().map(EarlyChange::without_data).collect()))
+        }
         _ => None,
     });
     let queued = cx.log.uncommitted().0.cloned().collect();
@@ -80,6 +86,12 @@ pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, 
     let is_replayed = |file: &LostFile| replay.written.contains(&file.inode) && !files.gone.contains(&file.inode);
     let lost: BTreeMap<InodeId, LostFile> =
         files.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
+    for inode in replay.changes(regained).filter_map(EarlyChange::empties) {
+        if let Some(pieces) = lost.get(&inode).and_then(whole_content) {
+            // The file's time is committed with its bytes, which are written again all the same.
+            records.push((Key(Kind::Staged, inode.0, 0), Value::of(&None::<Timestamp>, pieces)));
+        }
+    }
     for KeptFile { base, uncommitted } in files.kept {
         let (inode, is_gone) = (base.inode, files.gone.contains(&base.inode));
         let state = FileState {
@@ -111,5 +123,13 @@ pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, 
         memory.apply(Change::Put(key, value));
     }
     recover::queue_changes(cx, &memory).expect("this worker has encoded the records");
+    cx.staging = Staging::restore(&memory, cx.now()).expect("this worker has encoded the records");
     cx.recovery = Recovery::of_replay(memory, files.handles);
+}
+
+/// The bytes of a new or emptied file, if its operation can commit them.
+fn whole_content(file: &LostFile) -> Option<Vec<Bytes>> {
+    let pieces: Vec<Bytes> = retained::flatten(&file.pieces).into_values().collect();
+    let bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
+    (bytes == file.size && (1..=STAGED_BYTES_MAX).contains(&bytes)).then_some(pieces)
 }

@@ -41,6 +41,10 @@ fn submit(cx: &mut Mount, request: Request, purpose: Purpose) -> u64 {
 /// Starts a tagged request, at once or after the uncommitted asynchronous operations.
 pub(super) fn enter(cx: &mut Mount, request: Request, tag: Tagged) -> u64 {
     let (hold, waits) = (tag.purpose.hold(), tag.has_waited && !cx.log.is_empty());
+    // No call waits for the periodic query, so it does not cut short the wait for a new file's content.
+    if waits && !matches!(tag.purpose, Purpose::Space) {
+        cx.log.hurry();
+    }
     let number = cx.metadata.add(request, tag, hold);
     if waits {
         cx.log.hold_request(number)

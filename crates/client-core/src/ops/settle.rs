@@ -5,7 +5,7 @@ use super::mount::Mount;
 use super::purpose::Purpose;
 use super::{
     async_ops, close, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, request, resume,
-    session, size, write,
+    session, size, stage, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Sync, Then};
@@ -79,6 +79,7 @@ fn advance_file(cx: &mut Mount, inode: InodeId) {
     {
         open::record(cx, inode);
     }
+    stage::hurry_for(cx, inode);
     let policy = size::policy(cx, inode);
     write::flush_due(cx, inode, &policy);
     size::advance(cx, inode, &policy);

@@ -16,7 +16,7 @@ use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, SetTime,
-    VolumeRecord, VolumeUsage,
+    Staged, VolumeRecord, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::replay::Regained;
@@ -137,6 +137,8 @@ pub struct Service {
     pub xattrs_unknown: bool,
     /// Numbers of early changes, in the order in which they were made.
     pub early: Vec<u64>,
+    /// The generations that may be written before they are committed.
+    staged: BTreeSet<(InodeId, Generation)>,
     /// They are not made.
     pub stall_early: bool,
     /// The early change that is being made.
@@ -209,6 +211,7 @@ impl Service {
             lock_waits: 0,
             xattrs_unknown: true,
             early: Vec::new(),
+            staged: BTreeSet::new(),
             stall_early: false,
             making: None,
             set_aside: 0,
@@ -696,6 +699,9 @@ impl Service {
                 }
                 let kind = if *node == NewNode::Directory { FileKind::Directory } else { FileKind::File };
                 let inode = self.make(kind, *parent);
+                if let NewNode::Written(content) = node {
+                    self.adopt(inode, content);
+                }
                 if open.is_some() {
                     let row = self.inodes.get_mut(&inode).expect("just made");
                     if self.bytes_max == u64::MAX {
@@ -887,6 +893,19 @@ impl Service {
                 Ok(Outcome::Early { refused, limited: self.bytes_max < u64::MAX })
             }
             Mutation::Regain(_) => self.regained.map(Outcome::Regained).ok_or(NamespaceError::Stale),
+            Mutation::Stage { inodes } => {
+                assert!(self.map.feature_level >= 3, "release 0.2.0 cannot decode it");
+                // Above every generation that truncations can have reached.
+                let generation = Generation(self.index << 20);
+                self.staged.extend(inodes.iter().map(|inode| (*inode, generation)));
+                Ok(Outcome::Staged { generation })
+            }
+            Mutation::Rewrite { inode, set, content } => {
+                self.mutate(&Mutation::SetAttributes { inode: *inode, set: set.clone() })?;
+                self.inodes.get_mut(inode).expect("just truncated").bound = 0;
+                self.adopt(*inode, content);
+                attributes(self.attributes(*inode)?)
+            }
             Mutation::TakeNumbers { count } => {
                 let first = InodeId(self.inode_next);
                 self.inode_next += u64::from(*count);
@@ -898,6 +917,11 @@ impl Service {
             }
             other => panic!("not asked in these tests: {other:?}"),
         }
+    }
+
+    fn adopt(&mut self, inode: InodeId, content: &Staged) {
+        assert!(self.staged.remove(&(inode, content.generation)), "{inode} was not staged");
+        content.show(&mut self.inodes.get_mut(&inode).expect("there").attributes);
     }
 
     fn change_directory(&mut self, inode: InodeId, by: i64) {

@@ -77,6 +77,11 @@ fn a_sole_mount_acknowledges_no_write_beyond_the_limit() {
 fn close_waits_for_the_data_only_while_the_pool_is_low() {
     for (pool, waits) in [(u64::MAX, false), (100 * MIB, true)] {
         let mut world = mounted(4, false, (u64::MAX, pool));
+        // Creates are synchronous until the mount knows the root's ACL and has inode numbers. `close` then always waits.
+        for name in ["first", "second"] {
+            world.create(name);
+            world.run_for(Duration::from_millis(100));
+        }
         let (inode, handle) = world.create("f");
         world.write(handle, 0, vec![1; 5000]).expect("buffered");
         world.ask(Call::Flush { handle }).expect("closed");
@@ -88,6 +93,8 @@ fn close_waits_for_the_data_only_while_the_pool_is_low() {
 fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
     for exclusive in [false, true] {
         let mut world = mounted(5, exclusive, (64 * MIB, u64::MAX));
+        // From level 3, this file's `close` would wait for its content.
+        world.core.mount().metadata.cluster.map_mut().feature_level = 2;
         world.service.bytes_max = 4096;
         let (inode, handle) = world.create("f");
         world.write(handle, 0, vec![1; 50_000]).expect("buffered");

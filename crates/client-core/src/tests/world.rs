@@ -9,7 +9,7 @@ use crate::{
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
-use holdfast_types::{FileName, InodeId, Instant, Sequence, ServerId};
+use holdfast_types::{FileName, Generation, InodeId, Instant, Sequence, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request};
 use holdfast_wire::namespace::{Attributes, NewNode, Query};
@@ -56,8 +56,8 @@ pub struct World {
     pub dead: Option<ServerId>,
     pub completed: BTreeMap<CallId, Result<Reply, ClientError>>,
     pub notices: Vec<Notice>,
-    /// What is under way to storage: file, first byte, end.
-    writing: BTreeMap<Sequence, (InodeId, u64, u64)>,
+    /// What is under way to storage: file and generation, first byte, end.
+    writing: BTreeMap<Sequence, ((InodeId, Generation), u64, u64)>,
     outstanding: BTreeMap<Ticket, Sequence>,
     /// Requests dropped or sent again.
     pub forgotten: u64,
@@ -229,9 +229,9 @@ impl World {
             _ => return,
         };
         let start = chunk.index.0 * holdfast_types::limits::CHUNK_BYTES + u64::from(offset);
-        let range = (chunk.inode, start, start + length);
-        for (sequence, (inode, from, to)) in &self.writing {
-            let overlap = *inode == range.0 && *from < range.2 && range.1 < *to;
+        let range = ((chunk.inode, chunk.generation), start, start + length);
+        for (sequence, (file, from, to)) in &self.writing {
+            let overlap = *file == range.0 && *from < range.2 && range.1 < *to;
             assert!(*sequence == request.sequence || !overlap, "overlapping writes {range:?} and {from}..{to}");
         }
         self.writing.insert(request.sequence, range);

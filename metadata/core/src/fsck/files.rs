@@ -6,11 +6,11 @@ use crate::replica::describe;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, number_at, purge};
+use crate::tables::{Key, mark, number_at, purge};
 use crate::txn::decode;
 use bytes::Bytes;
 use holdfast_store::{KeyRange, View};
-use holdfast_types::{InodeId, SnapshotNumber as Layer, VolumeId};
+use holdfast_types::{Generation, InodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::admin::{InodeFacts, InodeVersions, WholeFile};
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::namespace::FileKind;
@@ -36,11 +36,17 @@ pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result
         for volume in wanted.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
             found.families.extend(family(view, volume)?);
         }
+        let mut staged = BTreeSet::new();
+        for pair in view.range(KeyRange::prefix(vec![mark::STAGED])) {
+            staged.insert(mark::staged_content(&pair?.0));
+        }
         for &(volume, number) in wanted {
             let of_inode = |table| KeyRange::prefix(Key::of(table).number(volume.0).number(number.0).done());
             let dropped: Option<DroppedRow> = get(view, &volume::dropped(volume))?;
             let volume_gone = dropped.is_some_and(|row| row != DroppedRow::Done);
-            let mut purging = Vec::new();
+            // Staged content is purged unless its session commits it.
+            let of_file = staged.range((volume, number, Generation(0))..=(volume, number, Generation(u64::MAX)));
+            let mut purging: Vec<Generation> = of_file.map(|(.., generation)| *generation).collect();
             for pair in view.range(of_inode(purge::PURGE)) {
                 purging.push(purge::purge_of(&pair?.0).2);
             }

@@ -284,7 +284,7 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
         // The queue belongs to the family, so it also has the purges of clones and of rolled-back layers.
         let member: Option<MemberRow> = get(check.view, &versions::member(volume))?;
         let is_own = member.is_none_or(|member| member.path.contains(purge::layer_of(&key)));
-        if is_own && purge::purge_of(&key).2 >= row.generation {
+        if is_own && purge::purge_of(&key).2 == row.generation {
             check.found(format!("{volume}/{number}: its current content is queued for removal"));
         }
     }
@@ -337,6 +337,13 @@ pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
             || view.get(&lease::by_session(session, volume, number))?.is_none()
         {
             check.found(format!("{volume}/{number}: no session will release the write lease of {session}"));
+        }
+    }
+    for pair in view.range(KeyRange::prefix(vec![mark::STAGED])) {
+        let (key, _) = pair?;
+        let (session, (volume, number)) = (SessionId(number_at(&key, 0)), mark::volume_and_inode(&key));
+        if view.get(&session::key(session))?.is_none() {
+            check.found(format!("{volume}/{number}: no session will purge the content that {session} has staged"));
         }
     }
     let mut caching: BTreeMap<VolumeId, u32> = BTreeMap::new();

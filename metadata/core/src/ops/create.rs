@@ -50,8 +50,11 @@ impl Op<'_, '_> {
         if row.kind == FileKind::Directory {
             link_possible(&directory)?;
         }
+        if let NewNode::Written(content) = new.node {
+            self.adopt_staged(self.given.ok_or(NamespaceError::Invalid)?, &mut row, content)?;
+        }
         self.needs_room()?;
-        self.charge(Charges::default(), Charges::default(), 1)?;
+        self.charge(Charges::default(), row.charges(), 1)?;
         let inode = self.take_number()?;
         let inherited = self.put_lists(inode, lists);
         row.xattrs = inherited;
@@ -95,8 +98,9 @@ impl Op<'_, '_> {
     /// small files would reserve all remaining space.
     fn bind_first(&mut self, inode: InodeId, row: &mut InodeRow) -> Applied<()> {
         if self.volume_row()?.record.bytes_max.is_none() {
+            let before = row.charges();
             self.bind(inode, row, BOUND_FIRST);
-            self.charge(Charges::default(), row.charges(), 0)?;
+            self.charge(before, row.charges(), 0)?;
         }
         Ok(())
     }

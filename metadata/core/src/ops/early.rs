@@ -64,7 +64,9 @@ impl Op<'_, '_> {
             Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
                 Ok(covers_name(from_parent, from_name)? && covers_name(to_parent, to_name)?)
             }
-            Mutation::SetAttributes { inode, .. } | Mutation::Reserve { inode, .. } => self.holds_lease(*inode),
+            Mutation::SetAttributes { inode, .. }
+            | Mutation::Rewrite { inode, .. }
+            | Mutation::Reserve { inode, .. } => self.holds_lease(*inode),
             _ => Ok(false),
         }
     }

@@ -27,6 +27,7 @@ mod query;
 pub(crate) mod rename;
 mod set_attributes;
 mod squash;
+mod staging;
 mod unlink;
 mod xattr;
 

@@ -56,6 +56,8 @@ impl Op<'_, '_> {
             Mutation::Early { changes, .. } => self.early(changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
             Mutation::Release { inodes } => self.release_leases(inodes),
+            Mutation::Stage { inodes } => self.stage(inodes),
+            Mutation::Rewrite { inode, set, content } => self.rewrite(*inode, set, content),
             Mutation::TakeNumbers { count } => self.give_numbers(*count),
             // It concerns sessions, so `volumes` applies it.
             Mutation::Regain(_) => Err(NamespaceError::Invalid.into()),

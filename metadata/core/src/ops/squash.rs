@@ -41,7 +41,9 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
             may_remove(*from_parent, from_name)? && may_remove(*to_parent, to_name)?
         }
-        Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => owned(*inode)?.may_set(set),
+        Mutation::SetAttributes { inode, set }
+        | Mutation::Resize { inode, set, .. }
+        | Mutation::Rewrite { inode, set, .. } => owned(*inode)?.may_set(set),
         Mutation::SetAcl { inode, .. } => owned(*inode)?.uid != 0,
         Mutation::SetXattr { inode, name, .. } => !is_privileged_xattr(name) && owned(*inode)?.is_writable(),
         Mutation::RemoveXattr { inode, name } => !name.starts_with(b"trusted.") && owned(*inode)?.is_writable(),
@@ -59,6 +61,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         // A lease grants nothing that is not checked when its changes arrive.
         Mutation::Early { .. }
         | Mutation::TakeNumbers { .. }
+        | Mutation::Stage { .. }
         | Mutation::ReturnDelegation { .. }
         | Mutation::Acquire { .. }
         | Mutation::Regain(_)

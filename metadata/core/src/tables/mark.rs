@@ -2,7 +2,7 @@
 
 use super::{Key, number_at};
 use bytes::Bytes;
-use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_types::{Generation, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::guard::Guard;
 use holdfast_wire::open::Access;
 
@@ -28,6 +28,8 @@ pub(crate) const ORPHAN: u8 = 0x08;
 pub(crate) const MAY_BE_NAMED: &[u8] = b"n";
 /// Size reservations, by session.
 pub(crate) const BOUND: u8 = 0x09;
+/// Content that a session may have stored and has not committed, by session. From feature level 3.
+pub(crate) const STAGED: u8 = 0x43;
 /// Present while too few servers have disk space for the tables to grow.
 pub(crate) const SHORT_OF_ROOM: u8 = 0x14;
 
@@ -154,6 +156,21 @@ pub(crate) fn writer_of(value: &[u8]) -> SessionId {
 /// Key prefix of a session's size reservations in one volume.
 pub(crate) fn bounds_in(session: SessionId, volume: VolumeId) -> Vec<u8> {
     Key::of(BOUND).number(session.0).number(volume.0).done()
+}
+
+/// Key of a session's staged content. Like a chunk's key, it names the volume's family.
+pub(crate) fn staged(session: SessionId, (family, inode, generation): (VolumeId, InodeId, Generation)) -> Vec<u8> {
+    Key::of(STAGED).number(session.0).number(family.0).number(inode.0).number(generation.0).done()
+}
+
+/// Key prefix of a session's staged content.
+pub(crate) fn staged_by(session: SessionId) -> Vec<u8> {
+    Key::of(STAGED).number(session.0).done()
+}
+
+/// Family, inode and generation in a key of `staged`.
+pub(crate) fn staged_content(key: &[u8]) -> (VolumeId, InodeId, Generation) {
+    (VolumeId(number_at(key, 1)), InodeId(number_at(key, 2)), Generation(number_at(key, 3)))
 }
 
 /// Volume and inode in a key of `opened` or `bound`.

@@ -40,6 +40,7 @@
 //! | 0x40 | 1 | volume, inode, limit, snapshot | [`blocks::PageRow`] |
 //! | 0x41 | 1 | volume, inode | [`blocks::RecountRow`] |
 //! | 0x42 | 1 | volume | [`blocks::SearchRow`] |
+//! | 0x43 | 1 | session, family, inode, generation | staged content: empty |
 //! | 0x20 | 0 | – | [`cluster::SettingsRow`] |
 //! | 0x21 | 0 | node | [`cluster::NodeRow`] |
 //! | 0x22 | 0 | group | [`cluster::GroupRow`] |

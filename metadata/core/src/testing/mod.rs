@@ -43,6 +43,7 @@ mod sets;
 mod slow;
 mod snapshots;
 mod sources;
+mod staging;
 mod storage;
 mod views;
 

@@ -95,6 +95,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::Guard { .. }
             | Mutation::ReturnDelegation { .. }
             | Mutation::Release { .. }
+            | Mutation::Stage { .. }
             | Mutation::Early { .. },
         ) => 2 * ANSWERS_PER_SESSION_MAX,
         Some(_) => ANSWERS_PER_SESSION_MAX,

@@ -279,6 +279,11 @@ pub(super) fn end_step(
         ops::lease_rows::remove(txn, session, volume, inode);
         left -= 1;
     }
+    for (key, _) in txn.prefix(mark::staged_by(session), left)? {
+        Op { txn, volume: row.volume, session, caching: false, stamp: context.stamp, given: None }
+            .discard_staged(&key)?;
+        left -= 1;
+    }
     for (key, _) in txn.prefix(answer::of(session), left)? {
         txn.remove(key.to_vec());
         left -= 1;

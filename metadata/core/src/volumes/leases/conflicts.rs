@@ -127,6 +127,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         }
         Mutation::SetAttributes { inode, .. }
         | Mutation::Resize { inode, .. }
+        | Mutation::Rewrite { inode, .. }
         | Mutation::Count { inode, .. }
         | Mutation::Publish { inode, .. }
         | Mutation::SetXattr { inode, .. }
@@ -152,6 +153,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::ReturnDelegation { .. }
         | Mutation::Release { .. }
         | Mutation::Early { .. }
+        | Mutation::Stage { .. }
         | Mutation::TakeNumbers { .. } => Vec::new(),
     }
 }

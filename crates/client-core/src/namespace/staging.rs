@@ -1,0 +1,244 @@
+//! The files whose asynchronous create or truncation to zero is not committed, and the content that it will commit.
+//!
+//! ```text
+//! Open ──close──▶ Closed ──a round begins──▶ Announcing ──▶ Writing ──▶ Stored ──its batch commits──▶ forgotten
+//!   └─ nothing was written, or the operation cannot wait ─▶ forgotten: the operation commits an empty file
+//! ```
+//! The content is a copy of the file's dirty bytes at `close`. The file keeps them dirty until the batch commits.
+//!
+//! Invariants:
+//! * A file has at most one such operation: a truncation waits until the file's earlier ones are committed.
+//! * An operation whose content is `Closed`, `Announcing` or `Writing` is not sent, and neither is any later one.
+//! * The journal has the content from the `close` until the operation is sent.
+
+use crate::file::ClosedContent;
+use crate::journal::Journal;
+use crate::memory::{Key, Kind, Memory};
+use bytes::Bytes;
+use holdfast_types::{Generation, InodeId, Instant};
+use holdfast_wire::codec::CodecError;
+use holdfast_wire::namespace::Staged;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long an operation waits for its file to be closed. By eye: a program that copies a small file needs far less, also on
+/// a busy host. All later operations wait too, so it is short beside the write-back delay.
+const CLOSE_PATIENCE: Duration = Duration::from_millis(100);
+/// How long an operation waits for storage while something waits for it. Several times a failover. Without a limit,
+/// one unavailable group would stop every `fsync` of the mount.
+const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    Closed,
+    /// The `Stage` request is in flight.
+    Announcing,
+    Writing {
+        generation: Generation,
+        since: Instant,
+    },
+    Stored {
+        generation: Generation,
+    },
+}
+
+struct Pending {
+    /// The number and the time of the operation.
+    number: u64,
+    since: Instant,
+    /// `None`: it has not been closed with content.
+    content: Option<(ClosedContent, Progress)>,
+    /// A later operation sets its mtime, and so overrides the one that this one commits.
+    has_set_mtime: bool,
+}
+
+/// What an operation needs before it is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Nothing,
+    /// The next round.
+    Round,
+    /// The answer to `Stage`.
+    Leader,
+    /// The file's last `close`, or this time.
+    Close(Instant),
+    /// The write of its content, or this time if the operation is urgent.
+    Storage(Instant),
+}
+
+#[derive(Default)]
+pub(crate) struct Staging {
+    files: BTreeMap<InodeId, Pending>,
+    /// The size of all content.
+    bytes: u64,
+    /// The number of files that are `Announcing` or `Writing`, and of those that are `Stored`.
+    in_round: usize,
+    stored: usize,
+}
+
+impl Staging {
+    /// Takes over the content that the previous worker had not committed. It is written again.
+    pub fn restore(memory: &Memory, now: Instant) -> Result<Self, CodecError> {
+        let mut staging = Self::default();
+        for (Key(_, inode, _), value) in memory.of(Kind::Staged) {
+            let content = ClosedContent { pieces: value.data.clone(), number: 0, mtime: value.read()? };
+            staging.bytes += content.size();
+            let file =
+                Pending { number: 0, since: now, content: Some((content, Progress::Closed)), has_set_mtime: true };
+            staging.files.insert(InodeId(*inode), file);
+        }
+        Ok(staging)
+    }
+
+    /// The asynchronous operation `number` has created or emptied a file that is open for writing.
+    pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant) {
+        let earlier = self.files.insert(inode, Pending { number, since: now, content: None, has_set_mtime: false });
+        assert!(earlier.is_none(), "{inode} is emptied by two uncommitted operations");
+    }
+
+    pub fn on_mtime_set(&mut self, inode: InodeId) {
+        if let Some(file) = self.files.get_mut(&inode) {
+            file.has_set_mtime = true;
+        }
+    }
+
+    pub fn has_content(&self) -> bool {
+        self.bytes > 0
+    }
+
+    // ---- closing ----
+
+    /// Whether a file's operation will commit its writes up to `number`.
+    pub fn covers(&self, inode: InodeId, number: u64) -> bool {
+        let content = self.files.get(&inode).and_then(|file| file.content.as_ref());
+        content.is_some_and(|(content, _)| content.number == number)
+    }
+
+    /// Whether a file's operation can still take content of this size, with at most `bytes_max` staged in all.
+    pub fn accepts(&self, inode: InodeId, size: u64, bytes_max: u64) -> bool {
+        let is_unsent = |file: &Pending| matches!(file.content, None | Some((_, Progress::Closed)));
+        self.files.get(&inode).is_some_and(is_unsent) && self.bytes + size <= bytes_max
+    }
+
+    /// Replaces the content of a file that [`Self::accepts`] it.
+    pub fn on_closed(&mut self, inode: InodeId, content: ClosedContent, journal: &mut Journal) {
+        let file = self.files.get_mut(&inode).expect("it accepts content");
+        journal.put_with_data(Key(Kind::Staged, inode.0, 0), &content.mtime, &content.pieces);
+        self.bytes += content.size();
+        if let Some((earlier, progress)) = file.content.replace((content, Progress::Closed)) {
+            assert_eq!(progress, Progress::Closed, "the content of {inode} changes while it is staged");
+            self.bytes -= earlier.size();
+        }
+    }
+
+    // ---- rounds ----
+
+    pub fn is_in_round(&self) -> bool {
+        self.in_round > 0
+    }
+
+    pub fn has_stored(&self) -> bool {
+        self.stored > 0
+    }
+
+    /// The number of a file's operation, or 0.
+    pub fn number_of(&self, inode: InodeId) -> u64 {
+        self.files.get(&inode).map_or(0, |file| file.number)
+    }
+
+    /// What a file's operation waits for. `may_write`: the file may get more writes, which it should wait for.
+    pub fn wait_of(&self, inode: InodeId, now: Instant, may_write: impl Fn() -> bool) -> Wait {
+        let Some(file) = self.files.get(&inode) else { return Wait::Nothing };
+        let close_by = file.since + CLOSE_PATIENCE;
+        match file.content.as_ref().map(|(_, progress)| *progress) {
+            None | Some(Progress::Closed) if now < close_by && may_write() => Wait::Close(close_by),
+            None | Some(Progress::Stored { .. }) => Wait::Nothing,
+            Some(Progress::Closed) => Wait::Round,
+            Some(Progress::Announcing) => Wait::Leader,
+            Some(Progress::Writing { since, .. }) => Wait::Storage(since + STORAGE_PATIENCE),
+        }
+    }
+
+    pub fn inodes(&self) -> impl Iterator<Item = InodeId> {
+        self.files.keys().copied()
+    }
+
+    /// The `Stage` request for these files is sent.
+    pub fn begin_round(&mut self, inodes: &[InodeId]) {
+        for inode in inodes {
+            self.advance(*inode, Progress::Announcing);
+        }
+    }
+
+    /// The leader has recorded a file of the round. Returns the bytes to write.
+    pub fn begin_write(&mut self, inode: InodeId, generation: Generation, now: Instant) -> Option<Vec<Bytes>> {
+        self.advance(inode, Progress::Writing { generation, since: now }).map(|content| content.pieces.clone())
+    }
+
+    /// Storage has answered the write to a generation. The mount may have stopped waiting for it.
+    pub fn on_written(&mut self, inode: InodeId, written: Generation, is_stored: bool, journal: &mut Journal) {
+        let progress = self.files.get(&inode).and_then(|file| file.content.as_ref()).map(|(_, progress)| *progress);
+        if !matches!(progress, Some(Progress::Writing { generation, .. }) if generation == written) {
+            return;
+        }
+        if is_stored {
+            self.advance(inode, Progress::Stored { generation: written });
+        } else {
+            self.forget(inode, journal);
+        }
+    }
+
+    fn advance(&mut self, inode: InodeId, next: Progress) -> Option<&ClosedContent> {
+        let (_, progress) = self.files.get_mut(&inode)?.content.as_mut()?;
+        let before = std::mem::replace(progress, next);
+        self.counter(before).into_iter().for_each(|count| *count -= 1);
+        self.counter(next).into_iter().for_each(|count| *count += 1);
+        self.files[&inode].content.as_ref().map(|(content, _)| content)
+    }
+
+    fn counter(&mut self, progress: Progress) -> Option<&mut usize> {
+        match progress {
+            Progress::Closed => None,
+            Progress::Announcing | Progress::Writing { .. } => Some(&mut self.in_round),
+            Progress::Stored { .. } => Some(&mut self.stored),
+        }
+    }
+
+    // ---- committing ----
+
+    fn stored(&self, inode: InodeId) -> Option<Staged> {
+        let (content, Progress::Stored { generation }) = self.files.get(&inode)?.content.as_ref()? else { return None };
+        Some(Staged { generation: *generation, size: content.size(), mtime: content.mtime })
+    }
+
+    /// A file's operation is being sent. Returns the content that it commits.
+    pub fn on_sent(&mut self, inode: InodeId, journal: &mut Journal) -> Option<Staged> {
+        let stored = self.stored(inode);
+        match stored {
+            Some(_) => journal.remove(Key(Kind::Staged, inode.0, 0)),
+            None => self.forget(inode, journal),
+        }
+        stored
+    }
+
+    /// A file's operation is committed. Returns its content. The `mtime` is `None` if the file has another by now.
+    pub fn on_committed(&mut self, inode: InodeId) -> Option<(Staged, ClosedContent)> {
+        let stored = self.stored(inode)?;
+        let mtime = stored.mtime.filter(|_| !self.files[&inode].has_set_mtime);
+        Some((Staged { mtime, ..stored }, self.remove(inode)?))
+    }
+
+    /// A file's operation will commit no content.
+    pub fn forget(&mut self, inode: InodeId, journal: &mut Journal) {
+        if self.remove(inode).is_some() {
+            journal.remove(Key(Kind::Staged, inode.0, 0));
+        }
+    }
+
+    fn remove(&mut self, inode: InodeId) -> Option<ClosedContent> {
+        let (content, progress) = self.files.remove(&inode)?.content?;
+        self.bytes -= content.size();
+        self.counter(progress).into_iter().for_each(|count| *count -= 1);
+        Some(content)
+    }
+}

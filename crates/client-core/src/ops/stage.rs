@@ -1,0 +1,168 @@
+//! Stores the content of small files before their creates or truncations commit. A crash then leaves a new file whole
+//! or absent, and a rewritten one old or new.
+//!
+//! ```text
+//! close ──▶ Stage: the leader names a generation ──▶ the content is written ──▶ the batch commits it
+//! ```
+//! One round is in flight at a time, for all files that were closed when it began. A round waits for no lease and no
+//! other session, so the release of a lease may wait for it.
+
+use super::mount::Mount;
+use super::purpose::{Purpose, StoragePurpose};
+use super::request;
+use crate::error::ClientError;
+use crate::file::File;
+use crate::namespace::Wait;
+use crate::rpc::StorageRequest;
+use crate::sink::Timer;
+use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, LogIndex};
+use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, STAGED_BYTES_MAX};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::namespace::{Mutation, Outcome};
+
+pub(super) fn is_enabled(cx: &Mount) -> bool {
+    cx.metadata.cluster.has_level_3()
+}
+
+/// Whether a file's truncation to zero may be an asynchronous operation, which waits for the new content.
+pub(super) fn may_defer_truncation(cx: &Mount, inode: InodeId) -> bool {
+    is_enabled(cx) && !cx.log.changes(inode) && cx.files.get(inode).is_some_and(File::may_defer_truncation)
+}
+
+/// A file is being closed. Returns whether its create or truncation will commit all that was written to it.
+pub(super) fn on_close(cx: &mut Mount, inode: InodeId) -> bool {
+    let Some(file) = cx.files.get_mut(inode) else { return false };
+    if cx.staging.covers(inode, file.data.last_number()) {
+        return true;
+    }
+    let size = file.length();
+    let is_one_write = size <= cx.config.request_bytes.min(STAGED_BYTES_MAX) && file.data.dirty().bytes() == size;
+    // No limit refuses an asynchronous operation, and no caller would hear that the pool has refused the content.
+    let has_space = cx.space.is_granted(file, size);
+    if !(is_one_write && has_space && cx.staging.accepts(inode, size, cx.config.flush_bytes_in_flight)) {
+        return false;
+    }
+    let mut content = file.closed_content();
+    if cx.config.times_above {
+        // The kernel's time need not lie between the operation and now, which the leader assumes for the ctime.
+        content.mtime = None;
+    }
+    cx.staging.on_closed(inode, content, &mut cx.sink.journal);
+    true
+}
+
+/// Ends the wait for open files if this file cannot go on before its asynchronous operations are committed.
+pub(super) fn hurry_for(cx: &mut Mount, inode: InodeId) {
+    let is_held_up = |file: &File| {
+        !file.syncs().is_empty()
+            || !file.queue.is_idle()
+            || file.data.dirty().end() > cx.config.request_bytes
+            || cx.space.has_closers(inode)
+            || cx.buffer.is_under_pressure()
+    };
+    if cx.log.changes(inode) && cx.files.get(inode).is_some_and(is_held_up) {
+        cx.log.hurry();
+    }
+}
+
+/// Whether another host, a snapshot or the mount itself waits for all asynchronous operations.
+fn is_log_awaited(cx: &Mount) -> bool {
+    cx.is_draining()
+        || cx.is_recovering()
+        || cx.pause.holds_calls()
+        || cx.buffer.next_waiting().is_some()
+        || cx.log.len() >= cx.config.early_changes / 2
+        || cx.leases.table.draining().any(|inode| cx.log.changes(inode))
+}
+
+fn wait_of(cx: &Mount, inode: InodeId) -> Wait {
+    let may_write = || {
+        let is_written = cx.files.get(inode).is_some_and(|file| file.open.has_writers());
+        is_written && !cx.log.is_hurried(cx.staging.number_of(inode)) && !is_log_awaited(cx)
+    };
+    cx.staging.wait_of(inode, cx.now(), may_write)
+}
+
+/// How many of the queued operations may be sent now. A timer causes another look if time alone frees the next one.
+pub(super) fn sendable(cx: &mut Mount) -> usize {
+    loop {
+        let is_ready = |change: &&EarlyChange| change.empties().is_none_or(|inode| wait_of(cx, inode) == Wait::Nothing);
+        let count = cx.log.next_changes().take_while(is_ready).count();
+        let Some(inode) = cx.log.next_changes().nth(count).and_then(EarlyChange::empties) else { return count };
+        let wait = wait_of(cx, inode);
+        match wait {
+            Wait::Close(until) | Wait::Storage(until) if until > cx.now() => cx.sink.timer_at(until, Timer::Batch),
+            Wait::Storage(_) if cx.log.is_hurried(cx.staging.number_of(inode)) || is_log_awaited(cx) => {
+                // The file still has the bytes, and flushes them after the commit.
+                cx.staging.forget(inode, &mut cx.sink.journal);
+                continue;
+            }
+            Wait::Nothing | Wait::Round | Wait::Leader | Wait::Close(_) | Wait::Storage(_) => {}
+        }
+        return count;
+    }
+}
+
+/// Begins a round, unless one is in flight or no file waits for one. Returns whether it did.
+pub(super) fn begin_round(cx: &mut Mount) -> bool {
+    if cx.staging.is_in_round() || !cx.staging.has_content() {
+        return false;
+    }
+    let due = cx.staging.inodes().filter(|inode| wait_of(cx, *inode) == Wait::Round);
+    let inodes: Vec<InodeId> = due.take(EARLY_CHANGES_MAX).collect();
+    if inodes.is_empty() {
+        return false;
+    }
+    cx.staging.begin_round(&inodes);
+    request::mutate(cx, Mutation::Stage { inodes }, Purpose::Stage);
+    true
+}
+
+/// The leader has answered `Stage`.
+pub(super) fn on_announced(cx: &mut Mount, inodes: &[InodeId], result: &Result<Outcome, ClientError>) {
+    for inode in inodes.iter().copied() {
+        match result {
+            Ok(Outcome::Staged { generation }) => write(cx, inode, *generation),
+            Ok(_) | Err(_) => cx.staging.forget(inode, &mut cx.sink.journal),
+        }
+    }
+    request::send_chunks(cx);
+}
+
+fn write(cx: &mut Mount, inode: InodeId, generation: Generation) {
+    let Some(pieces) = cx.staging.begin_write(inode, generation, cx.sink.now()) else { return };
+    let (volume, index) = (cx.session.volume(), ChunkIndex(0));
+    let chunk = ChunkKey { volume: volume.family(), inode, generation, index, born: volume.snapshot };
+    let op = ChunkOp::Write { chunk, offset: 0, sums: Vec::new() };
+    let purpose = StoragePurpose::Stage(inode, generation);
+    // No other session knows the generation, so the write is not contended, whatever has become of the lease.
+    let write = StorageRequest::new(cx.session.group(inode, index), op, pieces, false, purpose);
+    cx.storage.start(&mut cx.sink.journal, write);
+}
+
+/// After a refusal, the file flushes its bytes once the operation is committed, and reports it if that fails too.
+pub(super) fn on_written(cx: &mut Mount, inode: InodeId, generation: Generation, is_stored: bool) {
+    cx.staging.on_written(inode, generation, is_stored, &mut cx.sink.journal);
+}
+
+/// An asynchronous operation was committed at `at`.
+pub(super) fn on_committed(cx: &mut Mount, change: &EarlyChange, at: LogIndex) {
+    let Some(inode) = change.empties() else { return };
+    let (adopted, is_cacheable) = (cx.staging.on_committed(inode), cx.leases.rights(inode).has(Rights::BUFFER_DATA));
+    let is_truncation = !matches!(change.mutation, Mutation::Create { .. });
+    match &adopted {
+        Some((staged, _)) => cx.names.adopt_staged(inode, staged),
+        // Only the leader knows the new generation.
+        None if is_truncation => cx.names.forget_attributes(inode, at),
+        None => return,
+    }
+    let Some(file) = cx.files.touch(inode).filter(|file| !file.is_gone()) else { return };
+    if is_truncation {
+        file.on_truncation_committed(at, adopted.is_some());
+    }
+    if let Some((staged, content)) = adopted {
+        file.on_adopted(&staged, &content, is_cacheable.then_some(&mut cx.pages));
+        cx.buffer.recount(file);
+    }
+}

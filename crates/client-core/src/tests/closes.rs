@@ -1,0 +1,329 @@
+//! What a crash of the host leaves of closed files: the old or the new content, and a new file whole or absent.
+
+use super::early::{ROOT, WRITE, early, make, rename};
+use super::world::{World, name};
+use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
+use holdfast_types::size::{KIB, MIB};
+use holdfast_types::{GroupId, InodeId};
+use holdfast_wire::metadata::Event;
+use holdfast_wire::namespace::{NewNode, SetAttributes, SetTime};
+use std::time::Duration;
+
+const SMALL: usize = 5000;
+const LARGE: usize = 2 * MIB as usize + 5000;
+
+/// What a name has if the host dies now.
+fn surviving(world: &World, text: &str) -> Option<Vec<u8>> {
+    world.service.entries.get(&(ROOT, name(text))).map(|(inode, _)| world.service.content(*inode))
+}
+
+/// Checks after each event of the next seconds that a crash would leave one of these, and in the end the last one.
+fn assert_always(world: &mut World, text: &str, allowed: &[Option<&[u8]>]) {
+    let until = world.now + Duration::from_secs(3);
+    while world.now < until {
+        let found = surviving(world, text);
+        assert!(allowed.contains(&found.as_deref()), "{text} has {:?} bytes", found.map(|bytes| bytes.len()));
+        world.happen();
+    }
+    assert!(surviving(world, text).as_deref() == allowed[allowed.len() - 1], "{text} lacks its last content");
+}
+
+fn write(world: &mut World, handle: HandleId, offset: usize, data: &[u8]) {
+    for (at, piece) in (offset..).step_by(64 * KIB as usize).zip(data.chunks(64 * KIB as usize)) {
+        world.write(handle, at as u64, piece.to_vec()).expect("written");
+    }
+}
+
+/// Returns whether `close` has waited.
+fn close(world: &mut World, handle: HandleId) -> bool {
+    let before = world.now;
+    world.ask(Call::Flush { handle }).expect("closed");
+    let has_waited = world.now > before;
+    world.ask(Call::Release { handle }).expect("released");
+    has_waited
+}
+
+fn create(world: &mut World, text: &str) -> (InodeId, HandleId) {
+    let (inode, handle) = make(world, text, NewNode::File, Some(WRITE));
+    (inode, handle.expect("opened"))
+}
+
+/// Creates, writes and closes a file. Returns it, and whether `close` has waited.
+fn put(world: &mut World, text: &str, data: &[u8]) -> (InodeId, bool) {
+    let (inode, handle) = create(world, text);
+    write(world, handle, 0, data);
+    (inode, close(world, handle))
+}
+
+fn open(world: &mut World, inode: InodeId) -> HandleId {
+    match world.ask(Call::Open { inode, mode: WRITE }) {
+        Ok(Reply::Opened { handle, .. }) => handle,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// A mount with the durable file "f", which it has open.
+fn with_file(data: &[u8]) -> (World, InodeId, HandleId) {
+    let mut world = early(1, false);
+    let (inode, _) = put(&mut world, "f", data);
+    world.run_for(Duration::from_secs(3));
+    let handle = open(&mut world, inode);
+    (world, inode, handle)
+}
+
+fn sync_root() -> Call {
+    Call::Fsync { inode: ROOT, handle: None, data_only: false }
+}
+
+#[test]
+fn a_small_new_file_is_whole_or_absent_and_its_close_does_not_wait() {
+    let (mut world, data) = (early(1, false), [7; SMALL]);
+    let (inode, has_waited) = put(&mut world, "f", &data);
+    assert!(!has_waited);
+    let (shown, mutations) = (world.stat(inode), world.service.mutations);
+    assert_always(&mut world, "f", &[None, Some(&data)]);
+    assert_eq!((world.service.mutations - mutations, world.sent_chunks), (2, 1), "no size commit follows the create");
+    for found in [world.stat(inode), world.service.inodes[&inode].attributes.clone()] {
+        assert_eq!((found.size, found.mtime, found.ctime), (shown.size, shown.mtime, shown.ctime));
+    }
+    assert_eq!(world.core.buffered_bytes(), 0);
+}
+
+#[test]
+fn a_new_file_that_cannot_commit_with_its_create_is_durable_after_close() {
+    // Its size, the offset of its bytes, and how long it stays open.
+    for (size, offset, open_ms) in [(LARGE, 0, 0), (SMALL, 100_000, 0), (SMALL, 0, 300)] {
+        let mut world = early(1, false);
+        let (_, handle) = create(&mut world, "f");
+        write(&mut world, handle, offset, &vec![7; size]);
+        world.run_for(Duration::from_millis(open_ms));
+        assert!(close(&mut world, handle));
+        assert_always(&mut world, "f", &[Some(&[vec![0; offset], vec![7; size]].concat())]);
+    }
+}
+
+#[test]
+fn a_create_waits_for_the_close_but_not_while_a_call_waits_for_it() {
+    let mut world = early(1, false);
+    let (_, handle) = create(&mut world, "f");
+    write(&mut world, handle, 0, &[7; SMALL]);
+    world.run_for(Duration::from_millis(50));
+    assert_eq!(surviving(&world, "f"), None);
+    let before = world.now;
+    world.ask(sync_root()).expect("synced");
+    assert!(world.now.since(before) < Duration::from_millis(5) && surviving(&world, "f").is_some());
+}
+
+#[test]
+fn later_changes_of_names_do_not_overtake_a_new_files_content() {
+    let (mut world, data) = (early(1, false), [7; SMALL]);
+    put(&mut world, "temporary", &data);
+    world.at_once(rename((ROOT, "temporary"), (ROOT, "f"))).expect("renamed");
+    world.at_once(Call::Unlink { parent: ROOT, name: name("first") }).expect("removed");
+    world.run_until("the removal", |world| surviving(world, "first").is_none());
+    assert_always(&mut world, "f", &[Some(&data)]);
+}
+
+#[test]
+fn fsync_of_a_directory_makes_the_files_that_were_closed_before_it_whole() {
+    let (mut world, data) = (early(1, false), [7; SMALL]);
+    // The kernel releases a handle some time after `close` has returned.
+    let (_, handle) = create(&mut world, "f");
+    write(&mut world, handle, 0, &data);
+    world.at_once(Call::Flush { handle }).expect("closed");
+    world.ask(sync_root()).expect("synced");
+    assert_always(&mut world, "f", &[Some(&data)]);
+}
+
+#[test]
+fn writes_after_the_close_of_a_duplicate_are_kept() {
+    for pause_us in (0..3_000).step_by(100) {
+        let mut world = early(1, false);
+        let (inode, handle) = create(&mut world, "f");
+        write(&mut world, handle, 0, b"one two");
+        world.at_once(Call::Flush { handle }).expect("closed");
+        world.start(sync_root());
+        world.run_for(Duration::from_micros(pause_us));
+        write(&mut world, handle, 4, b"three");
+        close(&mut world, handle);
+        assert_always(&mut world, "f", &[None, Some(b"one three")]);
+        let handle = open(&mut world, inode);
+        assert_eq!(world.read(handle, 0, 100).expect("read"), b"one three");
+    }
+}
+
+#[test]
+fn the_last_of_a_write_and_a_set_time_decides_the_mtime() {
+    for writes_last in [false, true] {
+        let mut world = early(1, false);
+        let (inode, handle) = create(&mut world, "f");
+        write(&mut world, handle, 0, b"one");
+        let mtime = Some(SetTime::At(holdfast_types::Timestamp { seconds: 5, nanos: 6 }));
+        world.at_once(Call::SetAttributes { inode, set: SetAttributes { mtime, ..Default::default() } }).expect("set");
+        if writes_last {
+            write(&mut world, handle, 3, b"two");
+        }
+        assert!(!close(&mut world, handle));
+        let shown = world.stat(inode).mtime;
+        assert_eq!(shown.seconds != 5, writes_last);
+        world.run_for(Duration::from_secs(3));
+        assert_eq!((world.stat(inode).mtime, world.service.inodes[&inode].attributes.mtime), (shown, shown));
+    }
+}
+
+#[test]
+fn a_small_file_that_is_rewritten_in_a_loop_is_never_empty() {
+    let (mut world, inode, first) = with_file(&[0; SMALL]);
+    close(&mut world, first);
+    let content = |round: u8| vec![round; SMALL - usize::from(round)];
+    let ask = |world: &mut World, call: Call| {
+        let id = world.start(call);
+        world.run_until("the reply", |world| {
+            let found = surviving(world, "f").expect("it has its name");
+            assert!(found.first().is_some_and(|round| found == content(*round)), "it has {} bytes", found.len());
+            world.completed.contains_key(&id)
+        });
+        world.wait(id).expect("done")
+    };
+    for round in 1..=20 {
+        let handle = open(&mut world, inode);
+        let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        ask(&mut world, Call::SetAttributes { inode, set });
+        assert_eq!((world.stat(inode).size, world.read(handle, 0, 100)), (0, Ok(Vec::new())));
+        ask(&mut world, Call::Write { handle, offset: 0, data: content(round).into(), clear_set_ids: false });
+        assert!(!close(&mut world, handle));
+    }
+    assert_always(&mut world, "f", &[Some(&content(19)), Some(&content(20))]);
+    assert_eq!(world.stat(inode).generation, world.service.inodes[&inode].attributes.generation);
+}
+
+#[test]
+fn fsync_commits_a_truncation_and_later_writes_go_to_the_new_generation() {
+    let (mut world, inode, handle) = with_file(&[1; SMALL]);
+    let (set, sync) = (
+        SetAttributes { size: Some(0), ..SetAttributes::default() },
+        Call::Fsync { inode, handle: None, data_only: true },
+    );
+    world.at_once(Call::SetAttributes { inode, set }).expect("truncated");
+    world.ask(sync.clone()).expect("synced");
+    assert_eq!(surviving(&world, "f"), Some(Vec::new()));
+    write(&mut world, handle, 2, b"new");
+    world.ask(sync).expect("synced");
+    assert_always(&mut world, "f", &[Some(b"\0\0new")]);
+}
+
+#[test]
+fn a_truncated_file_that_cannot_commit_with_its_content_has_that_after_close() {
+    for (size, cut_to) in [(LARGE, 0), (SMALL, 100)] {
+        let (mut world, inode, handle) = with_file(&[1; SMALL]);
+        let set = SetAttributes { size: Some(cut_to as u64), ..SetAttributes::default() };
+        world.ask(Call::SetAttributes { inode, set }).expect("truncated");
+        // A shell closes a duplicate before the program writes.
+        world.ask(Call::Flush { handle }).expect("closed");
+        write(&mut world, handle, cut_to, &vec![2; size]);
+        close(&mut world, handle);
+        assert_always(&mut world, "f", &[Some(&[vec![1; cut_to], vec![2; size]].concat())]);
+    }
+}
+
+#[test]
+fn a_file_that_is_changed_in_place_is_old_or_new_and_close_waits_only_for_several_writes() {
+    let block = MIB as usize;
+    // The writes as offset and length, and whether `close` waits.
+    let cases: [(&[(usize, usize)], bool); 6] = [
+        (&[(10, 100)], false),
+        (&[(LARGE, 100), (LARGE + 100, 100)], false),
+        (&[(10, 100), (5000, 100)], true),
+        (&[(block - 50, 100)], true),
+        (&[(LARGE - 50, 100)], true),
+        (&[(0, block + 100)], true),
+    ];
+    for (writes, waits) in cases {
+        let old = vec![1; LARGE];
+        let (mut new, (mut world, _, handle)) = (old.clone(), with_file(&old));
+        for &(offset, length) in writes {
+            write(&mut world, handle, offset, &vec![2; length]);
+            new.resize(new.len().max(offset + length), 0);
+            new[offset..offset + length].fill(2);
+        }
+        assert_eq!(close(&mut world, handle), waits, "{writes:?}");
+        assert_always(&mut world, "f", &[Some(&old), Some(&new)]);
+    }
+}
+
+#[test]
+fn a_closed_file_is_old_or_new_whenever_the_worker_is_killed() {
+    let data = [7; SMALL];
+    let story = |world: &mut World| {
+        let (inode, _) = put(world, "f", &data);
+        assert_always(world, "f", &[None, Some(&data)]);
+        let (handle, set) = (open(world, inode), SetAttributes { size: Some(0), ..SetAttributes::default() });
+        world.ask(Call::SetAttributes { inode, set }).expect("truncated");
+        write(world, handle, 0, b"new");
+        close(world, handle);
+        assert_always(world, "f", &[Some(&data), Some(b"new")]);
+    };
+    let mut whole = early(8, true);
+    let begun = whole.effects;
+    story(&mut whole);
+    for moment in 0..whole.effects - begun {
+        for after in [None, Some(moment % 7)] {
+            let mut world = early(8, true);
+            (world.killed_at, world.killed_after) = (Some(begun + moment), after);
+            story(&mut world);
+            assert!(world.lives > 0, "killed at {moment}");
+        }
+    }
+}
+
+#[test]
+fn a_recall_and_a_snapshot_find_closed_files_whole_and_do_not_wait_for_open_ones() {
+    for event in [Event::StopCaching, Event::Pause] {
+        let (mut world, data) = (early(1, false), [7; SMALL]);
+        let before = world.now;
+        create(&mut world, "open");
+        put(&mut world, "f", &data);
+        match event {
+            Event::Pause => world.service.snapshot = Some((1, event)),
+            _ => {
+                world.service.events.push((1, event));
+                world.run_until("the recall", |w| w.notices.iter().any(|n| matches!(n, Notice::StopCaching { .. })));
+                world.step(Input::Invalidated { event: 1 });
+            }
+        }
+        world.run_until("the drain", |world| world.service.stopped.is_some() || world.service.confirmed == 1);
+        assert!(world.now.since(before) < Duration::from_millis(100));
+        assert_eq!(surviving(&world, "f").as_deref(), Some(&data[..]));
+    }
+}
+
+#[test]
+fn content_that_storage_refuses_is_reported_lost() {
+    let mut world = early(1, false);
+    let (inode, has_waited) = put(&mut world, "f", &[7; SMALL]);
+    assert!(!has_waited);
+    world.service.full = true;
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
+}
+
+#[test]
+fn an_unavailable_group_holds_up_other_syncs_only_for_a_while() {
+    let (mut world, data) = (early(1, false), [7; SMALL]);
+    let (inode, _) = put(&mut world, "f", &data);
+    let group: GroupId = world.core.mount().session.group(inode, holdfast_types::ChunkIndex(0));
+    world.service.stuck = Some(group);
+    world.run_for(Duration::from_secs(20));
+    assert_eq!(surviving(&world, "f"), None, "nothing waits for the create");
+    world.ask(sync_root()).expect("synced");
+    world.service.stuck = None;
+    world.run_until("the flush", |world| surviving(world, "f").as_deref() == Some(&data[..]));
+}
+
+#[test]
+fn below_level_3_nothing_is_staged_and_close_does_not_wait() {
+    let mut world = early(1, false);
+    world.service.map.feature_level = 2;
+    world.core.mount().metadata.cluster.map_mut().feature_level = 2;
+    assert!(!put(&mut world, "f", &[7; SMALL]).1);
+    assert_always(&mut world, "f", &[None, Some(&[]), Some(&[7; SMALL])]);
+}
