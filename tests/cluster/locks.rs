@@ -264,8 +264,9 @@ fn signals_and_unmounts_work_during_an_outage() {
     let variants =
         [("", Signal::INT), ("signal.signal(signal.SIGINT, signal.SIG_DFL)", Signal::INT), ("", Signal::KILL)];
     // Each process creates its file in its own directory: one that waits for another's directory lock in the kernel
-    // cannot be killed first.
-    (0..variants.len()).for_each(|n| std::fs::create_dir(paths[1].join(format!("v{n}"))).expect("made"));
+    // cannot be killed first. The other mount makes the directories: a mount holds the write lease on a directory that
+    // it has made, and would create the file without a server.
+    (0..variants.len()).for_each(|n| std::fs::create_dir(paths[0].join(format!("v{n}"))).expect("made"));
     let mut waiting = Vec::new();
     for call in calls {
         for (n, (before, signal)) in variants.into_iter().enumerate() {
