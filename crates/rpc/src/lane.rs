@@ -408,6 +408,9 @@ impl Driver {
             return Local::Useless;
         }
         let attempt = async {
+            if !local::is_on_this_host(address).await {
+                return Err(ConnectError::Address { address: address.to_string(), reason: "it is not on this host" });
+            }
             let stream = local::dial(identity, server, port).await?;
             Connection::introduce(stream, shared.clone(), Side::Dialled(*expected)).await
         };

@@ -14,6 +14,8 @@ use std::sync::Arc;
 const ALPN: &[u8] = b"holdfast/1";
 /// The ALPN name of the local socket, which switches to clear text after the handshake.
 const ALPN_LOCAL: &[u8] = b"holdfast/1/local";
+/// The same, but the server names its user before the switch. Releases up to 0.2.0 refuse it.
+pub(crate) const ALPN_LOCAL_NAMED: &[u8] = b"holdfast/1/local-named";
 
 /// The TLS configurations of one identity, built once.
 pub(crate) struct Configs {
@@ -21,6 +23,7 @@ pub(crate) struct Configs {
     pub server: Arc<ServerConfig>,
     /// For the local socket. Its own ALPN name keeps it from being confused with the network protocol.
     pub local_client: Arc<ClientConfig>,
+    pub local_named_client: Arc<ClientConfig>,
     pub local_server: Arc<ServerConfig>,
     pub quic_client: Arc<QuicClientConfig>,
     pub quic_server: Arc<QuicServerConfig>,
@@ -59,7 +62,10 @@ impl Configs {
 
         let (mut local_client, mut local_server) = (client.clone(), server.clone());
         local_client.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
-        local_server.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
+        local_server.alpn_protocols = vec![ALPN_LOCAL.to_vec(), ALPN_LOCAL_NAMED.to_vec()];
+        let mut local_named_client = client.clone();
+        local_named_client.alpn_protocols = vec![ALPN_LOCAL_NAMED.to_vec()];
+        let local_named_client = Arc::new(local_named_client);
 
         // Both fail only without the cipher suite for initial packets, which `provider` includes.
         let suite = |_| IdentityError::Tls(rustls::Error::General("no cipher suite for QUIC".into()));
@@ -69,7 +75,17 @@ impl Configs {
         (client.enable_secret_extraction, server.enable_secret_extraction) = (true, true);
         let (client, server) = (Arc::new(client), Arc::new(server));
         let (local_client, local_server) = (Arc::new(local_client), Arc::new(local_server));
-        Ok(Self { client, server, local_client, local_server, quic_client, quic_server, keyring, secret })
+        Ok(Self {
+            client,
+            server,
+            local_client,
+            local_named_client,
+            local_server,
+            quic_client,
+            quic_server,
+            keyring,
+            secret,
+        })
     }
 
     /// Returns a QUIC endpoint configuration whose stateless reset key survives restarts.
