@@ -16,7 +16,7 @@ pub struct Engine {
 impl Engine {
     /// The process that has this id now. `None` if it is outside our process namespace.
     pub fn of(pid: i32) -> Option<Self> {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let stat = holdfast_mounts::read_proc(format!("/proc/{pid}/stat")).ok()?;
         // The name may contain any character. After it, the state is field 3 and the start time field 22 (proc(5)).
         let (_, rest) = stat.rsplit_once(") ")?;
         let started = rest.split(' ').nth(22 - 3)?.parse().ok()?;
@@ -36,7 +36,7 @@ impl Engine {
     /// Whether a thread is the engine's, or belongs to a child that runs the engine's program: older engines copy files
     /// in such children.
     pub fn runs(self, thread: u32) -> bool {
-        let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+        let status = holdfast_mounts::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<i32>().ok());
         let program =
             |process: i64| std::fs::metadata(format!("/proc/{process}/exe")).ok().map(|file| (file.dev(), file.ino()));

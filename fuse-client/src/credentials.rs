@@ -3,7 +3,7 @@
 //! They are read from `/proc` while the thread waits for its reply, and only if the reply depends on them. A thread
 //! that is not visible there (it runs in another PID namespace) has only the user and group that its request names, and
 //! is privileged only if that is root. On a mount that allows id mappings most requests name neither, so only a
-//! mount in the initial PID namespace allows them.
+//! mount in the initial PID namespace allows them. A caller that is still unknown has no privilege, and is squashed.
 //!
 //! A request does not say which mount it came through, and an idmapped mount shows a file under other ids. A caller
 //! counts as a file's owner or as a member of its group if it is that through any mount that it can see, since it could
@@ -41,7 +41,7 @@ pub struct Credentials {
 impl Credentials {
     /// Reads the credentials of a caller that is waiting for a reply.
     pub fn of(caller: Caller) -> Self {
-        let read = |process: &str, file: &str| std::fs::read_to_string(format!("/proc/{process}/{file}")).ok();
+        let read = |process: &str, file: &str| holdfast_mounts::read_proc(format!("/proc/{process}/{file}")).ok();
         let thread = caller.pid.to_string();
         let Some(mut found) = read(&thread, "status").and_then(|status| Self::parse(&status, caller)) else {
             let ids = [caller.uid, caller.gid].map(|id| Vec::from_iter((id != Caller::UNKNOWN_ID).then_some(id)));
@@ -66,9 +66,9 @@ impl Credentials {
         [uid, Caller::UNKNOWN_ID].contains(&caller.uid).then_some(found)
     }
 
-    /// Whether the caller's user is root.
-    pub fn is_root(&self) -> bool {
-        self.ids[USERS].contains(&0)
+    /// Whether the caller's user is root, or unknown. Root squash applies to both.
+    pub fn may_be_root(&self) -> bool {
+        self.ids[USERS].is_empty() || self.ids[USERS].contains(&0)
     }
 
     /// Whether the caller has a capability in the mount's user namespace.
@@ -142,6 +142,23 @@ mod tests {
         assert!(!found.has(Capability::ActAsOwner));
         assert_eq!([0, 1009, 1010, 2000].map(|uid| found.acts_as_owner(uid, None)), [false, true, false, true]);
         assert_eq!([9, 10, 50].map(|stored| shown(mapping, stored)), [Some(1009), None, Some(2000)]);
+    }
+
+    #[test]
+    fn a_name_that_is_not_utf_8_does_not_hide_the_caller() {
+        let found = std::thread::spawn(|| {
+            std::fs::write("/proc/thread-self/comm", b"cut-\xd0").expect("renamed");
+            let link = std::fs::read_link("/proc/thread-self").expect("a link");
+            let pid = link.file_name().and_then(|name| name.to_str()?.parse().ok()).expect("a thread id");
+            Credentials::of(Caller { uid: Caller::UNKNOWN_ID, gid: Caller::UNKNOWN_ID, pid })
+        });
+        assert_eq!(found.join().expect("no panic").ids[USERS], [rustix::process::geteuid().as_raw()]);
+    }
+
+    #[test]
+    fn an_unknown_caller_is_squashed() {
+        let may_be_root = |uid| Credentials::of(Caller { uid, gid: 0, pid: 0 }).may_be_root();
+        assert_eq!([0, 1000, Caller::UNKNOWN_ID].map(may_be_root), [true, false, true]);
     }
 
     #[test]

@@ -105,7 +105,7 @@ impl<S> Gated<S> {
 
 /// Whether a thread belongs to a child of this worker, such as the one that makes the kernel write its pages back.
 fn is_helper(thread: u32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).unwrap_or_default();
+    let status = holdfast_mounts::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
     status.lines().any(|line| line.strip_prefix("PPid:").is_some_and(|id| id.trim().parse() == Ok(std::process::id())))
 }
 

@@ -175,7 +175,7 @@ fn users(device: &str) -> Vec<i32> {
 
 fn uses(process: &Path, device: &str) -> bool {
     // Bind mounts share the device number, but each has its own mount id in each namespace.
-    let mounts = std::fs::read_to_string(process.join("mountinfo")).unwrap_or_default();
+    let mounts = holdfast_mounts::read_proc(process.join("mountinfo")).unwrap_or_default();
     let mounts: BTreeSet<&str> = mounts
         .lines()
         .filter_map(|line| {
@@ -188,7 +188,7 @@ fn uses(process: &Path, device: &str) -> bool {
         return false;
     }
     let opened = std::fs::read_dir(process.join("fdinfo")).into_iter().flatten().flatten().any(|entry| {
-        let info = std::fs::read_to_string(entry.path()).unwrap_or_default();
+        let info = holdfast_mounts::read_proc(entry.path()).unwrap_or_default();
         let of = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
         of.is_some_and(|id| mounts.contains(id.trim()))
     });

@@ -16,7 +16,8 @@
 //!   until one can.
 //! * If a mount must end and no worker can shut it down cleanly, a last worker unmounts it and quarantines the unsent
 //!   writes.
-//! * If the supervisor dies, its worker is killed. The mount is then dead, and mounting again repairs it.
+//! * If the supervisor dies, its worker is killed and the watchdog aborts the connection. The mount is then dead, and
+//!   mounting again repairs it.
 
 mod keeper;
 mod rings;
@@ -376,14 +377,14 @@ async fn hung_up(signal: &mut Option<tokio::signal::unix::Signal>) -> Option<()>
 
 /// Whether this process was started with `SIGHUP` ignored.
 fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let status = holdfast_mounts::read_proc("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
 /// Whether a process runs no more user code. Some of its threads may still be in the kernel.
 fn has_ended(process: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
+    let stat = holdfast_mounts::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
     // The name in parentheses may contain any character.
     stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
 }

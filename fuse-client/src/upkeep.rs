@@ -22,7 +22,11 @@ const CACHE_TRIM_EVERY: u64 = 3;
 /// Cancels interrupted calls and drops pages that have no lease.
 pub(crate) async fn sweep<V: Volume>(fs: Shared<V>) {
     loop {
-        fs.sweep_interrupted();
+        if fs.needs_sweep() {
+            // On some kernels, reading a caller's state waits for its `exec`, which may wait for this runtime.
+            let fs = fs.clone();
+            crate::pool::run(move || fs.sweep_interrupted());
+        }
         fs.sweep_cache();
         if fs.needs_sweep() || timeout_at(next_beat(IDLE_SWEEP_INTERVAL), fs.sweep_requested()).await.is_ok() {
             sleep(SWEEP_INTERVAL).await;

@@ -10,7 +10,7 @@ pub mod gate;
 mod process;
 mod table;
 
-pub use process::{is_served, sees_all_processes, supervisors};
+pub use process::{is_served, read_proc, sees_all_processes, supervisors};
 pub use table::{
     BLOCK_TYPE, Mounted, TYPE, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of,
     seen_through,

@@ -13,6 +13,15 @@ pub fn sees_all_processes() -> bool {
     std::fs::read_link("/proc/self/ns/pid").is_ok_and(|to| to == Path::new(OF_THE_HOST))
 }
 
+/// Reads a file of `/proc`. The names of threads and paths in it are bytes, which need not be UTF-8: Linux cuts a
+/// thread's name even inside a character. Such bytes are replaced, and every separator and number stays as it is.
+///
+/// # Errors
+/// Those of opening and reading the file.
+pub fn read_proc(path: impl AsRef<Path>) -> std::io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
+}
+
 /// Whether a visible process serves a volume at a mount point. That includes one that is still flushing after an
 /// unmount.
 pub fn is_served(volume: &str, point: &Path) -> bool {

@@ -43,7 +43,7 @@ impl Callers {
 /// Whether this process is root, and `/proc` shows its own PID namespace.
 fn can_inspect() -> bool {
     static CAN: LazyLock<bool> = LazyLock::new(|| {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let status = holdfast_mounts::read_proc("/proc/self/status").unwrap_or_default();
         let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap_or_default();
         u64::from_str_radix(effective.trim(), 16).is_ok_and(|set| set & TRACE_CAPABILITY != 0)
             && std::fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == &*std::process::id().to_string())

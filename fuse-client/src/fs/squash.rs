@@ -58,7 +58,7 @@ impl<V: Volume> FileSystem<V> {
         }
         let (mut needs, caller) = (needs(&call), reply.caller());
         let is_root = caller.uid == 0
-            || (caller.uid == Caller::UNKNOWN_ID && !needs.is_empty() && Credentials::of(caller).is_root());
+            || (caller.uid == Caller::UNKNOWN_ID && !needs.is_empty() && Credentials::of(caller).may_be_root());
         // The kernel has checked the others, and the service has no rule about reading.
         needs.retain(|(_, need)| is_root || !matches!(need, Need::Bits(READ | SEARCH)));
         check(self, reply, Guarded { call, patience, is_root, needs, then });

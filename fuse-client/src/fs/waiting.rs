@@ -53,6 +53,8 @@ struct Request {
     /// When the current call began.
     begun: Instant,
     interrupted: Option<Instant>,
+    /// A sweep is reading its caller's state, and may be blocked there.
+    is_inspected: bool,
 }
 
 impl Request {
@@ -61,7 +63,7 @@ impl Request {
         self.interrupted.is_some() || !matches!(self.patience, Patience::Long | Patience::None)
     }
 
-    /// Whether to cancel it now.
+    /// Whether to cancel it now. May block while the caller is in `exec`, which may wait for this request.
     fn is_over(&self) -> bool {
         match self.patience {
             Patience::Short if self.begun.elapsed() >= SHORT => return true,
@@ -69,6 +71,11 @@ impl Request {
             Patience::LongUnlessKilled if self.begun.elapsed() >= SHORT && was_killed(self.pid) => return true,
             _ => {}
         }
+        self.is_ended_by_signal()
+    }
+
+    /// Whether a signal cancels it now. Never waits for the caller.
+    fn is_ended_by_signal(&self) -> bool {
         let Some(since) = self.interrupted.map(|at| at.elapsed()) else { return false };
         if self.patience == Patience::None || since >= INTERRUPT_PATIENCE {
             return true;
@@ -113,7 +120,15 @@ impl Waiting {
         let mut state = lock(&self.state);
         let early = !state.early.is_empty() && state.early.remove(&unique);
         let begun = Instant::now();
-        let fresh = Request { pid, calls: 0, call: None, patience: Patience::Long, begun, interrupted: None };
+        let fresh = Request {
+            pid,
+            calls: 0,
+            call: None,
+            patience: Patience::Long,
+            begun,
+            interrupted: None,
+            is_inspected: false,
+        };
         state.requests.entry(unique).or_insert(fresh);
         let request = state.change(unique, |request| {
             request.calls += 1;
@@ -126,7 +141,7 @@ impl Waiting {
         if request.is_some_and(|request| request.is_watched()) {
             self.watch_begun.notify_one();
         }
-        request.is_some_and(|request| request.interrupted.is_some() && request.is_over())
+        request.is_some_and(|request| request.is_ended_by_signal())
     }
 
     /// Records the call's id. A request's calls are sequential, so the highest id is the current call.
@@ -177,19 +192,33 @@ impl Waiting {
         };
         drop(state);
         self.watch_begun.notify_one();
-        request.call.filter(|_| request.is_over())
+        request.call.filter(|_| request.is_ended_by_signal())
     }
 
-    /// Calls that have waited long enough, or whose callers are being killed.
+    /// Calls that have waited long enough, or whose callers are being killed. May block on a caller, which other
+    /// threads then skip.
     pub fn overdue(&self) -> Vec<CallId> {
-        let watched: Vec<Request> = {
+        let watched: Vec<u64> = {
             let state = lock(&self.state);
             if state.watched == 0 {
                 return Vec::new();
             }
-            state.requests.values().filter(|request| request.is_watched()).copied().collect()
+            state.requests.iter().filter(|(_, request)| request.is_watched()).map(|(unique, _)| *unique).collect()
         };
-        watched.into_iter().filter(Request::is_over).filter_map(|request| request.call).collect()
+        watched.into_iter().filter_map(|unique| self.inspect(unique)).collect()
+    }
+
+    /// Returns a request's call if it is overdue.
+    fn inspect(&self, unique: u64) -> Option<CallId> {
+        let request = {
+            let mut state = lock(&self.state);
+            let request = state.requests.get_mut(&unique).filter(|request| !request.is_inspected)?;
+            request.is_inspected = true;
+            *request
+        };
+        let is_over = request.is_over();
+        lock(&self.state).change(unique, |request| request.is_inspected = false);
+        request.call.filter(|_| is_over)
     }
 }
 
@@ -213,7 +242,7 @@ fn pending(pid: u32) -> Pending {
     if pid == 0 {
         return Pending::Other;
     }
-    match std::fs::read_to_string(format!("/proc/{pid}/status")) {
+    match holdfast_mounts::read_proc(format!("/proc/{pid}/status")) {
         Ok(status) => pending_in(&status),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Pending::Kill,
         Err(_) => Pending::Other,
@@ -303,6 +332,18 @@ mod tests {
         waiting.end(1);
         let state = lock(&waiting.state);
         assert_eq!((state.requests.len(), state.watched), (0, 0));
+    }
+
+    #[test]
+    fn a_sweep_that_is_blocked_on_one_caller_holds_up_no_other() {
+        let waiting = Waiting::default();
+        for unique in [1, 2] {
+            waiting.begin(unique, GONE, Patience::Long);
+            waiting.started(unique, CallId(unique));
+            waiting.interrupted(unique);
+        }
+        lock(&waiting.state).change(1, |request| request.is_inspected = true);
+        assert_eq!(waiting.overdue(), [CallId(2)]);
     }
 
     #[test]
