@@ -73,6 +73,10 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::HelmHook(hook) => runtime::start(None)?.block_on(helm::run(hook)),
         Command::Top(top) => runtime::start(None)?.block_on(top::run(top)),
         Command::Sync { paths } => sync::run(paths),
+        Command::Watchdog { detached } => {
+            holdfast_fuse_client::watchdog(detached).context("the mount's watchdog failed")?;
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)

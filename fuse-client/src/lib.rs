@@ -47,6 +47,7 @@ mod sync;
 mod syncfs;
 mod upkeep;
 mod volume;
+mod watchdog;
 
 pub use aftermath::give_up;
 pub use cache::Invalidator;
@@ -59,3 +60,4 @@ pub use options::{OptionError, Options, Quarantine};
 pub use run::{Ready, Running, run, run_supervised};
 pub use supervisor::{Keeper, supervise};
 pub use syncfs::{SYNCFS_SUBCOMMAND, sync_mount, syncfs};
+pub use watchdog::{WATCHDOG_SUBCOMMAND, watchdog};

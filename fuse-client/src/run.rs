@@ -132,12 +132,22 @@ async fn mount_or_go_on(
     let served = match begun.await.flatten() {
         Ok(mounted) => {
             health.uses(&mounted.session);
+            if let (Some(keeper), Some(device)) = (&keeper, mounted.mount.device()) {
+                start_watchdog(keeper.pid(), device.to_owned()).await;
+            }
             ready(mounted.mount.point(), telemetry);
             reporting(&client, keeper.as_deref(), serve(&config, fs, notices, &health, stopped, mounted)).await
         }
         Err(error) => Err(error),
     };
     end(client, &health, served, keeper.as_deref()).await
+}
+
+/// A mount also works without its watchdog.
+async fn start_watchdog(supervisor: u32, device: String) {
+    if let Ok(Err(error)) = apart(move || crate::watchdog::start(supervisor, &device)).await {
+        tracing::info!(%error, "cannot start the watchdog; if this mount is killed, it may need `umount -f`");
+    }
 }
 
 /// Opens the session, with a recovery journal if the mount is supervised. Makes the mount of a snapshot read-only.

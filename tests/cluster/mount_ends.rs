@@ -1,7 +1,7 @@
 //! What an unmount or the death of a mount's process leaves behind, and what it does not wait for.
 
 use crate::fsck::fsck;
-use holdfast_tests::{Cluster, Options, can_mount, until};
+use holdfast_tests::{Cluster, Options, Told, can_mount, until};
 use rustix::process::Signal;
 use std::fs::File;
 use std::io::Write;
@@ -123,4 +123,47 @@ fn an_orphan_survives_failover_and_is_freed_with_its_host() {
     .expect("fsck is clean, and the orphan is gone");
     assert_eq!(std::fs::read(at.join("stays")).expect("read"), vec![1; MIB]);
     cluster.mounted(mount).unmount().expect("unmounts");
+}
+
+/// Dirties every page of a mapping for each line.
+const MAPPED_WRITER: &str = "
+import mmap, os, sys
+view = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0)
+for _ in sys.stdin:
+    for at in range(4096, len(view), 4096): view[at] = 1
+    print('dirty', flush=True)
+";
+
+/// Whether a thread of a process is invalidating the kernel's cache.
+fn invalidates(process: i32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let mut stacks = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stack")).ok());
+    stacks.any(|stack| stack.contains("invalidate_inode_pages2"))
+}
+
+#[test]
+fn a_mount_that_is_killed_while_it_drops_dirty_pages_ends() {
+    if !can_mount("mount_ends::a_mount_that_is_killed_while_it_drops_dirty_pages_ends", &["python3"]) {
+        return;
+    }
+    let small = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&small).expect("a healthy cluster");
+    let mounts = [cluster.mount().expect("mounted"), cluster.mount().expect("mounted")];
+    let [ours, theirs] = mounts.map(|mount| cluster.mounted(mount).path().join("f"));
+    std::fs::write(&ours, vec![0; 16 * MIB]).expect("written");
+    let mut writer = Told::new(MAPPED_WRITER, &ours);
+    assert_eq!(writer.ask("go"), "dirty");
+    // Another host's write makes the worker drop the pages, each of which waits for the worker's reply.
+    let mut other = std::process::Command::new("dd");
+    other.args(["if=/dev/zero", "count=1", "conv=notrunc", "status=none"]).arg(format!("of={}", theirs.display()));
+    let mut other = other.spawn().expect("runs");
+    let worker = cluster.mounted(mounts[0]).process().worker().expect("a worker");
+    until("an invalidation", LIMIT, || {
+        anyhow::ensure!(invalidates(worker), "none runs");
+        Ok(())
+    })
+    .expect("it begins");
+    cluster.mounted(mounts[0]).process().kill().expect("no thread is left");
+    assert!(holdfast_tests::command::shell(&format!("touch '{}'", ours.display()), LIMIT).is_err());
+    other.kill().and_then(|()| other.wait()).expect("it ends");
 }

@@ -5,9 +5,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use holdfast_tests::command::{must, repository};
+use holdfast_tests::command::repository;
 use holdfast_tests::{Cluster, Options, Told, can_mount};
-use rustix::process::Signal;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -36,12 +35,7 @@ fn a_database_is_taken_over_from_a_dead_host(cluster: &mut Cluster, mounts: [usi
     }
     assert_eq!(second.ask("insert into t values(0)"), "unable to open database file");
     assert_eq!(first.ask("insert into t values(2)"), "[]");
-    let dying = cluster.mounted(mounts[0]);
-    dying.process().signal(Signal::KILL).expect("the host dies");
-    // Aborts the connection. A killed worker that was dropping the index's dirty pages would wait in the kernel for
-    // ever.
-    must(Command::new("umount").args(["-c", "-f", "-l"]).arg(dying.path()), LIMIT).expect("aborted");
-    dying.kill().expect("it is gone");
+    cluster.mounted(mounts[0]).kill().expect("the host dies");
     assert_eq!(second.ask("insert into t values(3)"), "[]");
     assert_eq!(second.ask("select k from t"), "[(1,), (2,), (3,)]");
 }

@@ -90,6 +90,13 @@ pub enum Command {
         /// A file or directory of each mount to sync. Default: all mounts.
         paths: Vec<PathBuf>,
     },
+    /// Abort a mount's FUSE connection when its supervisor ends. Used internally by the mount.
+    #[command(name = holdfast_fuse_client::WATCHDOG_SUBCOMMAND, hide = true)]
+    Watchdog {
+        /// This process has left the mount's process tree.
+        #[arg(long)]
+        detached: bool,
+    },
     /// Flush the kernel's write-back cache for a mount. Used internally by the mount.
     #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]
     Syncfs {
