@@ -3,6 +3,7 @@
 //! Run them with `cargo xtask test --only cluster`, as root, because power cuts need loop devices.
 
 mod admin_output;
+mod attribute_races;
 mod backup;
 mod bad_input;
 mod certificates;

@@ -60,6 +60,8 @@ pub struct Config {
     pub relatime: bool,
     /// Where the mount runs, as in [`holdfast_wire::map::KERNEL_LABEL`]. Reads prefer storage nodes that run there too.
     pub kernel: Option<String>,
+    /// The host's wall clock at the monotonic time 0. File times follow it while it agrees with the leader's clock.
+    pub host_epoch: Option<holdfast_types::Timestamp>,
     /// The mount's zone. Reads then prefer storage nodes with this `zone` label.
     pub zone: Option<String>,
     /// Empty outside tests.
@@ -94,6 +96,7 @@ impl Config {
             times_above: false,
             relatime: true,
             kernel: None,
+            host_epoch: None,
             zone: None,
             bugs: InjectedBugs::default(),
         }

@@ -136,7 +136,7 @@ pub enum SetTime {
 /// set-user-id, and set-group-id if the file is group-executable, in the same command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAttributes {
-    /// New permission bits (07777).
+    /// New permission bits (07777), perhaps with [`ONLY_CLEARS_SET_IDS`].
     pub mode: Option<u16>,
     /// New owner.
     pub uid: Option<u32>,
@@ -150,6 +150,26 @@ pub struct SetAttributes {
     pub mtime: Option<SetTime>,
     /// Clear set-id bits.
     pub clear_set_ids: bool,
+}
+
+/// As the `mtime` of a size commit: the session has written nothing since its last commit, so the file keeps its time,
+/// which another host may have set. Linux never gives a file this time. It needs feature level 3.
+pub const MTIME_UNCHANGED: Timestamp = Timestamp { seconds: i64::MIN, nanos: 1 };
+
+/// A flag in [`SetAttributes::mode`]: both set-id bits are cleared from the file's current mode, and the rest stays. It
+/// needs feature level 3. The other bits are the expected result, which a client sends without the flag below that level.
+pub const ONLY_CLEARS_SET_IDS: u16 = 0x8000;
+
+impl SetAttributes {
+    /// Whether the mode is relative: see [`ONLY_CLEARS_SET_IDS`].
+    pub fn only_clears_set_ids(&self) -> bool {
+        self.mode.is_some_and(|mode| mode & ONLY_CLEARS_SET_IDS != 0)
+    }
+
+    /// The mode that this gives a file whose mode is `current`, if it sets one.
+    pub fn mode_from(&self, current: u16) -> Option<u16> {
+        self.mode.map(|mode| if self.only_clears_set_ids() { current & 0o1777 } else { mode & 0o7777 })
+    }
 }
 
 /// The mode after a write or a change of owner: without set-user-id, and without set-group-id if the file is
@@ -677,6 +697,13 @@ impl Mutation {
             Self::Regain(_) => Some("replaying buffered changes"),
             Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
                 Some("staging a file's content")
+            }
+            Self::SetAttributes { set, .. } | Self::Resize { set, .. } if set.only_clears_set_ids() => {
+                Some("a relative change of the mode")
+            }
+            Self::Publish { mtime: MTIME_UNCHANGED, .. } => Some("a size commit without a time"),
+            Self::PublishAll { sizes } if sizes.iter().any(|size| size.mtime == MTIME_UNCHANGED) => {
+                Some("a size commit without a time")
             }
             Self::Early { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
             _ => None,

@@ -41,7 +41,7 @@ impl Owned {
         let (uid, gid) = (changes(set.uid, self.uid), changes(set.gid, self.gid));
         // A write clears set-id bits, whoever owns the file.
         let keeps_mode =
-            set.mode.is_none_or(|mode| mode & 0o7777 & !self.mode == 0 && (mode ^ self.mode) & 0o1777 == 0);
+            set.mode_from(self.mode).is_none_or(|mode| mode & !self.mode == 0 && (mode ^ self.mode) & 0o1777 == 0);
         let writes = set.size.is_some() || set.mtime.is_some() || set.atime.is_some();
         let is_roots = uid.is_some() || gid.is_some() || !keeps_mode || (writes && !self.is_writable());
         uid != Some(0) && gid != Some(0) && !(self.uid == 0 && is_roots)

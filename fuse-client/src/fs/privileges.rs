@@ -15,7 +15,7 @@ use crate::errno;
 use bytes::Bytes;
 use holdfast_client::{CAPABILITY_XATTR, Call, ClientError, Privileges, Reply as Answered};
 use holdfast_types::InodeId;
-use holdfast_wire::namespace::{Attributes, NamespaceError, SetAttributes, without_set_ids};
+use holdfast_wire::namespace::{Attributes, NamespaceError, ONLY_CLEARS_SET_IDS, SetAttributes, without_set_ids};
 use rustix::fs::Dev;
 use std::sync::Arc;
 
@@ -37,14 +37,14 @@ impl Changer {
     }
 
     /// The mode to set if the file must lose its set-group-id bit but is not group-executable. `clear_set_ids` leaves
-    /// the bit on such a file.
+    /// the bit on such a file. The mode is relative, because another host may change the other bits meanwhile.
     pub(super) fn mode_for_outsider(self, file: Privileges) -> Option<u16> {
         let left = without_set_ids(file.mode);
         let loses = left & SET_GROUP_ID != 0
             && self.caller.gid != file.gid
             && !self.is_privileged()
             && !Credentials::of(self.caller).acts_as_member(file.gid, self.device);
-        loses.then_some(left & !SET_GROUP_ID)
+        loses.then_some(left & !SET_GROUP_ID | ONLY_CLEARS_SET_IDS)
     }
 
     /// The change that clears the set-id bits, if the file loses any.

@@ -359,7 +359,7 @@ impl Tree {
             node.clear_set_ids();
         }
         let a = &mut node.attributes;
-        a.mode = set.mode.unwrap_or(a.mode);
+        a.mode = set.mode_from(a.mode).unwrap_or(a.mode);
         a.uid = set.uid.unwrap_or(a.uid);
         a.gid = set.gid.unwrap_or(a.gid);
         a.atime = set.atime.map_or(a.atime, time);

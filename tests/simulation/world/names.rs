@@ -1216,7 +1216,7 @@ impl Names {
         if set.clear_set_ids && !found.is_directory() {
             found.mode = without_set_ids(found.mode);
         }
-        found.mode = set.mode.unwrap_or(found.mode);
+        found.mode = if set.only_clears_set_ids() { found.mode & !0o6000 } else { set.mode.unwrap_or(found.mode) };
         found.uid = set.uid.unwrap_or(found.uid);
         found.gid = set.gid.unwrap_or(found.gid);
         self.answer(session, inode)

@@ -6,6 +6,7 @@
 //! * What is known holds only under a lease. Forgetting it is always safe, and costs one more claim.
 
 use super::extents::Extents;
+use holdfast_types::Generation;
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::blocks::{COUNT_RANGES_MAX, RangeSet, whole_blocks};
 use holdfast_wire::chunk::ByteRange;
@@ -49,6 +50,8 @@ pub(crate) struct Blocks {
     promise: Promise,
     /// Bytes were written without a claim, because the file had no map yet.
     has_uncounted: bool,
+    /// The kernel request of the last `fallocate`, and the file's generation and cuts when its blocks were counted.
+    allocation: Option<(u64, Generation, u64)>,
 }
 
 /// The blocks of one file at one moment.
@@ -122,6 +125,19 @@ impl Blocks {
     /// Returns, once, whether a size commit must have the service recount the file.
     pub(super) fn take_uncounted(&mut self) -> bool {
         std::mem::take(&mut self.has_uncounted)
+    }
+
+    // ---- fallocate ----
+
+    pub fn on_allocated(&mut self, request: u64, generation: Generation, cuts: u64) {
+        self.allocation = Some((request, generation, cuts));
+    }
+
+    /// Whether a truncate has come since this kernel request had its blocks counted. The request then counts as made
+    /// before the truncate. To extend the file now would count the whole gap as used.
+    pub fn is_allocation_cut(&self, request: u64, base: &Attributes) -> bool {
+        self.allocation
+            .is_some_and(|(of, generation, cuts)| of == request && (generation, cuts) != (base.generation, base.cuts))
     }
 
     // ---- promises ----

@@ -77,7 +77,7 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. },
             Outcome::Attributes { attributes },
         ) => {
-            set.mode.into_iter().for_each(|mode| names.follow_mode(*inode, mode, at));
+            set.mode.into_iter().for_each(|_| names.follow_mode(*inode, attributes.mode, at));
             names.put_attributes(attributes, at);
         }
         (Mutation::Link { parent, name, .. }, Outcome::Attributes { attributes }) => {

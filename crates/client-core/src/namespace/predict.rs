@@ -65,7 +65,7 @@ impl Predictor<'_> {
             SetTime::Now => self.stamp,
             SetTime::At(time) => time,
         };
-        attributes.mode = set.mode.map_or(attributes.mode, |mode| mode & 0o7777);
+        attributes.mode = set.mode_from(attributes.mode).unwrap_or(attributes.mode);
         attributes.uid = set.uid.unwrap_or(attributes.uid);
         attributes.gid = set.gid.unwrap_or(attributes.gid);
         attributes.atime = set.atime.map_or(attributes.atime, time);

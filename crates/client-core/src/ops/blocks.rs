@@ -9,7 +9,8 @@ use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{cache, request, sync, write};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Allocating, Change, Need, Op, counting};
+use crate::file::{Allocating, Change, File, Need, Op, counting};
+use crate::sink::Sink;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{ChunkIndex, InodeId};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
@@ -81,7 +82,8 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     if offset.saturating_add(length) > FILE_BYTES_MAX {
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
-    if length == 0 || !cx.metadata.cluster.has_level_2() {
+    // If the previous worker got as far as the request's next step, another host may have truncated the file since.
+    if length == 0 || !cx.metadata.cluster.has_level_2() || cx.recovery.has_zeroing(&cx.sink, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     if !write::take_space(cx, id, call) {
@@ -93,6 +95,11 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         file.fresh.require(file.data.next_number());
     }
     file.queue.push(Change::Allocate(Allocating::new(id, ByteRange::new(offset, offset + length))));
+}
+
+/// Whether a call is the rest of an `fallocate` that another host's truncate has overtaken.
+pub(super) fn is_overtaken(sink: &Sink, file: &File, id: CallId) -> bool {
+    sink.calls.origin(id).is_some_and(|(request, _)| file.blocks.is_allocation_cut(request, file.base()))
 }
 
 /// The call has its turn.
@@ -119,8 +126,12 @@ pub(super) fn begin(cx: &mut Mount, inode: InodeId, allocating: Allocating) {
 pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
     let Some(file) = cx.files.touch(inode) else { return };
     let added = counting::on_counted(file, result);
+    let (generation, cuts) = (file.base().generation, file.base().cuts);
     if let Some(allocating) = file.queue.allocating() {
         allocating.on_counted(added);
+        if let Some((request, _)) = cx.sink.calls.origin(allocating.id()) {
+            file.blocks.on_allocated(request, generation, cuts);
+        }
     }
     set_aside(cx, inode);
 }

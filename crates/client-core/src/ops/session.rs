@@ -75,7 +75,7 @@ pub(super) fn on_attached(cx: &mut Mount, sent_at: Instant, answer: Answer) -> R
         cx.leases.uses.set_known();
     }
     cx.session.on_attached(root, event);
-    cx.session.clock.set(time, sent_at, now);
+    cx.session.clock.set(time, sent_at, now, cx.config.host_epoch);
     cx.space.request_query();
     renew(cx);
     if !cx.is_recovering() {
@@ -107,7 +107,7 @@ pub(super) fn on_renewed(cx: &mut Mount, sent_at: Instant, answer: Answer) -> Re
     };
     let (now, is_awaited) = (cx.now(), renew_read_leases(cx, sent_at, (answer.term, answer.applied), recalls));
     cx.leases.extend_session(sent_at, now);
-    cx.session.clock.set(time, sent_at, now);
+    cx.session.clock.set(time, sent_at, now, cx.config.host_epoch);
     pause::on_events(cx, &events);
     for (number, event) in events {
         match event {

@@ -9,10 +9,15 @@ use crate::file::{Change, Content, Then, counting};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes};
+use holdfast_wire::namespace::{
+    Attributes, FileKind, Mutation, NamespaceError, ONLY_CLEARS_SET_IDS, Outcome, SetAttributes,
+};
 use holdfast_wire::open::Access;
 
-pub(super) fn start(cx: &mut Mount, id: CallId, inode: InodeId, set: SetAttributes) {
+pub(super) fn start(cx: &mut Mount, id: CallId, inode: InodeId, mut set: SetAttributes) {
+    if !cx.metadata.cluster.has_level_3() {
+        set.mode = set.mode.map(|mode| mode & !ONLY_CLEARS_SET_IDS);
+    }
     if set.atime.is_some() {
         cx.atimes.forget(inode);
     }

@@ -5,13 +5,14 @@ use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{append, blocks, cache, close, lease, request, setattr, sync, write, zero};
 use crate::error::ClientError;
 use crate::file::{Change, Commit, File, Need, Op, Policy, Step, Then};
+use crate::journal::CachedReply;
 use crate::lease::{Scope, State};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::early::EarlyChange;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
+use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, SizeCommit};
 use std::collections::BTreeMap;
 
 pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
@@ -50,6 +51,11 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
             let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
             let (size, commit) =
                 policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
+            let size = with_own_time(size, file, cx.metadata.cluster.has_level_3());
+            // A new worker completes this commit. If it also extended the file again, it could undo a later truncate.
+            for sync in file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown) && sync.end <= size.size) {
+                cx.sink.cache_reply(sync.id, u64::MAX, |_| CachedReply::Zeroed { size: None });
+            }
             if is_missed {
                 lease::missed(cx, inode);
             }
@@ -90,7 +96,7 @@ pub(super) fn send_batch(cx: &mut Mount) {
             && matches!(policy.next_step(file), Some(Step::Commit))
         {
             let (size, commit) = policy.begin_commit(file, false, runs_ahead);
-            sizes.push(size);
+            sizes.push(with_own_time(size, file, cx.metadata.cluster.has_level_3()));
             commits.push((inode, commit));
         }
     }
@@ -132,6 +138,10 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
         Ok(()) if is_short && is_contended => return file.lose_reservation(),
         Ok(()) => {
             file.hold_reservation();
+            let mut extensions = file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown));
+            if extensions.any(|sync| blocks::is_overtaken(&cx.sink, file, sync.id)) {
+                file.data.take_surviving_end();
+            }
             if !is_short {
                 return file.fresh.on_answer();
             }
@@ -219,5 +229,14 @@ pub(super) fn on_checked(cx: &mut Mount, inode: InodeId, sequence: Sequence, sur
     let oldest = cx.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
     if let (Some(number), Err(error)) = (oldest, survived) {
         sync::lose(cx, inode, number, error);
+    }
+}
+
+/// Leaves the time out of a commit that follows no write. The cached time would undo another host's change.
+fn with_own_time(size: SizeCommit, file: &File, has_level_3: bool) -> SizeCommit {
+    if has_level_3 && file.size.attributes().mtime.is_none() {
+        SizeCommit { mtime: MTIME_UNCHANGED, ..size }
+    } else {
+        size
     }
 }

@@ -2,7 +2,7 @@
 
 use super::mount::Mount;
 use super::purpose::StoragePurpose;
-use super::{cache, request, sync, write};
+use super::{blocks, cache, request, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
 use crate::file::{Allocated, Change, Content, File, Op, Question, Survey, Then, Zeroing, grow};
@@ -90,6 +90,9 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
     let (size, is_empty) = ((end > file.length()).then_some(end), offset >= end);
     let commits_size = is_through && mode == ZeroMode::Extend;
+    if commits_size && is_empty && blocks::is_overtaken(&cx.sink, file, id) {
+        return cx.sink.complete(id, Ok(Reply::Done));
+    }
     let sets_attributes = !commits_size && (size.is_some() || is_empty);
     if commits_size {
         grow(file, end, stamp, cx.sink.now());

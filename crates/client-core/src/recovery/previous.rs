@@ -270,6 +270,10 @@ impl Recovery {
         !self.answers.is_empty() && sink.origin(id).is_some_and(|origin| self.answers.contains_key(&origin))
     }
 
+    pub fn has_zeroing(&self, sink: &Sink, id: CallId) -> bool {
+        !self.zeroed.is_empty() && sink.origin(id).is_some_and(|(request, _)| self.zeroed.contains_key(&request))
+    }
+
     pub fn take_zeroing_error(&mut self, inode: InodeId) -> Option<ClientError> {
         self.unzeroed.remove(&inode)
     }

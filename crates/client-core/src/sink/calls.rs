@@ -109,7 +109,7 @@ impl Calls {
         self.pending.iter().filter(|(_, pending)| matches!(pending.call, Call::Unmount)).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn origin(&self, id: CallId) -> Option<Origin> {
+    pub fn origin(&self, id: CallId) -> Option<Origin> {
         let pending = self.pending.get(&id).filter(|pending| pending.request > 0)?;
         Some((pending.request, <&'static str>::from(&pending.call).into()))
     }

@@ -789,7 +789,7 @@ impl Service {
                 };
                 row.attributes.mtime = set.mtime.map_or(row.attributes.mtime, time);
                 row.attributes.atime = set.atime.map_or(row.attributes.atime, time);
-                row.attributes.mode = set.mode.unwrap_or(row.attributes.mode);
+                row.attributes.mode = set.mode_from(row.attributes.mode).unwrap_or(row.attributes.mode);
                 row.attributes.ctime = now;
                 attributes(self.attributes(*inode)?)
             }
@@ -808,7 +808,9 @@ impl Service {
                     if *size > row.attributes.size && row.bound < *size {
                         return Err(NamespaceError::Stale);
                     }
-                    row.attributes.mtime = *mtime;
+                    if *mtime != holdfast_wire::namespace::MTIME_UNCHANGED {
+                        row.attributes.mtime = *mtime;
+                    }
                     row.attributes.sparse |= sparse;
                     let size = row.attributes.size.max(*size);
                     row.blocks.resize(&mut row.attributes, size, size, false);

@@ -59,6 +59,21 @@ fn an_extension_keeps_what_another_host_appends_at_any_moment() {
 }
 
 #[test]
+fn a_new_worker_does_not_repeat_an_extension_after_another_hosts_truncate() {
+    let mut world = survivor(1, false);
+    world.mount();
+    let (inode, handle) = written(&mut world);
+    let call = world.start(extend(handle, 1000, 0));
+    world.run_until("the extension", |world| world.service.inodes[&inode].attributes.size == 1000);
+    world.kill();
+    let row = world.service.inodes.get_mut(&inode).expect("it exists");
+    (row.attributes.size, row.attributes.cuts, row.bound) = (100, row.attributes.cuts + 1, 0);
+    world.service.index += 1;
+    assert_eq!(world.wait(call), Ok(Reply::Done));
+    assert_eq!(world.service.content(inode), [7; 100]);
+}
+
+#[test]
 fn an_extension_beyond_the_limit_fails() {
     let mut world = uncached(1);
     let (inode, handle) = written(&mut world);

@@ -22,6 +22,7 @@ pub(super) fn prepare(
         config.early_changes = 0;
     }
     config.flush_on_close = options.flush_on_close;
+    config.host_epoch = crate::clock::host_epoch();
     config.times_above = options.times_above;
     config.relatime = options.relatime;
     config.kernel = holdfast_rpc::kernel_label();

@@ -10,10 +10,11 @@ use super::{InodeRow, Op, block_map, settle_bounds};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
-use holdfast_types::{Generation, InodeId, SessionId};
+use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{
-    Attributes, FileKind, NamespaceError, Outcome, SIZE_COMMITS_MAX, SizeCommit, without_set_ids,
+    Attributes, FileKind, MTIME_UNCHANGED, NamespaceError, Outcome, SIZE_COMMITS_MAX, SizeCommit, without_set_ids,
 };
 
 impl Op<'_, '_> {
@@ -84,7 +85,7 @@ impl Op<'_, '_> {
                 }
                 block_map::grow(self, inode, &mut row, done.size)?;
             }
-            row.mtime = done.mtime;
+            row.mtime = self.mtime_after(inode, row.mtime, done)?;
             if done.sparse {
                 block_map::set_sparse(self, &mut row)?;
             }
@@ -103,12 +104,30 @@ impl Op<'_, '_> {
             // With a write lease or a delegation, ctime is the time of the write, which the writer's host has shown
             // all along. A program that stats twice, such as tar(1), then sees no spurious change. Otherwise ctime is
             // when other hosts can see the write, so it is later than any read of the old bytes.
-            let alone = self.caching || self.holds_lease(inode)? || self.is_delegated(inode)?;
-            row.ctime = self.ctime_after(row.ctime, if alone { done.mtime.min(self.stamp) } else { self.stamp })?;
+            let at = if self.writes_alone(inode)? { row.mtime.min(self.stamp) } else { self.stamp };
+            row.ctime = self.ctime_after(row.ctime, at)?;
         }
         self.charge(before.charges(), row.charges(), 0)?;
         self.put_inode(inode, &row);
         Ok(self.attributes(inode, &row))
+    }
+
+    /// Whether no other session can have changed the file since this one wrote.
+    fn writes_alone(&self, inode: InodeId) -> Applied<bool> {
+        Ok(self.caching || self.holds_lease(inode)? || self.is_delegated(inode)?)
+    }
+
+    /// A file's mtime after a size commit. From feature level 3, a write that another host's has overtaken moves the time
+    /// forward by the least step. A time in the future is replaced, as by any write.
+    fn mtime_after(&self, inode: InodeId, current: Timestamp, done: &SizeCommit) -> Applied<Timestamp> {
+        if done.mtime == MTIME_UNCHANGED {
+            return Ok(current);
+        }
+        let is_overtaken = done.mtime < current && current <= self.stamp;
+        if is_overtaken && self.txn.level()? >= Level::V3 && !self.writes_alone(inode)? {
+            return Ok(Timestamp::from_nanos(current.as_nanos() + 1));
+        }
+        Ok(done.mtime)
     }
 
     /// Reserves the file for the session up to `bound`.

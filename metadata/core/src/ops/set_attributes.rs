@@ -31,8 +31,8 @@ impl Op<'_, '_> {
         if set.clear_set_ids && row.kind != FileKind::Directory {
             row.mode = without_set_ids(row.mode);
         }
-        if let Some(mode) = set.mode {
-            row.mode = mode & 0o7777;
+        if let Some(mode) = set.mode_from(row.mode) {
+            row.mode = mode;
             self.follow_mode(inode, mode)?;
         }
         row.uid = set.uid.unwrap_or(row.uid);
@@ -112,7 +112,7 @@ impl Op<'_, '_> {
             self.release(inode, row);
             self.start_trim(inode, row, from, extent);
         }
-        row.cuts += u64::from(size < row.size);
+        row.cuts += u64::from(size < row.size || (frees_set_aside && self.txn.level()? >= Level::V3));
         if size == 0 {
             row.sparse = false;
             row.set_allocation(Allocation::Plain);
