@@ -22,8 +22,23 @@ fn sites(name: &str) -> impl Iterator<Item = Site> {
         let site = Site::new().expect("a site");
         let archive = release.join(format!("{name}.tar.xz"));
         must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(site.folder()), LIMIT).expect("unpacked");
+        let version = release.file_name().expect("a name").as_encoded_bytes();
+        std::fs::write(site.folder().join("release.txt"), version).expect("written");
         site
     })
+}
+
+/// Compares a file that was synced just before the kill. Since release 0.2.0, the service recovers the size of such a
+/// file from storage, and gives it the time of that recovery.
+fn assert_recovered(found: &str, expected: &str) {
+    assert_eq!(found.split(' ').count(), expected.split(' ').count(), "{found}");
+    for (found, expected) in found.split(' ').zip(expected.split(' ')) {
+        let time = |fact: &str| fact.strip_prefix("mtime=").or(fact.strip_prefix("ctime="))?.parse::<i128>().ok();
+        match time(expected) {
+            Some(written) => assert!(time(found) >= Some(written), "{found} is before {expected}"),
+            None => assert_eq!(found, expected),
+        }
+    }
 }
 
 /// Mounts each volume afresh, and compares it with the release's description.
@@ -34,9 +49,13 @@ fn compare(site: &mut Site, when: &str) -> Result<()> {
         let at = site.mount(volume, &holdfast()?, volume, "noatime")?;
         let script = repository().join("tests/compat/released_data.py");
         let found = must(Command::new("python3").arg(script).arg("describe").arg(at), LIMIT)?;
-        let expected = expected(site, volume)?;
+        let (release, expected) = (expected(site, "release")?, expected(site, volume)?);
         for (found, expected) in found.lines().zip(expected.lines()) {
-            assert_eq!(found, expected, "volume {volume}, {when}");
+            if release != "0.1.0" && expected.starts_with("b'last-write' ") {
+                assert_recovered(found, expected);
+            } else {
+                assert_eq!(found, expected, "volume {volume}, {when}");
+            }
         }
         assert_eq!(found.lines().count(), expected.lines().count(), "volume {volume}, {when}");
         site.stop(volume)?;
